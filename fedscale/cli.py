@@ -215,8 +215,8 @@ def models() -> None:
 
     from fedscale.models import hub
 
-    for name, size, folder in hub.list_cached_models():
-        print(f"{hub.HUB_PREFIX}{name}  {size / 1e6:,.0f} MB  {folder}")
+    for name, size_bytes, folder in hub.list_cached_models():
+        print(f"{hub.HUB_PREFIX}{name}  {size_bytes / 1e6:,.0f} MB  {folder}")
     print(f"models are downloaded to {constants.HF_HUB_CACHE}; set HF_HOME to change this")
 
 
@@ -414,9 +414,9 @@ def track_(tracker: str, results: str, name: str | None) -> int:
     results = absolute_path(results)
     sweeps = find_sweeps(results, name)
     tracking.check([tracker], results)
-    # `fill` sends a sweep's missing results to the tracker, and returns whether that succeeded.
-    sent = [tracking.fill(tracker, results, sweep, click.echo) for sweep in sweeps]
-    return 0 if all(sent) else FAILED
+    # `fill` sends a sweep's missing results to the tracker.
+    succeeded = [tracking.fill(tracker, results, sweep, click.echo) for sweep in sweeps]
+    return 0 if all(succeeded) else FAILED
 
 
 @cli.command("dashboard", help="Open Optuna's dashboard for the hyperparameter search in FOLDER.")

@@ -37,15 +37,15 @@ def cpu_count() -> int:
         allowed = len(os.sched_getaffinity(0))
     else:
         allowed = os.cpu_count() or 1
-    return max(1, int(min([allowed, *_quotas()])))
+    return max(1, int(min([allowed, *_cpu_limits()])))
 
 
-def _quotas() -> Iterator[float]:
+def _cpu_limits() -> Iterator[float]:
     """Yield the CPU limit, in cores, of each Linux control group that contains this process."""
-    for group in _groups("cpu"):
+    for folder in _cgroup_folders("cpu"):
         # cgroups v2 keeps the quota and the period in one file, and v1 in two.
         for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
-            numbers = [number for name in names for number in _numbers(group / name)]
+            numbers = [number for name in names for number in _numbers(folder / name)]
             if len(numbers) == 2 and min(numbers) > 0:
                 quota, period = numbers
                 yield quota / period
@@ -55,9 +55,9 @@ def memory_limit() -> int:
     """Return the container's memory limit in bytes, or 0 if there is none."""
     limits = [
         limit
-        for group in _groups("memory")
+        for folder in _cgroup_folders("memory")
         for name in ("memory.max", "memory.limit_in_bytes")
-        for limit in _numbers(group / name)
+        for limit in _numbers(folder / name)
         if 0 < limit < 2**60  # cgroups v1 writes "unlimited" as a huge number
     ]
     return int(min(limits, default=0))
@@ -80,8 +80,8 @@ def free_memory() -> int:
 def memory_kills() -> int:
     """Return a counter that increases whenever Linux's out-of-memory killer ends a process."""
     counters = [Path("/proc/vmstat")]
-    for group in _groups("memory"):
-        counters += [group / "memory.events", group / "memory.oom_control"]
+    for folder in _cgroup_folders("memory"):
+        counters += [folder / "memory.events", folder / "memory.oom_control"]
     count = 0
     for path in counters:
         for line in _lines(path):
@@ -129,22 +129,22 @@ def describe_out_of_memory(text: str) -> str:
     return f"out of memory ({detail}); {OUT_OF_MEMORY_ADVICE}"
 
 
-def _groups(controller: str) -> Iterator[Path]:
+def _cgroup_folders(controller: str) -> Iterator[Path]:
     """Yield the directories of the Linux control groups (cgroups) that limit this process.
 
     `controller` is "cpu" or "memory". Each cgroup is followed by its ancestors, for both cgroups v1
     and v2. Inside a container, some of these directories may not exist.
     """
     # A line is "ID:CONTROLLERS:PATH". The single hierarchy of cgroups v2 has the name "".
-    paths = {"": "", controller: ""}
+    path_by_hierarchy = {"": "", controller: ""}
     for line in _lines(CGROUP_MEMBERSHIP):
         _, _, rest = line.partition(":")
-        names, _, path = rest.partition(":")
-        for name in names.split(","):
-            if name in paths and ".." not in path:
-                paths[name] = path.strip("/")
-    for name, path in paths.items():
-        root = CGROUP_ROOT / name
+        controllers, _, path = rest.partition(":")
+        for hierarchy in controllers.split(","):
+            if hierarchy in path_by_hierarchy and ".." not in path:
+                path_by_hierarchy[hierarchy] = path.strip("/")
+    for hierarchy, path in path_by_hierarchy.items():
+        root = CGROUP_ROOT / hierarchy
         folder = root / path
         depth = len(folder.parts) - len(root.parts)
         yield folder
@@ -195,27 +195,29 @@ def _visible_gpus() -> int:
 
 def diagnose_gpus() -> str:
     """Return an error message if this PyTorch build does not support a GPU, otherwise ""."""
-    count = _visible_gpus()
-    architectures = " ".join(torch.cuda.get_arch_list()) if count else ""
+    num_gpus = _visible_gpus()
+    architectures = " ".join(torch.cuda.get_arch_list()) if num_gpus else ""
     # For example, "sm_86" is a build for compute capability 8.6.
     builds = [
         (kind, int(version)) for kind, version in re.findall(r"(sm|compute)_(\d+)", architectures)
     ]
     if not builds:  # no GPU, or not a CUDA build
         return ""
-    for index in range(count):
+    for index in range(num_gpus):
         major, minor = torch.cuda.get_device_capability(index)
-        older = [(kind, version) for kind, version in builds if version <= 10 * major + minor]
+        older_builds = [
+            (kind, version) for kind, version in builds if version <= 10 * major + minor
+        ]
         # Binary kernels (sm) run within one major version, PTX (compute) on every later GPU.
-        if any(kind == "compute" or version // 10 == major for kind, version in older):
+        if any(kind == "compute" or version // 10 == major for kind, version in older_builds):
             continue
         # The GPU is too new for this build if it has older kernels, and too old otherwise.
-        build = "a newer CUDA version" if older else "CUDA 12.6"
-        hide = ", or hide this GPU with CUDA_VISIBLE_DEVICES" if count > 1 else ""
+        needed_cuda = "a newer CUDA version" if older_builds else "CUDA 12.6"
+        hide = ", or hide this GPU with CUDA_VISIBLE_DEVICES" if num_gpus > 1 else ""
         return (
             f"this PyTorch build has no kernels for GPU {index} "
             f"({torch.cuda.get_device_name(index)}, compute capability {major}.{minor}); "
-            f"install the build for {build} from pytorch.org{hide}"
+            f"install the build for {needed_cuda} from pytorch.org{hide}"
         )
     return ""
 

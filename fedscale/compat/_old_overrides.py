@@ -27,46 +27,46 @@ def is_legacy_key(key: str) -> bool:
     return settings.current_key(key) != key  # The setting was renamed.
 
 
-def translate_overrides(changes: _Overrides, run: RunConfig) -> dict[str, Any]:
-    """Return the overrides `changes` with setting keys of older releases replaced by current ones.
+def translate_overrides(overrides: _Overrides, run: RunConfig) -> dict[str, Any]:
+    """Return the overrides with setting keys of older releases replaced by current ones.
 
     The translation depends on `run`, the configuration that the overrides will be applied to.
     """
     # The `REUSED` keys, `server.name` and `server.lr`, have both an old and a current meaning. They
     # are exempt from renaming if the current one is meant.
-    exempt_keys = settings.REUSED if _means_server_optimizer(changes, run) else ()
+    exempt_keys = settings.REUSED if _means_server_optimizer(overrides, run) else ()
     # `translate_keys` renames old keys, such as `local.momentum` to `optimizer.momentum`.
-    translated = settings.translate_keys(
-        {key: changes[key] for key in changes if key not in exempt_keys}
+    renamed = settings.translate_keys(
+        {key: overrides[key] for key in overrides if key not in exempt_keys}
     )
-    translated |= {key: changes[key] for key in exempt_keys if key in changes}
+    renamed |= {key: overrides[key] for key in exempt_keys if key in overrides}
     # The remaining keys kept their names, but used to select or configure another component.
-    translated = _translate_prompts(translated, run)
-    translated = _translate_mu(translated, run)
-    return _translate_mixed_optimizer(translated, run, as_written=changes)
+    with_prompts = _translate_prompts(renamed, run)
+    with_mu = _translate_mu(with_prompts, run)
+    return _translate_mixed_optimizer(with_mu, run, as_written=overrides)
 
 
-def _means_server_optimizer(changes: _Overrides, run: RunConfig) -> bool:
+def _means_server_optimizer(overrides: _Overrides, run: RunConfig) -> bool:
     """Return whether the overrides `server.name` and `server.lr` refer to the server optimizer.
 
     In the first release, the same keys configured the server-side distillation of one-shot methods.
     """
     # A name settles the question. `DISTILLATION` has the old names, "dense" and "coboosting", and
     # any other name is that of a server optimizer, such as "adam".
-    name = changes.get("server.name", changes.get("server", "none"))
+    name = overrides.get("server.name", overrides.get("server", "none"))
     if name != "none":
         return name not in settings.DISTILLATION
     # Without a name, `server.lr` belongs to the run's server optimizer if there is one.
     if run.server is not None:
         return True
     # Otherwise, it adds a server optimizer, except in the runs in which it had its old meaning.
-    return not (_uses_distillation(changes, run) or _is_one_shot(run.method))
+    return not (_uses_distillation(overrides, run) or _is_one_shot(run.method))
 
 
-def _uses_distillation(changes: _Overrides, run: RunConfig) -> bool:
+def _uses_distillation(overrides: _Overrides, run: RunConfig) -> bool:
     """Return whether the run aggregates by distillation once the overrides have been applied."""
     # Distillation is now an aggregation rule. `run.merge.key` is the name of the run's rule.
-    return changes.get("merge.name", run.merge.key) in settings.DISTILLATION
+    return overrides.get("merge.name", run.merge.key) in settings.DISTILLATION
 
 
 def _is_one_shot(method: str) -> bool:
@@ -78,42 +78,43 @@ def _is_one_shot(method: str) -> bool:
     return bool(definition.get("rounds") == 1)
 
 
-def _translate_prompts(changes: dict[str, Any], run: RunConfig) -> dict[str, Any]:
+def _translate_prompts(overrides: dict[str, Any], run: RunConfig) -> dict[str, Any]:
     """Return the overrides with `prompts.init` and `prompts.pool` translated."""
     if run.prompts is None:
         # `prompts.init` used to set the initialization of models without prompts too.
-        if "prompts.init" in changes:
-            return _without(changes, "prompts.init") | {"backbone.init": changes["prompts.init"]}
-        return changes
-    if "prompts.pool" not in changes or "prompts.name" in changes:
-        return changes
+        if "prompts.init" in overrides:
+            init = overrides["prompts.init"]
+            return _without(overrides, "prompts.init") | {"backbone.init": init}
+        return overrides
+    if "prompts.pool" not in overrides or "prompts.name" in overrides:
+        return overrides
     # The pool size used to choose the kind of prompts too, and 0 meant that all prompts are used.
-    if int(changes["prompts.pool"]) == 0:
-        return _without(changes, "prompts.pool") | {"prompts.name": "all"}
+    if int(overrides["prompts.pool"]) == 0:
+        return _without(overrides, "prompts.pool") | {"prompts.name": "all"}
     if run.prompts.key == "batch_pool":  # This is already a kind of pool, and is kept.
-        return changes
-    return changes | {"prompts.name": "pool"}
+        return overrides
+    return overrides | {"prompts.name": "pool"}
 
 
-def _translate_mu(changes: dict[str, Any], run: RunConfig) -> dict[str, Any]:
+def _translate_mu(overrides: dict[str, Any], run: RunConfig) -> dict[str, Any]:
     """Translate the proximal weight `local.mu`, which used to select FedProx unless it was 0."""
-    if "local.mu" not in changes or not run.trains:
-        return changes
+    if "local.mu" not in overrides or not run.trains:
+        return overrides
     rule_has_mu = "mu" in type(run.local).model_fields
-    user_chooses_rule = "local" in changes or "local.name" in changes
+    user_chooses_rule = "local" in overrides or "local.name" in overrides
     if rule_has_mu or user_chooses_rule:
-        return changes
-    if float(changes["local.mu"]) != 0:
+        return overrides
+    if float(overrides["local.mu"]) != 0:
         proximal_parameters = "prompts" if run.prompts else "all"
-        return changes | {"local.name": "fedprox", "local.on": proximal_parameters}
+        return overrides | {"local.name": "fedprox", "local.on": proximal_parameters}
     is_plain_training = run.local.display_name == "train"  # This is what mu=0 used to mean.
-    return _without(changes, "local.mu") if is_plain_training else changes
+    return _without(overrides, "local.mu") if is_plain_training else overrides
 
 
 def _translate_mixed_optimizer(
-    changes: dict[str, Any], run: RunConfig, as_written: _Overrides
+    overrides: dict[str, Any], run: RunConfig, as_written: _Overrides
 ) -> dict[str, Any]:
-    """Correct the translated overrides `changes` if the run's optimizer is "mixed".
+    """Correct the translated overrides if the run's optimizer is "mixed".
 
     The mixed optimizer gives the clients different variants of SGD. One setting now selects it,
     where the first release needed two:
@@ -125,19 +126,19 @@ def _translate_mixed_optimizer(
     The translation needs a correction if the user overrides just one of the two old keys.
     """
     if run.optimizer is None or run.optimizer.display_name != "mixed":
-        return changes
+        return overrides
     if as_written.get("local.devices") == "same":
         # This leads to the second row, unless the user has also named another optimizer.
-        return changes | {"optimizer.name": changes.get("optimizer.name", "sgd")}
-    if "local.optimizer" in as_written and changes.get("optimizer.name") == "sgd":
+        return overrides | {"optimizer.name": overrides.get("optimizer.name", "sgd")}
+    if "local.optimizer" in as_written and overrides.get("optimizer.name") == "sgd":
         # local.optimizer=sgd alone leaves the run in the first row. Its literal translation,
         # optimizer.name=sgd, would lead to the second row, so it is removed.
-        return _without(changes, "optimizer.name")
-    return changes
+        return _without(overrides, "optimizer.name")
+    return overrides
 
 
-def _without(changes: _Overrides, removed_key: str) -> dict[str, Any]:
-    return {key: value for key, value in changes.items() if key != removed_key}
+def _without(overrides: _Overrides, removed_key: str) -> dict[str, Any]:
+    return {key: value for key, value in overrides.items() if key != removed_key}
 
 
 def renaming_notes(overrides: _Overrides) -> list[str]:

@@ -46,7 +46,7 @@ class SourceHash(NamedTuple):
 def source_hash(cls: type[Part]) -> SourceHash:
     """Hash a custom component's source as the older release ff312ef did, to find its saved runs."""
     hasher = _Hasher()
-    code = hasher.component(cls)
+    code = hasher.hash_component(cls)
     identity = identify(cls)
     # Today's analysis lists the modules that define the reachable code (`homes`), those whose
     # attributes it reads (`read`), and those that it imports inside functions (`late`).
@@ -90,60 +90,60 @@ class _Hasher:
         self.packages: set[str] = set()
         self.skipped_values = False
 
-    def component(self, cls: type[Part]) -> str:
+    def hash_component(self, cls: type[Part]) -> str:
         """Return a component's hash, whose source depends on how the class was defined."""
         # `loaded_from` has the classes that a setting named as FILE.py:Class or module:Class. It
         # maps each to its module, followed by the user's modules that the file imported.
         if sources := loaded_from.get(cls):
-            return self._loaded_files(sources)
+            return self._hash_loaded_files(sources)
         # `__made__` marks a class that fedscale generated to wrap the user's function or model.
         # The wrapped object is the only element of the tuple `source`, and is what is hashed.
         if "__made__" in vars(cls):
-            return self._wrapped_object(vars(cls)["source"][0])
+            return self._hash_wrapped_object(vars(cls)["source"][0])
         if _is_script(cls):
-            return _hash_lines(self._script(cls))
-        code = self._package(cls.__module__)
+            return _hash_lines(self._script_texts(cls))
+        package_hash = self._hash_package(cls.__module__)
         if "<locals>" in cls.__qualname__:  # A class inside a function also depends on its closure.
-            return _hash_lines([code, *self._script(cls)])
-        return code
+            return _hash_lines([package_hash, *self._script_texts(cls)])
+        return package_hash
 
-    def _loaded_files(self, sources: Sequence[ModuleType]) -> str:
+    def _hash_loaded_files(self, sources: Sequence[ModuleType]) -> str:
         """Return the hash of a class that a setting has named, given its modules."""
         # When fedscale loads a user's file, it stores the file's hash in the module attribute whose
         # name is `modules.HASH`. A module that was imported normally lacks it.
         own_module = sources[0]
         if modules.HASH not in vars(own_module):
-            return self._package(own_module.__name__)
+            return self._hash_package(own_module.__name__)
         self.packages |= {module.__name__.partition(".")[0] for module in sources}
         file_hashes = (vars(module)[modules.HASH] for module in sources)
         # The hash is "" for a module without a readable file.
-        return _combine(file_hash for file_hash in file_hashes if file_hash)
+        return _combine_digests(file_hash for file_hash in file_hashes if file_hash)
 
-    def _wrapped_object(self, wrapped: Any) -> str:
+    def _hash_wrapped_object(self, wrapped: Any) -> str:
         """Return the hash of a user's function or model."""
         items = _items_to_hash(wrapped)  # Each is a finished text, a class or a function.
-        texts = {item if isinstance(item, str) else self._definition(item) for item in items}
+        texts = {item if isinstance(item, str) else self._definition_text(item) for item in items}
         return _hash_lines(sorted(texts))
 
-    def _definition(self, item: Any) -> str:
+    def _definition_text(self, item: Any) -> str:
         """Return the text that stands for a class or function, such as a layer of a model."""
         if _is_script(item):
-            return "\n".join(self._script(item))
+            return "\n".join(self._script_texts(item))
         if _is_library(item.__module__):
             return f"{item.__module__}.{item.__qualname__}"
-        return self._package(item.__module__)
+        return self._hash_package(item.__module__)
 
-    def _package(self, module: str) -> str:
+    def _hash_package(self, module_name: str) -> str:
         """Return the hash of all files in a module's top-level package."""
-        top = module.partition(".")[0]
-        self.packages.add(top)
+        top_name = module_name.partition(".")[0]
+        self.packages.add(top_name)
         # The file of the top-level package is preferred, but a namespace package has none.
-        top_file = getattr(sys.modules.get(top), "__file__", None)
-        file = Path(top_file or getattr(sys.modules.get(module), "__file__", None) or "")
+        top_file = getattr(sys.modules.get(top_name), "__file__", None)
+        file = Path(top_file or getattr(sys.modules.get(module_name), "__file__", None) or "")
         paths = file.parent.rglob("*.py") if file.name == "__init__.py" else [file]
-        return _combine(modules.digest(str(path)) for path in paths)
+        return _combine_digests(modules.digest(str(path)) for path in paths)
 
-    def _script(self, root: Any) -> list[str]:
+    def _script_texts(self, root: Any) -> list[str]:
         """Return the texts to hash for `root`, a class or function defined in a user's script.
 
         They describe `root` and the functions, classes and constants of that script that it uses.
@@ -199,16 +199,18 @@ def _is_script(item: Any) -> bool:
     return item.__module__ == "__main__" or item.__module__ not in sys.modules
 
 
-def _is_library(module: str) -> bool:
+def _is_library(module_name: str) -> bool:
     """Return whether a module belongs to an installed package, and not to the user's own code."""
-    return module in sys.modules and modules.is_installed_module(vars(sys.modules[module]))
+    if module_name not in sys.modules:
+        return False
+    return modules.is_installed_module(vars(sys.modules[module_name]))
 
 
 def _hash_lines(lines: Iterable[str]) -> str:
     return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:SOURCE_HASH_LENGTH]
 
 
-def _combine(digests: Iterable[str]) -> str:
+def _combine_digests(digests: Iterable[str]) -> str:
     """Return one hash for the digests of several files, whatever their order."""
     ordered = sorted(digests)
     if len(ordered) == 1:

@@ -31,9 +31,14 @@ from fedscale.regimes.asynchronous import AsyncServer
 
 
 def call_hook(
-    call: Callable[..., Payload], part: Part, method: str, clients: Clients, invoke: Any, *rest: Any
+    call: Callable[..., Payload],
+    part: Part,
+    hook_name: str,
+    clients: Clients,
+    invoke: Any,
+    *rest: Any,
 ) -> Payload:
-    """Call the hook named `method` of the component `part` under the checks.
+    """Call a hook of the component `part` under the checks.
 
     The engine normally runs a hook through the chain `call` → `invoke` → hook. This function adds
     the checks to that chain, which becomes `call` → `_invoke_with_checks` → `invoke` → hook.
@@ -42,14 +47,14 @@ def call_hook(
         call: the engine's function that seeds the generators and validates the hook's result. It
             calls `invoke` either once for all `clients` or once per client.
         part: the component.
-        method: the name of the hook.
+        hook_name: the name of the hook.
         clients: a subset of the worker's clients.
         invoke: a function that passes a group of clients and any further arguments to the hook.
         rest: the remaining arguments of `call`, which are passed on unchanged.
     """
-    checked_invoke = partial(_invoke_with_checks, part, method, invoke)
+    checked_invoke = partial(_invoke_with_checks, part, hook_name, invoke)
     try:
-        return call(part, method, clients, checked_invoke, *rest)
+        return call(part, hook_name, clients, checked_invoke, *rest)
     except DenseLayoutError:
         raise
     except Exception as error:
@@ -59,7 +64,7 @@ def call_hook(
         # `undeclared_parts` lists the custom components of this call that lack `cohort_aware`. The
         # engine uses this module only if there is at least one. A component's `as_setting` is the
         # text that selects it, such as "merge.name=MyRule".
-        suspect = undeclared_parts(part, method, clients)[0].as_setting
+        suspect = undeclared_parts(part, hook_name, clients)[0].as_setting
         if isinstance(error, ComponentError):  # Its message already names the component.
             failure = str(error)
         else:
@@ -68,14 +73,14 @@ def call_hook(
 
 
 def _invoke_with_checks(
-    part: Part, method: str, invoke: Any, clients: Any, *hook_arguments: Payload
+    part: Part, hook_name: str, invoke: Any, clients: Any, *hook_arguments: Payload
 ) -> Any:
     """Run the hook on `clients`, and fail if it has advanced a global random number generator."""
-    watched = _parts_to_watch(part, method, clients)
+    watched = _parts_to_watch(part, hook_name, clients)
     if not watched:
-        return _invoke_with_proxy(part, method, clients, invoke, hook_arguments)
+        return _invoke_with_proxy(part, hook_name, clients, invoke, hook_arguments)
     states_before = _generator_states(clients.model.device)
-    result = _invoke_with_proxy(part, method, clients, invoke, hook_arguments)
+    result = _invoke_with_proxy(part, hook_name, clients, invoke, hook_arguments)
     if _generator_states(clients.model.device) != states_before:
         raise DenseLayoutError(
             f"{watched[0].as_setting} needs all clients in one call because it draws random "
@@ -84,7 +89,7 @@ def _invoke_with_checks(
     return result
 
 
-def _parts_to_watch(part: Part, method: str, clients: Clients) -> list[Part]:
+def _parts_to_watch(part: Part, hook_name: str, clients: Clients) -> list[Part]:
     """Return the components that must not draw from a global random number generator in this call.
 
     If a call covers several clients, the numbers that each one gets depend on the others in it.
@@ -94,35 +99,35 @@ def _parts_to_watch(part: Part, method: str, clients: Clients) -> list[Part]:
     takes_several_clients = part.batched or getattr(clients, "on_server", False)
     if not takes_several_clients:
         return []
-    if method == "eval_parameters":  # Exported models call this hook outside a run.
+    if hook_name == "eval_parameters":  # Exported models call this hook outside a run.
         return []
 
     # The undeclared components can be `part` itself and, if the hook is `train`, the optimizer.
     watched = []
-    for component in undeclared_parts(part, method, clients):
-        if component is part and not has_custom_hook(part, method):
+    for component in undeclared_parts(part, hook_name, clients):
+        if component is part and not has_custom_hook(part, hook_name):
             continue  # The custom class has inherited this hook, so only built-in code runs.
         watched.append(component)
     return watched
 
 
 def _invoke_with_proxy(
-    part: Part, method: str, clients: Any, invoke: Any, hook_arguments: tuple[Payload, ...]
+    part: Part, hook_name: str, clients: Any, invoke: Any, hook_arguments: tuple[Payload, ...]
 ) -> Any:
     """Run the hook; a custom one may get a proxy for `clients` that detects unsafe uses."""
     # A built-in hook needs no proxy. Neither does the hook of a class that sets `cohort_aware`,
     # which reaches this module only because it trains with an undeclared optimizer.
-    if not has_custom_hook(part, method) or type(part).cohort_aware:
+    if not has_custom_hook(part, hook_name) or type(part).cohort_aware:
         return invoke(clients, *hook_arguments)
 
-    if method in ("merge", "receive"):
+    if hook_name in ("merge", "receive"):
         # An aggregation hook may assume that row i of a tensor belongs to the client with the ID i,
         # which is wrong for a subset. `GuardedNear` raises DenseLayoutError if the hook reads an
         # attribute of `clients` for which that assumption matters.
         return invoke(GuardedNear(clients), *hook_arguments)
 
     # An asynchronous server never trains all clients together, so no hook can rely on that there.
-    if method == "train" and part.batched and not isinstance(clients.run.regime, AsyncServer):
+    if hook_name == "train" and part.batched and not isinstance(clients.run.regime, AsyncServer):
         # The check and its proxy raise DenseLayoutError if the hook mixes the rows of different
         # clients, for example by averaging over them.
         with IndependenceCheck(part.as_setting) as check:

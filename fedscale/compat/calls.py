@@ -55,59 +55,63 @@ def preset(
     A caller that passes a list as `spare` receives the keys of the dropped settings in that list,
     and gets no warning.
     """
-    # `changes` holds the user's overrides by dotted key, such as {"local.lr": 0.1}.
-    changes = {**(overrides or {}), **more}
+    as_written = {**(overrides or {}), **more}
 
-    def make(changes: Settings, spare: list[str] | None) -> RunConfig:
+    def make_run(changes: Settings, spare: list[str] | None) -> RunConfig:
         return original(method, scale, changes, spare, benchmark=benchmark)
 
-    if any(map(is_legacy_key, changes)):
-        changes = translate_overrides(changes, _provisional_run(make, changes))
+    if any(map(is_legacy_key, as_written)):
+        translated = translate_overrides(as_written, _provisional_run(make_run, as_written))
+    else:
+        translated = as_written
     try:
         if spare is not None:  # The caller has asked for unused settings to be dropped.
-            return build_leniently(make, changes, spare)
+            return build_leniently(make_run, translated, spare)
         # Without that request, settings are dropped only for programs that may have been written
         # for the first release. Calls that fedscale itself makes are never such programs.
-        if _overrides_whole_component(changes) or called_by_package():
-            return make(changes, None)
-        return build_leniently(make, changes, None)
+        if _overrides_whole_component(translated) or called_by_package():
+            return make_run(translated, None)
+        return build_leniently(make_run, translated, None)
     except ConfigError as error:
         # The error names the translated keys, so notes relate them to what the user wrote.
         notes = renaming_notes(overrides or {})
         # `METHOD_NOTES` explains the method names whose meaning has changed, such as "fedavg". It
         # used to train prompts, so prompt settings suggest that the old method is meant.
-        if method in settings.METHOD_NOTES and any(key.startswith("prompts.") for key in changes):
+        has_changed_meaning = method in settings.METHOD_NOTES
+        if has_changed_meaning and any(key.startswith("prompts.") for key in translated):
             notes.append(f"{method} is {settings.METHOD_NOTES[method]}")
         raise ConfigError(f"{error} ({'; '.join(notes)})" if notes else str(error)) from None
 
 
-def _provisional_run(make: MakeRun, changes: Settings) -> RunConfig:
+def _provisional_run(make_run: MakeRun, overrides: Settings) -> RunConfig:
     """Build an approximation of the requested run before its overrides have been translated.
 
     The translation depends on the run's components, such as whether it has prompts. These follow
     from the method and the model, so only the override that chooses the model is applied.
     """
-    model_choice = {"backbone.name": changes["backbone.name"]} if "backbone.name" in changes else {}
+    model_choice = (
+        {"backbone.name": overrides["backbone.name"]} if "backbone.name" in overrides else {}
+    )
     try:
-        return make(model_choice, [])  # With a `spare` list, unused overrides are not errors.
+        return make_run(model_choice, [])  # With a `spare` list, unused overrides are not errors.
     except ConfigError:
         # Some models, such as language models, are valid only with a suitable dataset and task.
         model_and_data = {
             key: value
-            for key, value in changes.items()
+            for key, value in overrides.items()
             if key.startswith(MODEL_INPUT_PREFIXES) and not is_legacy_key(key)
         }
-        return make(model_and_data, [])
+        return make_run(model_and_data, [])
 
 
-def _overrides_whole_component(changes: Settings) -> bool:
+def _overrides_whole_component(overrides: Settings) -> bool:
     """Return whether an override replaces a component as a whole, as merge="ot" does.
 
     The first release could only override single settings, as in {"merge.name": "ot"}, so such a
     call comes from a newer program.
     """
     component_names = settings.UNIVERSAL_SETTINGS.keys()  # "data", "local", "merge" and so on
-    return not changes.keys().isdisjoint(component_names)
+    return not overrides.keys().isdisjoint(component_names)
 
 
 def replace(

@@ -5,8 +5,16 @@ algorithm with two settings, `rule` and `accept`, which the single setting `clus
 replaced. Two further settings, `split` and `order`, exist in both forms.
 
 `to_old_settings` and `to_current_settings` convert between the two forms. The other functions apply
-them wherever the old form still occurs: in overrides, stored settings, run IDs, attributes and
-result tables.
+them wherever the old form still occurs:
+
+    overrides               `translate_overrides` and `build`
+    stored components       `part`
+    run IDs                 `content`
+    config.regime.rule      `attribute`
+    result tables           `columns` (old to current) and `column` (current to old)
+
+`build`, `part` and `content` are adapters: the decorator `@backward_compatible` calls each in place
+of a function of `fedscale.config`, and passes that function as `original`.
 """
 
 from __future__ import annotations
@@ -16,7 +24,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from fedscale.part import ConfigError
+from fedscale.part import ConfigError, Part
 
 _REMOVED_SETTINGS = ("rule", "accept")
 _KEPT_SETTINGS = ("split", "order")
@@ -58,10 +66,10 @@ def to_old_settings(now: Mapping[str, Any]) -> dict[str, Any]:
     return old
 
 
-def _best_fitting_pair(now: Mapping[str, Any]) -> tuple[str, str]:
-    """Return the old (rule, accept) that expresses most of the current settings `now`.
+def _best_fitting_pair(current: Mapping[str, Any]) -> tuple[str, str]:
+    """Return the old (rule, accept) that expresses most of the `current` settings.
 
-    An entry of `EQUIVALENTS` fits if `now` has every choice that the entry makes. For example,
+    An entry of `EQUIVALENTS` fits if `current` has every choice that the entry makes. For example,
     clustering=paper split=cut order=cure fits two kinds of entry:
 
         ("paper", "cut", "cure")            makes three choices
@@ -72,11 +80,11 @@ def _best_fitting_pair(now: Mapping[str, Any]) -> tuple[str, str]:
     most_choices_first = sorted(EQUIVALENTS, key=lambda pair: EQUIVALENTS[pair].count("by_rule"))
     for pair in most_choices_first:
         implied = _implied_settings(EQUIVALENTS[pair])
-        if all(now.get(name) == value for name, value in implied.items()):
+        if all(current.get(name) == value for name, value in implied.items()):
             return pair
     raise AssertionError(
-        f"the SSD-FL clustering settings {now} are missing from the table that maps them to the "
-        "settings of older releases; this is a bug in fedscale, so please report it"
+        f"the SSD-FL clustering settings {current} are missing from the table that maps them to "
+        "the settings of older releases; this is a bug in fedscale, so please report it"
     )
 
 
@@ -123,12 +131,6 @@ def translate_overrides(own: Mapping[str, Any], settings: Mapping[str, Any]) -> 
     return others | translated
 
 
-# The functions `build`, `part` and `content` are adapters for three functions of `fedscale.config`:
-# those that build a run, rebuild a stored component, and list the content of a run's ID. The
-# decorator `@backward_compatible` calls the adapter instead, and passes that function as
-# `original`.
-
-
 def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
     """Build a run configuration, translating SSD-FL's removed clustering settings.
 
@@ -143,30 +145,31 @@ def build(original: Any, values: Any, typed: Any, spare: Any = None) -> Any:
     if typed.keys().isdisjoint(REMOVED_KEYS):
         return original(values, typed, spare)
 
-    from fedscale.config.settings import find_component_class
-    from fedscale.regimes.base import Regime
     from fedscale.regimes.ssdfl.cycles import SSDFL
 
-    # The user may override the protocol with an object, a class or a name.
-    regime = typed.get("regime", values["regime"])
-    if isinstance(regime, Regime):
-        chosen = type(regime)
-    else:  # A name or a class has no settings, so the base configuration supplies them.
-        chosen = regime
-        regime = values["regime"]
-    name_or_class = typed.get("regime.name", chosen)
-    # `find_component_class` looks up a name, and returns a subclass of `Regime` unchanged.
-    protocol_class = find_component_class(Regime, name_or_class)
-    if not issubclass(protocol_class, SSDFL):
+    regime_class, regime = _selected_regime(values["regime"], typed)
+    if not issubclass(regime_class, SSDFL):
         return original(values, typed, spare)
     # A custom subclass may have settings of its own with the removed names.
-    if any(name in protocol_class.model_fields for name in _REMOVED_SETTINGS):
+    if any(name in regime_class.model_fields for name in _REMOVED_SETTINGS):
         return original(values, typed, spare)
 
     # If the overrides switch to SSD-FL from another protocol, `regime` has no clustering settings,
     # and the defaults apply.
     current = {name: getattr(regime, name, default) for name, default in DEFAULT_CLUSTERING.items()}
     return original(values, _translate_regime_keys(current, typed), spare)
+
+
+def _selected_regime(base_regime: Part, overrides: Mapping[str, Any]) -> tuple[type[Part], Part]:
+    """Return the protocol class that a run will have, and the component that has its settings."""
+    from fedscale.config.settings import find_component_class
+    from fedscale.regimes.base import Regime
+
+    choice = overrides.get("regime", base_regime)  # an object, a class or a name
+    if isinstance(choice, Regime):
+        return find_component_class(Regime, overrides.get("regime.name", type(choice))), choice
+    # A name or a class has no settings, so the base configuration supplies them.
+    return find_component_class(Regime, overrides.get("regime.name", choice)), base_regime
 
 
 def _translate_regime_keys(
@@ -220,11 +223,6 @@ def content(original: Any, run: Any) -> dict[str, Any]:
         del result["regime.clustering"]
         result |= {f"regime.{name}": value for name, value in to_old_settings(current).items()}
     return result
-
-
-# The remaining functions serve older programs and stored results. `attribute` answers a read of
-# `config.regime.rule`, `columns` translates an old result table, and `column` derives an old column
-# from a current table.
 
 
 def attribute(part: Any, name: str) -> Any:

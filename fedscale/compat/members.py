@@ -5,7 +5,9 @@ the prefix of their keys. When a user defines a subclass, `legacy_members` handl
 
 - The class may override a member under its earlier name, such as `serve` for `finalize`. See
   `_link_overrides`.
-- The class may have a field whose name fedscale has since given to a method or setting. See
+- The class may have a field whose name fedscale has since given to a method or setting. For
+  example, it has the setting `display_name: str`, and all components now have a property of that
+  name. The class's own methods must still get the setting, and fedscale must get the property. See
   `_separate_custom_fields`.
 
 `is_neutral_addition` keeps the run IDs of earlier releases valid when a component gains a setting.
@@ -81,41 +83,41 @@ def is_builtin_class(kind: type) -> bool:
 
 def _link_overrides(cls: Any) -> None:
     """Make a custom class's overrides of renamed members work under either name."""
-    for name, earlier in earlier_names(cls):  # the current and earlier name of each renamed member
+    for name, earlier_name in earlier_names(cls):
         # fedscale calls most members by their current name, such as `ignored_settings`. An
         # override of the earlier name, `idle`, already works, and needs only a deprecation warning.
         is_called_by_current_name = name not in UNRESERVED
         if is_called_by_current_name:
-            if earlier in vars(cls):
-                warn_once(f"{cls.__name__}.{earlier} is now called {name}")
+            if earlier_name in vars(cls):
+                warn_once(f"{cls.__name__}.{earlier_name} is now called {name}")
             continue
 
         # The hooks in `UNRESERVED` have current names that an older custom class may use for
         # something else. fedscale therefore still calls them by their earlier names, such as
         # `serve` for `finalize`. An override of `finalize` has to be copied to `serve`.
-        override = _override_of_current_name(cls, name, earlier)
+        override = _override_of_current_name(cls, name, earlier_name)
         if override is _MISSING:
             continue
         if _is_helper(cls, name):
             warn_once(
                 f"{cls.__name__} uses self.{name} itself, so fedscale treats it as a helper; "
-                f"rename it, or call it {earlier} if it should override the base class's"
+                f"rename it, or call it {earlier_name} if it should override the base class's"
             )
         else:
             # `earlier_value` returns a method unchanged. It matters only for the class attribute
             # `target_type`, whose values were renamed too: "multiclass" was once "classes".
-            setattr(cls, earlier, earlier_value(override))
+            setattr(cls, earlier_name, earlier_value(override))
 
 
-def _override_of_current_name(cls: Any, name: str, earlier: str) -> Any:
+def _override_of_current_name(cls: Any, name: str, earlier_name: str) -> Any:
     """Return the member that overrides a hook only under its current `name`, or `_MISSING`.
 
     For example, the result is a custom class's `finalize`, unless that class also defines `serve`.
     """
     # `owner` is the most derived class that defines either name. If it has the earlier name, there
     # is nothing to copy. This includes a built-in `owner`, which has that name as an alias.
-    owner = next(base for base in cls.__mro__ if name in vars(base) or earlier in vars(base))
-    if earlier in vars(owner):
+    owner = next(base for base in cls.__mro__ if name in vars(base) or earlier_name in vars(base))
+    if earlier_name in vars(owner):
         return _MISSING
     if name in cls.model_fields:  # The class uses the name for a setting, not for the hook.
         return _MISSING
@@ -145,9 +147,15 @@ def _reads_own_attribute(cls: type, name: str) -> bool:
     )
 
 
-# For example, an older custom class may have the setting `display_name: str`, and fedscale has
-# since given all components a property of that name. The class's own methods must still get the
-# setting, and fedscale must get the property. The descriptor thus checks which code reads the name.
+def _separate_custom_fields(cls: Any) -> None:
+    """Install a `CustomField` for each field of the class that clashes with a built-in member."""
+    # `model_fields` includes inherited fields. Intersecting it with the class's own annotations
+    # leaves the fields that this class declares.
+    for name in cls.model_fields.keys() & inspect.get_annotations(cls).keys():
+        if _collides(cls, name):
+            setattr(cls, name, CustomField(name))
+
+
 class CustomField:
     """Descriptor that resolves a name clash between a user's field and a built-in attribute.
 
@@ -193,15 +201,6 @@ def _builtin_member(cls: type, name: str) -> Any:
     if name in UNRESERVED:
         return _MISSING
     return member.value  # This is the method or attribute that the descriptor wraps.
-
-
-def _separate_custom_fields(cls: Any) -> None:
-    """Install a `CustomField` for each field of the class that clashes with a built-in member."""
-    # `model_fields` includes inherited fields. Intersecting it with the class's own annotations
-    # leaves the fields that this class declares.
-    for name in cls.model_fields.keys() & inspect.get_annotations(cls).keys():
-        if _collides(cls, name):
-            setattr(cls, name, CustomField(name))
 
 
 def _collides(cls: Any, name: str) -> bool:

@@ -101,11 +101,11 @@ def match_older_runs(
 
 
 def _find_older_runs(
-    planned: Collection[RunConfig], stored: Any
+    planned: Collection[RunConfig], stored_runs: Any
 ) -> Iterator[tuple[RunConfig, _OlderId]]:
     """Yield each planned run that is stored only under an older ID, together with that ID."""
-    stored_ids = set(stored["run_id"])
-    unplanned_rows = stored[~stored["run_id"].isin([run.run_id for run in planned])]
+    stored_ids = set(stored_runs["run_id"])
+    unplanned_rows = stored_runs[~stored_runs["run_id"].isin([run.run_id for run in planned])]
     unmatched_ids = set(unplanned_rows["run_id"])
     if not unmatched_ids:
         return
@@ -117,10 +117,11 @@ def _find_older_runs(
     # hashes are computed only if a stored run has one.
     tries_source_hashes = any(map(_has_source_hash, unplanned_rows["config"]))
     for run in missing_runs:
-        for older in _older_ids(run, tries_source_hashes):
-            if older.run_id in unmatched_ids:
-                unmatched_ids.remove(older.run_id)  # A stored run matches at most one planned run.
-                yield run, older
+        for older_id in _older_ids(run, tries_source_hashes):
+            if older_id.run_id in unmatched_ids:
+                # A stored run matches at most one planned run.
+                unmatched_ids.remove(older_id.run_id)
+                yield run, older_id
                 break
 
 
@@ -136,11 +137,11 @@ def _older_ids(run: RunConfig, tries_source_hashes: bool) -> Iterator[_OlderId]:
     """Yield the IDs that older releases may have given to this run, fewest old defaults first."""
     content = run.content()
     fix_labels = {key for key, value in content.items() if str(value).startswith(CORRECTION_PREFIX)}
-    for defaults, settings in _older_contents(run, content, tries_source_hashes):
-        yield _OlderId(run_id_of(settings), defaults, predates_fix=False)
+    for old_defaults, older_content in _older_contents(run, content, tries_source_hashes):
+        yield _OlderId(run_id_of(older_content), old_defaults, predates_fix=False)
         if fix_labels:
-            before_fixes = _without(settings, fix_labels)
-            yield _OlderId(run_id_of(before_fixes), defaults, predates_fix=True)
+            before_fixes = _without(older_content, fix_labels)
+            yield _OlderId(run_id_of(before_fixes), old_defaults, predates_fix=True)
 
 
 def _older_contents(
@@ -220,8 +221,8 @@ def _is_equivalent(run: RunConfig, defaults: dict[str, Any]) -> bool:
     if defaults.keys() != {"graph.connect"} or run.graph.resample:
         return False
     # `graph.connect` only says how to treat a disconnected graph, so it has no effect otherwise.
-    old = run.replace(defaults)
-    return bool(nx.is_connected(old.graph.network(old)))
+    old_run = run.replace(defaults)
+    return bool(nx.is_connected(old_run.graph.network(old_run)))
 
 
 def _adopt(root: str, sweep: str, old_id: str, run: RunConfig) -> None:
@@ -254,17 +255,19 @@ def _read_tables(system: Any, folder: str, run_id: str) -> dict[str, Any]:
     if pack:
         return packs.read_pack(listing, pack)
     tables = {}
-    for table in packs.ORDER:  # the names of the tables, with "runs" last
-        if run_files := without_overlaps(listing.run_files[table], [run_id]):
-            parts = [read_file(system, table, file) for file in run_files]
-            tables[table] = concatenate_tables(parts)
+    for table_name in packs.ORDER:  # "runs" comes last.
+        if run_files := without_overlaps(listing.run_files[table_name], [run_id]):
+            file_tables = [read_file(system, table_name, file) for file in run_files]
+            tables[table_name] = concatenate_tables(file_tables)
     return tables
 
 
 def _why_not_reused(older: _OlderId) -> str:
     """Return the end of the message about stored runs that are similar but are not reused."""
-    keys = " ".join(f"{key}={value}" for key, value in older.defaults.items())
+    settings = " ".join(f"{key}={value}" for key, value in older.defaults.items())
     if not older.predates_fix:
-        return f"differ only in a default that has changed; to reuse or resume them, add: {keys}"
-    advice = f"; for their old defaults, add: {keys}" if keys else ""
+        return (
+            f"differ only in a default that has changed; to reuse or resume them, add: {settings}"
+        )
+    advice = f"; for their old defaults, add: {settings}" if settings else ""
     return f"predate a correction that affects their results and are trained again{advice}"

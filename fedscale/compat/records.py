@@ -159,31 +159,32 @@ def _start_time(system: fs.FileSystem, file: RunFile) -> str:
     return str(read_file(system, "runs", file)["start"][0].as_py())
 
 
-def _write_rows(listing: Listing, old_id: str, row: Mapping[str, Any], run: RunConfig) -> None:
+def _write_rows(
+    listing: Listing, old_id: str, stored_row: Mapping[str, Any], run: RunConfig
+) -> None:
     """Copy the result tables stored under the run ID `old_id` to the current ID of `run`.
 
-    `row` is the run's row in the `runs` table. That table is written last, so an interrupted copy
-    does not count as a stored run.
+    `stored_row` is the run's row in the `runs` table. That table is written last, so an interrupted
+    copy does not count as a stored run.
     """
     tables = dict[str, pa.Table]()
     system = listing.system
     # `packs.ORDER` has the names of all tables and ends with `runs`, which is handled below.
-    for table in packs.ORDER[:-1]:
+    for table_name in packs.ORDER[:-1]:
         # This selects the run's files, leaving out those whose rounds another file contains.
-        own_files = without_overlaps(listing.run_files[table], [old_id])
+        own_files = without_overlaps(listing.run_files[table_name], [old_id])
         if own_files:
-            parts = [read_file(system, table, file) for file in own_files]
-            tables[table] = concatenate_tables(parts)
-    # `run_row` is a table with one row.
-    run_row = update_run_row(row, method=run.method, config=run.json_text())
+            file_tables = [read_file(system, table_name, file) for file in own_files]
+            tables[table_name] = concatenate_tables(file_tables)
+    runs_table = update_run_row(stored_row, method=run.method, config=run.json_text())
     # Keep the old columns for programs that read the Parquet files directly.
     for name in settings.RENAMED | settings.OLD_SELECTORS:
-        if row.get(name) is not None:
-            run_row = run_row.append_column(name, pa.array([row[name]]))
+        if stored_row.get(name) is not None:
+            runs_table = runs_table.append_column(name, pa.array([stored_row[name]]))
     folder = f"{listing.folder}/{LIVE}/{run.run_id}"
     # `unpack_run` writes the rows of the run `old_id` into `folder`, as one file per table. In
     # these files, the run ID is replaced by `name`.
-    packs.unpack_run(system, folder, old_id, {**tables, "runs": run_row}, name=run.run_id)
+    packs.unpack_run(system, folder, old_id, {**tables, "runs": runs_table}, name=run.run_id)
 
 
 ENTRIES = {
@@ -215,10 +216,10 @@ def _move_checkpoint(root: str, sweep: str, old_id: str, run: RunConfig) -> None
     # Adam calls its first moment "m", and the other optimizers call their momentum buffer "b".
     first_moment = "m" if run.optimizer and run.optimizer.display_name == "adam" else "b"
     # With `carry`, clients keep their optimizer's state, named "kept.…", between rounds.
-    carried = run.optimizer is not None and run.optimizer.carry
+    keeps_optimizer_state = run.optimizer is not None and run.optimizer.carry
     payload = {}
     for name, value in saved.payload.items():
-        if name.startswith("kept.") and not carried:
+        if name.startswith("kept.") and not keeps_optimizer_state:
             continue  # This state would be reset anyway.
         payload[_current_tensor_name(name, first_moment)] = value
     checkpoint.write(root, sweep, run.run_id, replace(saved, payload=payload))
@@ -236,22 +237,24 @@ def _upgrade_search(search: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored hyperparameter search with old setting keys replaced by current ones."""
     if not _is_old_search(search):
         return dict(search)
-    about = search["about"]
-    # `about` mixes the settings of the search with those of its runs.
+    stored_settings = search["about"]  # those of the search and those of its runs
     search_keys = ("metric", "seeds", "mode", "space")
     run = upgrade_configuration(
-        {key: value for key, value in about.items() if key not in search_keys}
+        {key: value for key, value in stored_settings.items() if key not in search_keys}
     )
-    space = {settings.current_key(key): axis for key, axis in about["space"].items()}
+    space = {settings.current_key(key): axis for key, axis in stored_settings["space"].items()}
     # An "ask" event holds the hyperparameters that were proposed for a trial.
     events = [
         [kind, number, settings.translate_keys(value) if kind == "ask" else value]
         for kind, number, value in search["events"]
     ]
-    search_settings = {key: about[key] for key in search_keys} | {"space": space}
+    search_settings = {key: stored_settings[key] for key in search_keys} | {"space": space}
     # `run.content()` returns the settings that determine a run's results. The stored "seed" is that
     # of the search's sampler, and is kept.
-    return {"about": {**run.content(), **search_settings, "seed": about["seed"]}, "events": events}
+    return {
+        "about": {**run.content(), **search_settings, "seed": stored_settings["seed"]},
+        "events": events,
+    }
 
 
 def skip_completed(original: Any, plan: Any, console: Any) -> Any:

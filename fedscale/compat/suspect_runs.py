@@ -30,50 +30,54 @@ def reuse_warnings(planned: Collection[RunConfig], stored: Any) -> list[str]:
     """
     # A run's package versions and warnings show which release started it.
     provenances = stored.reindex(columns=["versions", "warnings"]).to_numpy()
-    lines = []
+    warnings = []
     for release in sorted({correction.release for correction in CORRECTIONS}):
         is_old = [started_before(release, *provenance) for provenance in provenances]
-        old = stored.loc[is_old]
-        found = set(_affected_runs(release, planned, old))  # Pairs of (run ID, cause)
-        if not found:
+        older_runs = stored.loc[is_old]
+        affected = set(_affected_runs(release, planned, older_runs))  # Pairs of (run ID, cause)
+        if not affected:
             continue
-        run_ids = sorted({run_id for run_id, _ in found})
-        causes = {cause for _, cause in found}
-        ordered = [correction.cause for correction in CORRECTIONS if correction.cause in causes]
-        lines.append(_format_warning(release, run_ids, ordered))
-    return lines
+        run_ids = sorted({run_id for run_id, _ in affected})
+        causes = {cause for _, cause in affected}
+        ordered_causes = [
+            correction.cause for correction in CORRECTIONS if correction.cause in causes
+        ]
+        warnings.append(_format_warning(release, run_ids, ordered_causes))
+    return warnings
 
 
 def _affected_runs(
-    release: str, planned: Collection[RunConfig], old: Any
+    release: str, planned: Collection[RunConfig], older_runs: Any
 ) -> Iterator[tuple[str, str]]:
     """Yield (run ID, cause) for the stored runs that a correction in `release` may affect.
 
-    `old` is a DataFrame with one row for each stored run from before that release.
+    `older_runs` is a DataFrame with one row for each stored run from before that release.
     """
-    if old.empty:
+    if older_runs.empty:
         return
     corrections = [correction for correction in CORRECTIONS if correction.release == release]
     # Two conditions concern only the stored runs, so they are evaluated before the loop. Each gives
     # one bool per stored run, or a single bool for all of them.
-    is_susceptible = {correction: correction.may_affect_stored(old) for correction in corrections}
+    is_susceptible = {
+        correction: correction.may_affect_stored(older_runs) for correction in corrections
+    }
     relevant = [correction for correction in corrections if np.any(is_susceptible[correction])]
     has_setting = {
-        correction: _has_setting(old, correction.required_setting) for correction in relevant
+        correction: _has_setting(older_runs, correction.required_setting) for correction in relevant
     }
     for run in planned:
         applicable = [correction for correction in relevant if correction.may_affect(run)]
         if not applicable:
             continue
         # The following masks have one entry per stored run.
-        has_same_components = _has_same_components(old, run)
-        is_same_run = old["run_id"].eq(run.run_id)
+        has_same_components = _has_same_components(older_runs, run)
+        is_same_run = older_runs["run_id"].eq(run.run_id)
         for correction in applicable:
             # The sweep may reuse the planned run itself, or a similar one, such as a shorter run.
             # A similar run counts only if it has the setting that the bug needs.
             is_similar_run = has_same_components & has_setting[correction]
             is_affected = (is_same_run | is_similar_run) & is_susceptible[correction]
-            for run_id in old.loc[is_affected, "run_id"]:
+            for run_id in older_runs.loc[is_affected, "run_id"]:
                 yield run_id, correction.cause
 
 
