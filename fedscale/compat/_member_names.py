@@ -199,13 +199,13 @@ def with_earlier_names(cls: Definition) -> Definition:
     """Decorate a dataclass so that it also has the earlier names of its members and arguments."""
     # `Definition` is a type variable, for which mypy would not allow replacing `__init__`.
     untyped: Any = cls
-    names = dict(earlier_names(untyped))
-    for name, earlier in names.items():
+    earlier_name_of = dict(earlier_names(untyped))
+    for name, earlier in earlier_name_of.items():
         member = vars(untyped).get(name)
         # A method simply gets a second name, whereas a field needs a property that forwards to it.
         alias = member if inspect.isfunction(member) else _forwarding_property(name)
         setattr(untyped, earlier, alias)
-    untyped.__init__ = _with_earlier_keywords(untyped.__init__, names)
+    untyped.__init__ = _with_earlier_keywords(untyped.__init__, earlier_name_of)
     return cls
 
 
@@ -216,14 +216,11 @@ def _forwarding_property(name: str) -> property:
     )
 
 
-def _with_earlier_keywords(function: Any, names: Mapping[str, str]) -> Callable[..., Any]:
-    """Wrap a function so that it accepts the earlier names of its arguments, if it has any.
-
-    `names` maps current names to earlier ones.
-    """
+def _with_earlier_keywords(function: Any, earlier_name_of: Mapping[str, str]) -> Callable[..., Any]:
+    """Wrap a function so that it accepts the earlier names of its arguments, if it has any."""
     # A code object lists the names of the function's arguments before those of its other locals.
     arguments = function.__code__.co_varnames[: function.__code__.co_argcount]
-    current_name_of = {names[name]: name for name in arguments if name in names}
+    current_name_of = {earlier_name_of[name]: name for name in arguments if name in earlier_name_of}
     if not current_name_of:
         return function
 

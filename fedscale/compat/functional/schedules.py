@@ -130,35 +130,41 @@ def server_steps(
     without training, in which they send them again for the final model. With `serve`, the server
     trains a final model after the very last round.
     """
-    clients = len(samples)
-    total = rounds + 1 if restat else rounds
+    num_clients = len(samples)
+    last_round = rounds + 1 if restat else rounds
     if average not in ("samples", "uniform", "none"):
         raise ValueError(
             f"regime.average={average}: unknown weighting of client models; use samples, uniform "
             "or none"
         )
-    sizes = np.asarray(samples, dtype=np.float64) if average == "samples" else np.ones(clients)
-    if not sizes.sum() > 0:
+    client_weights = (
+        np.asarray(samples, dtype=np.float64) if average == "samples" else np.ones(num_clients)
+    )
+    if not client_weights.sum() > 0:
         raise ValueError(
             "samples: all sample counts are zero, so the clients cannot be weighted; at least one "
             "client must have training samples"
         )
     # All clients receive the server's average, so all rows of the mixing matrix are equal. Without
     # averaging, the identity matrix leaves each client its own model.
-    weights = np.eye(clients) if average == "none" else np.tile(sizes / sizes.sum(), (clients, 1))
+    weights = (
+        np.eye(num_clients)
+        if average == "none"
+        else np.tile(client_weights / client_weights.sum(), (num_clients, 1))
+    )
     return (
         ScheduledRound(
             round=round,
             phase="restat" if round > rounds else "server",
-            active=np.ones(clients, dtype=bool),
+            active=np.ones(num_clients, dtype=bool),
             train=train and round <= rounds,
             weights=weights,
-            measure=round % eval_every == 0 or round == total,
+            measure=round % eval_every == 0 or round == last_round,
             statistics=statistics and round >= rounds,
-            serve=serve and round == total,
-            messages=0 if average == "none" else clients,
+            serve=serve and round == last_round,
+            messages=0 if average == "none" else num_clients,
         )
-        for round in _round_numbers(start_round, total, eval_every)
+        for round in _round_numbers(start_round, last_round, eval_every)
     )
 
 
