@@ -39,14 +39,14 @@ class _ConstantBuffer(NamedTuple):
 class ClientModule:
     """A real module that holds the weights of one client at a time."""
 
-    def __init__(self, module: nn.Module, keys: Mapping[str, str], shared: set[int]) -> None:
+    def __init__(self, module: nn.Module, paths: Mapping[str, str], shared_ids: set[int]) -> None:
         """Wrap a newly built module.
 
         Args:
             module: the module, which `load` later fills with a client's weights.
-            keys: maps each payload name to the path of its tensor in the module, such as `fc.bias`.
-            shared: the `id` of each object that this module shares with other modules, such as a
-                pretrained weight. These objects are left out when the module is restored.
+            paths: maps each payload name to its tensor's path in the module, such as `fc.bias`.
+            shared_ids: the `id` of each object that this module shares with other modules, such as
+                a pretrained weight. These objects are left out when the module is restored.
         """
         self.module = module
         # A subclass of `PlainPath` may record here which training or eval mode it has last set, so
@@ -56,7 +56,7 @@ class ClientModule:
         # A slot is the layer and the attribute name that hold a payload entry. The tensor itself is
         # looked up at each use, because a model may assign a new tensor to a buffer.
         self._slots: dict[str, tuple[nn.Module, str]] = {}
-        for name, path in keys.items():
+        for name, path in paths.items():
             layer_path, _, attribute = path.rpartition(".")
             self._slots[name] = module.get_submodule(layer_path), attribute
         client_tensors = Payload({name: getattr(*slot) for name, slot in self._slots.items()})
@@ -85,7 +85,7 @@ class ClientModule:
         ]
 
         # This saves the module's Python state, such as counters and lists, for `PlainPath.open`.
-        self.snapshot = Snapshot(module, shared)
+        self.snapshot = Snapshot(module, shared_ids)
 
     def load(self, payload: Mapping[str, Tensor], row: int) -> None:
         """Copy the parameters and buffers in one row of `payload` into the module."""

@@ -7,6 +7,9 @@ A learner is the object that computes gradients and predictions for many clients
 `PlainPath` if no faster path applies, and passes it a payload: a dict of named tensors that each
 have one row per client.
 
+To save memory, the faster paths cut a mini-batch into micro-batches of at most `chunk` samples, and
+seed the dropout of each one separately. The plain path draws the same masks.
+
 For each row of the payload, `PlainPath.open` lends a `ClientModule` with that client's weights,
 `backward` or `outputs` runs it, and `ClientModule.store` writes its buffers back to the row.
 """
@@ -40,13 +43,13 @@ class PlainPath:
     each client's module itself, and calls `backward` for every step.
     """
 
-    def __init__(self, learner: Any, keys: Mapping[str, str]) -> None:
-        """Serve `learner`; `keys` maps its payload names to the paths of a module's tensors."""
+    def __init__(self, learner: Any, paths: Mapping[str, str]) -> None:
+        """Serve `learner`; `paths` maps its payload names to the paths of a module's tensors."""
         self.learner = learner  # It provides the `device`, and the `task` for losses and scores.
-        self.keys = dict(keys)
+        self.paths = dict(paths)
         # A subclass may put here the objects that all of its modules share, keyed by their `id`.
         # `open` passes these IDs on to each `ClientModule`.
-        self.shared: dict[int, Any] = {}
+        self.shared_objects: dict[int, Any] = {}
         self._idle: list[ClientModule] = []  # `open` can lend these restored modules again.
 
     def gradients(
@@ -95,7 +98,7 @@ class PlainPath:
                     # rows must replace the module's parameters during the call. The paths start
                     # with "module." because the wrapper `_Call` has the module in that attribute.
                     weights = {
-                        f"module.{self.keys[name]}": value[row]
+                        f"module.{self.paths[name]}": value[row]
                         for name, value in trained.items()
                         if value.requires_grad and torch.is_grad_enabled()
                     }
@@ -113,7 +116,7 @@ class PlainPath:
         inputs: Tensor,
         labels: Tensor,
         batch_size: int,
-        keep: Tensor | None,
+        logits_out: Tensor | None,
         loss_override: Callable[[Tensor, Tensor], Tensor] | None,
     ) -> tuple[Tensor, Tensor]:
         """Evaluate every client on the same samples.
@@ -124,13 +127,13 @@ class PlainPath:
             payload: the clients' parameters and buffers.
             inputs, labels: the samples.
             batch_size: the number of samples per forward pass.
-            keep: if it is given, the logits are written to this tensor, as (clients, samples, …).
-            loss_override: a function to use instead of the method `total`, or None. It takes logits
+            logits_out: an optional tensor (clients, samples, …) to which the logits are written.
+            loss_override: a function to use instead of `summed_loss`, or None. It takes logits
                 and labels with a leading client axis, and returns each client's summed loss.
         """
         device = self.learner.device
         task = self.learner.task
-        clients = len(next(iter(payload.values())))
+        num_clients = len(next(iter(payload.values())))
 
         def scored() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
             """Yield (sample slice, client slice, scores, summed loss) for each batch.
@@ -138,7 +141,7 @@ class PlainPath:
             `collect_scores` assembles these into the result. It expects a leading client axis,
             which has one entry here.
             """
-            for row in range(clients):
+            for row in range(num_clients):
                 with self.open(payload, row) as client:
                     self._seed(0)
                     # With 1 client per pass, this just cuts the samples into batches.
@@ -147,16 +150,16 @@ class PlainPath:
                         y = labels[batch].to(device)
                         self.set_mode(client, training=False, size=len(x))
                         logits = self.forward(client.module, x, training=False)
-                        if keep is not None:
-                            keep[row, batch] = logits.to(keep)
+                        if logits_out is not None:
+                            logits_out[row, batch] = logits.to(logits_out)
                         if loss_override:
                             loss = loss_override(logits[None], y[None])
                         else:
-                            loss = self.total(client.module, logits, y).double()[None]
+                            loss = self.summed_loss(client.module, logits, y).double()[None]
                         yield batch, slice(row, row + 1), task.scores(logits[None], y[None]), loss
 
         with self.keeping_generators():
-            return passes.collect_scores(scored(), clients, len(labels), device)
+            return passes.collect_scores(scored(), num_clients, len(labels), device)
 
     @contextmanager
     def open(self, payload: Mapping[str, Tensor], row: int) -> Iterator[ClientModule]:
@@ -166,7 +169,7 @@ class PlainPath:
         else:
             # The module may be reused for training, even if it is built during an evaluation.
             with torch.inference_mode(mode=False), torch.enable_grad():
-                lent = ClientModule(self.build(), self.keys, shared={*self.shared})
+                lent = ClientModule(self.build(), self.paths, shared_ids={*self.shared_objects})
         lent.load(payload, row)
         yield lent
         # The module is discarded if the `with` block has raised an error, which skips these lines.
@@ -198,40 +201,40 @@ class PlainPath:
             x, y: the inputs and labels of the mini-batch.
             seed: the seed of the dropout masks and of all other random numbers.
             loss: replaces the model's loss, if it is given.
-            chunk: the most samples in one part of the mini-batch; see `part_size`.
+            chunk: the most samples in one micro-batch; see `part_size`.
         """
         for value in client.parameters.values():
             value.grad = None
-        if loss:  # A custom loss may couple the samples, so the batch is one part and one pass.
-            part_size, separate_passes = 0, False
+        if loss:  # A custom loss may couple the samples, so the batch is not divided.
+            micro_batch_size, separate_passes = 0, False
         else:
-            part_size, separate_passes = self.part_size(chunk)
-        pass_size = part_size if separate_passes else len(x)
+            micro_batch_size, separate_passes = self.part_size(chunk)
+        pass_size = micro_batch_size if separate_passes else len(x)
 
-        means = []  # Each pass adds its contribution to the mean loss of the whole batch.
+        loss_shares = []  # Each pass adds its contribution to the mean loss of the whole batch.
         for start in range(0, len(x), pass_size):
             inputs = x[start : start + pass_size]
             labels = y[start : start + pass_size]
             pass_seed = seed + start
             self._seed(pass_seed)
             # Inside `with dropout`, PyTorch's dropout functions draw their masks from `pass_seed`.
-            # `parts` is (samples in this pass, samples per part). A part that starts at sample i of
-            # the mini-batch gets the seed `seed + i`, whether or not it has its own pass.
+            # A micro-batch that starts at sample i of the mini-batch gets the seed `seed + i`,
+            # whether or not it has its own pass.
             # `place` is needed only when several clients run under vmap.
-            dropout = ClientDropout([pass_seed], place=None, parts=(len(inputs), part_size))
+            dropout = ClientDropout([pass_seed], place=None, parts=(len(inputs), micro_batch_size))
             if loss:
                 with dropout:
                     outputs = self.outputs(client, inputs, training=True)
-                mean = loss(outputs, labels)
+                loss_share = loss(outputs, labels)
             else:
                 self.set_mode(client, training=True, size=len(inputs))
                 with dropout:
                     logits = self.forward(client.module, inputs, training=True)
-                mean = self.total(client.module, logits, labels) / len(x)
-            if mean.requires_grad:
-                mean.backward()
-            means.append(mean.detach())
-        return torch.stack(means).sum()
+                loss_share = self.summed_loss(client.module, logits, labels) / len(x)
+            if loss_share.requires_grad:
+                loss_share.backward()
+            loss_shares.append(loss_share.detach())
+        return torch.stack(loss_shares).sum()
 
     def outputs(self, client: ClientModule, x: Tensor, training: bool) -> Outputs:
         """Run a module; return its logits and the features that enter its output layer."""
@@ -288,21 +291,20 @@ class PlainPath:
         """Return the output layer, if there is one."""
         return module.get_submodule("head")
 
-    def total(self, module: nn.Module, logits: Tensor, labels: Tensor) -> Tensor:
+    def summed_loss(self, module: nn.Module, logits: Tensor, labels: Tensor) -> Tensor:
         """Return the loss summed over a batch."""
         total: Tensor = self.learner.task.losses(logits, labels).sum()
         return total
 
     def part_size(self, chunk: int | None) -> tuple[int, bool]:
-        """Return the size of a mini-batch's parts, and whether each part gets its own forward pass.
+        """Return the size of the micro-batches, and whether each gets its own forward pass.
 
-        To save memory, the faster paths cut a mini-batch into parts (micro-batches) of at most
-        `chunk` samples, and seed each part's dropout separately. The plain path must draw the same
-        masks, so a subclass returns the same part size here. For a mini-batch of 10 samples:
+        A subclass returns the size that its learner's faster paths would use. For a mini-batch of
+        10 samples:
 
         - (4, True) gives three forward passes, with 4, 4 and 2 samples.
-        - (4, False) gives one forward pass, with dropout masks drawn in parts of 4, 4 and 2 rows.
-        - (0, False), the default, gives one forward pass with a single part.
+        - (4, False) gives one forward pass, with dropout masks drawn for 4, 4 and 2 samples.
+        - (0, False), the default, gives one forward pass without micro-batches.
         """
         return 0, False
 
@@ -324,8 +326,8 @@ def dropout_seeds(payload: Mapping[str, Tensor]) -> list[int]:
     """Return each client's seed for its next mini-batch, or zeros if `payload` has no seeds."""
     # The payload entry `DRAWS` has one seed per client. Only models that draw random numbers in
     # training, as dropout does, have this entry.
-    clients = len(next(iter(payload.values())))
-    return payload[DRAWS].tolist() if DRAWS in payload else [0] * clients
+    num_clients = len(next(iter(payload.values())))
+    return payload[DRAWS].tolist() if DRAWS in payload else [0] * num_clients
 
 
 def has_global_hooks() -> bool:

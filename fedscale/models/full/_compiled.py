@@ -97,7 +97,11 @@ class CompiledPasses(DirectPasses):
         self.dropout_shapes: list[tuple[int, ...]] | None = None
 
     def _logits(
-        self, params: dict[str, Tensor], buffers: dict[str, Tensor], x: Tensor, keys: list[int]
+        self,
+        params: dict[str, Tensor],
+        buffers: dict[str, Tensor],
+        x: Tensor,
+        dropout_seeds: list[int],
     ) -> tuple[Tensor, list[Factors]]:
         """Return one client's logits for the batch `x`, and an empty list.
 
@@ -108,30 +112,34 @@ class CompiledPasses(DirectPasses):
         Args:
             params, buffers: the client's own tensors, with which the module runs.
             x: the client's mini-batch.
-            keys: [seed] with the client's dropout seed, or [] if the model has no dropout.
+            dropout_seeds: a list with the client's seed, or [] if the model has no dropout.
         """
         # A batch of another size would need another compilation, so it runs uncompiled.
         if len(x) != self.batch_size:
             # `ClientDropout` draws the masks from the seed. `place=None` means that the model runs
             # without vmap.
-            with ClientDropout(keys, place=None) if keys else nullcontext():
+            with ClientDropout(dropout_seeds, place=None) if dropout_seeds else nullcontext():
                 return self.network.call(params, buffers, x).logits, []
 
-        if keys and self.dropout_shapes is None:
-            self.dropout_shapes = self._observe_dropout_shapes(params, buffers, x, keys)
+        if dropout_seeds and self.dropout_shapes is None:
+            self.dropout_shapes = self._observe_dropout_shapes(params, buffers, x, dropout_seeds)
         shapes = self.dropout_shapes or []
         # In an uncompiled pass, `ClientDropout` calls its `_noise` once per dropout call. Making
         # the same calls here, in the same order, gives the same random numbers.
-        noise_source = ClientDropout(keys, place=None)
+        noise_source = ClientDropout(dropout_seeds, place=None)
         self.wrapper.noise = [noise_source._noise(shape, x.device) for shape in shapes]
         # Given a `wrapper`, the network calls that instead of calling the module directly.
         return self.network.call(params, buffers, x, wrapper=self.wrapper).logits, []
 
     def _observe_dropout_shapes(
-        self, params: dict[str, Tensor], buffers: dict[str, Tensor], x: Tensor, keys: list[int]
+        self,
+        params: dict[str, Tensor],
+        buffers: dict[str, Tensor],
+        x: Tensor,
+        dropout_seeds: list[int],
     ) -> list[tuple[int, ...]]:
         """Run one uncompiled pass, and return the shape of the noise in each dropout call."""
-        dropout = ClientDropout(keys, place=None)
+        dropout = ClientDropout(dropout_seeds, place=None)
         with dropout, torch.no_grad():
             # The pass must not update the client's buffers, such as BatchNorm's statistics.
             scratch_buffers = {path: value.clone() for path, value in buffers.items()}
@@ -160,9 +168,7 @@ class CompiledPasses(DirectPasses):
 
     def _uses_lora_or_cached_features(self) -> bool:
         """Return whether clients train LoRA adapters, or only the last layer on cached features."""
-        weights_with_adapters = self.network.low
-        trains_on_cached_features = self.network.deep
-        return bool(weights_with_adapters or trains_on_cached_features)
+        return bool(self.network._lora_prefixes or self.network._caches_features)
 
     def _trial_client(self) -> tuple[Any, Tensor, Tensor]:
         """Return the tensors of one trial client, and the inputs and labels of a full batch."""
@@ -178,9 +184,9 @@ class CompiledPasses(DirectPasses):
         first_client = probe.payload.at(slice(1))
         payload = first_client | {DRAWS: torch.tensor([1])}
 
-        # The examples are repeated to fill a batch: three examples give the rows 0, 1, 2, 0, 1, ….
-        rows = torch.arange(self.batch_size, device=learner.device) % len(examples)
-        return payload, examples[rows], probe._trial_labels()[rows]
+        # The examples are repeated to fill a batch: three examples give 0, 1, 2, 0, 1, ….
+        indices = torch.arange(self.batch_size, device=learner.device) % len(examples)
+        return payload, examples[indices], probe._trial_labels()[indices]
 
     def _trial_step_error(self) -> str:
         """Compile the model by taking one trial step; return its error message, or "" if none."""

@@ -92,9 +92,9 @@ class DirectPasses:
         self.together = together
         self.channels_last = channels_last
         self.network: Network = learner.network
-        # `network.buffers` maps the payload name of each buffer to its path in the module.
         self.default_buffers = {
-            path: self.network.module.get_buffer(path) for path in self.network.buffers.values()
+            path: self.network.module.get_buffer(path)
+            for path in self.network._buffer_paths.values()
         }
 
     @classmethod
@@ -107,14 +107,14 @@ class DirectPasses:
         network: Network = learner.network
         if learner.device.type != "cpu" or network._uses_lora_or_bfloat16:
             return None
-        # `entries` maps the payload names of the trained parameters to their paths in the module.
-        trained = (network.module.get_parameter(path) for path in network.entries.values())
-        weights = sum(parameter.numel() for parameter in trained)
+        trained = (network.module.get_parameter(path) for path in network._trained_paths.values())
+        num_weights = sum(parameter.numel() for parameter in trained)
         # `uncut_batches` means that a batch cannot be split or padded, because its samples may
         # interact. It is set for every model whose buffers change in training, as BatchNorm's do.
-        if findings.only_linear and not learner.uncut_batches and weights >= MIN_WEIGHTS_TOGETHER:
+        can_run_together = findings.only_linear and not learner.uncut_batches
+        if can_run_together and num_weights >= MIN_WEIGHTS_TOGETHER:
             return cls(learner, together=True)
-        if weights >= MIN_WEIGHTS_ALONE or _convolves_faster_alone(network):
+        if num_weights >= MIN_WEIGHTS_ALONE or _convolves_faster_alone(network):
             return cls(learner, together=False, channels_last=True)
         return None
 
@@ -139,10 +139,10 @@ class DirectPasses:
                 mini-batch takes only one pass. Every pass updates the parameters at once, so the
                 second part of a split mini-batch would wrongly see the update of the first.
         """
-        clients = len(next(iter(payload.values())))
+        num_clients = len(next(iter(payload.values())))
         scales = {name: -rate for name, rate in rates.items()}
-        block_size = self._block_size(payload, clients)
-        losses = torch.zeros(clients, device=self.learner.device)
+        block_size = self._block_size(payload, num_clients)
+        losses = torch.zeros(num_clients, device=self.learner.device)
         for window in _windows(batches):
             # The window's first step includes every client that participates in the window.
             _, _, first_counts = window[0]
@@ -151,7 +151,7 @@ class DirectPasses:
                 self._train_block(payload, block, window, scales, chunk, losses)
         return losses
 
-    def _block_size(self, payload: Payload, clients: int) -> int:
+    def _block_size(self, payload: Payload, num_clients: int) -> int:
         """Return how many of the clients take the steps of a window before the next ones start."""
         if self.together:
             client_bytes = sum(value[0].nbytes for value in payload.trained.values())
@@ -159,7 +159,7 @@ class DirectPasses:
         # The module `passes` has a pool of threads for backward passes. Several threads need
         # several clients to work on. The results are the same for any block size.
         has_thread_pool = passes._threads != 1
-        return clients if has_thread_pool else 1
+        return num_clients if has_thread_pool else 1
 
     def _train_block(
         self,
@@ -171,28 +171,28 @@ class DirectPasses:
         losses: Tensor,
     ) -> None:
         """Take a window's SGD steps for the clients in `block`, and add to their `losses`."""
-        first = block.start
-        state = payload.at(block)  # These are views, so the steps update `payload` itself.
+        first_client = block.start
+        block_payload = payload.at(block)  # These are views, so the steps update `payload` itself.
         for inputs, labels, counts in window:
             block_counts = counts[block]
             if not block_counts:  # All clients of the block have finished.
                 break
             # `inputs` concatenates the batches of all clients. With the counts [8, 8, 5, 4], the
             # block of clients 2 and 3 has the samples 16:25.
-            start = sum(counts[:first])
+            start = sum(counts[:first_client])
             samples = slice(start, start + sum(block_counts))
-            # `state` is both the model that is differentiated (`payload`) and the destination of
-            # the gradients (`totals`). The `scales` are −lr, so this call takes an SGD step.
+            # The same tensors are both the model that is differentiated and the destination of the
+            # gradients. The `scales` are −lr, so this call takes an SGD step.
             loss = self.add_gradients(
-                totals=state,
+                totals=block_payload,
                 scales=scales,
-                payload=state,
+                payload=block_payload,
                 inputs=inputs[samples],
                 labels=labels[samples],
                 counts=block_counts,
                 chunk=chunk,
             )
-            losses[first : first + len(block_counts)] += loss
+            losses[first_client : first_client + len(block_counts)] += loss
 
     def add_gradients(
         self,
@@ -219,34 +219,37 @@ class DirectPasses:
         losses = torch.zeros(len(counts), device=device)
         groups = self._groups(counts, chunk)
         # This generator runs each forward pass only when `parallel_map` asks for the next item.
-        forward = (self._forward(payload, inputs, labels, counts, group) for group in groups)
+        forward_passes = (self._forward(payload, inputs, labels, counts, group) for group in groups)
         # `learner.random` says whether the model draws random numbers, as dropout does.
         with preserve_rng_state(device, needed=self.learner.random):
-            # `parallel_map` yields `_backward(done)` for each forward pass `done`, in order. If the
-            # worker has a thread pool, up to two later backward passes run during the loop's body.
-            for done, grads in passes.parallel_map(_backward, forward, device, ahead=2):
-                # `rows` has the destinations of this pass's clients, as views of `totals`. In an
-                # SGD step, these are rows of the tensors that hold the later passes' weights too.
-                # Autograd tracks in-place changes per tensor and not per row, so it would reject
-                # those passes. Writing through `.data` bypasses that tracking.
-                rows = {name: totals[name].data[done.clients] for name in scales}
+            # `parallel_map` yields the results of `_backward` in order. If the worker has a thread
+            # pool, up to two later backward passes run during the loop's body.
+            for forward_pass, grads in passes.parallel_map(
+                _backward, forward_passes, device, ahead=2
+            ):
+                # In an SGD step, the destinations are rows of the tensors that hold the later
+                # passes' weights too. Autograd tracks in-place changes per tensor, not per row, so
+                # it would reject those passes. Writing through `.data` bypasses that tracking.
+                destinations = {name: totals[name].data[forward_pass.clients] for name in scales}
                 # `grads` has one gradient per parameter, followed by one per item of `factors`.
-                num_params = len(done.params)
+                num_params = len(forward_pass.params)
 
                 # First add the gradients that autograd has computed, such as those of biases. A
                 # weight that is used only in detached form has the gradient None here.
-                for name, grad in zip(done.params, grads, strict=False):
-                    if grad is not None and name in rows:
-                        rows[name].add_(grad, alpha=scales[name])
+                for name, grad in zip(forward_pass.params, grads, strict=False):
+                    if grad is not None and name in destinations:
+                        destinations[name].add_(grad, alpha=scales[name])
 
                 # Then add the gradients of the detached weights. For a layer y = x · Wᵀ, `x` has
                 # the shape (clients, samples, in), and `grad`, the gradient of y, has the shape
                 # (clients, samples, out). The gradient of W is gradᵀ · x (clients, out, in).
-                for (name, x, _), grad in zip(done.factors, grads[num_params:], strict=True):
-                    if grad is not None and name in rows:
-                        matrix = rows[name].view(len(x), -1, x.shape[-1])
+                for (name, x, _), grad in zip(
+                    forward_pass.factors, grads[num_params:], strict=True
+                ):
+                    if grad is not None and name in destinations:
+                        matrix = destinations[name].view(len(x), -1, x.shape[-1])
                         matrix.baddbmm_(grad.mT, x, alpha=scales[name])
-                losses[done.clients] += done.losses.detach()
+                losses[forward_pass.clients] += forward_pass.losses.detach()
         # The entry `DRAWS` has each client's dropout seed. Adding 1 gives the next step new masks.
         if DRAWS in payload:
             payload[DRAWS] += 1
@@ -267,14 +270,13 @@ class DirectPasses:
         batch_start = 0  # the position of the client's first sample in the concatenated batches
         for client, count in enumerate(counts):
             max_size = count if self.learner.uncut_batches else chunk
-            # `before` is the number of the client's samples in its earlier slices.
-            for before in range(0, count, max_size):
-                size = min(max_size, count - before)
+            for offset in range(0, count, max_size):
+                size = min(max_size, count - offset)
                 joined_width = max(size, group_width)  # the width if this slice joins the group
 
                 # The slice joins the group under three conditions. First, it must be its client's
                 # first slice, because a group has only one slice per client.
-                may_share = self.together and before == 0
+                may_share = self.together and offset == 0
                 # Second, the padded group must still fit into one pass.
                 fits = (len(group) + 1) * joined_width <= chunk
                 # Third, padding must be cheap: the slices are small, or their widths differ by
@@ -289,8 +291,8 @@ class DirectPasses:
                     group_width = size
                 else:
                     group_width = joined_width
-                start = batch_start + before
-                group.append(BatchSlice(client, start, start + size, before))
+                start = batch_start + offset
+                group.append(BatchSlice(client, start, start + size, offset))
             batch_start += count
         if group:
             yield group
@@ -306,22 +308,21 @@ class DirectPasses:
         """Run the forward pass of one group, and update the buffers in `payload`."""
         learner = self.learner
         network = self.network
-        first = group[0].client
-        clients = slice(first, first + len(group))
+        first_client = group[0].client
+        clients = slice(first_client, first_client + len(group))
         # If clients run together, a linear layer gets all their weights, (clients, out, in), which
         # `Kernels` applies client by client. A client that runs alone gets its ordinary (out, in).
-        client_index = clients if self.together else first
+        client_index = clients if self.together else first_client
         params = {
             name: value.detach()[client_index].contiguous().requires_grad_()
             for name, value in payload.trained.items()
         }
 
-        # The buffers are those of client `first`. That suffices because clients run together only
-        # if training leaves their buffers unchanged. `stored` has views of the client's buffers in
-        # the payload, by their paths in the module.
-        stored = {
-            path: payload[name].data[first]
-            for name, path in network.buffers.items()
+        # The first client's buffers suffice, because clients run together only if training leaves
+        # their buffers unchanged. These are views of the payload, by their paths in the module.
+        stored_buffers = {
+            path: payload[name].data[first_client]
+            for name, path in network._buffer_paths.items()
             if name in payload
         }
         # The module needs each buffer in the dtype of its default, which gives three cases:
@@ -329,23 +330,24 @@ class DirectPasses:
         # - The stored dtype differs. `to` returns a copy, which is written back after the pass.
         # - The payload lacks the buffer. The module gets a temporary copy of its default.
         buffers = {
-            path: stored[path].to(default.dtype) if path in stored else default.clone()
+            path: stored_buffers[path].to(default.dtype)
+            if path in stored_buffers
+            else default.clone()
             for path, default in self.default_buffers.items()
         }
 
         x, y = _batch(inputs, labels, group)  # (clients · batch, …) and (clients, batch, …)
         x = learner.ready(x)  # Resize and normalize images.
-        # These are the seeds of the clients' dropout masks, or [] if the model has no dropout.
-        keys = learner._dropout_seeds(payload, group)
+        dropout_seeds = learner._dropout_seeds(payload, group)
         # With a batch of one sample, `set_mode` makes BatchNorm use its running statistics.
         network.set_mode(training=True, batch=y.shape[1])
         with torch.enable_grad():
-            logits, factors = self._logits(params, buffers, x, keys)
+            logits, factors = self._logits(params, buffers, x, dropout_seeds)
             logits = logits.unflatten(0, y.shape[:2])  # (clients, batch, …)
             losses = self._losses(logits, y, group, counts[clients])
 
         # Write back the buffers whose dtype was converted, such as BatchNorm's integer counter.
-        for path, value in stored.items():
+        for path, value in stored_buffers.items():
             if buffers[path] is not value:
                 value.copy_(buffers[path])
         return _Pass(clients, params, factors, losses)
@@ -355,18 +357,21 @@ class DirectPasses:
     ) -> Tensor:
         """Return each client's summed loss in this pass, divided by its batch size in `counts`."""
         # The true sizes of the slices let `network.losses` leave out the padding.
-        sums = self.network.losses(logits, labels, [batch.size for batch in group])
+        sums = self.network.losses(logits, labels, [batch_slice.size for batch_slice in group])
         return sums / passes.to_device(counts, self.learner.device)
 
     def _logits(
-        self, params: dict[str, Tensor], buffers: dict[str, Tensor], x: Tensor, keys: list[int]
+        self,
+        params: dict[str, Tensor],
+        buffers: dict[str, Tensor],
+        x: Tensor,
+        dropout_seeds: list[int],
     ) -> tuple[Tensor, list[Factors]]:
         """Run the module with `Kernels`; return its outputs and the recorded factors."""
         kernels = Kernels(params, self.channels_last)
-        # `ClientDropout` draws each client's masks from its seed in `keys`. Its argument `place` is
-        # needed only under vmap. With None, it takes the batch to be the concatenation of the
-        # clients' equally large batches.
-        with ClientDropout(keys, place=None) if keys else nullcontext():
+        # With `place=None`, `ClientDropout` takes the batch to be the concatenation of the clients'
+        # equally large batches. There are no seeds if the model has no dropout.
+        with ClientDropout(dropout_seeds, place=None) if dropout_seeds else nullcontext():
             outputs = self.network.call(params, buffers, x, kernels)
         return outputs.logits, kernels.factors
 
@@ -376,7 +381,7 @@ def _convolves_faster_alone(network: Network) -> bool:
     channels = {layer.in_channels for layer in network.convolutions}
     if not channels:
         return False
-    activations = network.values  # the number of activations per sample
+    activations = network._activations_per_sample
     has_colour_input = 3 in channels
     if has_colour_input:
         return activations >= MIN_ACTIVATIONS_ALONE_IN_COLOUR
@@ -401,22 +406,25 @@ def _windows(batches: Iterator[Batch]) -> Iterator[list[Batch]]:
 
 def _batch(inputs: Tensor, labels: Tensor, group: list[BatchSlice]) -> tuple[Tensor, Tensor]:
     """Return a pass's inputs (clients · batch, …) and labels (clients, batch, …)."""
-    needs_padding = any(batch.size != group[0].size for batch in group)
+    needs_padding = any(batch_slice.size != group[0].size for batch_slice in group)
     if needs_padding:
         x, y = passes.gather_padded(inputs, labels, group)
         return x.flatten(0, 1), y
-    rows = slice(group[0].start, group[-1].stop)
-    return inputs[rows], labels[rows].unflatten(0, (len(group), -1))
+    samples = slice(group[0].start, group[-1].stop)
+    return inputs[samples], labels[samples].unflatten(0, (len(group), -1))
 
 
-def _backward(done: _Pass) -> tuple[_Pass, Sequence[Tensor | None]]:
-    """Run a backward pass; return the forward pass `done` and its gradients.
+def _backward(forward_pass: _Pass) -> tuple[_Pass, Sequence[Tensor | None]]:
+    """Run a backward pass; return the forward pass and its gradients.
 
     The gradients of its parameters come first, and then those of the outputs in its `factors`.
     """
-    wanted: Any = [*done.params.values(), *(factors.outputs for factors in done.factors)]
+    differentiated: Any = [
+        *forward_pass.params.values(),
+        *(factors.outputs for factors in forward_pass.factors),
+    ]
     # Each client's loss depends only on its own weights, so the sum gives all clients' gradients.
     # Passing ones as `grad_outputs` would do the same, but PyTorch then imports SymPy.
     with torch.enable_grad():
-        total = done.losses.sum()
-    return done, torch.autograd.grad(total, wanted, allow_unused=True)
+        total = forward_pass.losses.sum()
+    return forward_pass, torch.autograd.grad(total, differentiated, allow_unused=True)

@@ -65,8 +65,7 @@ def inspect_model(network: Network, module: nn.Module, inputs: Any) -> Findings:
     # `self.training` from the stand-ins.
     network.set_mode(training=False, batch=batch_size)
     trained = _trained_parameters(network)
-    # `network.head` is set if the model has a known output layer, and `_head_module` is that layer.
-    head = network._head_module if network.head else None
+    head = network._head_module if network._head_path else None
 
     # Clients evaluate in eval mode. They train in training mode, unless they train only the head.
     evaluation = Tracer(module, trained, training=False)
@@ -143,9 +142,8 @@ def _check_loss(loss: object) -> None:
 
 def _trained_parameters(network: Network) -> dict[int, str]:
     """Map the ID of each parameter that clients train to its path, such as "fc.weight"."""
-    # The values of `network.entries` are the paths of the parameters that are trained directly. The
-    # keys of `network.low` are the paths of the weights with LoRA adapters, which count as well.
-    paths = *network.entries.values(), *network.low
+    # A weight with a LoRA adapter counts as trained.
+    paths = *network._trained_paths.values(), *network._lora_prefixes
     return {id(network.module.get_parameter(path)): path for path in paths}
 
 
@@ -156,9 +154,11 @@ def _trace_prediction(
 
     `shape` is the shape of the prediction for one sample.
     """
-    values = tree_map_only(Tensor, lambda x: TensorStandIn(tracer, x.clone(), batched=True), inputs)
+    stand_ins = tree_map_only(
+        Tensor, lambda x: TensorStandIn(tracer, x.clone(), batched=True), inputs
+    )
     # Several inputs become positional or keyword arguments, depending on what `forward` takes.
-    args, kwargs = arguments_for(module, values)
+    args, kwargs = arguments_for(module, stand_ins)
     try:
         with torch.no_grad():
             returned = tracer.call_layer(module, *args, **kwargs)

@@ -50,9 +50,7 @@ def apply_factors(layer: nn.Module) -> None:
 
 def add_adapters(module: nn.Module, network: Network) -> None:
     """Give a new module the LoRA adapters of a run's `network`, which says what clients train."""
-    # `network.low` maps the path of each adapted weight, such as `fc.weight`, to the prefix of its
-    # factors' names in a client's state, such as `lora.fc.weight`.
-    for path, prefix in network.low.items():
+    for path, prefix in network._lora_prefixes.items():
         weight = module.get_parameter(path)
         frozen_a = network.frozen_factors.get(f"{prefix}.a")  # None if A is trained
         if path in network.factored:  # The weight's layer applies A and B in turn.
@@ -62,9 +60,8 @@ def add_adapters(module: nn.Module, network: Network) -> None:
         else:
             merged = MergedLoRA()
             add_factors(merged, weight, network.rank, network.lora, frozen_a)
-            # A tied weight has several paths, which `network.places` maps to one canonical path.
-            # All of them get the same adapter.
-            for place, canonical in network.places.items():
+            # All paths of a tied weight get the same adapter.
+            for place, canonical in network._parameter_slots.items():
                 if canonical == path:
                     merged.attach(module, place)
 
@@ -74,9 +71,8 @@ def tensor_paths(network: Network) -> dict[str, str]:
 
     For example, `lora.fc.weight.a` maps to `fc.lora_A`. Frozen factors are left out.
     """
-    # These two map the names of the ordinary trained parameters and of the buffers to their paths.
-    paths = network.entries | network.buffers
-    for weight_path, prefix in network.low.items():
+    paths = network._trained_paths | network._buffer_paths
+    for weight_path, prefix in network._lora_prefixes.items():
         layer, dot, attribute = weight_path.rpartition(".")
         owner = layer + dot  # This is "" for a weight of the top-level module.
         if weight_path not in network.factored:

@@ -47,6 +47,9 @@ class StackedModules(ModuleFactory):
 
     - `template` recreates the run's initial model, to load a client's weights into it.
     - `build` creates a model whose trained parameters have new random values.
+
+    If only the output layer is trained, the learner may cache the features that enter it. Both
+    methods then build that layer alone, and clients get the features in place of the samples.
     """
 
     def __init__(self, learner: Any) -> None:
@@ -73,21 +76,8 @@ class StackedModules(ModuleFactory):
             return False
         if reason == "fast_paths=false":  # The user has turned the optimizations off.
             return True
-        # A model that cannot be batched is still trusted if its backbone, which is the component of
-        # the configuration that defines it, declares that a forward pass keeps no state.
-        backbone = self.learner.part
-        is_declared_stateless = backbone.pure
-        return not is_declared_stateless
-
-    @property
-    def _uses_cached_features(self) -> bool:
-        """Whether a client's model is only the output layer, whose inputs the learner has cached.
-
-        This optimization applies if only the output layer is trained. The frozen layers then run
-        once for each sample, and clients get the resulting features in place of the samples.
-        """
-        network: Network = self.learner.network
-        return network.deep
+        # A model that cannot be batched is still trusted if its backbone declares it stateless.
+        return not self.learner._backbone.pure
 
     @property
     def copyable(self) -> bool:
@@ -117,18 +107,17 @@ class StackedModules(ModuleFactory):
         Unlike `build`, this method repeats the random draws that created the learner's model, so
         that values outside the state dict, such as random constants, are the same.
         """
-        if self._uses_cached_features:
-            return self._build_head()
         network: Network = self.learner.network
+        if network._caches_features:
+            return self._build_head()
         # The learner builds its model again from the same seed, and makes the frozen parameters
         # share their memory with its own. The lines below decide which parameters get gradients.
         module: nn.Module = self.learner._new_module()
-        trained_paths = network.entries.values()  # such as "fc.weight" and "fc.bias"
+        trained_paths = network._trained_paths.values()  # such as "fc.weight" and "fc.bias"
         for path in trained_paths:
             module.get_parameter(path).requires_grad_()
-        # `_client_paths` has the paths of all tensors of which each client has its own copy.
         _freeze_shared_parameters(module, network._client_paths)
-        return self._prepared(module, network.head, persist_buffers=True)
+        return self._prepared(module, network._head_path, persist_buffers=True)
 
     def build(self, **factory_arguments: Any) -> nn.Module:
         """Return a model with new random values for the weights that clients train.
@@ -138,38 +127,38 @@ class StackedModules(ModuleFactory):
         """
         learner = self.learner
         network: Network = learner.network
-        backbone = learner.part.with_arguments(factory_arguments)
+        backbone = learner._backbone.with_arguments(factory_arguments)
         # `network.train` is the setting `backbone.train`, which is "all", "head" or "lora".
         if factory_arguments and network.train != "all":
             raise ValueError(
                 f"new_model({next(iter(factory_arguments))}=...): with backbone.train="
                 f"{network.train}, all models share one frozen network; set backbone.train=all"
             )
-        if self._uses_cached_features:
+        if network._caches_features:
             return self._build_head()
         module = self._new_random_module(backbone)
 
-        head = network.head  # This is the path of the output layer, or None.
+        head_path = network._head_path
         own_paths = network._client_paths  # Each access returns a new set, which may be changed.
         if factory_arguments:
             # The architecture may differ from the one that `network` describes, so the module
             # itself must tell which tensors are its own, and which layer is its output layer.
             own_paths |= {name for name, value in module.named_parameters() if value.requires_grad}
             own_paths |= dict(module.named_buffers()).keys()
-            head = self._find_head(module)
+            head_path = self._find_head(module)
         # Unlike in `template`, even the frozen tensors of this module are newly initialized.
         # `share_tensors` replaces all tensors outside `own_paths` by those of the learner's module.
         # A black box might change a tensor that is neither a parameter nor a buffer, so with `copy`
         # it gets clones of such tensors.
         share_tensors(module, network.module, own_paths, copy=self._is_black_box)
-        return self._prepared(module, head, persist_buffers=not factory_arguments)
+        return self._prepared(module, head_path, persist_buffers=not factory_arguments)
 
     def _new_random_module(self, backbone: Any) -> nn.Module:
         """Return the model of a backbone component, newly initialized, on the learner's device."""
         learner = self.learner
-        # `few` is a small batch of preprocessed samples, which gives the model its input shape.
-        # `classes` is its number of outputs, and `weights` are any pretrained weights.
-        module: nn.Module = backbone.new_module(learner.few, learner.classes, learner.weights)
+        module: nn.Module = backbone.new_module(
+            learner._model_inputs, learner.classes, learner.weights
+        )
         # A user may supply the model as a function, a class or a module. `source` is a tuple with
         # that one object, and is empty for a built-in model. A function or class has just drawn new
         # weights, but a module has only been copied, so the copy is reinitialized.
@@ -190,11 +179,11 @@ class StackedModules(ModuleFactory):
         # The state dict keys must be those of the whole model. For the path `classifier.fc`, the
         # layer becomes the child `fc` of a container, which becomes the child `classifier` of a
         # second container.
-        for name in reversed((network.head or "").split(".")):
+        for name in reversed((network._head_path or "").split(".")):
             parent = nn.Sequential()
             parent.add_module(name, module)
             module = parent
-        if network.half:
+        if network._uses_bfloat16:
             use_autocast(module, self.learner.device)
         return module.train()
 
@@ -203,13 +192,13 @@ class StackedModules(ModuleFactory):
         """Return the path of the layer that computes the prediction, or None if there is none."""
         calls: list[tuple[str, Any]] = []  # the path and the output of each layer that has run
 
-        def record(name: str, layer: nn.Module, inputs: object, output: object) -> None:
-            calls.append((name, output))
+        def record(path: str, layer: nn.Module, inputs: object, output: object) -> None:
+            calls.append((path, output))
 
         hooks = [
-            layer.register_forward_hook(partial(record, name))
-            for name, layer in module.named_modules()
-            if name and is_layer(layer)  # It has parameters, and its children have none.
+            layer.register_forward_hook(partial(record, path))
+            for path, layer in module.named_modules()
+            if path and is_layer(layer)  # It has parameters, and its children have none.
         ]
         with preserve_rng_state(self.learner.device):
             outputs = self.call(module.eval(), self.inputs(self.learner.examples))
@@ -218,29 +207,31 @@ class StackedModules(ModuleFactory):
         # Among several outputs, the prediction is found by its name or by its shape per sample.
         logits = select_prediction(outputs, self.learner.network.shape)
         # If the learner's model has no output layer, its variants are treated as having none too.
-        if not self.learner.network.head:
+        if not self.learner.network._head_path:
             return None
         return output_layer_name(calls, outputs, logits)
 
-    def _prepared(self, module: nn.Module, head: str | None, persist_buffers: bool) -> nn.Module:
+    def _prepared(
+        self, module: nn.Module, head_path: str | None, persist_buffers: bool
+    ) -> nn.Module:
         """Apply the run's settings, such as LoRA and the precision, to a new module.
 
-        `head` is the path of the module's output layer, or None if it has none. With
-        `persist_buffers`, the buffers that training changes are included in the state dict, even if
-        the model registered them as non-persistent.
+        `head_path` is None if the module has no output layer. With `persist_buffers`, the buffers
+        that training changes are included in the state dict, even if the model registered them as
+        non-persistent.
         """
         learner = self.learner
         network: Network = learner.network
         if persist_buffers:
-            _make_buffers_persistent(module, network.buffers.values())
-        _mark_output_layer(module, head)
+            _make_buffers_persistent(module, network._buffer_paths.values())
+        _mark_output_layer(module, head_path)
         add_adapters(module, network)  # This does nothing unless the run uses LoRA.
         self._control_modes(module)
-        if network.half:  # The run uses bfloat16.
+        if network._uses_bfloat16:
             use_autocast(module, learner.device)
         if self.channels_last:
             use_channels_last(module)
-        if learner.part.predicts_tokens:
+        if learner._backbone.predicts_tokens:
             # A language model takes the token IDs `args[0]` of shape (batch, length), and predicts
             # each token except the first. It returns all logits of a sample in one row, which this
             # hook reshapes to (batch, length − 1, vocabulary).
@@ -305,9 +296,8 @@ class StackedModules(ModuleFactory):
         logits = self.logits(outputs)
         # The custom loss is a method of the model, so it is called on the model that returned the
         # outputs. The learner's own module stands in if that model is unknown, or if it is only an
-        # output layer on cached features (`deep`), which has no `loss` method.
-        is_only_output_layer = network.deep
-        module = None if is_only_output_layer else model_that_returned(outputs, logits)
+        # output layer on cached features, which has no `loss` method.
+        module = None if network._caches_features else model_that_returned(outputs, logits)
         if module is None:
             module = network.module
         return network.custom_loss(module, logits, y)
@@ -341,12 +331,12 @@ def _make_buffers_persistent(module: nn.Module, paths: Iterable[str]) -> None:
         module.get_submodule(layer_path)._non_persistent_buffers_set.discard(name)
 
 
-def _mark_output_layer(module: nn.Module, head: str | None) -> None:
-    """Set the attribute by which `fs.output_layer` and `fs.features` find the layer at `head`."""
-    if head is None:  # False on the whole model tells them that it has no output layer.
+def _mark_output_layer(module: nn.Module, head_path: str | None) -> None:
+    """Mark the layer at `head_path`, so that `fs.output_layer` and `fs.features` find it."""
+    if head_path is None:  # False on the whole model tells them that it has no output layer.
         setattr(module, OUTPUT_LAYER, False)
     else:
-        setattr(module.get_submodule(head), OUTPUT_LAYER, True)
+        setattr(module.get_submodule(head_path), OUTPUT_LAYER, True)
 
 
 @contextmanager

@@ -58,11 +58,11 @@ class PerceptronPasses(DirectPasses):
         flatten = None
         if isinstance(modules[0], nn.Flatten) and not list(modules[0].children()):
             flatten = modules.pop(0)
-        # `network.entries` maps the payload name of each trained parameter to its path in the
-        # module. `unclaimed` maps the `id` of each such parameter to its payload name, and each
-        # linear layer below claims its parameters by removing them.
+        # `unclaimed` maps the `id` of each trained parameter to its payload name. Each linear layer
+        # below claims its parameters by removing them.
         unclaimed = {
-            id(network.module.get_parameter(path)): name for name, path in network.entries.items()
+            id(network.module.get_parameter(path)): name
+            for name, path in network._trained_paths.items()
         }
         layers: list[_Layer] = []
         for module in modules:
@@ -82,7 +82,7 @@ class PerceptronPasses(DirectPasses):
 
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
         """Run every client's model on one shared batch; return logits (clients, batch, …)."""
-        clients = len(payload[self.layers[0].weight])
+        num_clients = len(payload[self.layers[0].weight])
         block_size = max(MIN_BLOCK_SAMPLES, BLOCK_VALUES // inputs[0].numel())
         block_outputs = []
         for block in inputs.split(block_size):
@@ -90,12 +90,12 @@ class PerceptronPasses(DirectPasses):
             # not flatten. All axes before the features become the rows of one matrix, and `shared`
             # repeats that matrix as (clients, rows, features).
             x = self._features(block)
-            shared = x.reshape(1, -1, x.shape[-1]).expand(clients, -1, -1)
+            shared = x.reshape(1, -1, x.shape[-1]).expand(num_clients, -1, -1)
             block_outputs.append(self._activations(payload, slice(None), shared)[-1])
         extra_axes = x.shape[1:-1]  # These are the same in every block.
-        outputs = torch.cat(block_outputs, 1).view(clients * len(inputs), *extra_axes, -1)
+        outputs = torch.cat(block_outputs, 1).view(num_clients * len(inputs), *extra_axes, -1)
         # `network.logits` converts the module's outputs to float32 logits, with one row per sample.
-        return self.network.logits(outputs).unflatten(0, (clients, len(inputs)))
+        return self.network.logits(outputs).unflatten(0, (num_clients, len(inputs)))
 
     def _features(self, inputs: Tensor) -> Tensor:
         """Return the input of the first linear layer."""

@@ -6,7 +6,7 @@ path, which runs one client at a time on an ordinary module.
 
 The base class `PlainPath` implements that loop. It gets a module from `build`, and copies a
 client's tensors into it. For each batch, it then calls `set_mode`, `forward` for the logits, and
-`total` for the loss. The two subclasses here supply those steps for their kinds of model.
+`summed_loss` for the loss. The two subclasses here supply those steps for their models.
 """
 
 from __future__ import annotations
@@ -55,8 +55,7 @@ def _client_tensor_paths(network: Network) -> dict[str, str]:
         residual    sent.buffers.lora.fc.weight    fc.lora_residual
     """
     paths = tensor_paths(network)  # It has the parameters, buffers and factors, but no residuals.
-    # `network.added` maps each residual's name to its adapter's name, such as `lora.fc.weight`.
-    for residual_name, adapter_name in network.added.items():
+    for residual_name, adapter_name in network._residual_prefixes.items():
         if b_path := paths.get(f"{adapter_name}.b"):
             paths[residual_name] = b_path.removesuffix("lora_B") + "lora_residual"
     return paths
@@ -71,17 +70,16 @@ class NetworkPath(PlainPath):
         self.network: Network = learner.network
         super().__init__(learner, _client_tensor_paths(self.network))
         # Before `PlainPath` reuses a module for another client, it undoes any changes to the
-        # module's Python objects, such as counters and lists. It skips the objects in `shared`.
-        # These are all objects that belong to the learner's own instance, which `reachable` finds.
-        self.shared = reachable(self.network.module)
+        # module's Python objects, such as counters and lists. It must skip those that belong to
+        # the learner's own instance.
+        self.shared_objects = reachable(self.network.module)
 
     def build(self) -> nn.Module:
         """Return a new module in which only the run's trained parameters require gradients."""
         # `_new_module` calls the backbone's factory, and gives the result the run's frozen weights.
         module: nn.Module = self.learner._new_module()
-        # `entries` maps the names of the model's own trained parameters to their paths. The LoRA
-        # factors are added afterwards.
-        trained_paths = set(self.network.entries.values())
+        # The LoRA factors are not among these paths, and are added afterwards.
+        trained_paths = set(self.network._trained_paths.values())
         for path, parameter in module.named_parameters():
             parameter.requires_grad_(path in trained_paths)
         with preserve_rng_state(self.learner.device):
@@ -105,7 +103,7 @@ class NetworkPath(PlainPath):
         network = self.network
         x = self.learner.ready(x)  # Resize and normalize images.
         with (
-            torch.autocast(x.device.type, torch.bfloat16, enabled=network.half),
+            torch.autocast(x.device.type, torch.bfloat16, enabled=network._uses_bfloat16),
             # In evaluation, this disables dropout and seeds any other random numbers.
             network.controlled_randomness(x.device, training),
         ):
@@ -113,10 +111,9 @@ class NetworkPath(PlainPath):
 
     def head(self, module: nn.Module) -> nn.Module | None:
         """Return the output layer, if there is one. `PlainPath` takes its input as the features."""
-        # `network.head` is the path of that layer, or None.
-        return module.get_submodule(self.network.head) if self.network.head else None
+        return module.get_submodule(self.network._head_path) if self.network._head_path else None
 
-    def total(self, module: nn.Module, logits: Tensor, labels: Tensor) -> Tensor:
+    def summed_loss(self, module: nn.Module, logits: Tensor, labels: Tensor) -> Tensor:
         """Return the loss summed over a batch: the module's own if it has one, or the task's."""
         if self.network.loss is None:
             # `losses` takes and returns a leading client axis, which has one entry here.
@@ -125,24 +122,22 @@ class NetworkPath(PlainPath):
         return mean_loss * len(labels)
 
     def part_size(self, chunk: int | None) -> tuple[int, bool]:
-        """Return the size of a mini-batch's chunks, and whether each gets its own forward pass.
+        """Return the size of the micro-batches, and whether each gets its own forward pass.
 
-        To save memory, a learner that runs many clients at once cuts each mini-batch into chunks,
-        and seeds each chunk's dropout separately. `PlainPath` must draw the same dropout masks, so
-        it calls this method before each training step. For a mini-batch of 64 samples:
+        To save memory, a learner that runs many clients at once cuts each mini-batch into
+        micro-batches of at most `chunk` samples, and seeds their dropout separately. `PlainPath`
+        must draw the same masks, so it calls this method before each training step. For a
+        mini-batch of 64 samples:
 
             (0, False)     one pass, with one seed for all 64 samples
-            (16, False)    one pass, in which each 16 samples get the masks of their own chunk
+            (16, False)    one pass, in which each 16 samples get the masks of their micro-batch
             (16, True)     four passes of 16 samples, whose gradients are accumulated
-
-        `chunk` is the chunk size that the caller asks for, or None for the learner's default.
         """
         learner = self.learner
         if learner.uncut_batches:  # Samples interact, as with BatchNorm, so no path cuts the batch.
             return 0, False
         size = chunk or learner._samples_per_pass()  # The default depends on the model and device.
-        backbone = learner.part
         # A backbone that is declared `pure` has no state and treats its samples independently.
         # Only then do separate passes certainly give the same result as a single one.
-        separate_passes = backbone.pure
+        separate_passes = learner._backbone.pure
         return size, separate_passes

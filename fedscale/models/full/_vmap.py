@@ -44,15 +44,16 @@ def vmap_gradients(
     # If one pass holds all clients in order, nothing needs to be gathered or scattered.
     has_all_clients = False
     if len(groups) == 1:
-        has_all_clients = [batch.client for batch in groups[0]] == list(range(len(counts)))
+        clients = [batch_slice.client for batch_slice in groups[0]]
+        has_all_clients = clients == list(range(len(counts)))
     # The generator is lazy, so the forward passes run inside the `with` block below.
-    forward = (
+    forward_passes = (
         _forward(learner, payload, inputs, labels, counts, group, has_all_clients)
         for group in groups
     )
     with preserve_rng_state(learner.device, needed=learner.random):  # for dropout
         # Each result is (the indices of a pass's clients, their gradients, their losses).
-        results = passes.run_backward_passes(forward, learner.device)
+        results = passes.run_backward_passes(forward_passes, learner.device)
         if has_all_clients:
             ((_, grads, losses),) = results
             grads = _writable(grads)
@@ -84,7 +85,7 @@ def _forward(
     `has_all_clients` says that the group consists of all of the payload's clients, in order.
     """
     network: Network = learner.network
-    clients = [batch.client for batch in group]
+    clients = [batch_slice.client for batch_slice in group]
     index = to_device(clients, learner.device)
     params = payload.trained  # the trainable parameters, without buffers and other state
     if not has_all_clients:
@@ -101,15 +102,15 @@ def _forward(
     logits = run_clients(
         network, params, buffers, x, dropout_seeds, one_by_one=learner.one_by_one, kernels=kernels
     ).logits
-    sums = network.losses(logits, y, [batch.size for batch in group])
+    loss_sums = network.losses(logits, y, [batch_slice.size for batch_slice in group])
     # The forward pass has updated the copies in `buffers`, which are now written back.
-    for name, path in network.buffers.items():
+    for name, path in network._buffer_paths.items():
         if name in payload:
             payload[name][index] = buffers[path].to(payload[name].dtype)
     # Each sum is divided by the size of the client's whole batch, so that the parts of a split
     # batch add up to its mean loss.
     batch_sizes = to_device([counts[client] for client in clients], learner.device)
-    return index, params, sums / batch_sizes
+    return index, params, loss_sums / batch_sizes
 
 
 def run_clients(
@@ -153,10 +154,10 @@ def run_clients(
     }
     outputs = []
     for client in range(num_clients):
-        weights = {name: rows[client] for name, rows in unbound.items()}
-        state = {path: rows[client] for path, rows in buffers.items()}
+        client_params = {name: rows[client] for name, rows in unbound.items()}
+        client_buffers = {path: rows[client] for path, rows in buffers.items()}
         batch = x if shared else x[client]
-        outputs.append(forward(weights, state, batch, positions[client]))
+        outputs.append(forward(client_params, client_buffers, batch, positions[client]))
     logits, features = zip(*outputs, strict=True)
     return Outputs(torch.stack(logits), torch.stack(features))
 

@@ -3,7 +3,14 @@
 Each client's own tensors are kept in a dictionary called the payload. All other tensors stay in the
 module and are common to all clients. A tensor's `path` is its place in the module, and its `name`
 is its key in the payload. For example, the bias of an output layer `fc` has the path `fc.bias` and
-the name `head.bias`. The output layer is called the head.
+the name `head.bias`. The output layer is called the head. A tied weight has several paths, of which
+one is canonical.
+
+A LoRA adapter turns a frozen weight W into W + b·a. The names of its factors a and b start with the
+adapter's prefix, such as `lora.fc1.weight`. A factored adapter lets its layer compute
+W·x + b·(a·x), whereas a merged one replaces the weight. Averaging a and b separately does not give
+the mean of the products b·a, so `merge.name=products` stores the difference in the payload. That
+tensor is called the residual, and the adapter adds it to b·a.
 
 A `Network` belongs to a learner, the object that trains the clients. Its methods form four groups:
 
@@ -30,6 +37,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from fedscale import seeds
+from fedscale.models._aliases import alias
 from fedscale.models._calling import (
     arguments_for,
     call_model,
@@ -74,37 +82,36 @@ class Network:
     These attributes say which tensors belong to a client. Each comes with an example item.
 
     Attributes:
-        entries: the fully trained parameters, {"head.bias": "fc.bias"}.
-        buffers: the buffers that training changes, {"sent.buffers.bn.mean": "bn.mean"}.
-        low: the weights with low-rank adapters, and the prefixes of their factors' names,
-            {"fc1.weight": "lora.fc1.weight"}.
-        added: the residuals that aggregation may add to a payload, and their adapters' prefixes,
+        _trained_paths: the fully trained parameters, {"head.bias": "fc.bias"}.
+        _buffer_paths: the buffers that training changes, {"sent.buffers.bn.mean": "bn.mean"}.
+        _lora_prefixes: the prefix of each adapted weight, {"fc1.weight": "lora.fc1.weight"}.
+        _residual_prefixes: the adapter's prefix for each residual that a payload may have,
             {"sent.buffers.lora.fc1.weight": "lora.fc1.weight"}.
-        shared: the canonical path for every path of a parameter. They differ only for a tied
-            weight, {"decoder.weight": "embedding.weight"}.
-        places: `shared` without the repeats of a layer that is registered twice, because `call`
-            must replace each attribute only once.
+        _canonical_paths: the canonical path for every path of a parameter,
+            {"decoder.weight": "embedding.weight"}.
+        _parameter_slots: the same without the repeats of a layer that is registered twice, because
+            `call` must replace each attribute only once.
     """
 
-    head: str | None
+    _head_path: str | None
     """The path of the output layer, or None if the model has none."""
     shape: tuple[int, ...]
     """The shape of the prediction for one sample."""
     num_features: int
     """The size per sample of the head's input or, without a head, of the prediction."""
-    values: int
+    _activations_per_sample: int
     """The number of activations per sample in a forward pass."""
-    widest: int
+    _largest_layer_activations: int
     """The number of activations per sample in the largest layer."""
-    spoils: bool
+    _modifies_input: bool
     """Whether the module may modify its input in place, and must therefore get a copy."""
     foreground_only: bool
     """Whether the module predicts a binary mask with one logit per pixel instead of two."""
     mode: tuple[bool, bool] | None
     """The last result of `set_mode`: (whether it is training, whether BatchNorm updates)."""
-    half: bool
+    _uses_bfloat16: bool
     """Whether the module runs under bfloat16 autocast. The learner sets this flag."""
-    deep: bool
+    _caches_features: bool
     """Whether feature caching is enabled. A batch then holds features, and only the head runs."""
 
     def __init__(  # noqa: PLR0917  (a released signature)
@@ -143,64 +150,64 @@ class Network:
         self.shape = (classes, *mask_shape)
         self.unpack = unpack
         self.batch_norms = _batch_norms(module)
-        self.spoils = True  # This is assumed until the first trial pass has checked it.
+        self._modifies_input = True  # This is assumed until the first trial pass has checked it.
         self.foreground_only = False
         self.mode = None
-        self.half = False
-        self.deep = False
+        self._uses_bfloat16 = False
+        self._caches_features = False
 
-        # Save the tensors that the trial passes below may change. `_mutable_buffers` restores them.
+        # Save the tensors that the trial passes below may change, to reset them afterwards.
         untrained = dict(module.named_buffers()) if stateless else untrained_tensors(module)
         initial = {path: value.detach().clone() for path, value in untrained.items()}
 
         # The first trial pass runs in eval mode.
         with preserve_rng_state(x.device):
             rng_before = rng_state(x.device)
-            self.head = self._measure_in_eval_mode(x)
+            self._head_path = self._record_sizes_and_find_head(x)
             rng_after = rng_state(x.device)
         self._detect_randomness_in_eval(x, rng_before, rng_after)
 
-        if self.head is None and train != "all":
+        if self._head_path is None and train != "all":
             raise UnsupportedModelError(
                 f"backbone.train={train}: the model has no identifiable output layer; end it with "
                 "nn.Linear or use backbone.train=all"
             )
-        self.shared = canonical_paths(module)
-        self.places = parameter_slots(module, self.shared)
+        self._canonical_paths = canonical_paths(module)
+        self._parameter_slots = parameter_slots(module, self._canonical_paths)
         self._assign_parameters()
         self._initialize_lora_attributes()
 
         # The last trial pass runs in training mode.
         with preserve_rng_state(x.device):
-            self.buffers = self._mutable_buffers(x, initial, stateless)
+            self._buffer_paths = self._find_and_reset_mutable_buffers(x, initial, stateless)
         module.requires_grad_(False)  # noqa: FBT003
 
     # 1. The trial passes, and the properties of the model that they establish.
 
-    def _measure_in_eval_mode(self, x: Tensor) -> str | None:
+    def _record_sizes_and_find_head(self, x: Tensor) -> str | None:
         """Run the samples `x`, store the model's sizes, and return the head's path or None."""
         with record_layer_calls(self.module, len(x)) as calls:
             self.set_mode(training=False, batch=len(x))
             copied = x.clone()
             with torch.no_grad():
                 returned = call_model(self.module, self.unpack(copied))
-        self.spoils = not torch.equal(copied, x)
+        self._modifies_input = not torch.equal(copied, x)
         trial = analyze_pass(returned, calls, len(x), self.shape)
         if trial.shape != self.shape:  # The model predicts a binary mask with one channel.
             self.shape = trial.shape
             self.foreground_only = True
         self.num_features = trial.num_features
-        self.values = trial.activations
-        self.widest = trial.largest_layer
+        self._activations_per_sample = trial.activations
+        self._largest_layer_activations = trial.largest_layer
         return trial.head
 
     def count_activations(self, x: Tensor, classes: int) -> None:
-        """Run the batch `x` and store the number of activations per sample in `self.values`.
+        """Run the batch `x` and store the number of activations per sample.
 
         The learner calls this with full-length texts if the constructor got shortened ones. It uses
         the count to choose how many samples fit into one pass. `classes` is not used.
         """
-        self._measure_in_eval_mode(x)
+        self._record_sizes_and_find_head(x)
 
     def _detect_randomness_in_eval(self, x: Tensor, rng_before: bytes, rng_after: bytes) -> None:
         """Find out whether the module applies dropout, or draws other random numbers, in eval mode.
@@ -234,57 +241,52 @@ class Network:
             body.fc1.weight, body.fc1.bias          with backbone.train=all
             lora.fc1.weight.a, lora.fc1.weight.b    with backbone.train=lora
 
-        The last two are the low-rank factors a (rank, inputs) and b (outputs, rank), with which the
-        frozen weight W acts as W + b·a (Hu et al. 2021, arXiv:2106.09685).
+        The last two are the low-rank factors a (rank, inputs) and b (outputs, rank) of Hu et al.
+        (2021, arXiv:2106.09685).
         """
-        head_prefix = f"{self.head}." if self.head else ""
-        head = {}
-        body = {}
-        self.low: dict[str, str] = {}
+        head_prefix = f"{self._head_path}." if self._head_path else ""
+        head_paths = {}
+        body_paths = {}
+        self._lora_prefixes: dict[str, str] = {}
         for path, parameter in self.module.named_parameters():
             if not parameter.requires_grad:
                 continue
-            if self.head is not None and path.startswith(head_prefix):
-                head[f"head.{path.removeprefix(head_prefix)}"] = path
+            if self._head_path is not None and path.startswith(head_prefix):
+                head_paths[f"head.{path.removeprefix(head_prefix)}"] = path
             elif self.train == "all":
-                body[f"body.{path}"] = path
+                body_paths[f"body.{path}"] = path
             elif self.train == "lora" and parameter.ndim > 1 and path.endswith("weight"):
-                self.low[path] = f"lora.{path}"
-        self.entries = body | head
+                self._lora_prefixes[path] = f"lora.{path}"
+        self._trained_paths = body_paths | head_paths
 
     def _initialize_lora_attributes(self) -> None:
-        """Name the LoRA residuals, and set the defaults that `configure_lora` replaces.
-
-        Averaging the factors a and b separately does not give the mean of the products b·a. With
-        `merge.name=products`, aggregation therefore stores the difference in the payload. This
-        tensor is called the residual, and the adapter adds it to b·a.
-        """
+        """Name the LoRA residuals, and set the defaults that `configure_lora` replaces."""
         # Each adapter has two possible residuals. The second is the same for all clients:
         #     sent.buffers.lora.fc1.weight
         #     sent.buffers.alike.lora.fc1.weight
-        self.added = {
+        self._residual_prefixes = {
             f"{section}.{prefix}": prefix
             for section in (BUFFERS, f"{BUFFERS}.alike")
-            for prefix in self.low.values()
+            for prefix in self._lora_prefixes.values()
         }
         self.lora = LoRA()  # The run's `lora.*` settings
-        # An adapter is either factored, so that its layer computes W·x + b·(a·x), or merged, so
-        # that the weight is replaced by W + b·a. `factored` has the weight paths of the first kind.
-        self.factored: set[str] = set()
+        self.factored: set[str] = set()  # the paths of the weights whose adapters are factored
         # With `lora.freeze_a`, all clients use the same factors a, which are kept here by name.
         self.frozen_factors: Tensors = {}
 
-    def _mutable_buffers(self, x: Tensor, initial: Tensors, stateless: bool) -> dict[str, str]:
+    def _find_and_reset_mutable_buffers(
+        self, x: Tensor, initial_values: Tensors, stateless: bool
+    ) -> dict[str, str]:
         """Find the buffers and frozen parameters that training may modify, and reset them.
 
-        `initial` has their values from before the trial passes, by path. The result maps the
+        `initial_values` has their values from before the trial passes, by path. The result maps the
         payload name of each such tensor to its path, as in
         {"sent.buffers.bn.running_mean": "bn.running_mean"}.
         """
         module = self.module
         # `written_tensors` inspects the model's code, and yields the paths of the tensors that it
         # writes to. This also finds writes that a single trial step does not execute.
-        written = set() if stateless else set(written_tensors(module))
+        written_paths = set() if stateless else set(written_tensors(module))
 
         # Run a trial step in training mode.
         self.set_mode(training=True, batch=len(x))
@@ -300,19 +302,19 @@ class Network:
         # The statistics of a BatchNorm layer in training mode also count as written.
         for path, layer in module.named_modules():
             if layer in self.batch_norms and layer.training and layer.track_running_stats:
-                written |= {name for name, _ in layer.named_buffers(path, recurse=False)}
+                written_paths |= {name for name, _ in layer.named_buffers(path, recurse=False)}
 
         # A tensor is mutable if it counts as written, or if the trial passes have changed it.
-        changed = {}
-        for path, before in initial.items():
+        mutable_paths = {}
+        for path, before in initial_values.items():
             value = tensor_at(module, path)
             # A tensor that has been removed or resized is a cache, which the model rebuilds itself.
             if value is None or value.shape != before.shape:
                 continue
-            if path in written or not same_values(before, value):
-                changed[f"{BUFFERS}.{path}"] = path
+            if path in written_paths or not same_values(before, value):
+                mutable_paths[f"{BUFFERS}.{path}"] = path
                 value.data = before
-        return changed
+        return mutable_paths
 
     @property
     def _client_paths(self) -> set[str]:
@@ -320,13 +322,12 @@ class Network:
 
         The learner treats all other tensors of the module as frozen.
         """
-        return {*self.entries.values(), *self.buffers.values()}
+        return {*self._trained_paths.values(), *self._buffer_paths.values()}
 
     @property
     def _uses_lora_or_bfloat16(self) -> bool:
         """Whether the run has a setting that keeps the learner from using its fast CPU kernels."""
-        uses_lora = bool(self.low)
-        return uses_lora or self.half
+        return bool(self._lora_prefixes) or self._uses_bfloat16
 
     @property
     def _is_training(self) -> bool:
@@ -335,7 +336,7 @@ class Network:
     @property
     def convolutions(self) -> list[nn.Conv2d]:
         """The two-dimensional convolutional layers that run in a forward pass."""
-        if self.deep:  # With feature caching, only the head runs.
+        if self._caches_features:
             return []
         return [layer for layer in self.module.modules() if isinstance(layer, nn.Conv2d)]
 
@@ -346,21 +347,21 @@ class Network:
         Raises:
             UnsupportedModelError: the head is not linear, so it cannot be fitted in closed form.
         """
-        last = self._head_module if self.head else None
-        if not isinstance(last, nn.Linear) or last.bias is None:
-            kind = type(last).__name__ if self.head else "unknown"
+        head = self._head_module if self._head_path else None
+        if not isinstance(head, nn.Linear) or head.bias is None:
+            class_name = type(head).__name__ if self._head_path else "unknown"
             raise UnsupportedModelError(
-                f"the model's last layer is {kind}; it must be a torch.nn.Linear with a bias so "
-                "that the classifier can be fitted in closed form"
+                f"the model's last layer is {class_name}; it must be a torch.nn.Linear with a "
+                "bias so that the classifier can be fitted in closed form"
             )
-        return last.in_features
+        return head.in_features
 
     @property
     def _head_module(self) -> nn.Module:
-        return self.module.get_submodule(self.head or "")
+        return self.module.get_submodule(self._head_path or "")
 
-    def _layer_of(self, weight: str) -> nn.Module:
-        return self.module.get_submodule(layer_path(weight))
+    def _layer_of(self, tensor_path: str) -> nn.Module:
+        return self.module.get_submodule(layer_path(tensor_path))
 
     # 2. The choice of LoRA adapters.
 
@@ -379,42 +380,46 @@ class Network:
 
         # Test which adapters can be factored. The test uses the initial payload of client 0, which
         # `held` builds from the same random stream as the learner will use for that client.
-        initial = self.held(self.module, seeds.stream(seed, "weights", round=1, client=0))
-        params = {name: torch.as_tensor(value, device=x.device) for name, value in initial.items()}
+        initial_arrays = self.held(self.module, seeds.stream(seed, "weights", round=1, client=0))
+        params = {
+            name: torch.as_tensor(value, device=x.device) for name, value in initial_arrays.items()
+        }
         self._find_factored_layers(params, x)
         # In a convolution with few channels per group, such as a depthwise one, a merged adapter is
         # cheaper. But merged adapters cannot apply LoRA dropout, so with dropout it stays factored.
         if not options.dropout:
-            for weight in self.low:
-                if has_narrow_groups(self._layer_of(weight), self.rank):
-                    self.factored.discard(weight)
+            for weight_path in self._lora_prefixes:
+                if has_narrow_groups(self._layer_of(weight_path), self.rank):
+                    self.factored.discard(weight_path)
 
         self.lora = options
         if options.freeze_a:
-            names = [f"{prefix}.a" for prefix in self.low.values()]
-            self.frozen_factors = {name: params[name] for name in names}
-        merged = sorted(self.low.keys() - self.factored)
-        if options.dropout and merged:
+            a_names = [f"{prefix}.a" for prefix in self._lora_prefixes.values()]
+            self.frozen_factors = {name: params[name] for name in a_names}
+        merged_paths = sorted(self._lora_prefixes.keys() - self.factored)
+        if options.dropout and merged_paths:
             raise UnsupportedModelError(
                 f"lora.dropout={options.dropout}: dropout cannot be applied to the adapter of "
-                f"{merged[0]}, because that weight is shared or is not used by a standard linear "
-                "or convolutional layer; set lora.dropout=0, or leave the layer out of "
+                f"{merged_paths[0]}, because that weight is shared or is not used by a standard "
+                "linear or convolutional layer; set lora.dropout=0, or leave the layer out of "
                 "lora.target_modules"
             )
 
     def _keep_lora_targets(self, options: LoRA) -> None:
-        """Narrow `self.low` to the layers that the setting `lora.target_modules` selects."""
-        layers = {layer_path(weight): self._layer_of(weight) for weight in self.low}
-        linear = [path for path, layer in layers.items() if isinstance(layer, nn.Linear)]
+        """Keep only the adapters of the layers that the setting `lora.target_modules` selects."""
+        prefixes = self._lora_prefixes
+        layers = {layer_path(path): self._layer_of(path) for path in prefixes}
+        linear_layer_paths = [
+            path for path, layer in layers.items() if isinstance(layer, nn.Linear)
+        ]
         try:
-            # `select` returns the paths of the matching layers; "all-linear" matches `linear`.
-            targets = options.select(layers, linear)
-            weights = [weight for weight in self.low if layer_path(weight) in targets]
+            selected_layer_paths = options.select(layers, linear_layer_paths)
+            weight_paths = [path for path in prefixes if layer_path(path) in selected_layer_paths]
             # `_check_rank` rejects a rank that is far too large for the weights' shapes.
-            _check_rank(self.rank, (self.module.get_parameter(weight).shape for weight in weights))
+            _check_rank(self.rank, (self.module.get_parameter(path).shape for path in weight_paths))
         except ValueError as error:
             raise UnsupportedModelError(str(error)) from None
-        self.low = {weight: self.low[weight] for weight in weights}
+        self._lora_prefixes = {path: prefixes[path] for path in weight_paths}
 
     @torch.no_grad()
     def _find_factored_layers(self, params: Tensors, x: Tensor) -> None:
@@ -425,36 +430,38 @@ class Network:
         """
         # The factor b starts at zero, which would hide any difference, so it gets arbitrary values.
         params = dict(params)
-        for prefix in self.low.values():
+        for prefix in self._lora_prefixes.values():
             b = params[f"{prefix}.b"]
             params[f"{prefix}.b"] = 0.05 * torch.arange(b.numel()).to(b).cos().view_as(b)
 
         # A factored adapter is a forward hook, so it works only if the model calls the layer and
         # does not just read its weight. The temporary hooks below record which layers are called.
-        called: set[str] = set()
+        called_paths: set[str] = set()
         hooks = [
-            self._layer_of(path).register_forward_hook(lambda *_, path=path: called.add(path))
+            self._layer_of(path).register_forward_hook(lambda *_, path=path: called_paths.add(path))
             for path in self._factorable_weights()
         ]
         self.set_mode(training=False, batch=len(x))
 
         def logits() -> Tensor:
-            buffers = {path: tensor_at(self.module, path).clone() for path in self.buffers.values()}
+            buffers = {
+                path: tensor_at(self.module, path).clone() for path in self._buffer_paths.values()
+            }
             return self.call(params, buffers, x).logits
 
-        expected = logits()  # `self.factored` is still empty, so all adapters are merged.
+        merged_logits = logits()  # `self.factored` is still empty, so all adapters are merged.
         for hook in hooks:
             hook.remove()
-        self.factored = called  # The next pass applies the factors of these layers in turn.
-        agrees = (logits() - expected).norm() <= _FACTORED_TOLERANCE * expected.norm()
+        self.factored = called_paths  # The next pass applies the factors of these layers in turn.
+        agrees = (logits() - merged_logits).norm() <= _FACTORED_TOLERANCE * merged_logits.norm()
         if not agrees:
             self.factored = set()
 
     def _factorable_weights(self) -> list[str]:
         """Return the paths of the adapted weights that belong to a single standard layer."""
-        canonical = list(self.shared.values())
+        canonical = list(self._canonical_paths.values())
         factorable = []
-        for path in self.low:
+        for path in self._lora_prefixes:
             layer = self._layer_of(path)
             is_tied = canonical.count(path) != 1  # Several paths lead to this weight.
             # `supports_factors` accepts standard linear, convolutional and embedding layers.
@@ -469,11 +476,12 @@ class Network:
         backbone calls this method when it validates a run, so that fedscale never silently trains
         fewer layers than PEFT would.
         """
-        adapted_or_trained = {*self.low, *self.entries.values()}  # These are canonical paths.
-        # A layer with a tied weight is covered if that weight is, so all paths are considered.
+        adapted_or_trained = {*self._lora_prefixes, *self._trained_paths.values()}
+        # These paths are canonical. A layer with a tied weight is covered if that weight is, so all
+        # paths are considered below.
         covered_layers = {
             layer_path(path)
-            for path, canonical in self.shared.items()
+            for path, canonical in self._canonical_paths.items()
             if canonical in adapted_or_trained
         }
         self.lora._check_covered(self.module, covered_layers)
@@ -500,7 +508,7 @@ class Network:
         # The head alone must give the same logits as the whole model. The test uses large weights,
         # because an operation after the head, such as tanh, may hardly change small logits.
         params = {}
-        for name, path in self.entries.items():
+        for name, path in self._trained_paths.items():
             weight = self.module.get_parameter(path).detach()
             # The sine gives arbitrary values without drawing random numbers.
             params[name] = 3 * torch.arange(weight.numel()).to(weight).sin().view(weight.shape)
@@ -523,23 +531,25 @@ class Network:
         )
         if not can_cache:
             return None
-        self.deep = True  # From now on, the inputs of `call` and `features` are cached features.
+        self._caches_features = True  # `call` and `features` now take cached features.
         # The only activations are now the head's input and output.
-        self.values = features[0].numel() + head_logits[0].numel()
+        self._activations_per_sample = features[0].numel() + head_logits[0].numel()
         return features
 
     def _is_head_tied_to_body(self) -> bool:
         """Return whether a layer outside the head uses one of the head's trained parameters."""
-        trained = set(self.entries.values())  # Only the head is trained when this is called.
-        trained_paths = [path for path, canonical in self.places.items() if canonical in trained]
-        return not all(path.startswith(f"{self.head}.") for path in trained_paths)
+        trained = set(self._trained_paths.values())  # Only the head is trained when this is called.
+        trained_paths = [
+            path for path, canonical in self._parameter_slots.items() if canonical in trained
+        ]
+        return not all(path.startswith(f"{self._head_path}.") for path in trained_paths)
 
     def features(self, x: Tensor) -> Tensor:
         """Return the features (batch, dimension) that enter the model's output layer.
 
         With feature caching enabled, `x` already contains these features and is returned unchanged.
         """
-        return x if self.deep else self.read(x)
+        return x if self._caches_features else self.read(x)
 
     @torch.no_grad()
     def read(self, x: Tensor) -> Tensor:
@@ -547,7 +557,7 @@ class Network:
         self.set_mode(training=False, batch=len(x))
         with (
             self._record_features() as features,
-            torch.autocast(x.device.type, torch.bfloat16, enabled=self.half),
+            torch.autocast(x.device.type, torch.bfloat16, enabled=self._uses_bfloat16),
             self.controlled_randomness(x.device),
         ):
             call_model(self.module, self.inputs(x))
@@ -564,16 +574,16 @@ class Network:
         """
         parameters = dict(module.named_parameters())
         arrays = {}
-        for weight_path, prefix in self.low.items():  # the weights with LoRA adapters
+        for weight_path, prefix in self._lora_prefixes.items():
             outputs, *input_shape = parameters[weight_path].shape
             fan_in = float(np.prod(input_shape))
             bound = fan_in**-0.5  # As in `nn.Linear`
             a = rng.uniform(-bound, bound, (self.rank, *input_shape))
             arrays[f"{prefix}.a"] = a.astype(np.float32)
             arrays[f"{prefix}.b"] = np.zeros((outputs, self.rank), np.float32)
-        for name, path in self.entries.items():  # the fully trained parameters
+        for name, path in self._trained_paths.items():
             arrays[name] = parameters[path].detach().cpu().numpy()
-        for name, path in self.buffers.items():
+        for name, path in self._buffer_paths.items():
             arrays[name] = tensor_at(module, path).detach().cpu().numpy().astype(np.float32)
         return {name: value for name, value in arrays.items() if name not in self.frozen_factors}
 
@@ -600,57 +610,62 @@ class Network:
             The logits and the features that entered the head. If the model has no head, or runs
             with `kernels` or `wrapper`, the logits take the place of the features.
         """
-        if self.deep:  # Feature caching is enabled, so `x` holds features and only the head runs.
+        if self._caches_features:  # `x` holds features, so only the head runs.
             with kernels or nullcontext():
                 return self._call_head(own, x)
 
         # 1. Rename the client's trained parameters from their payload names to their paths.
-        tensors = {path: own[name] for name, path in self.entries.items()}
+        params_by_path = {path: own[name] for name, path in self._trained_paths.items()}
 
         # 2. Build its LoRA adapters. A factored one will be attached to its layer as a hook, and
         # any other is merged into its weight.
         adapters = {}
-        for weight_path, prefix in self.low.items():  # such as ("fc1.weight", "lora.fc1.weight")
+        for weight_path, prefix in self._lora_prefixes.items():
             residual = buffers.get(prefix)  # It is None unless aggregation has added one.
             adapter = self._adapter(prefix, own, residual)
             if weight_path in self.factored:
                 adapters[self._layer_of(weight_path)] = adapter
             else:
-                tensors[weight_path] = adapter.merge_into(self.module.get_parameter(weight_path))
+                weight = self.module.get_parameter(weight_path)
+                params_by_path[weight_path] = adapter.merge_into(weight)
 
         # 3. Collect the tensors that replace the module's own, by path. A tied weight is listed
         # under each of its paths, so that `functional_call` need not search for ties.
-        state = {
-            path: tensors[canonical]
-            for path, canonical in self.places.items()
-            if canonical in tensors
+        replacements = {
+            path: params_by_path[canonical]
+            for path, canonical in self._parameter_slots.items()
+            if canonical in params_by_path
         }
         # The residuals in `buffers` are skipped, because they are not tensors of the module.
-        lora_prefixes = self.low.values()
-        state |= {path: value for path, value in buffers.items() if path not in lora_prefixes}
+        lora_prefixes = self._lora_prefixes.values()
+        replacements |= {
+            path: value for path, value in buffers.items() if path not in lora_prefixes
+        }
         module = self.module
         if wrapper is not None:  # Seen from the wrapper, every path starts with `model`.
             module = wrapper
-            state = {f"model.{path}": value for path, value in state.items()}
+            replacements = {f"model.{path}": value for path, value in replacements.items()}
 
         # 4. Run the module with these tensors. `features` receives the input of the head.
         with (
             self._record_features(wanted=wrapper is None and kernels is None) as features,
-            torch.autocast(x.device.type, torch.bfloat16, enabled=self.half),
+            torch.autocast(x.device.type, torch.bfloat16, enabled=self._uses_bfloat16),
             attach_adapters(adapters),
             self.controlled_randomness(x.device, training=self._is_training),
         ):
             args, kwargs = arguments_for(self.module, self.inputs(x))
             with kernels or nullcontext():
-                returned = functional_call(module, state, args, kwargs, tie_weights=False)
+                returned = functional_call(module, replacements, args, kwargs, tie_weights=False)
         logits = self.logits(returned, len(x))
         return Outputs(logits, features[-1] if features else logits)
 
     def _call_head(self, params: Mapping[str, Tensor], features: Tensor) -> Outputs:
         """Run only the model's output layer, with weights `params`, on cached features."""
-        prefix = f"{self.head}."
-        state = {path.removeprefix(prefix): params[name] for name, path in self.entries.items()}
-        with torch.autocast(features.device.type, torch.bfloat16, enabled=self.half):
+        prefix = f"{self._head_path}."
+        state = {
+            path.removeprefix(prefix): params[name] for name, path in self._trained_paths.items()
+        }
+        with torch.autocast(features.device.type, torch.bfloat16, enabled=self._uses_bfloat16):
             returned = functional_call(self._head_module, state, (features,))
             logits = self.logits(returned, len(features))
         return Outputs(logits, features)
@@ -673,7 +688,7 @@ class Network:
     def _record_features(self, wanted: bool = True) -> Iterator[list[Tensor]]:
         """Return a context that records the features entering the model's output layer, if any."""
         features: list[Tensor] = []
-        if self.head is None or not wanted:
+        if self._head_path is None or not wanted:
             yield features
             return
         thread = get_ident()  # Other threads may call the module meanwhile.
@@ -695,7 +710,7 @@ class Network:
 
     def inputs(self, x: Tensor) -> Any:
         """Return the model's input or inputs for a batch; they are copies if it modifies them."""
-        if self.spoils:  # The model modifies its input in place.
+        if self._modifies_input:
             x = x.clone()
         # If `forward` requires k inputs, `separate_inputs` splits a tensor (batch, k, …) into them.
         return separate_inputs(self.module, self.unpack(x))
@@ -802,20 +817,40 @@ class Network:
 
     def state(self, payload: Payload) -> Tensors:
         """Return one client's full state dict: the frozen tensors plus the client's weights."""
-        own = {name: value[0] for name, value in payload.items()}  # Drop the client axis.
+        # `value[0]` drops the client axis.
+        client_tensors = {name: value[0] for name, value in payload.items()}
         state = dict(self.module.state_dict())
-        state |= {path: own[name] for name, path in self.entries.items()}
+        state |= {path: client_tensors[name] for name, path in self._trained_paths.items()}
         # LoRA adapters and their residuals are merged into the frozen weights.
-        residuals = {prefix: own[name] for name, prefix in self.added.items() if name in own}
-        for weight_path, prefix in self.low.items():
-            adapter = self._adapter(prefix, own, residuals.get(prefix))
+        residuals = {
+            prefix: client_tensors[name]
+            for name, prefix in self._residual_prefixes.items()
+            if name in client_tensors
+        }
+        for weight_path, prefix in self._lora_prefixes.items():
+            adapter = self._adapter(prefix, client_tensors, residuals.get(prefix))
             state[weight_path] = adapter.merge_into(state[weight_path])
-        for name, path in self.buffers.items():
-            if name in own and path in state:
-                state[path] = own[name].to(state[path].dtype)
+        for name, path in self._buffer_paths.items():
+            if name in client_tensors and path in state:
+                state[path] = client_tensors[name].to(state[path].dtype)
         # Every path of a tied weight gets the value at its canonical path.
-        tied = {path: state[canonical] for path, canonical in self.shared.items()}
+        tied = {path: state[canonical] for path, canonical in self._canonical_paths.items()}
         return state | tied
+
+    # The public names of the attributes above.
+
+    added = alias("_residual_prefixes")
+    buffers = alias("_buffer_paths")
+    deep = alias("_caches_features")
+    entries = alias("_trained_paths")
+    half = alias("_uses_bfloat16")
+    head = alias("_head_path")
+    low = alias("_lora_prefixes")
+    places = alias("_parameter_slots")
+    shared = alias("_canonical_paths")
+    spoils = alias("_modifies_input")
+    values = alias("_activations_per_sample")
+    widest = alias("_largest_layer_activations")
 
 
 def _batch_norms(module: nn.Module) -> dict[nn.Module, bool]:

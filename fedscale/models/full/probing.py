@@ -66,6 +66,7 @@ class ModelProbe:
         self.learner = learner
         self.cached = cached
         self.x = x
+        self._batch_size = len(x)
         self.unused_layers = unused_layers
         self.network: Network = learner.network  # It holds the module that all clients share.
         self.device: torch.device = learner.device
@@ -83,9 +84,9 @@ class ModelProbe:
         Raises:
             UnsupportedModelError: the model cannot be trained.
         """
-        # `learner.part` is the backbone. A `pure` one is declared to be stateless and to treat
-        # samples separately. It is only tested for errors, and gets no warnings.
-        should_warn = not self.learner.part.pure
+        # A `pure` backbone is declared to be stateless and to treat samples separately. It is only
+        # tested for errors, and gets no warnings.
+        should_warn = not self.learner._backbone.pure
         plain_path = self.learner._plain  # It is None if the learner takes a fast path.
         if plain_path:
             self._probe_plain_path(plain_path, should_warn)
@@ -96,25 +97,25 @@ class ModelProbe:
         """Run the tests that need no training step."""
         self._require_finite_eval_loss()
         if should_warn:
-            self._check_common_mistakes()
+            self._warn_of_common_mistakes()
 
-    def _probe_plain_path(self, path: PlainPath, should_warn: bool) -> None:
+    def _probe_plain_path(self, plain_path: PlainPath, should_warn: bool) -> None:
         """Take a training step, run the tests of a fast path, and compare repeated predictions."""
         has_hidden_state = False
         # `open` loads trial client 0 into an ordinary module, and `keeping_generators` restores the
         # global random generators afterwards.
-        with path.keeping_generators(), path.open(self.payload, 0) as client:
-            step = self._trial_step(path, client)
+        with plain_path.keeping_generators(), plain_path.open(self.payload, 0) as client:
+            step = self._trial_step(plain_path, client)
             if should_warn:
-                has_hidden_state = self._warn_after_step(path, client, step)
+                has_hidden_state = self._warn_after_step(plain_path, client, step)
         self._require_finite_eval_loss()
         if not should_warn:
             return
-        self._check_common_mistakes()
-        # An attribute that changes between batches (hidden state) would by itself change the
-        # predictions that `_check_evaluation` compares.
+        self._warn_of_common_mistakes()
+        # An attribute that changes between batches (hidden state) would by itself make the
+        # predictions unstable.
         if not has_hidden_state:
-            self._check_evaluation()
+            self._warn_of_unstable_predictions()
 
     def _require_finite_eval_loss(self) -> None:
         labels = self._first_client_labels()
@@ -135,7 +136,7 @@ class ModelProbe:
             if trains_with_vmap:
                 # The two clients' batches are concatenated. The second is the first in reverse.
                 inputs = torch.cat([self.cached, self.cached.flip(0)])
-                batch_sizes = [len(self.x)] * 2
+                batch_sizes = [self._batch_size] * 2
                 learner.gradients(payload, inputs, labels, batch_sizes)
             learner.logits(payload, self.cached)
         except Exception as error:  # vmap lacks a rule for some options of known operators.
@@ -150,17 +151,17 @@ class ModelProbe:
         if learner.labels.ndim > 1 or learner.labels.is_floating_point():
             return torch.cat([learner.labels, learner.labels.flip(0)])
         # Any valid class labels will do, so they cycle through the classes.
-        return torch.arange(2 * len(self.x), device=self.device) % int(learner.classes)
+        return torch.arange(2 * self._batch_size, device=self.device) % int(learner.classes)
 
     def _first_client_labels(self) -> Tensor:
         """Return the targets for a test that needs only one client."""
-        return self._trial_labels()[: len(self.x)]
+        return self._trial_labels()[: self._batch_size]
 
-    def _trial_step(self, path: PlainPath, client: ClientModule) -> _TrialStep:
+    def _trial_step(self, plain_path: PlainPath, client: ClientModule) -> _TrialStep:
         """Run a forward and a backward pass, which leaves the gradients in `client.module`."""
         labels = self._first_client_labels()
         batch_size = len(self.cached)
-        path.set_mode(client, training=True, size=batch_size)
+        plain_path.set_mode(client, training=True, size=batch_size)
         before = rng_state(self.device)
         with torch.enable_grad(), _ValueReads() as reads:
             # `ClientDropout` gives dropout its own generator, so that only other random draws
@@ -171,13 +172,13 @@ class ModelProbe:
                 parts=(batch_size, 0),  # The 0 means that the batch is not cut into micro-batches.
             )
             with dropout:
-                logits = path.forward(client.module, self.cached, training=True)
+                logits = plain_path.forward(client.module, self.cached, training=True)
             if not logits.requires_grad:
                 raise UnsupportedModelError(
                     "the model's output does not depend on any trainable parameter; remove "
                     "detach() or torch.no_grad() from forward()"
                 )
-            loss = path.total(client.module, logits, labels)  # The loss is summed over the batch.
+            loss = plain_path.summed_loss(client.module, logits, labels)
         uses_rng = rng_state(self.device) != before
         if not loss.isfinite():
             raise _not_finite()
@@ -185,16 +186,21 @@ class ModelProbe:
             loss.backward()
         return _TrialStep(uses_rng, reads_values=reads.found)
 
-    def _warn_after_step(self, path: PlainPath, client: ClientModule, step: _TrialStep) -> bool:
+    def _warn_after_step(
+        self, plain_path: PlainPath, client: ClientModule, step: _TrialStep
+    ) -> bool:
         """Warn about what the trial step revealed; return whether the model has hidden state.
 
         Hidden state is an attribute that changes from batch to batch, but is not a buffer.
         """
-        # `entries` maps the payload's name of each trained parameter to its path in the module.
-        entries = self.network.entries
+        trained_paths = self.network._trained_paths
         grads = client.gradients()
-        unused = [entries[name] for name, grad in grads.items() if grad is None and name in entries]
-        hidden_state = self._hidden_state(path, client)
+        unused_paths = [
+            trained_paths[name]
+            for name, grad in grads.items()
+            if grad is None and name in trained_paths
+        ]
+        hidden_state = self._hidden_state(plain_path, client)
         if hidden_state:
             self._warn(
                 f"{_abbreviate(hidden_state)} changes from batch to batch, but only buffers are "
@@ -210,27 +216,29 @@ class ModelProbe:
         # A layer without a gradient is not necessarily a mistake. If the model has state, is random
         # or branches on its data, a later step may use that layer.
         may_use_them_later = hidden_state or step.uses_rng or step.reads_values
-        if unused and self.unused_layers and not may_use_them_later:
-            layers = dict.fromkeys(f"self.{layer_path(weight) or weight}" for weight in unused)
+        if unused_paths and self.unused_layers and not may_use_them_later:
+            layer_names = dict.fromkeys(
+                f"self.{layer_path(weight_path) or weight_path}" for weight_path in unused_paths
+            )
             self._warn(
-                f"{_abbreviate(list(layers))} is never trained: its output is not used, is "
+                f"{_abbreviate(list(layer_names))} is never trained: its output is not used, is "
                 "detached or is computed under torch.no_grad()"
             )
         return bool(hidden_state)
 
-    def _hidden_state(self, path: PlainPath, client: ClientModule) -> list[str]:
+    def _hidden_state(self, plain_path: PlainPath, client: ClientModule) -> list[str]:
         """Return the model's attributes that carry state from one batch to the next."""
 
         @torch.enable_grad()
         def logits(x: Tensor) -> Tensor:
             seed_rng(0, self.device)
             client.load(self.payload, 0)  # Reset the parameters and buffers, but no other state.
-            return path.forward(client.module, x, training=True).detach()
+            return plain_path.forward(client.module, x, training=True).detach()
 
         # `find_hidden_state` calls `logits` repeatedly, and compares the attributes in between.
         return find_hidden_state(client.module, logits, self.cached)
 
-    def _check_common_mistakes(self) -> None:
+    def _warn_of_common_mistakes(self) -> None:
         """Warn about common bugs in a custom model, such as unregistered layers."""
         if unregistered := self.learner._unregistered_weights:
             self._warn(
@@ -248,7 +256,7 @@ class ModelProbe:
                 "evaluation; make it depend on the mode, as in F.dropout(x, p, self.training)"
             )
 
-    def _check_evaluation(self) -> None:
+    def _warn_of_unstable_predictions(self) -> None:
         """Warn if a prediction in eval mode is random or depends on the rest of the batch."""
         logits = self._eval_logits(self.cached)
         if self.network.random_in_eval or not _close(logits, self._eval_logits(self.cached)):
@@ -273,12 +281,12 @@ class ModelProbe:
         # `params` is a new dict of the first client's trainable parameters, so replacing its
         # entries leaves `self.payload` unchanged. The output layer's names start with "head.".
         params = self.payload.trained.at(_FIRST_CLIENT)
-        head = [name for name in params if name.startswith("head.")]
-        if not head:  # The output layer is unknown, so scale all layers.
-            head = list(params)
+        head_names = [name for name in params if name.startswith("head.")]
+        if not head_names:  # The output layer is unknown, so scale all layers.
+            head_names = list(params)
         outputs = []
         for scale in (1e3, -1e3):
-            for name in head:
+            for name in head_names:
                 # The values are arbitrary, but need no random generator.
                 large = scale * torch.arange(1, params[name].numel() + 1).sin()
                 params[name] = large.to(params[name]).view(params[name].shape)
@@ -299,7 +307,7 @@ class ModelProbe:
 
     def _warn(self, text: str) -> None:
         """Add a warning, which starts with the model's setting, such as `backbone.name=mlp`."""
-        self.learner.notes += (f"{self.learner.part.as_setting}: {text}",)
+        self.learner.notes += (f"{self.learner._backbone.as_setting}: {text}",)
 
 
 class _ValueReads(TorchFunctionMode):

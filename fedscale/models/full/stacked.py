@@ -29,6 +29,7 @@ from torch.overrides import TorchFunctionMode
 
 from fedscale import seeds
 from fedscale.models import passes
+from fedscale.models._aliases import alias
 from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
 from fedscale.models._state import survives_deepcopy
@@ -100,17 +101,20 @@ class Stacked(Learner):
     The training loop and the evaluation call this class through the interface `Learner`. The module
     itself is wrapped in `self.network`, which runs it with one client's tensors substituted.
 
+    A backbone may declare its model `pure`, which means that it is stateless and treats its samples
+    separately. Some tests are then skipped, and its frozen layers may run in several threads.
+
     Attributes:
-        part: the backbone component, which builds the module.
+        _backbone: the component that builds the module.
         classes: the number of outputs per sample, or per pixel in segmentation.
-        view: preprocesses the inputs in two stages. `view.inputs` makes the tensor that a worker
-            caches, and `view.ready` resizes and normalizes a batch of it before the forward pass.
+        _input_transform: preprocesses the samples in two stages. Its `inputs` makes the tensor that
+            a worker caches, and `ready` resizes and normalizes a batch before the forward pass.
         notes: warnings about the model, which are stored with the run.
         one_by_one: whether each client has its own forward passes.
         uncut_batches: whether samples interact, so that batches cannot be split or padded.
         random: whether the model may draw random numbers during training.
         copyable: whether a deep copy of the model equals a model that its factory builds.
-        body: the batch size with which `inputs` runs the frozen layers to cache their features.
+        _feature_batch_size: the batch size with which `inputs` computes the features to cache.
     """
 
     device: torch.device
@@ -160,12 +164,12 @@ class Stacked(Learner):
         self.device = torch.device(device)
         self.seed = run.seed
         self.task = run.task
-        self.part = part
+        self._backbone = part
         self.weights = weights
         # The output shape of a sample is (classes,), or (classes, height, width) in segmentation.
         self.classes: int
         self.classes, *mask_shape = run.task.output_shape(dataset)
-        self.view = InputTransform.of(dataset, grey=grey and not part.coloured)
+        self._input_transform = InputTransform.of(dataset, grey=grey and not part.coloured)
         self.one_by_one = False
         self.uncut_batches = False
         self.random = False
@@ -179,14 +183,16 @@ class Stacked(Learner):
             module = self._build_module(client=0).to(self.device)
             # The samples are preprocessed again, with the size and normalization that the model
             # requires.
-            self.view = replace(self.view, **part.prepare())
-            x = self.view.ready(self.examples)
+            self._input_transform = replace(self._input_transform, **part.prepare())
+            x = self._input_transform.ready(self.examples)
             # `remarks` warns if the images are much smaller than those of the pretraining.
-            self.notes = self.view.remarks(part.display_name, x.shape[-1])
+            self.notes = self._input_transform.remarks(part.display_name, x.shape[-1])
             dtype = str(x.dtype).removeprefix("torch.")
             failure = f"the model fails on a batch of {dtype} {tuple(x.shape)}"
-            if self.view.layout:  # The model has several inputs.
-                failure = f"the model fails on a batch with the inputs {self.view.layout}"
+            if self._input_transform.layout:  # The model has several inputs.
+                failure = (
+                    f"the model fails on a batch with the inputs {self._input_transform.layout}"
+                )
             trial = _TrialBatch(cached=self.examples, preprocessed=x)
             trial = self._wrap_in_network(module, run, trial, tuple(mask_shape))
             trial = self._choose_path(run, trial, half)
@@ -196,7 +202,7 @@ class Stacked(Learner):
         except Exception as error:
             raise ValueError(f"{part.as_setting}: {failure}") from error
         # With `merge.head=local`, each client keeps its own output layer.
-        if run.merge.head == "local" and self.network.head is None:
+        if run.merge.head == "local" and self.network._head_path is None:
             raise ValueError(
                 f"merge.head=local: {part.display_name} has no identifiable output layer; end the "
                 "model with nn.Linear"
@@ -207,24 +213,25 @@ class Stacked(Learner):
     def _prepare_trial_samples(self, run: RunSettings, dataset: Dataset) -> None:
         """Keep a few evenly spaced samples, with which the model is built and tested."""
         samples = dataset.train.images[0]  # `images` has one array of samples per source dataset.
-        rows = np.linspace(0, len(samples) - 1, PROBE_SAMPLES).astype(int)
+        indices = np.linspace(0, len(samples) - 1, PROBE_SAMPLES).astype(int)
         # `given` applies the dataset's standardization, if it has one.
-        standardized = dataset.train.given(samples[rows])
-        self.examples: Tensor = self.view.inputs(standardized, self.device)
+        standardized = dataset.train.given(samples[indices])
+        self.examples: Tensor = self._input_transform.inputs(standardized, self.device)
         """The trial samples in the form in which a worker caches them."""
+        preprocessed = self._input_transform.ready(self.examples)
         # `unpack` turns a batch into a tuple or dictionary if the model has several inputs.
-        self.few: Any = self.view.unpack(self.view.ready(self.examples))
+        self._model_inputs: Any = self._input_transform.unpack(preprocessed)
         """The trial samples in the form that a model takes. They give it its input shape."""
         # A trial step needs only valid targets, so it uses those of the first samples. The modulo
         # repeats them if the dataset has too few.
-        subset = dataset.train.at(np.arange(len(rows)) % len(dataset.train))
+        subset = dataset.train.at(np.arange(len(indices)) % len(dataset.train))
         self.labels: Tensor = torch.as_tensor(run.task.targets(subset, dataset), device=self.device)
 
     def _build_module(self, client: int) -> torch.nn.Module:
         """Return a new module from the backbone's factory, with this client's initial weights."""
         rng = seeds.stream(self.seed, "weights", round=0, client=client)
         # `drawn` builds a module that fits the trial samples, with weights drawn from `rng`.
-        return self.part.drawn(self.few, self.classes, self.weights, rng)
+        return self._backbone.drawn(self._model_inputs, self.classes, self.weights, rng)
 
     def _wrap_in_network(
         self,
@@ -234,10 +241,11 @@ class Stacked(Learner):
         mask_shape: tuple[int, ...],
     ) -> _TrialBatch:
         """Create `self.network` for `module`, and return the trial batch for the further tests."""
-        # A `pure` model is declared to be stateless, so the next two tests are skipped for it.
         # `_probe` warns about weights that are kept in plain lists or attributes.
-        self._unregistered_weights = [] if self.part.pure else find_unregistered_weights(module)
-        self.copyable = self.part.pure or survives_deepcopy(module)
+        self._unregistered_weights = (
+            [] if self._backbone.pure else find_unregistered_weights(module)
+        )
+        self.copyable = self._backbone.pure or survives_deepcopy(module)
 
         # A text encoder is tested on shortened texts, which is faster. Token IDs are neither
         # resized nor normalized, so both forms of its samples are the same.
@@ -249,14 +257,14 @@ class Stacked(Learner):
         # `Network` runs the module on `x` to find its output layer and each client's own tensors.
         self.network = Network(
             module,
-            train=self.part.train,
-            rank=self.part.rank,
+            train=self._backbone.train,
+            rank=self._backbone.rank,
             x=x,
             classes=self.classes,
             task=self.task,
             mask_shape=mask_shape,
-            unpack=self.view.unpack,
-            stateless=self.part.pure,
+            unpack=self._input_transform.unpack,
+            stateless=self._backbone.pure,
         )
         is_shortened = x.shape != full_length.shape
         if is_shortened:  # The size of a pass depends on the activations of full-length texts.
@@ -264,10 +272,10 @@ class Stacked(Learner):
         self.network.configure_lora(run.lora or LoRA(), self.seed, x)
         # This batch size must be computed now, because `_samples_per_pass` counts only the head's
         # activations once feature caching is enabled.
-        self.body = self._samples_per_pass()
+        self._feature_batch_size = self._samples_per_pass()
         # Samples interact through buffers that training changes, such as BatchNorm statistics. They
         # may also interact through a loss that the module defines itself.
-        self.uncut_batches = bool(self.network.buffers) or self.network.loss is not None
+        self.uncut_batches = bool(self.network._buffer_paths) or self.network.loss is not None
         return trial
 
     def _choose_path(self, run: RunSettings, trial: _TrialBatch, half: bool) -> _TrialBatch:
@@ -289,16 +297,16 @@ class Stacked(Learner):
         network = self.network
         if reason := _plain_reason(run):  # for example, the setting `fast_paths=false`
             raise UnknownModelError(reason)
-        if self.part.alone:
+        if self._backbone.alone:
             raise UnknownModelError("the backbone asks for it")
 
         findings, features = self._inspect_and_cache_features(run, trial.preprocessed)
         if features is not None:
             trial = _TrialBatch(cached=features, preprocessed=features)
 
-        network.half = half  # This turns bfloat16 autocast on or off.
+        network._uses_bfloat16 = half
         if findings.modifies_input:
-            network.spoils = True  # The model then gets a copy of each batch.
+            network._modifies_input = True
         self.random = findings.dropout or bool(network.lora.dropout)
         self._use_direct_passes_or_vmap(DirectPasses.choose(self, findings))
         if not self.one_by_one:  # Clients that share passes need a model that works under vmap.
@@ -318,12 +326,10 @@ class Stacked(Learner):
             UnknownModelError: the model has a layer or operation that no fast path knows.
         """
         network = self.network
-        # `network.deepen(x)` tries to enable feature caching. If it succeeds, it sets the flag
-        # `network.deep` and returns the features of `x`. Otherwise, it returns None.
-        #
+        # `deepen` tries to enable feature caching, and returns the features of `x` or else None.
         # Caching is correct only if the frozen layers are stateless. A `pure` model declares that,
         # so caching is tried at once. Any other model must first pass the inspection.
-        features = network.deepen(x) if self.part.pure else None
+        features = network.deepen(x) if self._backbone.pure else None
         if features is not None:
             # The fast path will run only the output layer, so only that layer is inspected.
             return inspect_model(network, network._head_module, features), features
@@ -359,9 +365,9 @@ class Stacked(Learner):
         self._direct = None
         self.one_by_one = True
         self.random = True
-        self.network.deep = False  # This turns feature caching off.
-        self.network.spoils = True  # The model may modify its input in place, so it gets a copy.
-        self.network.half = half  # This turns bfloat16 autocast on or off.
+        self.network._caches_features = False
+        self.network._modifies_input = True
+        self.network._uses_bfloat16 = half
 
     def _probe(self, run: RunSettings, trial: _TrialBatch) -> None:
         """Test the chosen path, and add warnings about common mistakes to `self.notes`."""
@@ -380,7 +386,7 @@ class Stacked(Learner):
     @property
     def _is_stateless(self) -> bool:
         """Whether a declaration or the inspection rules out state outside the model's buffers."""
-        return self.part.pure or not self.plain_reason
+        return self._backbone.pure or not self.plain_reason
 
     @property
     def _plain(self) -> PlainPath | None:
@@ -399,7 +405,7 @@ class Stacked(Learner):
         how = "grouped convolutions" if self._uses_grouped_kernels else "vmap"
         if direct := self._direct:
             how = "batched linear layers" if direct.together else "faster CPU kernels"
-        if self.network.deep:  # `deep` says that feature caching is enabled.
+        if self.network._caches_features:
             return f"fast path with cached features and {how} (the frozen layers are stateless)"
         return f"fast path with {how} (it has no hooks, and only known layers and operations)"
 
@@ -416,12 +422,14 @@ class Stacked(Learner):
         With feature caching (only the output layer is trained), these are the outputs of the frozen
         layers.
         """
-        x = self.view.inputs(images, self.device)
-        if not self.network.deep:  # Feature caching is off.
+        x = self._input_transform.inputs(images, self.device)
+        if not self.network._caches_features:
             return x
-        batches = (self.view.ready(batch) for batch in x.split(self.body))
+        batches = (
+            self._input_transform.ready(batch) for batch in x.split(self._feature_batch_size)
+        )
         # Only a `pure` model is safe to run in several threads; `ahead=0` runs batches serially.
-        ahead = UNLIMITED_AHEAD if self.part.pure else 0
+        ahead = UNLIMITED_AHEAD if self._backbone.pure else 0
         # `network.read` returns the features that enter the output layer.
         features = passes.parallel_map(self.network.read, batches, self.device, ahead=ahead)
         return torch.cat(list(features))
@@ -431,13 +439,11 @@ class Stacked(Learner):
 
         Data augmentation may then crop and flip the cached tensors instead of the original images.
         """
-        caches_features = self.network.deep
-        return not caches_features and self.view.keeps_pixels(images)
+        return not self.network._caches_features and self._input_transform.keeps_pixels(images)
 
     def ready(self, x: Tensor) -> Tensor:
         """Resize and normalize cached images for the model; return other inputs unchanged."""
-        holds_cached_features = self.network.deep
-        return x if holds_cached_features else self.view.ready(x)
+        return x if self.network._caches_features else self._input_transform.ready(x)
 
     def initial(self, clients: Sequence[int], *, init: Literal["shared", "per_client"]) -> Payload:
         """Return the clients' initial parameters and buffers, stacked along a client axis.
@@ -462,11 +468,9 @@ class Stacked(Learner):
     def normalization_entries(self) -> tuple[str, ...]:
         """Return the keys under which clients store BatchNorm parameters and buffers."""
         network = self.network
-        # `entries` maps the names of the trained parameters to their paths, and `buffers` does the
-        # same for the clients' buffers.
         return tuple(
             name
-            for name, path in (network.entries | network.buffers).items()
+            for name, path in (network._trained_paths | network._buffer_paths).items()
             if network._layer_of(path) in network.batch_norms
         )
 
@@ -560,14 +564,11 @@ class Stacked(Learner):
 
         The result also includes any updates that LoRA aggregation added to the frozen weights.
         """
-        # Averaging the two LoRA factors separately does not give the mean of their products, so
-        # aggregation may store the difference, or residual, in the payload. `network.added` maps
-        # the payload name of each possible residual to the key under which the forward pass looks
-        # it up, for example "sent.buffers.lora.fc.weight" to "lora.fc.weight".
-        residual_keys = self.network.added.items()
-        buffers = {key: payload[name][who] for name, key in residual_keys if name in payload}
-        # The forward pass looks up an ordinary buffer by its path, such as "bn.running_mean".
-        for name, path in self.network.buffers.items():
+        # The forward pass looks up a LoRA residual by its adapter's prefix, such as
+        # "lora.fc.weight", and an ordinary buffer by its path, such as "bn.running_mean".
+        residuals = self.network._residual_prefixes.items()
+        buffers = {prefix: payload[name][who] for name, prefix in residuals if name in payload}
+        for name, path in self.network._buffer_paths.items():
             default = tensor_at(self.network.module, path)
             if name in payload:
                 value = payload[name][who]
@@ -576,9 +577,9 @@ class Stacked(Learner):
             buffers[path] = value.to(default.dtype, copy=True)
         return buffers
 
-    def _kernels(self, clients: int) -> TorchFunctionMode | None:
+    def _kernels(self, num_clients: int) -> TorchFunctionMode | None:
         """Return the faster CPU operators for a call of `run_clients`, if the model has any."""
-        if self._uses_grouped_kernels and clients > 1:
+        if self._uses_grouped_kernels and num_clients > 1:
             return GroupedKernels()
         # `run_clients` uses no vmap for a single client, or if the clients run one after the other.
         # `Kernels` has the faster operators for such a pass. It can also compute the gradients of
@@ -596,16 +597,16 @@ class Stacked(Learner):
 
         `payload` holds the clients' stacked weights. Return logits (clients, batch, classes).
         """
-        clients = len(next(iter(payload.values())))
+        num_clients = len(next(iter(payload.values())))
         if self._plain:
-            batches = [inputs] * clients
+            batches = [inputs] * num_clients
             return self._plain.stacked_outputs(payload, batches, training=False).logits
         if isinstance(self._direct, PerceptronPasses):
             return self._direct.logits(payload, inputs)
         self.network.set_mode(training=False, batch=len(inputs))
         x = self.ready(inputs)
-        buffers = self.buffers(payload, torch.arange(clients, device=self.device))
-        kernels = self._kernels(clients)
+        buffers = self.buffers(payload, torch.arange(num_clients, device=self.device))
+        kernels = self._kernels(num_clients)
         outputs = run_clients(
             self.network,
             payload.trained,
@@ -639,7 +640,7 @@ class Stacked(Learner):
                 one_by_one=self.one_by_one,
             )
         # In training, the forward pass has updated the copies in `buffers`.
-        for name, path in self.network.buffers.items():
+        for name, path in self.network._buffer_paths.items():
             if training and name in payload:
                 payload[name].copy_(buffers[path])
         return Outputs(outputs.logits, outputs.features.flatten(2).float())
@@ -657,8 +658,11 @@ class Stacked(Learner):
             return
         # All clients then have the same features, so `payload` is not needed.
         for start in range(0, len(inputs), self._samples_per_pass()):
-            part = slice(start, start + self._samples_per_pass())
-            yield part, self.network.features(self.ready(inputs[part].to(self.device))).flatten(1)
+            samples = slice(start, start + self._samples_per_pass())
+            yield (
+                samples,
+                self.network.features(self.ready(inputs[samples].to(self.device))).flatten(1),
+            )
 
     def total(self, logits: Tensor, labels: Tensor) -> Tensor:
         """Return each client's loss summed over its batch, as a float64 tensor (clients,)."""
@@ -683,11 +687,12 @@ class Stacked(Learner):
         alone_on_cpu = self.one_by_one and self.device.type == "cpu"
         if not (is_size_independent and alone_on_cpu and network.convolutions):
             return 0
-        # Evaluation frees each layer's activations, so memory depends only on the largest layer,
-        # which has `widest` activations per sample. oneDNN reorders the weights in every pass. To
-        # amortize that, a large model's batch has about as many activations as it has weights.
-        weights = sum(parameter.numel() for parameter in network.module.parameters())
-        return max(1, max(EVALUATED_LAYER_VALUES, weights) // network.widest)
+        # Evaluation frees each layer's activations, so memory depends only on the largest layer.
+        # oneDNN reorders the weights in every pass. To amortize that, a large model's batch has
+        # about as many activations as it has weights.
+        num_weights = sum(parameter.numel() for parameter in network.module.parameters())
+        max_activations = max(EVALUATED_LAYER_VALUES, num_weights)
+        return max(1, max_activations // network._largest_layer_activations)
 
     def clients_per_pass(self, clients: int, batch: Tensor) -> int:
         """Return how many clients share one forward pass if each has a batch like `batch`.
@@ -701,12 +706,10 @@ class Stacked(Learner):
         # Each client of a pass needs memory for its own weights, its inputs and its activations.
         # Its own weights are the fully trained parameters and the weights with LoRA adapters.
         network = self.network
-        trained_paths = network.entries.values()  # `entries` maps payload names to paths.
-        lora_paths = network.low  # The keys of `low` are the paths of the weights with adapters.
-        paths = (*trained_paths, *lora_paths)
-        weights = sum(network.module.get_parameter(path).numel() for path in paths)
-        activations_per_sample = network.values
-        values_per_client = weights + batch.numel() + len(batch) * activations_per_sample
+        paths = (*network._trained_paths.values(), *network._lora_prefixes)
+        num_weights = sum(network.module.get_parameter(path).numel() for path in paths)
+        activations_per_sample = network._activations_per_sample
+        values_per_client = num_weights + batch.numel() + len(batch) * activations_per_sample
         values_per_pass = self._samples_per_pass() * activations_per_sample
         return max(default_clients, values_per_pass // values_per_client)
 
@@ -715,28 +718,26 @@ class Stacked(Learner):
         # Direct passes for one client at a time can be larger. A model with dropout keeps the
         # common size, because its masks depend on where a batch is split.
         if self._direct and self.one_by_one and not self.random:
-            activations_per_sample = self.network.values
-            return max(1, SINGLE_CLIENT_VALUES // activations_per_sample)
+            return max(1, SINGLE_CLIENT_VALUES // self.network._activations_per_sample)
         return self._samples_per_pass()
 
     def _samples_per_pass(self) -> int:
         """Return how many samples' activations fit into one forward pass on this device."""
         # `pass_size` adapts the limit to the memory of this worker's GPU.
         limit = pass_size(CHUNK_VALUES.get(self.device.type, CHUNK_VALUES["cuda"]), self.device)
-        activations_per_sample = self.network.values
-        return max(1, limit // activations_per_sample)
+        return max(1, limit // self.network._activations_per_sample)
 
     # Conversion to ordinary modules. When a model is saved, `fixed` supplies the frozen tensors
     # that a payload lacks, and `fix` loads them again. `one` combines them with a client's payload.
 
     def fixed(self) -> dict[str, Tensor]:
         """Return the frozen tensors of the state dict, which all clients share."""
-        per_client = self.network._client_paths
+        client_paths = self.network._client_paths
         state = self.network.module.state_dict()
         return {
             path: value
             for path, value in state.items()
-            if path not in per_client and isinstance(value, Tensor)
+            if path not in client_paths and isinstance(value, Tensor)
         }
 
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
@@ -751,13 +752,13 @@ class Stacked(Learner):
         # shapes are used here, so any seed will do.
         expected = self.network.held(self.network.module, seeds.stream(0, "weights"))
         fixed = dict(fixed)
-        for name, path in self.network.buffers.items():
+        for name, path in self.network._buffer_paths.items():
             # A model from an earlier release may have saved this buffer among the frozen tensors.
             if name not in payload and path in fixed:
                 payload[name] = fixed.pop(path)[None].to(self.device, torch.float32)
         # LoRA aggregation may add full-size updates of frozen weights (residuals) to a payload.
         # An initial payload has none, so they are left out of the comparison.
-        residual_names = self.network.added
+        residual_names = self.network._residual_prefixes
         saved = {name: value[0] for name, value in payload.items() if name not in residual_names}
         check_shapes_match(expected, saved)
         check_shapes_match(self.fixed(), fixed)
@@ -779,7 +780,8 @@ class Stacked(Learner):
             value.data = value.data.clone()
         # `state` combines the frozen tensors and the client's own into an ordinary state dict.
         module.load_state_dict(network.state(payload))
-        for name, path in network.buffers.items():  # The state dict omits non-persistent buffers.
+        # The state dict omits non-persistent buffers.
+        for name, path in network._buffer_paths.items():
             if name in payload:
                 tensor_at(module, path).data.copy_(payload[name][0])
         module.eval()
@@ -797,21 +799,28 @@ class Stacked(Learner):
             module = copy_module(module)  # The factory returns layers that exist outside it.
         module.to(self.device)
         # The tensors of which each client has its own copy are left as the factory made them.
-        per_client = self.network._client_paths
+        client_paths = self.network._client_paths
         # The factory's buffers are kept too, unless their values were loaded from a saved model.
         # Loaded buffers are copied instead of shared, because a module may change its buffers.
-        restored = {
+        loaded_buffers = {
             path: value for path, value in module.named_buffers() if path in self._loaded_paths
         }
-        for path, value in (dict(module.named_parameters()) | restored).items():
-            if path not in per_client:
+        for path, value in (dict(module.named_parameters()) | loaded_buffers).items():
+            if path not in client_paths:
                 shared = tensor_at(template, path).data
-                value.data = shared.clone() if path in restored else shared
+                value.data = shared.clone() if path in loaded_buffers else shared
         return module
 
     def _module_factory(self, entries: Mapping[str, Tensor]) -> StackedModules:
         """Return the object that builds ordinary modules of this model, for `Learner.modules`."""
         return StackedModules(self)
+
+    # The public names of the attributes above.
+
+    body = alias("_feature_batch_size")
+    few = alias("_model_inputs")
+    part = alias("_backbone")
+    view = alias("_input_transform")
 
 
 class ModelSource(Protocol):
