@@ -25,7 +25,7 @@ from fedscale.models.base import Backbone, Frozen
 from fedscale.models.factories import make_component_class
 from fedscale.models.full.custom import ModuleBackbone
 from fedscale.models.problem import Problem
-from fedscale.models.specs import Weights
+from fedscale.models.specs import VisionModelSpec, Weights
 from fedscale.part import Clients, RunSettings
 from fedscale.payload import Payload
 
@@ -41,8 +41,8 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
     # - `Frozen` keeps the model fixed, and trains prompts and a linear head.
     # - `ModuleBackbone` trains an `nn.Module`: all its weights, only its head, or LoRA adapters.
     # They differ in the methods `unused_slots`, `initial`, `learner_key` and `learner`, for which
-    # `_kind` below chooses between them. The settings `weights` and `sha256`, and the loading of
-    # the weights, always come from `Frozen`.
+    # `_training_class` chooses between them. The settings `weights` and `sha256`, and the loading
+    # of the weights, always come from `Frozen`.
 
     # This flag tells `ModuleBackbone`'s learner to expand grayscale images to RGB.
     coloured: ClassVar[bool] = True
@@ -54,11 +54,11 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
     """What clients train: all weights, only the head, LoRA adapters, or prompts and a head."""
 
     @property
-    def _kind(self) -> type[Backbone]:
+    def _training_class(self) -> type[Backbone]:
         """The base class that implements the chosen way of training.
 
-        For example, `self._kind.initial(self, clients)` calls `Frozen.initial` for prompt tuning,
-        and otherwise `ModuleBackbone.initial`. `super().initial` would always call the former.
+        Its methods are called with this object as their first argument. `super()` cannot be used
+        for them, because it would always lead to `Frozen`.
         """
         return Frozen if self.train == "prompts" else ModuleBackbone
 
@@ -91,7 +91,7 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
 
     def unused_slots(self, run: dict[str, Any]) -> tuple[str, ...]:
         """Return the configuration sections to ignore: ("prompts",) unless `train=prompts`."""
-        return self._kind.unused_slots(self, run)
+        return self._training_class.unused_slots(self, run)
 
     def check_data(self, run: RunSettings, problem: Problem) -> Any:
         """Build the model once before training starts, to detect unsupported models or data."""
@@ -102,21 +102,22 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
 
     def initial(self, clients: Clients) -> Payload:
         """Return the initial values of the clients' trainable parameters."""
-        return self._kind.initial(self, clients)
+        return self._training_class.initial(self, clients)
 
 
 class PretrainedVisionBackbone(PretrainedBackbone):
     """A pretrained vision model."""
-
-    # The methods below read the model's description as `self.network`. Despite its name, this
-    # inherited property is not an `nn.Module`. It is a `VisionModelSpec`, a record of the model's
-    # constructor, its image size and normalization, and the location of its weights.
 
     # Unless the user sets `prompts.start`, this model's prompts are initialized from image patches.
     prompts_begin: ClassVar[Literal["noise", "patches"]] = "patches"
 
     image_size: Annotated[int, Field(ge=0, le=4096)] = 0
     """Size in pixels to which images are resized; 0 chooses it from the model and the data."""
+
+    @property
+    def _description(self) -> VisionModelSpec:
+        """The model's constructor, image size and normalization, and where its weights are."""
+        return self.network
 
     @property
     def side(self) -> int:
@@ -127,11 +128,11 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         """Reject an image size that is not a multiple of the transformer's patch size."""
         super().check(run)  # The base classes check the settings `weights`, `sha256` and `rank`.
         if self.image_size:
-            sizes.check_image_size(self.network, self.image_size)
+            sizes.check_image_size(self._description, self.image_size)
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the key under which workers cache the model and its preprocessed images."""
-        base_key = self._kind.learner_key(self, run)
+        base_key = self._training_class.learner_key(self, run)
         # Every component has a `correction`, a label for a bug fix that has changed its results. It
         # is "" by default. `HuggingFaceVisionBackbone` below sets it for a fix of the image
         # normalization, and images from before and after that fix must not share a cache entry.
@@ -145,8 +146,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         # The learner gets a backbone and run settings that include any automatically chosen size.
         backbone = self.sized(problem)
         sized_run = run.model_copy(update={"backbone": backbone})
-        base_class = backbone._kind  # `Frozen` for prompt tuning, and otherwise `ModuleBackbone`
-        learner = base_class.learner(backbone, sized_run, problem, precision, device)
+        learner = backbone._training_class.learner(backbone, sized_run, problem, precision, device)
         is_automatic = backbone is not self  # `sized` returns a copy only if it chooses a size.
         if warning := backbone._resizing_warning(problem, is_automatic):
             _add_warning(learner, warning)
@@ -168,7 +168,9 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         """Return this backbone with `image_size` chosen automatically if it is not set."""
         # `default_image_size` is 0, which keeps the model's default, except for a vision
         # transformer whose pretraining size would be too slow.
-        size = self.image_size or sizes.default_image_size(self.network, _longest_side(problem))
+        size = self.image_size or sizes.default_image_size(
+            self._description, _longest_side(problem)
+        )
         if size == self.image_size:
             return self
         return self.model_copy(update={"image_size": size})
@@ -186,12 +188,12 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         """Build the model for RGB images, with the given weights and a new classifier."""
         from fedscale.models import weights as weight_files
 
-        return weight_files.build_trainable(self.network, classes, weights, self.image_size)
+        return weight_files.build_trainable(self._description, classes, weights, self.image_size)
 
     def prepare(self) -> dict[str, Any]:
         """Return the image size and normalization that the model expects."""
         # `ModuleBackbone`'s learner overrides its default image preprocessing with this dictionary.
-        description = self.network
+        description = self._description
         pretraining_size = description.learned
         # The description's flag `fixed` marks models, such as ViTs, that must interpolate their
         # position embeddings at any size other than the pretraining size.
@@ -246,14 +248,14 @@ class HuggingFaceVisionBackbone(HuggingFaceBackbone, PretrainedVisionBackbone):
         It is "" for models that earlier releases already normalized correctly.
         """
         # `legacy_normalization` is the wrong (mean, std) that those releases used, or None.
-        return "image processor's normalization" if self.network.legacy_normalization else ""
+        return "image processor's normalization" if self._description.legacy_normalization else ""
 
     def without_correction(self) -> HuggingFaceVisionBackbone:
         """Return this backbone with the wrong image mean and std that earlier releases used.
 
         Models saved by those releases need the normalization that they were trained with.
         """
-        description = self.network
+        description = self._description
         if description.legacy_normalization is None:
             return self
         mean, std = description.legacy_normalization

@@ -83,13 +83,13 @@ class LanguageModules(_modules.ModuleFactory):
 
     def __init__(self, learner: Any, entries: Mapping[str, Tensor]) -> None:
         """Prepare to build modules; `entries` holds one client's tensors, such as prompts."""
-        # `keys` maps the names of a client's trained tensors to the module's state dict keys. For
-        # full fine-tuning, `learner.entries` is that mapping; for prompt tuning, it is empty.
-        keys = _lora_state_dict_keys(learner.lora) if learner.lora else dict(learner.entries)
-        self.count: int | None = None  # the number of soft prompts, if clients tune any
+        # `keys` maps the names of a client's trained tensors to the module's state dict keys. Only
+        # full fine-tuning has `_trained_paths`, so the mapping is empty for prompt tuning.
+        keys = _lora_state_dict_keys(learner.lora) if learner.lora else dict(learner._trained_paths)
+        self.num_prompts: int | None = None  # None unless clients tune soft prompts
         is_prompt_tuning = not keys
         if is_prompt_tuning:
-            self.count = len(entries["prompts"])
+            self.num_prompts = len(entries["prompts"])
             keys = {"prompts": "prompts"}
         super().__init__(learner, keys)
 
@@ -97,13 +97,13 @@ class LanguageModules(_modules.ModuleFactory):
         """Build a model with the pretrained weights and new adapters, prompts or classifier."""
         learner = self.learner
         pretrained = learner.shared_model.model
-        backbone = learner.part  # the `backbone.*` settings
+        backbone = learner._backbone
         # A language model takes no arguments, so any that are given raise an error.
         _modules.check_arguments(factory_arguments, (), backbone.display_name)
         # The skeleton is the model on the meta device; it gets the memory of the loaded weights.
         model = copy.deepcopy(library.build_skeleton(backbone.model))
         _modules.share_tensors(model, pretrained)
-        is_full_fine_tuning = bool(learner.entries)
+        is_full_fine_tuning = bool(learner._trained_paths)
         if is_full_fine_tuning:
             _copy_parameters(pretrained, model)
             if learner.precision == "bfloat16":
@@ -117,16 +117,16 @@ class LanguageModules(_modules.ModuleFactory):
 
         # The model is wrapped for its task. In both cases, the layer that computes the logits gets
         # the attribute `OUTPUT_LAYER`, which identifies it as the model's head.
-        if not learner.source.causal:  # a text encoder, which gets a classification head
+        if not learner._model_spec.causal:  # a text encoder, which gets a classification head
             encoder = full.Encoder(model, learner.classes)
             setattr(encoder.head.to(learner.device), _modules.OUTPUT_LAYER, True)
             return encoder.train()
         prompts = None
-        if self.count is not None:
+        if self.num_prompts is not None:
             seed = int(torch.randint(2**31, ()))
             # This samples the prompts of one client, and `[0]` removes the client axis.
             prompts = sample_prompts(
-                pretrained, clients=[0], count=self.count, init="shared", seed=seed
+                pretrained, clients=[0], count=self.num_prompts, init="shared", seed=seed
             )[0]
             # As in the learner, the frozen model applies no dropout while prompts are trained.
             _modules.keep_in_eval_mode(model)

@@ -143,21 +143,21 @@ class Language(HuggingFaceBackbone):
         if is_unlimited or self.length <= max_length:
             return
 
-        uses = ""
-        settings = ["backbone.length"]
+        other_tokens_text = ""
+        setting_names = ["backbone.length"]
         if num_prompts:
-            uses += f", including {num_prompts} prompts"
-            settings.append("prompts.count")
+            other_tokens_text += f", including {num_prompts} prompts"
+            setting_names.append("prompts.count")
         if new_tokens:
-            uses += f", with task.max_new_tokens={new_tokens}"
-            settings.append("task.max_new_tokens")
+            other_tokens_text += f", with task.max_new_tokens={new_tokens}"
+            setting_names.append("task.max_new_tokens")
         if max_length >= 2:  # 2 is the smallest valid `backbone.length`.
             remedy = f"use a length from 2 to {max_length}"
         else:
-            remedy = f"lower {' + '.join(settings)} to a total of at most {context_length}"
+            remedy = f"lower {' + '.join(setting_names)} to a total of at most {context_length}"
         raise ValueError(
             f"backbone.length={self.length}: {self.display_name} accepts at most "
-            f"{context_length:,} tokens{uses}; {remedy}"
+            f"{context_length:,} tokens{other_tokens_text}; {remedy}"
         )
 
     def _check_prompts(self, run: RunSettings) -> None:
@@ -204,9 +204,9 @@ class Language(HuggingFaceBackbone):
         # If the dataset itself says which client has each text, such as its author, `read`
         # concatenates (packs) each client's texts.
         packed = self.model.causal and run.data._keeps_natural_clients
-        # `answers` is the number of test examples for which the task generates an answer.
-        answers = getattr(run.task, "answers", 0)
-        return self.length, self.template, packed, answers, self.shares_weights
+        # The task generates an answer for this many test examples.
+        num_answers = getattr(run.task, "answers", 0)
+        return self.length, self.template, packed, num_answers, self.shares_weights
 
     def read(self, run: RunSettings, data: Dataset) -> tuple[Dataset, str]:
         """Tokenize a text dataset; return the result and a summary message for the user."""
@@ -224,8 +224,8 @@ class Language(HuggingFaceBackbone):
             if not causal:
                 return tokenization.pair_dataset(data, tokenizer, self.length)
             chat = self._chat_format(data)
-            answers = getattr(run.task, "answers", 0)
-            return instruction_dataset(data, chat, vocabulary, self.length, answers)
+            num_answers = getattr(run.task, "answers", 0)
+            return instruction_dataset(data, chat, vocabulary, self.length, num_answers)
 
         # The remaining case is plain text. With `marked`, the tokenizer adds an encoder's special
         # tokens, such as [CLS] and [SEP].
@@ -287,9 +287,9 @@ class Language(HuggingFaceBackbone):
 
         It includes the sequence length and whether gradient checkpointing is on.
         """
-        # `_kind` is the base class that implements the setting `train`: `Frozen` for prompt tuning,
-        # and otherwise `ModuleBackbone`, which treats the model like any other `nn.Module`.
-        return *self._kind.learner_key(self, run), self.length, self.gradient_checkpointing
+        # `_training_class` is `Frozen` for prompt tuning, and otherwise `ModuleBackbone`.
+        base_key = self._training_class.learner_key(self, run)
+        return *base_key, self.length, self.gradient_checkpointing
 
     def loaded_weight_bytes(self, run: RunSettings) -> int:
         """Estimate the bytes of memory that one worker needs for the pretrained weights.
@@ -310,14 +310,17 @@ class Language(HuggingFaceBackbone):
 
     def fetch_model_files(self, run: RunSettings) -> ModelFiles | None:
         """Check that the model fits in memory, then download and verify its files."""
-        needed = self.loaded_weight_bytes(run)
-        available = machine.total_memory()
-        if needed > available:
-            halved = self.loaded_weight_bytes(run.model_copy(update={"precision": "bfloat16"}))
-            precision_hint = ", or set precision=bfloat16" if halved < needed else ""
+        needed_bytes = self.loaded_weight_bytes(run)
+        available_bytes = machine.total_memory()
+        if needed_bytes > available_bytes:
+            bfloat16_bytes = self.loaded_weight_bytes(
+                run.model_copy(update={"precision": "bfloat16"})
+            )
+            precision_hint = ", or set precision=bfloat16" if bfloat16_bytes < needed_bytes else ""
             raise WeightsUnavailableError(
-                f"{self.as_setting}: the weights need {needed / 1e9:,.1f} GB of memory, but this "
-                f"machine has {available / 1e9:,.1f} GB; choose a smaller model{precision_hint}"
+                f"{self.as_setting}: the weights need {needed_bytes / 1e9:,.1f} GB of memory, but "
+                f"this machine has {available_bytes / 1e9:,.1f} GB; choose a smaller "
+                f"model{precision_hint}"
             )
         # In this case, each worker loads the model from these files. In all others, the workers get
         # the weights from `arrays`.
@@ -364,22 +367,23 @@ class Language(HuggingFaceBackbone):
         from fedscale.models.prompted.promptless import Promptless
 
         if not self.shares_weights:  # The encoder is trained like any other `nn.Module`.
-            return self._kind.learner(self, run, problem, precision, device)
+            return self._training_class.learner(self, run, problem, precision, device)
         if self.model.causal or self.train == "lora":
             return LanguageLearner(run, problem, precision, device)
         # The remaining case is prompt tuning of an encoder. `localize` returns the model's
         # description with the path of its files on this worker's machine.
-        source = library.localize(self.model, problem.model_files)
-        model = self.load_model(source, problem.weights, precision)
+        local_spec = library.localize(self.model, problem.model_files)
+        model = self.load_model(local_spec, problem.weights, precision)
         if self.gradient_checkpointing:
             layers.enable_checkpointing(model)
-        backbone: Any = prompted.PromptedLanguageModel(model, precision=precision, device=device)
+        encoder: Any = prompted.PromptedLanguageModel(model, precision=precision, device=device)
         learner_class: Any
-        if run.prompts.held:  # This is the number of soft prompts per client.
+        num_prompts = run.prompts.held
+        if num_prompts:
             learner_class = prompted.Classifier
         else:
             # Without prompts, only a classifier on the encoder's features is trained. `Promptless`
             # computes these features once and caches them.
             learner_class = PromptLearner
-            backbone = Promptless(backbone)
-        return learner_class(backbone, normalise=run.head.normalise, task=run.task)
+            encoder = Promptless(encoder)
+        return learner_class(encoder, normalise=run.head.normalise, task=run.task)

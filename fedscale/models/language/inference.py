@@ -108,12 +108,12 @@ def _generate(
     model: Any,
     prompts: Tensor | None,
     batch: Sequence[list[int]],
-    how: dict[str, Any],
+    options: dict[str, Any],
 ) -> list[str]:
     """Return the continuation of each token sequence in `batch`, after the soft `prompts`."""
     tokenizer = library.load_tokenizer(source)
     text_length = max(len(ids) for ids in batch)
-    new_tokens = how.setdefault("max_new_tokens", 50) or 0  # The caller may have passed None.
+    new_tokens = options.setdefault("max_new_tokens", 50) or 0  # The caller may have passed None.
     prompt_count = 0 if prompts is None else len(prompts)
     max_text_length = source.longest - prompt_count - new_tokens
     if source.longest > 0 and text_length > max_text_length:
@@ -125,13 +125,16 @@ def _generate(
     if prompts is None:
         prompts = model.get_input_embeddings().weight[:0]  # empty, with the right width and dtype
     tokens = [torch.tensor([ids], device=model.device) for ids in batch]
-    # Each row has the shape (soft prompts + tokens, width); the call needs a batch axis.
-    rows = [embed_with_prompts(model, ids, prompts[None])[0] for ids in tokens]
-    ones = [torch.ones(len(row), dtype=torch.long, device=model.device) for row in rows]
+    # Each text gets the shape (soft prompts + tokens, width); the call needs a batch axis.
+    embedded_texts = [embed_with_prompts(model, ids, prompts[None])[0] for ids in tokens]
+    masks = [
+        torch.ones(len(embedded), dtype=torch.long, device=model.device)
+        for embedded in embedded_texts
+    ]
     # With padding on the left, every sequence continues from the last position.
-    embeddings = nn.utils.rnn.pad_sequence(rows, batch_first=True, padding_side="left")
-    mask = nn.utils.rnn.pad_sequence(ones, batch_first=True, padding_side="left")
-    how = {"pad_token_id": tokenization.separator_id(tokenizer), **how}
+    embeddings = nn.utils.rnn.pad_sequence(embedded_texts, batch_first=True, padding_side="left")
+    mask = nn.utils.rnn.pad_sequence(masks, batch_first=True, padding_side="left")
+    options = {"pad_token_id": tokenization.separator_id(tokenizer), **options}
     # Given embeddings instead of token IDs, `generate` returns only the new tokens.
-    generated = model.generate(inputs_embeds=embeddings, attention_mask=mask, **how)
+    generated = model.generate(inputs_embeds=embeddings, attention_mask=mask, **options)
     return [*tokenizer.batch_decode(generated, skip_special_tokens=True)]

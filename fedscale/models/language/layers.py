@@ -91,8 +91,9 @@ def _is_lookup(layer: nn.Module) -> bool:
     """Return whether a layer is a standard embedding, possibly scaled as in Gemma."""
     # A subclass with its own `forward` is accepted if it has an `embed_scale`, which
     # `_adapted_forward` also applies to the LoRA update.
-    standard = type(layer).forward is nn.Embedding.forward or hasattr(layer, "embed_scale")
-    return isinstance(layer, nn.Embedding) and standard
+    has_standard_forward = type(layer).forward is nn.Embedding.forward
+    is_supported = has_standard_forward or hasattr(layer, "embed_scale")
+    return isinstance(layer, nn.Embedding) and is_supported
 
 
 def _check_lora(model: Any, options: LoRA, rank: int) -> None:
@@ -100,9 +101,9 @@ def _check_lora(model: Any, options: LoRA, rank: int) -> None:
     layers = _adapted_layers(model, options)
     _check_rank(rank, (layer.weight.shape for layer in layers.values()))
     # Poolers never run here, so it makes no difference that only PEFT would adapt them.
-    poolers = [path for path, _ in model.named_modules() if "pooler" in path]
+    pooler_paths = [path for path, _ in model.named_modules() if "pooler" in path]
     # `_check_covered` raises the error if PEFT would adapt a layer outside the given paths.
-    options._check_covered(model, {*layers, *poolers})
+    options._check_covered(model, {*layers, *pooler_paths})
 
 
 def install_hooks(model: Any, adapted: Mapping[str, str]) -> None:
@@ -150,24 +151,28 @@ def _adapted_forward(
 
     # In a linear layer, `a` is (clients, rank, inputs) and `b` is (clients, outputs, rank). The
     # common case, a plain `nn.Linear` in float32, has a faster implementation.
-    clients = len(adapter.b)
+    num_clients = len(adapter.b)
     can_fuse = layer.__class__ is nn.Linear and not adapter.dropout and adapter.residual is None
     if can_fuse and x.dtype == torch.float32:
-        a = adapter.a.expand(clients, -1, -1)  # A frozen `a` has one row that all clients share.
+        # A frozen `a` has one row that all clients share.
+        a = adapter.a.expand(num_clients, -1, -1)
         output: Tensor = _FusedLoRA.apply(x, a, adapter.b, layer, adapter.scale)
         return output
 
     # Otherwise, add scale·(dropout(x)·Aᵀ·Bᵀ + x·residualᵀ) to the output. Adapters compute in
     # float32 even if the model does not, as in PEFT.
     output = frozen_forward(x)
-    rows = x.reshape(clients, -1, x.shape[-1]).float()  # (clients, tokens, inputs)
-    dropped = F.dropout(rows, adapter.dropout) if adapter.dropout else rows
+    client_inputs = x.reshape(num_clients, -1, x.shape[-1]).float()  # (clients, tokens, inputs)
+    dropped = F.dropout(client_inputs, adapter.dropout) if adapter.dropout else client_inputs
     hidden = dropped @ adapter.a.mT  # (clients, tokens, rank)
-    result = output.reshape(clients, -1, output.shape[-1]).float()  # (clients, tokens, outputs)
-    result = torch.baddbmm(result, hidden, adapter.b.mT, alpha=adapter.scale)
+    # The outputs get the shape (clients, tokens, outputs).
+    client_outputs = output.reshape(num_clients, -1, output.shape[-1]).float()
+    client_outputs = torch.baddbmm(client_outputs, hidden, adapter.b.mT, alpha=adapter.scale)
     if adapter.residual is not None:
-        result = torch.baddbmm(result, rows, adapter.residual.mT, alpha=adapter.scale)
-    return result.to(output.dtype).view(output.shape)
+        client_outputs = torch.baddbmm(
+            client_outputs, client_inputs, adapter.residual.mT, alpha=adapter.scale
+        )
+    return client_outputs.to(output.dtype).view(output.shape)
 
 
 class _FusedLoRA(torch.autograd.Function):
@@ -180,14 +185,15 @@ class _FusedLoRA(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, a: Tensor, b: Tensor, layer: Any, scale: float) -> Tensor:
-        rows = x.reshape(len(b), -1, x.shape[-1])  # (clients, tokens, inputs)
+        client_inputs = x.reshape(len(b), -1, x.shape[-1])  # (clients, tokens, inputs)
         output = product(x, layer.weight)  # This is x·Wᵀ, with the fastest available kernel.
         if layer.bias is not None:
             output += layer.bias
-        hidden = torch.bmm(a, rows.mT).mul_(scale)  # H = scale·A·xᵀ: (clients, rank, tokens)
+        # H = scale·A·xᵀ has the shape (clients, rank, tokens).
+        hidden = torch.bmm(a, client_inputs.mT).mul_(scale)
         # Add Hᵀ·Bᵀ to a view of the output with the shape (clients, tokens, outputs).
         output.view(len(b), -1, b.shape[1]).baddbmm_(hidden.mT, b.mT)
-        ctx.save_for_backward(rows, hidden, a, b)
+        ctx.save_for_backward(client_inputs, hidden, a, b)
         ctx.weight = layer.weight
         ctx.scale = scale
         return output.detach()  # Not a view, so that the model may modify it in place.
@@ -199,14 +205,14 @@ class _FusedLoRA(torch.autograd.Function):
         #     grad_x      = G·W + grad_hiddenᵀ·A    (clients, tokens, inputs)
         #     grad_a      = grad_hidden·x           (clients, rank, inputs)
         #     grad_b      = (H·G)ᵀ                  (clients, outputs, rank)
-        rows, hidden, a, b = ctx.saved_tensors
+        client_inputs, hidden, a, b = ctx.saved_tensors
         grad = grads[0].contiguous().view(len(b), -1, b.shape[1])  # (clients, tokens, outputs)
         grad_hidden = torch.bmm(b.mT, grad.mT).mul_(ctx.scale)
         grad_x = None
         if ctx.needs_input_grad[0]:
             grad_x = product(grad, ctx.weight.T).baddbmm_(grad_hidden.mT, a)
             grad_x = grad_x.view(*grads[0].shape[:-1], -1)
-        grad_a = torch.bmm(grad_hidden, rows) if ctx.needs_input_grad[1] else None
+        grad_a = torch.bmm(grad_hidden, client_inputs) if ctx.needs_input_grad[1] else None
         grad_b = torch.bmm(hidden, grad).mT
         return grad_x, grad_a, grad_b, None, None
 

@@ -3,6 +3,9 @@
 The sequences of a step are sorted by length and grouped into forward passes, which may contain
 several clients. Logits are computed in chunks, and only for the tokens that have a loss.
 
+The model is either causal, and predicts the next token with its LM head, or a text encoder, which
+gets a linear classification head.
+
 The clients' parameters come in a `Payload`, which maps names to tensors with one row per client.
 `gradients` and `evaluate` both work in three stages:
 
@@ -24,6 +27,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.func import functional_call
 
+from fedscale.models._aliases import alias
 from fedscale.models._memory import pass_size, retry_with_smaller_passes
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.unwrapping import check_shapes_match
@@ -73,9 +77,9 @@ class LanguageLearner(Learner):
     The frozen weights are loaded on first use, so planning a run does not need them.
     """
 
-    part: Any
-    """The run's `backbone.*` settings, a `Language` component. `part.train` says what the clients
-    train: "lora", "prompts" or "all". The type is `Any` because its module imports this one."""
+    _backbone: Any
+    """The `Language` component, whose module imports this one. Its setting `train` says what the
+    clients train: "lora", "prompts" or "all"."""
     device: torch.device
     width: int
     """The number of features that `outputs` returns per sequence."""
@@ -90,36 +94,40 @@ class LanguageLearner(Learner):
     """
 
     def __init__(self, run: RunSettings, problem: Problem, precision: str, device: str) -> None:
-        self.part = run.backbone
+        self._backbone = run.backbone
         self.task = run.task
         self.device = torch.device(device)
-        # `source` describes the pretrained model and says where its files are on this machine.
-        # `source.causal` is true for a causal language model, and false for a text encoder.
-        self.source = library.localize(self.part.model, problem.model_files)
+        # The description of the pretrained model says where its files are on this machine.
+        self._model_spec = library.localize(self._backbone.model, problem.model_files)
         self.weights = problem.weights  # Pretrained weights by name; empty if the files hold them
         self.precision = precision
         # In the generation task, these are the test prompts with their reference answers.
         self.questions = getattr(problem.dataset.test, "questions", ())
         # An encoder gets a linear head with this many outputs. A causal model keeps its LM head.
-        self.classes = 0 if self.source.causal else run.task.outputs(problem.dataset)
+        self.classes = 0 if self._model_spec.causal else run.task.outputs(problem.dataset)
 
-        skeleton = library.build_skeleton(self.part.model)  # the model without weights
-        # In full fine-tuning, `entries` maps each name in the payload to the path of its parameter
-        # in `shared_model`. Otherwise it is empty.
-        self.entries = full_model_entries(skeleton) if self.part.train == "all" else {}
-        self._trains_all_weights = bool(self.entries)
+        skeleton = library.build_skeleton(self._backbone.model)  # the model without weights
+        # In full fine-tuning, this maps each name in the payload to the path of its parameter in
+        # `shared_model`. Otherwise it is empty.
+        self._trained_paths = full_model_entries(skeleton) if self._backbone.train == "all" else {}
+        self._trains_all_weights = bool(self._trained_paths)
         # `ahead` limits how many passes may run in parallel threads; 0 runs them serially. Full
         # fine-tuning swaps the shared model's weights, so its passes cannot overlap.
         self.ahead = 0 if self._trains_all_weights else UNLIMITED_AHEAD
         self.lora = None
-        if self.part.train == "lora":
+        if self._backbone.train == "lora":
             self.lora = LoRAParameters(
-                skeleton, run.lora or LoRA(), self.part.rank, self.classes, run.seed, self.device
+                skeleton,
+                run.lora or LoRA(),
+                self._backbone.rank,
+                self.classes,
+                run.seed,
+                self.device,
             )
 
         config = skeleton.config.get_text_config()
         self.width = config.hidden_size
-        if self.source.causal:
+        if self._model_spec.causal:
             self.width = _features_per_sequence(skeleton, problem)
         self._set_memory_limits(config, device)
 
@@ -130,9 +138,9 @@ class LanguageLearner(Learner):
         self.chunk_tokens = max(MIN_CHUNK_TOKENS, MAX_LOGITS[hardware] // config.vocab_size)
         # A task with a custom loss or score needs all logits of a pass at once. The logits then
         # cannot be chunked, so a whole pass must be as small as a chunk.
-        custom_task = any(has_custom_hook(self.task, hook) for hook in ("losses", "scores"))
-        self.chunks_logits = self.source.causal and not custom_task
-        if self.source.causal and custom_task:
+        is_custom_task = any(has_custom_hook(self.task, hook) for hook in ("losses", "scores"))
+        self.chunks_logits = self._model_spec.causal and not is_custom_task
+        if self._model_spec.causal and is_custom_task:
             self.pass_tokens = min(self.pass_tokens, self.chunk_tokens)
 
     @cached_property
@@ -141,19 +149,21 @@ class LanguageLearner(Learner):
         model = self._load_model()
         if not self._trains_all_weights:
             frozen_linear.accelerate(model)
-        if self.part.gradient_checkpointing:
+        if self._backbone.gradient_checkpointing:
             layers.enable_checkpointing(model)
         # `lora.prefixes` is keyed by the paths of the layers that get LoRA adapters.
-        return LanguageNetwork(model, self.source.causal, self.lora.prefixes if self.lora else {})
+        return LanguageNetwork(
+            model, self._model_spec.causal, self.lora.prefixes if self.lora else {}
+        )
 
     def _load_model(self) -> Any:
         precision = "float32" if self._trains_all_weights else self.precision
-        return self.part.load_model(self.source, self.weights, precision).to(self.device)
+        return self._backbone.load_model(self._model_spec, self.weights, precision).to(self.device)
 
     @property
     def random(self) -> bool:  # type: ignore[override]
         """Whether training draws random numbers, which it does only for dropout."""
-        if self.part.train == "prompts":  # Prompt tuning runs the model in eval mode.
+        if self._backbone.train == "prompts":  # Prompt tuning runs the model in eval mode.
             return False
         return self.shared_model.has_dropout or bool(self.lora and self.lora.options.dropout)
 
@@ -181,7 +191,7 @@ class LanguageLearner(Learner):
         elif self._trains_all_weights:
             params = {
                 name: self.shared_model.get_parameter(path)[None]
-                for name, path in self.entries.items()
+                for name, path in self._trained_paths.items()
             }
         else:
             prompts = sample_prompts(self.shared_model.model, clients, count, init, seed)
@@ -236,7 +246,7 @@ class LanguageLearner(Learner):
 
         # Dropout draws from PyTorch's global generator. For reproducible masks, each pass then has
         # only one client, and the passes run serially.
-        plan = self._plan(payload, inputs, owners, chunk, separate=uses_dropout)
+        plan = self._plan(payload, inputs, owners, chunk, one_client_per_pass=uses_dropout)
         ahead = 0 if uses_dropout else self.ahead
         with preserve_rng_state(self.device, uses_dropout):
             # `parallel_map` calls `run` on a thread pool, and yields the results in order.
@@ -274,9 +284,9 @@ class LanguageLearner(Learner):
         # tensor `keep`, which is not filled if the logits are computed in chunks.
         if not self.chunks_logits:
             return super().evaluate(payload, inputs, labels, chunk=chunk, keep=keep)
-        clients = len(next(iter(payload.values())))
+        num_clients = len(next(iter(payload.values())))
         labels = labels.to(self.device)
-        results = torch.zeros(2, clients, len(labels))  # losses and accuracies
+        results = torch.zeros(2, num_clients, len(labels))  # losses and accuracies
 
         def run(planned: ForwardPass) -> tuple[ForwardPass, Tensor]:
             params = self._params_of(payload, planned.clients)
@@ -291,11 +301,11 @@ class LanguageLearner(Learner):
             plan = list(self._plan(payload, inputs, owners, chunk))
             passes = (
                 planned._replace(clients=np.array([client]))
-                for client in range(clients)
+                for client in range(num_clients)
                 for planned in plan
             )
-            for planned, values in parallel_map(run, passes, self.device, self.ahead):
-                results[:, int(planned.clients[0]), planned.rows] = values.cpu()
+            for planned, pass_results in parallel_map(run, passes, self.device, self.ahead):
+                results[:, int(planned.clients[0]), planned.rows] = pass_results.cpu()
 
         retry_with_smaller_passes(run_all, self.device)  # It retries if a GPU runs out of memory.
         losses, accuracies = results
@@ -307,9 +317,9 @@ class LanguageLearner(Learner):
 
         `inputs` holds token IDs with shape (clients, batch, sequence length).
         """
-        dropout = training and self.random
-        if self.shared_model.training != dropout:
-            self.shared_model.train(dropout)
+        uses_dropout = training and self.random
+        if self.shared_model.training != uses_dropout:
+            self.shared_model.train(uses_dropout)
 
         def run(client: int) -> Outputs:
             params = self._params_of(payload, np.array([client]))
@@ -319,7 +329,7 @@ class LanguageLearner(Learner):
             )
             return outputs
 
-        with preserve_rng_state(self.device, dropout):
+        with preserve_rng_state(self.device, uses_dropout):
             client_outputs = [run(client) for client in range(len(inputs))]
         logits, features = zip(*client_outputs, strict=True)
         return Outputs(torch.stack(logits), torch.stack(features))
@@ -331,8 +341,8 @@ class LanguageLearner(Learner):
         `payload` holds the clients' stacked parameters. The result is (clients, batch, outputs).
         A causal model's outputs are the logits of all input tokens, flattened to one axis.
         """
-        clients = len(next(iter(payload.values())))
-        return self.outputs(payload, inputs.expand(clients, *inputs.shape)).logits
+        num_clients = len(next(iter(payload.values())))
+        return self.outputs(payload, inputs.expand(num_clients, *inputs.shape)).logits
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
         """Return the evaluation batch size for this device."""
@@ -345,10 +355,10 @@ class LanguageLearner(Learner):
         params = self._params_of(payload, np.array([client]))
         model = self.shared_model.eval().model
         prompts = _active_prompts(params)
-        chat = ChatFormat.choose(library.load_tokenizer(self.source), self.part.template)
+        chat = ChatFormat.choose(library.load_tokenizer(self._model_spec), self._backbone.template)
         generate = partial(
             inference.generate_answers,
-            self.source,
+            self._model_spec,
             model,
             None if prompts is None else prompts[0],
             chat,
@@ -378,7 +388,7 @@ class LanguageLearner(Learner):
         elif self._trains_all_weights:
             self.weights = {
                 path.removeprefix("model."): payload[name][0].cpu().numpy()
-                for name, path in self.entries.items()
+                for name, path in self._trained_paths.items()
             }
 
     @torch.no_grad()
@@ -387,18 +397,20 @@ class LanguageLearner(Learner):
 
         `payload` holds only that client. Its LoRA adapters are merged into the weights.
         """
-        if self.part.train == "prompts":
+        if self._backbone.train == "prompts":
             return None
         # Merging in bfloat16 would round small updates away.
-        model = self.part.load_model(self.source, self.weights, "float32")
-        module = full.CausalLM(model) if self.source.causal else full.Encoder(model, self.classes)
+        model = self._backbone.load_model(self._model_spec, self.weights, "float32")
+        module = (
+            full.CausalLM(model) if self._model_spec.causal else full.Encoder(model, self.classes)
+        )
         module.to(self.device).requires_grad_(requires_grad=False)
         if self.lora:
             self.lora.merge_into(model, payload)
         # Copy the tensors that were trained directly: an encoder's head, whose payload names are
         # also its parameter paths, and all weights in full fine-tuning.
-        head = {name: name for name in payload if name.startswith("head.")}
-        for name, path in (head | self.entries).items():
+        head_paths = {name: name for name in payload if name.startswith("head.")}
+        for name, path in (head_paths | self._trained_paths).items():
             module.get_parameter(path).copy_(payload[name][0])
         return module.eval()
 
@@ -413,33 +425,33 @@ class LanguageLearner(Learner):
         payload: Payload,
         inputs: Tensor,
         owners: np.ndarray,
-        chunk: int | None,
-        separate: bool = False,
+        max_sequences: int | None,
+        one_client_per_pass: bool = False,
     ) -> Iterator[ForwardPass]:
         """Yield forward passes that group sequences of similar length, to reduce padding.
 
-        `owners` gives each sequence's client. `chunk` limits the sequences per pass; with None, the
-        limit on tokens decides. With `separate`, each pass contains only one client.
+        `owners` gives each sequence's client. If `max_sequences` is None, the limit on tokens
+        decides the size of a pass.
         """
         # Clients also need separate passes if each has its own full weights, or if an adapted layer
         # does not get its inputs in the order of the samples (`mixes_samples`).
-        separate |= self._trains_all_weights or self.shared_model.mixes_samples
+        one_client_per_pass |= self._trains_all_weights or self.shared_model.mixes_samples
         # The same holds if the payload has entries for their own buffers or numbers of prompts.
-        separate |= any(name.startswith((BUFFERS, PROMPT_COUNTS)) for name in payload)
+        one_client_per_pass |= any(name.startswith((BUFFERS, PROMPT_COUNTS)) for name in payload)
         lengths = (inputs >= 0).sum(1).cpu().numpy()  # Padding tokens have negative IDs.
         prompt_count = payload["prompts"].shape[1] if "prompts" in payload else 0
-        # `pending` has the sequences that are not yet in a pass, longest first. If clients are
-        # separate, it is sorted by client first, because `lexsort` sorts by its last key first.
-        pending = np.lexsort((-lengths, owners) if separate else (-lengths,))
+        # `pending` has the sequences that are not yet in a pass, longest first. With one client per
+        # pass, it is sorted by client first, because `lexsort` sorts by its last key first.
+        pending = np.lexsort((-lengths, owners) if one_client_per_pass else (-lengths,))
         token_limit = pass_size(self.pass_tokens, self.device)
         while len(pending):
             # A pass takes sequences from the start of `pending`, and pads them to the first one's
-            # length. It ends at the size limit, at the next separate client, or when there would be
-            # too much padding. Each of these cuts keeps a prefix of `pending`.
+            # length. It ends at the size limit, at the next client if it may have only one, or when
+            # there would be too much padding. Each of these cuts keeps a prefix of `pending`.
             length = int(lengths[pending[0]])
-            max_rows = chunk or max(1, token_limit // (length + prompt_count))
+            max_rows = max_sequences or max(1, token_limit // (length + prompt_count))
             rows = pending[:max_rows]
-            if separate:
+            if one_client_per_pass:
                 rows = rows[owners[rows] == owners[rows[0]]]
             total_padding = np.cumsum(length - lengths[rows])
             rows = rows[total_padding <= MAX_PADDING * token_limit]
@@ -478,8 +490,9 @@ class LanguageLearner(Learner):
         """
         if self.shared_model.training:
             # The payload entry `DRAWS` holds each client's dropout seed.
-            key = int(payload[DRAWS][client]) if DRAWS in payload else 0
-            torch.manual_seed(int(np.random.SeedSequence([key, offset]).generate_state(1)[0]))
+            client_seed = int(payload[DRAWS][client]) if DRAWS in payload else 0
+            seed_sequence = np.random.SeedSequence([client_seed, offset])
+            torch.manual_seed(int(seed_sequence.generate_state(1)[0]))
 
     def _call_with_weights(self, params: Payload, work: Callable[[], Any]) -> Any:
         """Call the function `work`, which runs the shared model, and return its result.
@@ -488,7 +501,7 @@ class LanguageLearner(Learner):
         """
         if not self._trains_all_weights:
             return work()
-        weights = {path: params[name].squeeze(0) for name, path in self.entries.items()}
+        weights = {path: params[name].squeeze(0) for name, path in self._trained_paths.items()}
         with torch.autocast(self.device.type, torch.bfloat16, self.precision == "bfloat16"):
             # `functional_call` substitutes weights only while a module's `forward` runs. The shared
             # model is therefore a wrapper whose `forward(work)` simply returns `work()`.
@@ -501,7 +514,7 @@ class LanguageLearner(Learner):
 
         The gradients are those of the sum of these losses, weighted by `loss_weights`.
         """
-        if self.source.causal:
+        if self._model_spec.causal:
             labels = labels[:, : tokens.shape[1] - 1]  # One label per input token of this pass
         if not self.chunks_logits:  # For an encoder or a custom task, the task computes the losses.
             losses = self.task.losses(self._outputs(params, tokens).logits, labels)
@@ -509,25 +522,27 @@ class LanguageLearner(Learner):
             return losses.detach()
 
         # As in `_score`, `hidden` has one row per token with a label, and is processed in chunks.
-        samples, positions = (labels != NO_LABEL).nonzero().unbind(1)
+        sequences, positions = (labels != NO_LABEL).nonzero().unbind(1)
         token_counts = self._sample_weights(labels).clamp(min=1)
-        hidden = self._hidden_states(params, tokens)[samples, positions]
+        hidden = self._hidden_states(params, tokens)[sequences, positions]
         # Each chunk is backpropagated only through the LM head, into `head_input.grad`. After the
         # loop, a single backward pass carries that gradient through the transformer.
         head_input = hidden.detach().requires_grad_()
         token_losses = torch.zeros(labels.shape, device=self.device)
-        size = pass_size(self.chunk_tokens, self.device)
-        for start in range(0, len(hidden), size):
-            span = slice(start, start + size)
-            where = samples[span], positions[span]
-            logits = self.shared_model.token_logits(head_input[span], self._adapters(params))
+        chunk_size = pass_size(self.chunk_tokens, self.device)
+        for start in range(0, len(hidden), chunk_size):
+            chunk = slice(start, start + chunk_size)
+            token_index = sequences[chunk], positions[chunk]
+            logits = self.shared_model.token_logits(head_input[chunk], self._adapters(params))
             # `backpropagate_cross_entropy` overwrites the logits. If the model rescales them, for
             # example with tanh, autograd may still need their values, so they are copied.
             if self.shared_model.rescales_logits:
                 logits = logits.clone()
             # A sequence's weight is divided equally among its tokens.
-            token_weights = (loss_weights / token_counts)[samples[span]]
-            token_losses[where] = backpropagate_cross_entropy(logits, labels[where], token_weights)
+            token_weights = (loss_weights / token_counts)[sequences[chunk]]
+            token_losses[token_index] = backpropagate_cross_entropy(
+                logits, labels[token_index], token_weights
+            )
             del logits  # free this chunk before the next one is allocated
         if head_input.grad is not None and hidden.requires_grad:
             hidden.backward(head_input.grad)
@@ -539,25 +554,25 @@ class LanguageLearner(Learner):
         The logits are computed for one chunk of tokens at a time, and only for tokens with a label.
         """
         labels = labels[:, : tokens.shape[1] - 1]  # One label per input token of this pass
-        # Row i of `hidden` belongs to the token at `positions[i]` in the sequence `samples[i]`.
-        samples, positions = (labels != NO_LABEL).nonzero().unbind(1)
+        # Row i of `hidden` belongs to the token at `positions[i]` in the sequence `sequences[i]`.
+        sequences, positions = (labels != NO_LABEL).nonzero().unbind(1)
         token_counts = self._sample_weights(labels).clamp(min=1)
-        hidden = self._hidden_states(params, tokens)[samples, positions]
+        hidden = self._hidden_states(params, tokens)[sequences, positions]
         losses, correct = torch.zeros(2, *labels.shape, device=self.device)  # One value per token
-        size = pass_size(self.chunk_tokens, self.device)
-        for start in range(0, len(hidden), size):
-            span = slice(start, start + size)
-            where = samples[span], positions[span]  # The index of the chunk's tokens in `labels`
-            logits = self.shared_model.token_logits(hidden[span], self._adapters(params))
-            losses[where] = F.cross_entropy(logits, labels[where], reduction="none")
-            correct[where] = (logits.argmax(1) == labels[where]).float()
+        chunk_size = pass_size(self.chunk_tokens, self.device)
+        for start in range(0, len(hidden), chunk_size):
+            chunk = slice(start, start + chunk_size)
+            token_index = sequences[chunk], positions[chunk]
+            logits = self.shared_model.token_logits(hidden[chunk], self._adapters(params))
+            losses[token_index] = F.cross_entropy(logits, labels[token_index], reduction="none")
+            correct[token_index] = (logits.argmax(1) == labels[token_index]).float()
             del logits  # free this chunk before the next one is allocated
         return losses.sum(1) / token_counts, correct.sum(1) / token_counts
 
     def _outputs(self, params: Payload, tokens: Tensor) -> Outputs:
         """Return the logits and the final hidden states, each flattened to one row per sequence."""
         hidden = self._hidden_states(params, tokens)
-        if self.source.causal:
+        if self._model_spec.causal:
             logits = self.shared_model.token_logits(hidden.flatten(0, 1), self._adapters(params))
             logits = logits.view(len(tokens), -1)  # (batch, (length − 1) · vocabulary)
         else:  # Each client applies its own linear head to its equal share of the sequences.
@@ -569,7 +584,7 @@ class LanguageLearner(Learner):
 
     def _hidden_states(self, params: Payload, tokens: Tensor) -> Tensor:
         """Return the head's input: (batch, length − 1, width), or (batch, width) for an encoder."""
-        if self.source.causal:
+        if self._model_spec.causal:
             tokens = tokens[:, :-1]  # the last token is only a target
         prompts = _active_prompts(params)
         return self.shared_model.hidden_states(tokens, self._adapters(params), prompts)
@@ -584,6 +599,12 @@ class LanguageLearner(Learner):
         if target_counts is None:
             return torch.ones(len(labels), device=labels.device)
         return target_counts.float()
+
+    # The public names of the attributes above.
+
+    entries = alias("_trained_paths")
+    part = alias("_backbone")
+    source = alias("_model_spec")
 
 
 def _features_per_sequence(causal_model: Any, problem: Problem) -> int:

@@ -67,13 +67,13 @@ def describe_model(name: str, repo: str, settings: Mapping[str, Any]) -> Languag
     import_transformers()
     from transformers.models.auto import modeling_auto
 
-    causal = model_type in modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
-    masked = model_type in modeling_auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES
-    if not (causal or masked):
+    has_causal_variant = model_type in modeling_auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    has_masked_variant = model_type in modeling_auto.MODEL_FOR_MASKED_LM_MAPPING_NAMES
+    if not (has_causal_variant or has_masked_variant):
         return None
     # Some model types, such as BERT, have both variants; the saved architecture then decides.
-    generates = architectures[0].endswith(("CausalLM", "LMHeadModel")) or not masked
-    return LanguageModelSpec(name, repo, generates, dict(settings))
+    is_causal = architectures[0].endswith(("CausalLM", "LMHeadModel")) or not has_masked_variant
+    return LanguageModelSpec(name, repo, is_causal, dict(settings))
 
 
 def build(source: LanguageModelSpec, weights: Weights, precision: str = "float32") -> Any:
@@ -171,8 +171,8 @@ def fetch_files(source: LanguageModelSpec, sha256: str) -> ModelFiles:
     load_pretrained(source, "auto")  # Memory-mapped; detects missing and misshapen parameters.
     load_tokenizer(source)
     folder = shards[0].parent
-    others = "config.json", hub.SHARD_INDEX, TOKENIZER, *OPTIONAL_FILES, *VOCABULARY_FILES
-    files = [*shards, *(folder / name for name in others)]
+    other_names = "config.json", hub.SHARD_INDEX, TOKENIZER, *OPTIONAL_FILES, *VOCABULARY_FILES
+    files = [*shards, *(folder / name for name in other_names)]
     files = [file for file in files if file.is_file() and file.stat().st_size]
     checksums = "".join(file_sha256(str(file)) for file in files)
     key = hashlib.sha256(checksums.encode()).hexdigest()

@@ -127,17 +127,17 @@ def tokenize_dataset(data: Dataset, tokenizer: Any, marked: bool, cache: Path) -
 
 
 def _tokenize_with_cache(
-    texts: Texts, tokenizer: Any, marked: bool, cache: Path, backend: Any
+    texts: Texts, tokenizer: Any, add_special_tokens: bool, cache: Path, backend: Any
 ) -> TokenizedTexts:
     """Return the cached tokens of the texts, or tokenize the texts and cache the result."""
-    key = hashlib.sha256(backend.to_str().encode() + bytes([marked]))
+    key = hashlib.sha256(backend.to_str().encode() + bytes([add_special_tokens]))
     key.update(np.ascontiguousarray(texts.content).data)
     key.update(texts.ends.tobytes())
     path = cache / f"{key.hexdigest()[:32]}.npz"
     cached = _read_cache(path)
     if cached is not None:
         return cached
-    tokenized = tokenize_texts(texts, tokenizer, marked)
+    tokenized = tokenize_texts(texts, tokenizer, add_special_tokens)
     _write_cache(path, tokenized)
     return tokenized
 
@@ -170,8 +170,8 @@ def tokenize_texts(texts: Texts, tokenizer: Any, marked: bool) -> TokenizedTexts
         by_count = np.arange(len(texts)) // BATCH_SIZE
         by_bytes = texts.ends // MAX_EXAMPLE_BYTES
         batch_starts = np.flatnonzero(np.diff(by_count + by_bytes)) + 1
-        for rows in np.split(np.arange(len(texts)), batch_starts):
-            batch = [texts[row] for row in rows]
+        for indices in np.split(np.arange(len(texts)), batch_starts):
+            batch = [texts[index] for index in indices]
             for ids in tokenizer(batch, add_special_tokens=marked)["input_ids"]:
                 yield np.array(ids, np.int32)
 
@@ -189,16 +189,17 @@ def _check_sizes(texts: Any) -> None:
 
 def check_known_tokens(tokens: np.ndarray, tokenizer: Any) -> None:
     """Raise a ValueError if too many of the tokens are unknown to the tokenizer."""
-    unknown = tokenizer.unk_token_id
+    unknown_id = tokenizer.unk_token_id
     ids = tokens[tokens >= 0]  # without the padding
     # Byte-level tokenizers, such as GPT-2's, have no unknown token and report EOS instead.
-    if unknown is not None and unknown != tokenizer.eos_token_id and len(ids):
+    has_unknown_token = unknown_id is not None and unknown_id != tokenizer.eos_token_id
+    if has_unknown_token and len(ids):
         # In sentence pairs, the IDs of the second text are offset by `TOKEN_FLAG`.
-        share = float(np.isin(ids, [unknown, unknown + TOKEN_FLAG]).mean())
-        if share > MAX_UNKNOWN_FRACTION:
+        unknown_fraction = float(np.isin(ids, [unknown_id, unknown_id + TOKEN_FLAG]).mean())
+        if unknown_fraction > MAX_UNKNOWN_FRACTION:
             raise ValueError(
-                f"{share:.0%} of the tokens are unknown to the model's tokenizer; use a model "
-                "trained on the texts' language"
+                f"{unknown_fraction:.0%} of the tokens are unknown to the model's tokenizer; use "
+                "a model trained on the texts' language"
             )
 
 
@@ -215,10 +216,12 @@ def classification_dataset(
         tokenizer: the tokenizer that produced them.
         length: the maximum sequence length. Truncation keeps a final special token.
     """
-    sizes = np.diff(found.ends, prepend=0)
-    note = f"texts have up to {sizes.max(initial=0):,} tokens"
-    if truncated := int((sizes > length).sum()):
-        note += f"; {truncated:,} of {len(sizes):,} are truncated to {length} (backbone.length)"
+    token_counts = np.diff(found.ends, prepend=0)
+    note = f"texts have up to {token_counts.max(initial=0):,} tokens"
+    if truncated := int((token_counts > length).sum()):
+        note += (
+            f"; {truncated:,} of {len(token_counts):,} are truncated to {length} (backbone.length)"
+        )
     special_ids = {*tokenizer.all_special_ids}
     tokens = pad_and_truncate(found, length, separator_id(tokenizer), special_ids)
     return _with_tokens(data, tokens, tokenizer), note
@@ -244,21 +247,25 @@ def encode_pairs(
 
     A pair that exceeds `length` tokens is shortened by removing tokens from its longer text.
     """
-    minimum = tokenizer.num_special_tokens_to_add(pair=True) + 2  # one token for each text
-    if length < minimum:
-        raise ValueError(f"a sentence pair needs at least {minimum} tokens; raise backbone.length")
-    rows = []
-    truncated = 0
+    min_length = tokenizer.num_special_tokens_to_add(pair=True) + 2  # one token for each text
+    if length < min_length:
+        raise ValueError(
+            f"a sentence pair needs at least {min_length} tokens; raise backbone.length"
+        )
+    ids_per_pair = []
+    num_truncated = 0
     for start in range(0, len(pairs), BATCH_SIZE):
         batch = [tuple(pair) for pair in pairs[start : start + BATCH_SIZE]]
-        truncated += sum(len(ids) > length for ids in tokenizer(batch)["input_ids"])
+        num_truncated += sum(len(ids) > length for ids in tokenizer(batch)["input_ids"])
         encoded = tokenizer(batch, truncation=True, max_length=length, return_token_type_ids=True)
         for ids, segments in zip(encoded["input_ids"], encoded["token_type_ids"], strict=True):
             # `TOKEN_FLAG` exceeds every token ID. Adding it to the tokens of the second text
             # lets one array hold both the token IDs and the token type IDs.
-            rows.append(np.array(ids, np.int64) + TOKEN_FLAG * (np.array(segments) == 1))
-    tokens = TokenizedTexts(np.concatenate(rows), np.cumsum([len(row) for row in rows]))
-    return pad_and_truncate(tokens, length, separator_id(tokenizer)), truncated
+            ids_per_pair.append(np.array(ids, np.int64) + TOKEN_FLAG * (np.array(segments) == 1))
+    tokens = TokenizedTexts(
+        np.concatenate(ids_per_pair), np.cumsum([len(pair_ids) for pair_ids in ids_per_pair])
+    )
+    return pad_and_truncate(tokens, length, separator_id(tokenizer)), num_truncated
 
 
 def pad_and_truncate(
@@ -272,15 +279,15 @@ def pad_and_truncate(
         end: the separator token, which becomes the only token of an empty text.
         marks: special tokens, such as [SEP]. A text that ends with one keeps it when truncated.
     """
-    sizes = np.diff(found.ends, prepend=0)
-    longest = int(min(length, sizes.max(initial=1)))
-    padded = np.full((len(sizes), longest), PADDING_ID, np.int64)
-    for row, size in enumerate(sizes.tolist()):
+    token_counts = np.diff(found.ends, prepend=0)
+    padded_length = int(min(length, token_counts.max(initial=1)))
+    padded = np.full((len(token_counts), padded_length), PADDING_ID, np.int64)
+    for row, token_count in enumerate(token_counts.tolist()):
         ids = found[row]
-        padded[row, :size] = ids[:longest]
-        if size > longest and int(ids[-1]) in marks:
+        padded[row, :token_count] = ids[:padded_length]
+        if token_count > padded_length and int(ids[-1]) in marks:
             padded[row, -1] = ids[-1]
-        if not size:  # an empty text, and the tokenizer adds no special tokens
+        if not token_count:  # an empty text, and the tokenizer adds no special tokens
             padded[row, 0] = end
     return padded
 
