@@ -54,20 +54,20 @@ class ModuleFactory:
             state = self.build().state_dict(keep_vars=True)
         state = {key: value for key, value in state.items() if isinstance(value, Tensor)}
 
-        # `self.keys` maps "body.fc.weight" to "fc.weight", and `self._names` maps back. Tensors are
-        # matched by identity, so that every key of a tied weight maps to the same payload name.
+        # Tensors are matched by identity, so that every key of a tied weight maps to the same
+        # payload name.
         name_by_id = {id(state[key]): name for name, key in self.keys.items()}
-        self._names = {
+        self._name_by_key = {
             key: name_by_id[id(value)] for key, value in state.items() if id(value) in name_by_id
         }
-        self._dtypes = {key: state[key].dtype for key in self._names}
+        self._dtypes = {key: state[key].dtype for key in self._name_by_key}
 
         # The tensors without a payload name are frozen.
         self._frozen_tensors = {
-            key: value.detach() for key, value in state.items() if key not in self._names
+            key: value.detach() for key, value in state.items() if key not in self._name_by_key
         }
         self.frozen = frozenset(self._frozen_tensors)
-        self._fingerprint = self._sample_frozen()  # `check_frozen` compares with these values.
+        self._initial_frozen_sample = self._sample_frozen()
 
     def build(self, **factory_arguments: Any) -> nn.Module:
         """Return a model in training mode, newly initialized from PyTorch's global generator.
@@ -94,7 +94,7 @@ class ModuleFactory:
         """Convert some or all of one client's payload entries to state dict entries."""
         state = {
             key: entries[name].to(self._dtypes[key])
-            for key, name in self._names.items()
+            for key, name in self._name_by_key.items()
             if name in entries
         }
 
@@ -121,7 +121,9 @@ class ModuleFactory:
     def to_entries(self, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Convert state dict entries to payload entries, leaving out the frozen tensors."""
         return {
-            name: state[key].detach().float() for key, name in self._names.items() if key in state
+            name: state[key].detach().float()
+            for key, name in self._name_by_key.items()
+            if key in state
         }
 
     def inputs(self, stored: Tensor) -> Any:
@@ -145,7 +147,9 @@ class ModuleFactory:
 
     def check_frozen(self) -> None:
         """Raise a ValueError if the first values of a frozen tensor have been overwritten."""
-        if self._frozen_tensors and not torch.equal(self._sample_frozen(), self._fingerprint):
+        if self._frozen_tensors and not torch.equal(
+            self._sample_frozen(), self._initial_frozen_sample
+        ):
             raise ValueError(
                 "the model's frozen weights were modified, but all clients share them; change "
                 "only the parameters with requires_grad=True, or set backbone.train=all"
@@ -153,13 +157,13 @@ class ModuleFactory:
 
     def _sample_frozen(self) -> Tensor:
         """Return the first few values of every frozen tensor as one vector."""
-        samples = []
+        first_values = []
         for value in self._frozen_tensors.values():
             if value.numel():
                 # The index (0, …, 0) selects the first element of every axis except the last.
                 first_row = value[(0,) * (value.ndim - 1)].reshape(-1)
-                samples.append(first_row[:_SAMPLED_VALUES].float().nan_to_num())
-        return torch.cat(samples) if samples else torch.empty(0)
+                first_values.append(first_row[:_SAMPLED_VALUES].float().nan_to_num())
+        return torch.cat(first_values) if first_values else torch.empty(0)
 
 
 class FrozenParameter(nn.Parameter):
@@ -218,9 +222,11 @@ def check_arguments(arguments: Collection[str], known: Collection[str], model: s
     The arguments are those that a method has passed to `new_model()` to get a new module, and
     `model` is the name of the model in the message.
     """
-    if unknown := sorted({*arguments} - {*known}):
+    if unknown_names := sorted({*arguments} - {*known}):
         remedy = f"use {', '.join(known)}" if known else "call new_model() without arguments"
-        raise ValueError(f"new_model({unknown[0]}=...): {model} has no such argument; {remedy}")
+        raise ValueError(
+            f"new_model({unknown_names[0]}=...): {model} has no such argument; {remedy}"
+        )
 
 
 class ForwardContext:

@@ -70,18 +70,19 @@ def read(path: str, selected: str) -> tuple[SavedWeights, ...]:
     runs = loading.load(path, "runs", {"status": "completed"}).sort_values(["seed", "run_id"])
     if runs.empty:
         raise StoreError("no run in this folder has completed; finish its sweep first")
-    methods = ", ".join(runs["method"].unique())
+    method_names = ", ".join(runs["method"].unique())
     if selected:
         runs = runs[(runs["run_id"] == selected) | (runs["method"] == selected)]
     if runs.empty:
         raise StoreError(
-            f"no completed run matches warm_start.run={selected}; use a run ID or one of {methods}"
+            f"no completed run matches warm_start.run={selected}; use a run ID or one of "
+            f"{method_names}"
         )
-    ambiguous = runs.loc[runs["seed"].duplicated(keep=False), "run_id"].tolist()
-    if ambiguous:
+    ambiguous_ids = runs.loc[runs["seed"].duplicated(keep=False), "run_id"].tolist()
+    if ambiguous_ids:
         raise StoreError(
             "several runs have the same seed; set warm_start.run to a method with one run per "
-            f"seed, or to a run ID such as {' or '.join(ambiguous[:3])}"
+            f"seed, or to a run ID such as {' or '.join(ambiguous_ids[:3])}"
         )
     pairs = zip(runs["run_id"], runs["config"], strict=True)
     return tuple(_read_run(path, run_id, config) for run_id, config in pairs)
@@ -135,10 +136,10 @@ def _read_file(path: str) -> SavedWeights:
 def _to_saved_weights(
     models: Block,
     config: dict[str, Any],
-    samples: Mapping[str, Any],
+    data_description: Mapping[str, Any],
     other_state: tuple[str, ...] = (),
 ) -> SavedWeights:
-    """Bundle a run's models with its settings; `samples` describes its training data."""
+    """Bundle a run's models with its settings and the class names of its training data."""
     if not models:
         raise StoreError("the saved run trained no weights; choose a run of another method")
     # A `ClientStore` keeps a tensor that is equal for all clients only once. Reading all clients
@@ -148,7 +149,7 @@ def _to_saved_weights(
     compact = store.read(all_clients)
     # Add the settings that an earlier release lacked, and flatten all of them to dotted keys.
     settings = dict(leaves(fill_added_settings(config)))
-    class_names = tuple(samples.get("names", ()))
+    class_names = tuple(data_description.get("names", ()))
     return SavedWeights(compact, settings, class_names, other_state)
 
 

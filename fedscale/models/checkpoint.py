@@ -52,7 +52,7 @@ def load_into(module: nn.Module, file: Path, spare: bool = False) -> None:
         for name, value in state.items()
         if name in expected or not _is_classifier(name, module)
     }
-    _compare(state, module, spare)
+    _check_names_and_shapes(state, module, spare)
     module.load_state_dict(state, strict=False)  # constant buffers may be missing
 
 
@@ -109,7 +109,7 @@ def _convert_names(state: State, module: nn.Module) -> State:
     try:
         state = convert(dict(state), module)
     except (RuntimeError, LookupError, ValueError, AttributeError, TypeError):
-        return state  # an unknown format; `_compare` reports the mismatch
+        return state  # The format is unknown, and the caller reports the mismatch.
     for name, value in state.items():
         # timm would silently resize the patch and position embeddings of a different model.
         is_new_tensor = value.untyped_storage().data_ptr() not in original_storages
@@ -121,23 +121,25 @@ def _convert_names(state: State, module: nn.Module) -> State:
     return state
 
 
-def _compare(state: State, module: nn.Module, spare: bool) -> None:
+def _check_names_and_shapes(state: State, module: nn.Module, allow_unexpected: bool) -> None:
     """Check that the loaded state dict `state` has the tensor names and shapes of `module`.
 
-    Raise a WeightsMismatchError otherwise. Extra tensors are allowed if `spare` is true.
+    Raise a WeightsMismatchError otherwise.
     """
     expected = module.state_dict()
-    needed = _required_names(module)
+    required_names = _required_names(module)
     wrong_shapes = [
         f"{name} is {tuple(state[name].shape)} instead of {tuple(value.shape)}"
         for name, value in expected.items()
         if name in state and state[name].shape != value.shape
     ]
-    missing = [name for name in expected if name in needed and name not in state]
-    unexpected = [] if spare else [name for name in state if name not in expected]
+    missing = [name for name in expected if name in required_names and name not in state]
+    unexpected = [] if allow_unexpected else [name for name in state if name not in expected]
     mismatches = []
     if missing:
-        mismatches.append(f"lacks {len(missing)} of the {len(needed)} tensors{_examples(missing)}")
+        mismatches.append(
+            f"lacks {len(missing)} of the {len(required_names)} tensors{_examples(missing)}"
+        )
     if wrong_shapes:
         mismatches.append(f"has {len(wrong_shapes)} with the wrong shape{_examples(wrong_shapes)}")
     if unexpected:

@@ -67,13 +67,18 @@ def make_component_class(
 
 
 def _new_class(
-    kind: type[Any], source: Any, name: str, module: str, more: Mapping[str, Any]
+    base_class: type[Any], source: Any, name: str, module: str, attributes: Mapping[str, Any]
 ) -> type[Any]:
-    """Create the subclass `name` of the component class `kind`, with the attributes in `more`."""
-    namespace = {"__module__": module, "__doc__": kind.__doc__, "source": (source,), **more}
+    """Create the subclass `name` of a component class, with the given class attributes."""
+    namespace = {
+        "__module__": module,
+        "__doc__": base_class.__doc__,
+        "source": (source,),
+        **attributes,
+    }
     # The class has no source code of its own. This marker makes run IDs hash `source` instead.
     namespace["__made__"] = True
-    return types.new_class(name, (kind,), exec_body=lambda body: body.update(namespace))
+    return types.new_class(name, (base_class,), exec_body=lambda body: body.update(namespace))
 
 
 def component_from_callable(
@@ -109,37 +114,38 @@ def component_from_callable(
 
 
 def _choose_settings(
-    kind: type[CallableComponent],
+    base_class: type[CallableComponent],
     candidates: Mapping[str, inspect.Parameter],
-    filled: tuple[str, ...],
+    supplied_names: tuple[str, ...],
 ) -> tuple[dict[str, Any], dict[str, str]]:
-    """Decide which optional parameters become settings, leaving out those in `filled`.
+    """Decide which optional parameters become settings, except those that fedscale supplies.
 
     Return {name: (type, default)} for the settings, and {name: reason} for the others.
     """
     # A setting must not hide an attribute of the base class. The hooks `eval_parameters` and
     # `finalize` of `Part` are exempt, because these were valid setting names before the hooks were
     # renamed. They are the renamed members of `Part` that `UNRESERVED` lists.
-    exempt = UNRESERVED.keys() & EARLIER_NAMES["Part"].keys()
-    reserved = {*RESERVED, *kind.model_fields, *dir(kind)} - exempt
+    exempt_names = UNRESERVED.keys() & EARLIER_NAMES["Part"].keys()
+    reserved_names = {*RESERVED, *base_class.model_fields, *dir(base_class)} - exempt_names
     settings: dict[str, Any] = {}
-    denied: dict[str, str] = {}
+    denial_reasons: dict[str, str] = {}
     for name, parameter in candidates.items():
         is_required = parameter.default is parameter.empty
         is_positional_only = parameter.kind is parameter.POSITIONAL_ONLY
-        if name in filled or is_required or is_positional_only:
+        if name in supplied_names or is_required or is_positional_only:
             continue
-        if name in reserved or name.startswith(("_", "model_")):  # Pydantic reserves the prefixes.
-            denied[name] = f"is a reserved name; rename this parameter of {_FUNCTION_NAME}"
+        has_pydantic_prefix = name.startswith(("_", "model_"))
+        if name in reserved_names or has_pydantic_prefix:
+            denial_reasons[name] = f"is a reserved name; rename this parameter of {_FUNCTION_NAME}"
         elif (setting := _type_and_default(parameter)) is None:
             default = getattr(parameter.default, "__name__", repr(parameter.default))
-            denied[name] = (
+            denial_reasons[name] = (
                 f"defaults to {default[:60]} in {_FUNCTION_NAME}; "
                 "only numbers, strings and booleans can be settings"
             )
         else:
             settings[name] = setting
-    return settings, denied
+    return settings, denial_reasons
 
 
 def unsettable_reason(kind: type[Part], name: str) -> str:
@@ -172,24 +178,24 @@ def parameters(make: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
     return _signature(make).parameters
 
 
-def _signature(make: Callable[..., Any]) -> inspect.Signature:
+def _signature(factory: Callable[..., Any]) -> inspect.Signature:
     try:
-        return inspect.signature(make, eval_str=True)
+        return inspect.signature(factory, eval_str=True)
     except (NameError, AttributeError, TypeError, SyntaxError):  # unresolvable annotations
-        return inspect.signature(make)
+        return inspect.signature(factory)
 
 
-def _forwarded_parameters(make: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
+def _forwarded_parameters(factory: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
     """Guess which options a function or class accepts through `**kwargs`.
 
     For `def resnet18(**kwargs) -> ResNet`, these are the constructor parameters of `ResNet`. For a
     class, they are the constructor parameters of its base classes.
     """
-    signature = _signature(make)
-    kinds = {parameter.kind for parameter in signature.parameters.values()}
-    if inspect.Parameter.VAR_KEYWORD not in kinds:
+    signature = _signature(factory)
+    parameter_kinds = {parameter.kind for parameter in signature.parameters.values()}
+    if inspect.Parameter.VAR_KEYWORD not in parameter_kinds:
         return {}
-    inner = make.func if isinstance(make, partial) else make
+    inner = factory.func if isinstance(factory, partial) else factory
     if isinstance(inner, type):
         parent = _next_constructor_class(inner)
         if parent is None:

@@ -149,14 +149,16 @@ class Learner:
 
         Each item is (slice of `inputs`, features of those samples). The model is in eval mode.
         """
-        model = payload.at(slice(client, client + 1))
-        size = max(1, self.scored_at_once(model, inputs))  # the evaluation batch size
-        for start in range(0, len(inputs), size):
-            part = slice(start, start + size)
+        client_payload = payload.at(slice(client, client + 1))
+        batch_size = max(1, self.scored_at_once(client_payload, inputs))
+        for start in range(0, len(inputs), batch_size):
+            samples = slice(start, start + batch_size)
             with torch.no_grad():
                 # `[None]` adds a client axis of length 1, and `[0]` removes it again.
-                features = self.outputs(model, inputs[part].to(self.device)[None]).features[0]
-            yield part, features
+                features = self.outputs(
+                    client_payload, inputs[samples].to(self.device)[None]
+                ).features[0]
+            yield samples, features
 
     def one(self, payload: Payload) -> torch.nn.Module | None:
         """Return a single client's model as a torch.nn.Module, or None if unsupported."""
@@ -230,7 +232,7 @@ class Learner:
         Returns:
             Per-sample scores (clients, samples) and each client's mean loss, both on the CPU.
         """
-        clients = len(next(iter(payload.values())))
+        num_clients = len(next(iter(payload.values())))
         # In some tasks, samples differ in their number of targets, as texts do in their tokens. The
         # loss is then a mean over all targets. For other tasks, `target_counts` is None.
         target_counts = self.task.targets_per_sample(labels)
@@ -243,8 +245,8 @@ class Learner:
                 # The plain path computes the model's ordinary loss unless it is given another.
                 loss_override = None if target_counts is None else sum_losses
                 return plain.evaluate(payload, inputs, labels, batch_size, keep, loss_override)
-            sharing = self.clients_per_pass(clients, inputs[: max(1, batch_size)])
-            # `score` calls `self.logits` for `sharing` clients and `batch_size` samples at a time.
+            clients_per_pass = self.clients_per_pass(num_clients, inputs[: max(1, batch_size)])
+            # `score` calls `self.logits` once for each pass.
             return score(
                 self,
                 sum_losses,
@@ -254,7 +256,7 @@ class Learner:
                 chunk=batch_size,
                 ahead=self.ahead,
                 keep=keep,
-                sharing=sharing,
+                sharing=clients_per_pass,
             )
 
         # If a GPU runs out of memory, the evaluation is repeated with a smaller default batch size.

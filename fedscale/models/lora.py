@@ -79,18 +79,20 @@ class _PeftLayer(NamedTuple):
 
 def _as_peft_layer(path: str, module: Any) -> _PeftLayer | None:
     """Describe the `nn.Module` at `path`, or return None if it has no weight to adapt."""
-    matrices = {name for name, value in module.named_parameters(recurse=False) if value.ndim > 1}
+    matrix_names = {
+        name for name, value in module.named_parameters(recurse=False) if value.ndim > 1
+    }
     # `Conv1D` is the linear layer of GPT-2 in `transformers`.
-    class_names = {kind.__name__ for kind in type(module).__mro__}
-    is_linear = bool(class_names & {"Linear", "Conv1D"}) and "weight" in matrices
+    class_names = {base.__name__ for base in type(module).__mro__}
+    is_linear = bool(class_names & {"Linear", "Conv1D"}) and "weight" in matrix_names
     if "MultiheadAttention" in class_names:
         # A target selects this module as a whole. It counts as adapted if its output projection is.
         return _PeftLayer([path], f"{path}.out_proj", is_linear)
-    if path.endswith("experts") and matrices:
+    if path.endswith("experts") and matrix_names:
         # This mixture of experts has fused the weights of its experts into a few tensors. PEFT
         # still selects them by the names of the separate layers that they replace.
         return _PeftLayer([f"{path}.{name}" for name in _EXPERT_LAYERS], path, is_linear=True)
-    if "weight" in matrices:
+    if "weight" in matrix_names:
         return _PeftLayer([path], path, is_linear)
     return None
 

@@ -159,7 +159,7 @@ def score(  # noqa: PLR0917 (a released signature)
         sharing: clients per forward pass.
     """
     payload = Payload(payload)
-    clients = len(next(iter(payload.values())))
+    num_clients = len(next(iter(payload.values())))
 
     def score_batch(batch: tuple[slice, slice]) -> tuple[slice, slice, Tensor, Tensor]:
         sample_slice, client_slice = batch
@@ -171,9 +171,9 @@ def score(  # noqa: PLR0917 (a released signature)
         y = y.expand(len(logits), *y.shape)  # All clients get the same labels.
         return sample_slice, client_slice, learner.task.scores(logits, y), losses(logits, y)
 
-    batches = plan_evaluation_passes(len(labels), chunk, clients, sharing)
+    batches = plan_evaluation_passes(len(labels), chunk, num_clients, sharing)
     scored = parallel_map(score_batch, batches, learner.device, ahead)
-    return collect_scores(scored, clients, len(labels), learner.device)
+    return collect_scores(scored, num_clients, len(labels), learner.device)
 
 
 def plan_evaluation_passes(
@@ -185,9 +185,9 @@ def plan_evaluation_passes(
     """
     chunk = max(1, chunk)
     for start in range(0, samples, chunk):
-        rows = slice(start, min(start + chunk, samples))
-        for first in range(0, clients, sharing):
-            yield rows, slice(first, min(first + sharing, clients))
+        sample_slice = slice(start, min(start + chunk, samples))
+        for first_client in range(0, clients, sharing):
+            yield sample_slice, slice(first_client, min(first_client + sharing, clients))
 
 
 def collect_scores(
@@ -268,18 +268,18 @@ def plan_training_passes(
     # Then fill each pass with slices of similar size. In the example, the slice of 8 samples fills
     # one pass, and the slices of 3 and 2 samples share another.
     group: list[BatchSlice] = []
-    width = 0  # the size of the group's first and largest slice, to which the others are padded
+    padded_size = 0  # the size of the group's first and largest slice
     for size in sorted(by_size, reverse=True):
         for batch_slice in by_size[size]:
-            # A whole batch must have the group's width. Any other slice must have more than half of
-            # it, so that it consists mostly of samples after padding.
-            is_similar = (size == width) if whole else (2 * size > width)
-            has_room = (len(group) + 1) * width <= chunk
+            # A whole batch must have exactly the padded size. Any other slice must have more than
+            # half of it, so that it consists mostly of samples after padding.
+            is_similar = (size == padded_size) if whole else (2 * size > padded_size)
+            has_room = (len(group) + 1) * padded_size <= chunk
             if group and not (is_similar and has_room):
                 yield group
                 group = []
             if not group:
-                width = size
+                padded_size = size
             group.append(batch_slice)
     if group:
         yield group
@@ -293,17 +293,17 @@ def gather_padded(
     Short batches repeat their last sample with a label that the loss ignores. Zero padding would
     be unsafe: a model may turn an all-zero sample into NaN, and NaN · 0 is NaN.
     """
-    width = max(batch.size for batch in group)
+    padded_size = max(batch_slice.size for batch_slice in group)
     # For example, the slices 0:3 and 3:5 give rows = [[0, 1, 2], [3, 4, 5]], last = [[2], [4]] and
     # index = [0, 1, 2, 3, 4, 4]. The second slice is padded by repeating its last sample, 4.
-    rows = np.array([batch.start for batch in group])[:, None] + np.arange(width)
-    last = np.array([batch.stop - 1 for batch in group])[:, None]
+    rows = np.array([batch_slice.start for batch_slice in group])[:, None] + np.arange(padded_size)
+    last = np.array([batch_slice.stop - 1 for batch_slice in group])[:, None]
     index = np.minimum(rows, last).ravel()
     x, y = (
         values.index_select(0, to_device(index, values.device)).unflatten(0, rows.shape)
         for values in (inputs, labels)
     )
-    # The mask is (clients, width, 1, …), so that it broadcasts over the dimensions of a label.
+    # The mask is (clients, padded size, 1, …), so that it broadcasts over a label's dimensions.
     padding = (rows > last).reshape(*rows.shape, *[1] * (labels.ndim - 1))
     return x, y.masked_fill(to_device(padding, y.device), padding_label(y))
 
@@ -345,18 +345,18 @@ def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[_Adjac
             and (stop_client + 1 - first_client) * batch_size <= chunk
         ):
             stop_client += 1
-        clients = stop_client - first_client
-        samples = clients * batch_size
+        num_clients = stop_client - first_client
+        num_samples = num_clients * batch_size
 
         # A group of several clients fits into one pass, so this loop runs once for it. The batch of
         # a single client may exceed `chunk`, and is then split into several passes.
-        samples_per_pass = samples if clients > 1 else min(batch_size, chunk)
-        for done in range(0, samples, samples_per_pass):
-            pass_size = min(samples_per_pass, samples - done)
-            sample_slice = slice(first_sample + done, first_sample + done + pass_size)
-            samples_per_client = pass_size // clients
+        samples_per_pass = num_samples if num_clients > 1 else min(batch_size, chunk)
+        for offset in range(0, num_samples, samples_per_pass):
+            pass_size = min(samples_per_pass, num_samples - offset)
+            sample_slice = slice(first_sample + offset, first_sample + offset + pass_size)
+            samples_per_client = pass_size // num_clients
             yield _AdjacentBatches(
                 slice(first_client, stop_client), sample_slice, samples_per_client
             )
         first_client = stop_client
-        first_sample += samples
+        first_sample += num_samples

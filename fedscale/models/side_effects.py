@@ -91,27 +91,33 @@ def snapshot_component(part: Any) -> Snapshot:
     return snapshot | _snapshot_classes(type(part).__mro__)
 
 
-def _snapshot_classes(kinds: Iterable[type]) -> Snapshot:
+def _snapshot_classes(classes: Iterable[type]) -> Snapshot:
     """Copy class attributes and the globals that methods use, to detect later changes to them."""
     snapshot: Snapshot = {}
-    for kind in kinds:
-        if kind.__module__.partition(".")[0] in LIBRARIES:
+    for cls in classes:
+        if cls.__module__.partition(".")[0] in LIBRARIES:
             continue
-        for key, value in vars(kind).items():
+        for name, value in vars(cls).items():
             # `classmethod` and `staticmethod` keep the function that they wrap in `__func__`.
             unwrapped = getattr(value, "__func__", value)
-            if not isinstance(unwrapped, FunctionType):  # a class attribute
-                # These prefixes belong to Python, Pydantic and `abc`.
-                is_internal = key.startswith(("__", "model_", "_abc"))
-                if not is_internal and not isinstance(value, CODE):
-                    snapshot[f"{kind.__name__}.{key}"] = _snapshot(value)
+            if isinstance(unwrapped, FunctionType):
+                snapshot.update(_snapshot_globals(unwrapped))
                 continue
-            # `referenced_names` yields the global and attribute names in a method's bytecode. For
-            # a name that is not a global variable, `get` returns None.
-            for name in referenced_names(unwrapped.__code__):
-                global_value = unwrapped.__globals__.get(name)
-                if not isinstance(global_value, CODE) and global_value is not None:
-                    snapshot[name] = _snapshot(global_value)
+            # These prefixes belong to Python, Pydantic and `abc`.
+            is_internal = name.startswith(("__", "model_", "_abc"))
+            if not is_internal and not isinstance(value, CODE):
+                snapshot[f"{cls.__name__}.{name}"] = _snapshot(value)
+    return snapshot
+
+
+def _snapshot_globals(function: FunctionType) -> Snapshot:
+    """Copy the global variables that a function uses."""
+    snapshot: Snapshot = {}
+    # `referenced_names` also yields the names of attributes, for which `get` returns None.
+    for name in referenced_names(function.__code__):
+        value = function.__globals__.get(name)
+        if not isinstance(value, CODE) and value is not None:
+            snapshot[name] = _snapshot(value)
     return snapshot
 
 
@@ -237,17 +243,17 @@ class StateWatcher:
         """Record which variables of the custom component `part` changed since the last call."""
         if part.origin is None:  # a built-in component
             return
-        kind = type(part)
+        component_class = type(part)
         now = snapshot_component(part)
-        for name in changed_names(self.before.get(kind, {}), now):
+        for name in changed_names(self.before.get(component_class, {}), now):
             if isinstance(now[name], dict):
                 # The variable is a mapping or an object. Initializing it only adds keys, which
                 # `differs` ignores, so its first change is already enough for a warning.
-                self.times[kind, name] += _CHANGES_TO_WARN
+                self.times[component_class, name] += _CHANGES_TO_WARN
             else:
                 # Any other variable may change once, when it is initialized lazily.
-                self.times[kind, name] += 1
-        self.before[kind] = now
+                self.times[component_class, name] += 1
+        self.before[component_class] = now
 
     def remarks(self, parts: Iterable[Any]) -> list[str]:
         """Return a warning for each variable that a custom component modifies between calls.
@@ -259,8 +265,8 @@ class StateWatcher:
             self.look(part)
             names = [
                 name
-                for (kind, name), changes in self.times.items()
-                if kind is type(part) and changes >= _CHANGES_TO_WARN
+                for (component_class, name), changes in self.times.items()
+                if component_class is type(part) and changes >= _CHANGES_TO_WARN
             ]
             # `as_setting` names the component as a setting. The payload is the dict of a client's
             # tensors, which checkpoints save. Its entries named `kept.*` are not sent to others.

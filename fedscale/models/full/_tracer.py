@@ -93,22 +93,24 @@ class Tracer:
 
     def wrap(self, value: Any, name: str) -> Any:
         """Return what the model's code gets instead of `value`, which it knows as `name`."""
-        kind = type(value)
+        value_type = type(value)
         # Constants are passed as they are, and sequences item by item.
-        if kind in CONSTANT_TYPES or kind in _OPTION_TYPES or isinstance(value, StandIn):
+        is_constant = value_type in CONSTANT_TYPES or value_type in _OPTION_TYPES
+        if is_constant or isinstance(value, StandIn):
             return value
-        if kind in (tuple, list, torch.Size):
+        if value_type in (tuple, list, torch.Size):
             return tuple(self.wrap(item, name) for item in value)
 
         # Submodules have their stand-ins already. A slice such as `self.layers[:2]` does not,
         # because it is a new `nn.Sequential` of existing submodules.
         if id(value) in self.layers:
             return self.layers[id(value)]
-        if kind is nn.Sequential and all(id(layer) in self.layers for layer in value):
+        if value_type is nn.Sequential and all(id(layer) in self.layers for layer in value):
             return LayerStandIn(self, value)
 
         # A tensor is a constant if it needs no gradient and is not a view of a weight or buffer.
-        if kind is Tensor and not value.requires_grad and _address(value) not in self.storages:
+        is_untrained_tensor = value_type is Tensor and not value.requires_grad
+        if is_untrained_tensor and _address(value) not in self.storages:
             return TensorStandIn(self, value, batched=False)
 
         # The code may use PyTorch and `math`. `known.NAMES` maps the ID of each known function,
@@ -121,9 +123,9 @@ class Tracer:
             return value
 
         # A submodule's methods and the user's own functions are traced when they are called.
-        if kind is MethodType and id(value.__self__) in self.layers:
+        if value_type is MethodType and id(value.__self__) in self.layers:
             return partial(self.call_method, value.__self__, value.__func__)
-        if kind is FunctionType and not (value.__module__ or "").startswith("torch."):
+        if value_type is FunctionType and not (value.__module__ or "").startswith("torch."):
             return partial(self.interpret, value)
 
         return StandIn(self, name)  # Anything else raises an error as soon as it is used.
@@ -153,25 +155,25 @@ class Tracer:
     ) -> TensorStandIn:
         """Run the `forward` of one of PyTorch's layers, if its rule allows this input."""
         bases = type(module).__mro__
-        kind: Any = next(base for base in bases if base.__module__.startswith("torch."))
-        if function is not kind.forward or kind not in known.LAYERS:
-            raise self.unknown(f"nn.{kind.__name__}")
+        torch_class: Any = next(base for base in bases if base.__module__.startswith("torch."))
+        if function is not torch_class.forward or torch_class not in known.LAYERS:
+            raise self.unknown(f"nn.{torch_class.__name__}")
         (x,) = args
-        rule = known.LAYERS[kind]
+        rule = known.LAYERS[torch_class]
         if kwargs or not x._batched or not rule(module, x._tensor):
-            raise self.unknown(f"{kind.__name__}({module.extra_repr()})")
+            raise self.unknown(f"{torch_class.__name__}({module.extra_repr()})")
         if any(isinstance(attribute, Tensor) for attribute in vars(module).values()):
-            raise self.unknown(f"an nn.{kind.__name__} with an unregistered tensor")
+            raise self.unknown(f"an nn.{torch_class.__name__} with an unregistered tensor")
 
-        own_trained = {id(parameter) for parameter in module.parameters()} & self.trained.keys()
-        is_trained_linear = kind is nn.Linear and id(module.weight) in own_trained
-        if own_trained and not is_trained_linear:
+        own_trained_ids = {id(parameter) for parameter in module.parameters()} & self.trained.keys()
+        is_trained_linear = torch_class is nn.Linear and id(module.weight) in own_trained_ids
+        if own_trained_ids and not is_trained_linear:
             self.trains_only_linear = False
-        if kind in known.DROPOUT_LAYERS and self.training and module.p > 0:
+        if torch_class in known.DROPOUT_LAYERS and self.training and module.p > 0:
             self.applies_dropout = True
         in_place = getattr(module, "inplace", False)
         output = function(module, x._tensor)
-        return self._wrap_result(output, [x], own_trained=own_trained, in_place=in_place)
+        return self._wrap_result(output, [x], own_trained_ids=own_trained_ids, in_place=in_place)
 
     def call_function(
         self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
@@ -205,7 +207,7 @@ class Tracer:
         result = function(*real_args, **real_kwargs)
         if has_batch and not _keeps_samples_apart(name, operands, result):
             raise self.unknown(f"{name} across samples")
-        return self._wrap_result(result, operands, own_trained=set(), in_place=in_place)
+        return self._wrap_result(result, operands, own_trained_ids=set(), in_place=in_place)
 
     def _without_batch_size(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
         """Rewrite the arguments of `x.view(batch_size, …)` as those of `x.view(-1, …)`.
@@ -226,16 +228,14 @@ class Tracer:
         """Return the tensors among a function's arguments; all others must be constants."""
         leaves = tree_leaves((args, kwargs))
         for leaf in leaves:
-            is_allowed = isinstance(leaf, TensorStandIn) or type(leaf) in (
-                *CONSTANT_TYPES,
-                *_OPTION_TYPES,
-            )
-            if not is_allowed:  # It is another stand-in, such as the batch size, or an object.
+            is_constant = type(leaf) in (*CONSTANT_TYPES, *_OPTION_TYPES)
+            if not (isinstance(leaf, TensorStandIn) or is_constant):
+                # It is another stand-in, such as the batch size, or an object.
                 raise self.unknown(getattr(leaf, "_name", name))
         return tensor_stand_ins(leaves)
 
     def _call_dropout(
-        self, values: list[TensorStandIn], options: dict[str, Any], has_batch: bool
+        self, operands: list[TensorStandIn], options: dict[str, Any], has_batch: bool
     ) -> TensorStandIn:
         """Record a call of a dropout function, without drawing random numbers."""
         # The call drops values in training unless the model's code passes `training=False`.
@@ -243,23 +243,23 @@ class Tracer:
         self.applies_dropout |= drops_in_training
         if not has_batch:
             raise self.unknown("dropout on weights")
-        result = values[0]._tensor.clone()  # Only its shape matters.
+        result = operands[0]._tensor.clone()  # Only its shape matters.
         in_place = options.get("inplace", False)
-        return self._wrap_result(result, values, own_trained=set(), in_place=in_place)
+        return self._wrap_result(result, operands, own_trained_ids=set(), in_place=in_place)
 
     def _wrap_result(
-        self, result: object, inputs: list[TensorStandIn], own_trained: set[int], in_place: bool
+        self, result: object, inputs: list[TensorStandIn], own_trained_ids: set[int], in_place: bool
     ) -> TensorStandIn:
         """Return the stand-in for an operation's result, and record an in-place change.
 
-        `own_trained` has the IDs of a layer's trained parameters, and is empty for a function. An
+        `own_trained_ids` are those of a layer's trained parameters; a function has none. An
         in-place operation overwrites `inputs[0]`.
         """
         batched = [value._tensor for value in inputs if value._batched]
         if not isinstance(result, Tensor) or (batched and result.shape[:1] != batched[0].shape[:1]):
             raise self.unknown("an operation that changes dimension 0")
         # The result depends on the layer's own parameters and on all those behind its inputs.
-        sources = frozenset(own_trained).union(*(value._trained_sources for value in inputs))
+        sources = frozenset(own_trained_ids).union(*(value._trained_sources for value in inputs))
         first_input = inputs[0]
         if in_place:
             self._record_in_place(first_input, result_is_trained=bool(sources))
@@ -297,7 +297,7 @@ class Tracer:
         caller = self.function_name
         # A nested function `make.<locals>.block` is called `block` in messages.
         self.function_name = function.__qualname__.rpartition("<locals>.")[2]
-        self._check_code(code, outside=set(code.co_freevars))
+        self._check_code(code, enclosing_names=set(code.co_freevars))
         free_variables = _free_variables(function)
         builtins = self._traced_builtins(args, free_variables)
         traced = self._with_stand_ins(function, free_variables, builtins)
@@ -305,14 +305,14 @@ class Tracer:
         self.function_name = caller
         return result
 
-    def _check_code(self, code: CodeType, outside: set[str]) -> None:
+    def _check_code(self, code: CodeType, enclosing_names: set[str]) -> None:
         """Reject code that keeps state, or that could catch the errors of the stand-ins.
 
-        `outside` has the names of the enclosing functions' variables, which outlive a call.
+        The variables of the enclosing functions, `enclosing_names`, outlive a call.
         """
         for instruction in dis.get_instructions(code):
             opname = instruction.opname
-            nonlocal_store = opname == "STORE_DEREF" and instruction.argval in outside
+            nonlocal_store = opname == "STORE_DEREF" and instruction.argval in enclosing_names
             if opname in _ASSIGNMENTS or nonlocal_store:
                 raise UnknownModelError(f"{self.function_name} assigns {instruction.argval}")
             # Depending on the Python version, one of these instructions marks an exception handler.
@@ -320,7 +320,7 @@ class Tracer:
                 raise self.unknown("a `with` or `try` statement")
         for inner in code.co_consts:
             if isinstance(inner, CodeType):  # a nested function, lambda or comprehension
-                self._check_code(inner, outside)
+                self._check_code(inner, enclosing_names)
 
     def _traced_builtins(
         self, args: tuple[Any, ...], free_variables: dict[str, Any]

@@ -41,17 +41,17 @@ def written_tensors(root: nn.Module) -> Iterator[str]:
     written_by_class, written_anywhere = _written_names(root)
     for path, layer in root.named_modules():
         # A write on `self` applies only to layers of that class. Other writes may be to any layer.
-        written = set(written_anywhere)
+        written_names = set(written_anywhere)
         for cls in type(layer).__mro__:
-            written |= written_by_class[cls]
-        written = _correct_weight_and_bias(layer, written)
+            written_names |= written_by_class[cls]
+        written_names = _correct_weight_and_bias(layer, written_names)
         frozen = {
             name: value
             for name, value in layer._parameters.items()
             if value is not None and not value.requires_grad
         }
         for name, value in (layer._buffers | frozen).items():
-            if name in written and value is not None:
+            if name in written_names and value is not None:
                 yield f"{path}.{name}".lstrip(".")
 
 
@@ -113,8 +113,8 @@ def _is_custom(code: type | FunctionType) -> bool:
     return package not in ("builtins", "fedscale", "torch")
 
 
-def _correct_weight_and_bias(layer: nn.Module, written: set[str]) -> set[str]:
-    """Return the names in `written`, with special rules for the layer's "weight" and "bias".
+def _correct_weight_and_bias(layer: nn.Module, written_names: set[str]) -> set[str]:
+    """Return the names in `written_names`, with special rules for the layer's "weight" and "bias".
 
     Most layers have these two attributes, so a single write such as `self.fc.weight.mul_(2)` would
     mark the weights of all layers. The two names are therefore ignored.
@@ -123,11 +123,11 @@ def _correct_weight_and_bias(layer: nn.Module, written: set[str]) -> set[str]:
     Such a layer limits the norm of its weight by rescaling it in place, so the names are kept.
     """
     if not getattr(layer, "max_norm", None):
-        return written - {"weight", "bias"}
+        return written_names - {"weight", "bias"}
     if isinstance(layer, nn.Embedding | nn.EmbeddingBag):
         # PyTorch's own code rescales this weight, and the search does not cover that code.
-        return written | {"weight"}
-    return written
+        return written_names | {"weight"}
+    return written_names
 
 
 @lru_cache(maxsize=1024)

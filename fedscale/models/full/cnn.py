@@ -194,10 +194,10 @@ class Cnn(Learner):
             images: (clients, batch, channels, height, width), or one batch that all clients share.
             training: ignored; the model has no dropout or BatchNorm.
         """
-        clients = len(payload["head.bias"])
+        num_clients = len(payload["head.bias"])
         # The clients lie side by side: (batch, clients · channels, height, width).
         if images.ndim == 4:  # one batch that all clients share
-            x = images.repeat(1, clients, 1, 1)
+            x = images.repeat(1, num_clients, 1, 1)
         else:
             x = images.transpose(0, 1).flatten(1, 2)
         if self.half:
@@ -205,17 +205,17 @@ class Cnn(Learner):
         for layer, side in enumerate(self.sides, 1):
             weight = payload[f"conv{layer}.weight"].flatten(0, 1).to(x.dtype)
             bias = payload[f"conv{layer}.bias"].flatten().to(x.dtype)
-            if layer == 1 and clients == 1 and x.device.type == "cpu" and not self.half:
+            if layer == 1 and num_clients == 1 and x.device.type == "cpu" and not self.half:
                 x = _SingleClientConv.apply(x, weight, bias)
             else:
-                x = _conv(x, weight, bias, groups=clients)
+                x = _conv(x, weight, bias, groups=num_clients)
             # Single-channel inputs have an ambiguous layout and may yield channels-first output.
             x = x.contiguous(memory_format=torch.channels_last)
             # Pooling first gives the same result and leaves ReLU a quarter of the work.
             if side != x.shape[2]:
                 x = F.max_pool2d(x, 2)
             x = F.relu(x)
-        features = x.to(self.dtype).unflatten(1, (clients, -1)).transpose(0, 1).flatten(2)
+        features = x.to(self.dtype).unflatten(1, (num_clients, -1)).transpose(0, 1).flatten(2)
         heads = payload["head.weight"].transpose(1, 2)
         logits = torch.baddbmm(payload["head.bias"][:, None], features, heads)
         return Outputs(logits, features)
@@ -285,11 +285,13 @@ class Cnn(Learner):
 
     def _samples_per_pass(self) -> int:
         """Return how many samples fit into one forward pass, counted over all of its clients."""
-        values = pass_size(CHUNK_VALUES.get(self.device.type, CHUNK_VALUES["cuda"]), self.device)
+        max_activations = pass_size(
+            CHUNK_VALUES.get(self.device.type, CHUNK_VALUES["cuda"]), self.device
+        )
         if self.half:
-            values *= 2  # Twice as many bfloat16 values fit in the same memory.
-        values_per_sample = self.widths[0] * self.image_size**2
-        return max(1, values // values_per_sample)
+            max_activations *= 2  # Twice as many bfloat16 values fit in the same memory.
+        activations_per_sample = self.widths[0] * self.image_size**2
+        return max(1, max_activations // activations_per_sample)
 
 
 def _conv(x: Tensor, weight: Tensor, bias: Tensor, groups: int) -> Tensor:

@@ -136,8 +136,8 @@ class PromptModules(ModuleFactory):
     """Builds models with as many prompts and classes as one client's tensors, `entries`, have."""
 
     def __init__(self, learner: Any, entries: Mapping[str, Tensor]) -> None:
-        self.count = len(entries["prompts"])
-        self.classes = len(entries.get("head.bias", ()))  # This is 0 for a model without a head.
+        self.num_prompts = len(entries["prompts"])
+        self.num_classes = len(entries.get("head.bias", ()))  # 0 for a model without a head
         names = _parameter_names(learner)
         # The base class stores `self.learner`, and maps the learner's name of each parameter to its
         # state dict key. Here the two are equal.
@@ -151,9 +151,9 @@ class PromptModules(ModuleFactory):
         # The learner returns the stacked parameters of the given clients, here of only one.
         stacked = self.learner.initial(
             [0],  # the client IDs
-            count=self.count,
+            count=self.num_prompts,
             patch=patch_size,  # The patch size sets the range of the random prompts.
-            num_classes=self.classes,
+            num_classes=self.num_classes,
             init="shared",
             seed=int(torch.randint(2**31, ())),
         )

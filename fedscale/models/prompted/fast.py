@@ -208,9 +208,9 @@ class FastPrompted:
         its output, with that of its input, so that the earlier tensor is freed.
         """
         num_images = len(grad)
-        clients = len(counts)
+        num_clients = len(counts)
         if prompt_count == 0:
-            return grad.new_empty(clients, 0, self.width, dtype=torch.float32)
+            return grad.new_empty(num_clients, 0, self.width, dtype=torch.float32)
         remaining_tapes = list(tapes)  # Each layer pops its tape, starting with the last layer.
         prompt_positions = slice(1, prompt_count + 1)  # The prompts follow the CLS token.
 
@@ -232,7 +232,7 @@ class FastPrompted:
             grad_qkv = _sum_by_client(grad_qkv.view(num_images, prompt_count, -1), counts)
             grad_normed = first_block.qkv.backward(grad_qkv.flatten(0, 1))  # (C·n, d)
             via_qkv = first_block.norm.backward(
-                norm_tape, grad_normed.view(clients, prompt_count, -1)
+                norm_tape, grad_normed.view(num_clients, prompt_count, -1)
             )
         # The prompts' rows of `grad`, (B, n, d), likewise add up to (C, n, d).
         via_residual = _sum_by_client(

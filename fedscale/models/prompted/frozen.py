@@ -200,20 +200,20 @@ def _fused_attention(qkv: Tensor) -> tuple[Tensor, Tape]:
 
 def _plain_attention(qkv: Tensor) -> tuple[Tensor, Tape]:
     """Attend with explicit products, for as many images at a time as fit into the CPU cache."""
-    images, tokens, _, heads, head_width = qkv.shape
-    result = qkv.new_empty(images, tokens, heads, head_width)
+    num_images, num_tokens, _, heads, head_width = qkv.shape
+    result = qkv.new_empty(num_images, num_tokens, heads, head_width)
     group_size = max(1, ATTENTION_BYTES // (qkv[0].numel() * qkv.element_size()))
     group_tapes = []
     for group, target in zip(qkv.split(group_size), result.split(group_size), strict=True):
         # Each head of each image is one matrix of the batched products. With M such matrices, `q`,
         # `k` and `v` are (M, tokens, head width), and the attention is (M, queries, keys).
-        q, k, v = group.permute(2, 0, 3, 1, 4).reshape(3, -1, tokens, head_width)
+        q, k, v = group.permute(2, 0, 3, 1, 4).reshape(3, -1, num_tokens, head_width)
         # The softmax uses float32, and `weights` is its result in the dtype of the values.
         probabilities = torch.softmax(torch.bmm(q, k.transpose(1, 2)).float(), -1)
         weights = probabilities.to(v.dtype)
-        target.copy_(torch.bmm(weights, v).view(-1, heads, tokens, head_width).transpose(1, 2))
+        target.copy_(torch.bmm(weights, v).view(-1, heads, num_tokens, head_width).transpose(1, 2))
         group_tapes.append((q, k, v, probabilities, weights))
-    return result.view(images * tokens, heads * head_width), (result.shape, group_tapes)
+    return result.view(num_images * num_tokens, heads * head_width), (result.shape, group_tapes)
 
 
 def attention_backward(tape: Tape, g: Tensor, rows: slice = slice(None)) -> Tensor:
@@ -230,38 +230,38 @@ def attention_backward(tape: Tape, g: Tensor, rows: slice = slice(None)) -> Tens
     return _plain_attention_backward(tape, g, rows)
 
 
-def _fused_attention_backward(tape: Tape, grad: Tensor, rows: slice) -> Tensor:
+def _fused_attention_backward(tape: Tape, grad: Tensor, positions: slice) -> Tensor:
     qkv, out = tape
-    images, heads, tokens, head_width = out.shape
-    grad_out = grad.view(images, tokens, heads, head_width).transpose(1, 2)
+    num_images, heads, num_tokens, head_width = out.shape
+    grad_out = grad.view(num_images, num_tokens, heads, head_width).transpose(1, 2)
     (grad_qkv,) = torch.autograd.grad(out, qkv, grad_out)
-    return grad_qkv[:, rows].reshape(-1, 3 * heads * head_width)
+    return grad_qkv[:, positions].reshape(-1, 3 * heads * head_width)
 
 
-def _plain_attention_backward(tape: Tape, grad: Tensor, rows: slice) -> Tensor:
+def _plain_attention_backward(tape: Tape, grad: Tensor, positions: slice) -> Tensor:
     """Backpropagate through `_plain_attention`, in the same groups of images."""
-    (images, tokens, heads, head_width), group_tapes = tape
+    (num_images, num_tokens, heads, head_width), group_tapes = tape
     # The saved queries of a group have one matrix per image and head, which gives the group size.
     first_queries = group_tapes[0][0]
     group_size = len(first_queries) // heads
-    selected_tokens = len(range(tokens)[rows])
-    grad_qkv = grad.new_empty(images, selected_tokens, 3 * heads * head_width)
-    grad_groups = grad.view(images, tokens, heads, head_width).split(group_size)
+    selected_tokens = len(range(num_tokens)[positions])
+    grad_qkv = grad.new_empty(num_images, selected_tokens, 3 * heads * head_width)
+    grad_groups = grad.view(num_images, num_tokens, heads, head_width).split(group_size)
     targets = grad_qkv.split(group_size)
     for group, target, saved in zip(grad_groups, targets, group_tapes, strict=True):
         q, k, v, probabilities, weights = saved
         # The forward pass was: scores = q·kᵀ, weights = softmax(scores), out = weights·v. With
         # M = images in the group × heads, `grad_out` is (M, tokens, head width), and the scores and
         # weights are (M, queries, keys).
-        grad_out = group.transpose(1, 2).reshape(-1, tokens, head_width)
+        grad_out = group.transpose(1, 2).reshape(-1, num_tokens, head_width)
         grad_weights = torch.bmm(grad_out, v.transpose(1, 2)).float()
         grad_scores = torch._softmax_backward_data(grad_weights, probabilities, -1, torch.float32)
         grad_scores = grad_scores.to(q.dtype)
-        # `rows` selects along the query axis for `q`, and along the key axis for `k` and `v`. Each
-        # of these gradients is (M, selected tokens, head width).
-        grad_q = torch.bmm(grad_scores[:, rows], k)
-        grad_k = torch.bmm(grad_scores[:, :, rows].transpose(1, 2), q)
-        grad_v = torch.bmm(weights[:, :, rows].transpose(1, 2), grad_out)
+        # `positions` selects along the query axis for `q`, and along the key axis for `k` and `v`.
+        # Each of these gradients is (M, selected tokens, head width).
+        grad_q = torch.bmm(grad_scores[:, positions], k)
+        grad_k = torch.bmm(grad_scores[:, :, positions].transpose(1, 2), q)
+        grad_v = torch.bmm(weights[:, :, positions].transpose(1, 2), grad_out)
         # A token's row of `target` lists all heads of the query, then of the key, then of the
         # value. Concatenating these pieces is faster than copying from a transposed tensor.
         pieces: list[Tensor] = []

@@ -87,21 +87,23 @@ def _position_encodings(block: Any, block_kwargs: dict[str, Tensor]) -> dict[str
     return block_kwargs
 
 
-def _extend_for_prompts(name: str, value: Tensor, at: int, count: int) -> Tensor:
-    """Extend a rotary embedding or attention bias for `count` prompts inserted at index `at`."""
+def _extend_for_prompts(name: str, value: Tensor, insert_at: int, count: int) -> Tensor:
+    """Extend a rotary embedding or attention bias for `count` prompts at index `insert_at`."""
     if not count:
         return value
     if name == "rope":
         # A rotary embedding (…, patches, 2·e) has e sines and then e cosines for each patch token.
-        # It has no rows for the `at` tokens before the prompts, so the prompts' rows come first.
+        # It has no rows for the tokens before the prompts, so the prompts' rows come first.
         no_rotation = value.new_zeros(*value.shape[:-2], count, value.shape[-1])
         no_rotation[..., value.shape[-1] // 2 :] = 1  # sin = 0 and cos = 1
         return torch.cat([no_rotation, value], -2)
-    # An attention bias (1, heads, tokens, tokens) gets `count` zero rows at index `at`.
+    # An attention bias (1, heads, tokens, tokens) gets `count` zero rows at index `insert_at`.
     zero_rows = value.new_zeros(*value.shape[:-2], count, value.shape[-1])
-    with_rows = torch.cat([value[..., :at, :], zero_rows, value[..., at:, :]], -2)
-    # It gets the zero columns by padding the columns from `at` onwards on their left.
-    return torch.cat([with_rows[..., :at], F.pad(with_rows[..., at:], (count, 0))], -1)
+    with_rows = torch.cat([value[..., :insert_at, :], zero_rows, value[..., insert_at:, :]], -2)
+    # It gets the zero columns by padding the columns from `insert_at` onwards on their left.
+    return torch.cat(
+        [with_rows[..., :insert_at], F.pad(with_rows[..., insert_at:], (count, 0))], -1
+    )
 
 
 class SlowPrompted:
@@ -185,7 +187,7 @@ class SlowPrompted:
         images. The prompts are removed after the last block, so they are excluded from pooling.
         """
         vit = self.rest
-        at = self.prefix_tokens  # The prompts are inserted after the CLS and register tokens.
+        insert_at = self.prefix_tokens  # The prompts follow the CLS and register tokens.
         x = tokens  # (images, tokens, width), with the images of each client next to each other
         num_prompts = 0
         if prompts is not None and prompts.shape[1]:
@@ -197,13 +199,13 @@ class SlowPrompted:
             # Without `counts`, every client has one image.
             repeats = torch.tensor(counts or [1] * len(tokens), device=inserted.device)
             inserted = inserted.repeat_interleave(repeats, 0, output_size=len(tokens))
-            x = torch.cat([x[:, :at], inserted, x[:, at:]], 1)
+            x = torch.cat([x[:, :insert_at], inserted, x[:, insert_at:]], 1)
         for block, block_kwargs in zip(vit.blocks, self.block_kwargs, strict=True):
             extended = {
-                name: _extend_for_prompts(name, value, at, num_prompts)
+                name: _extend_for_prompts(name, value, insert_at, num_prompts)
                 for name, value in block_kwargs.items()
             }
             x = block(x, **extended)
-        x = torch.cat([x[:, :at], x[:, at + num_prompts :]], 1)
+        x = torch.cat([x[:, :insert_at], x[:, insert_at + num_prompts :]], 1)
         pooled: Tensor = vit.forward_head(vit.norm(x), pre_logits=True)
         return pooled.to(torch.float32, copy=True)  # a view of CLS would keep all tokens in memory

@@ -13,6 +13,9 @@ The clients' parameters are in a `Payload`, a dict of tensors with one row per c
 
 If clients have different numbers of prompts, `prompts` is padded with zeros, and a further tensor
 named `PROMPT_COUNTS` holds each client's number.
+
+With a prompt pool, each image uses only the prompts that are most similar to its query, which is
+its CLS feature without prompts. The query is stored after the image's tokens, as a further token.
 """
 
 from __future__ import annotations
@@ -124,7 +127,7 @@ class PromptLearner(Learner):
         with torch.no_grad():
             # Without prompts, `model.features` returns the plain CLS features (images, width).
             # `parallel_map` works like `map`, but uses several threads on a CPU.
-            token_chunks = tokens.split(_default_chunk_size(self.model, tokens, prompts=0))
+            token_chunks = tokens.split(_default_chunk_size(self.model, tokens, num_prompts=0))
             queries = torch.cat([*parallel_map(self.model.features, token_chunks, self.device)])
         return torch.cat([tokens, queries[:, None].to(tokens.dtype)], 1)
 
@@ -308,11 +311,11 @@ class PromptLearner(Learner):
         # Otherwise, the backbone runs once for each group of clients with equally many prompts.
         batches = list(inputs.split(counts))
         features_by_client: dict[int, Tensor] = {}
-        for length in sorted(set(prompt_counts)):
-            group = [client for client, held in enumerate(prompt_counts) if held == length]
+        for num_prompts in sorted(set(prompt_counts)):
+            group = [client for client, count in enumerate(prompt_counts) if count == num_prompts]
             sizes = [counts[client] for client in group]
             x = torch.cat([batches[client] for client in group])
-            features = self.model.features(x, prompts[group, :length], sizes).split(sizes)
+            features = self.model.features(x, prompts[group, :num_prompts], sizes).split(sizes)
             features_by_client.update(zip(group, features, strict=True))
         return torch.cat([features_by_client[client] for client in range(len(counts))]), None
 
@@ -401,17 +404,18 @@ class PromptLearner(Learner):
         return PromptModules(self, entries)
 
 
-def _training_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int, pad: int) -> int:
+def _training_chunk_size(
+    model: FastPrompted, tokens: Tensor, num_prompts: int, max_batch_size: int
+) -> int:
     """Return the number of images to process in one forward and backward pass.
 
-    `tokens` holds all clients' images, and every image gets `prompts` additional tokens. `pad`
-    is the size of the largest client batch.
+    `tokens` holds all clients' images, and every image gets `num_prompts` additional tokens.
     """
     if model.device.type != "cpu":
-        return _default_chunk_size(model, tokens, prompts)
+        return _default_chunk_size(model, tokens, num_prompts)
     # On a CPU, chunks run in parallel threads. The images are therefore spread evenly over `PASSES`
     # chunks, or over fewer if a chunk would otherwise have less than `fewest_images`.
-    values_per_image = (tokens.shape[1] + prompts) * model.width
+    values_per_image = (tokens.shape[1] + num_prompts) * model.width
     fewest_images, most_images = (max(1, values // values_per_image) for values in STEP_VALUES)
     num_chunks = max(1, min(PASSES, len(tokens) // fewest_images))
     even_share = math.ceil(len(tokens) / num_chunks)
@@ -419,14 +423,16 @@ def _training_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int, pad:
     # division must not depend on `even_share`, which varies with the other clients. With these
     # bounds, a batch stays whole if it has at most `most_images`, and is otherwise cut into pieces
     # of that size.
-    return min(most_images, max(pad, even_share))
+    return min(most_images, max(max_batch_size, even_share))
 
 
-def _default_chunk_size(model: FastPrompted, tokens: Tensor, prompts: int) -> int:
-    """Return the number of images per pass, if each gets `prompts` additional tokens."""
+def _default_chunk_size(model: FastPrompted, tokens: Tensor, num_prompts: int) -> int:
+    """Return the number of images per pass, if each gets `num_prompts` additional tokens."""
     # `pass_size` adapts a GPU's limit to the memory of this worker, and leaves a CPU's unchanged.
-    values = pass_size(CHUNK_VALUES.get(model.device.type, CHUNK_VALUES["cuda"]), model.device)
-    return max(1, values // ((tokens.shape[1] + prompts) * model.width))
+    max_activations = pass_size(
+        CHUNK_VALUES.get(model.device.type, CHUNK_VALUES["cuda"]), model.device
+    )
+    return max(1, max_activations // ((tokens.shape[1] + num_prompts) * model.width))
 
 
 def chunks(counts: Sequence[int], size: int) -> Iterator[_Chunk]:

@@ -1,7 +1,7 @@
 """Loads vision transformers saved by the `transformers` library as equivalent timm models.
 
 `describe_model` derives timm's constructor arguments from a repository's config.json, and
-`from_transformers` renames the saved weights. The variable `kind` is the config's `model_type`.
+`from_transformers` renames the saved weights.
 """
 
 from __future__ import annotations
@@ -65,12 +65,12 @@ def describe_model(name: str, repo: str, config: Mapping[str, Any]) -> ModelSpec
         UnknownModelError: the architecture is not supported.
         HubError: the image processor's configuration cannot be downloaded or read.
     """
-    kind = str(config.get("model_type", "none"))
-    if kind not in VISION_MODEL_TYPES:
-        return _describe_language_model(name, repo, config, kind)
-    (mean, std), legacy = _normalization(repo, kind)
+    model_type = str(config.get("model_type", "none"))
+    if model_type not in VISION_MODEL_TYPES:
+        return _describe_language_model(name, repo, config, model_type)
+    (mean, std), legacy = _normalization(repo, model_type)
     # CLIP's config.json describes the image encoder in the section "vision_config".
-    arguments = timm_arguments(kind, config.get("vision_config", config))
+    arguments = timm_arguments(model_type, config.get("vision_config", config))
     return VisionModelSpec(
         name=name,
         make=partial(_build, arguments),  # It builds the model, given the number of classes.
@@ -79,13 +79,13 @@ def describe_model(name: str, repo: str, config: Mapping[str, Any]) -> ModelSpec
         std=std,
         repo=repo,
         file=hub.WEIGHTS_FILE,
-        antialias=kind == "dinov2_with_registers",
+        antialias=model_type == "dinov2_with_registers",
         legacy_normalization=legacy,
     )
 
 
 def _describe_language_model(
-    name: str, repo: str, config: Mapping[str, Any], kind: str
+    name: str, repo: str, config: Mapping[str, Any], model_type: str
 ) -> ModelSpec:
     """Return a language model's specification, or raise UnknownModelError for any other model."""
     from fedscale.models.language import library
@@ -96,13 +96,13 @@ def _describe_language_model(
         raise UnknownModelError(str(error)) from None
     if spec is None:
         raise UnknownModelError(
-            f"model_type={kind} is not supported; use a language model, a model exported by timm, "
-            f"or one of these vision transformers: {', '.join(VISION_MODEL_TYPES)}"
+            f"model_type={model_type} is not supported; use a language model, a model exported by "
+            f"timm, or one of these vision transformers: {', '.join(VISION_MODEL_TYPES)}"
         )
     return spec
 
 
-def _normalization(repo: str, kind: str) -> tuple[_MeanAndStd, _MeanAndStd | None]:
+def _normalization(repo: str, model_type: str) -> tuple[_MeanAndStd, _MeanAndStd | None]:
     """Return the (mean, std) with which a Hugging Face model normalizes its input images.
 
     The second result is the incorrect (mean, std) that older fedscale releases used for this model,
@@ -113,11 +113,11 @@ def _normalization(repo: str, kind: str) -> tuple[_MeanAndStd, _MeanAndStd | Non
     # The first file describes only the image processor, and the second may contain it.
     standalone, combined = (hub.read_config(repo, name) if name in files else {} for name in names)
     # These defaults apply to all models but CLIP. `HALF` is 0.5 for every channel.
-    general_defaults = IMAGENET if kind.startswith(("dinov2", "deit")) else (HALF, HALF)
+    general_defaults = IMAGENET if model_type.startswith(("dinov2", "deit")) else (HALF, HALF)
 
     # As in transformers, the combined file takes precedence.
     processor = combined.get("image_processor") or standalone
-    defaults = CLIP_NORMALIZATION if kind.startswith("clip") else general_defaults
+    defaults = CLIP_NORMALIZATION if model_type.startswith("clip") else general_defaults
     correct = _mean_and_std(processor, defaults)
     if processor.get("do_normalize") is False:
         correct = (parse_channels(0), parse_channels(1))  # mean 0 and std 1 in every channel
@@ -152,7 +152,8 @@ def _build(arguments: Mapping[str, Any], classes: int) -> Any:
 def timm_arguments(kind: str, config: Mapping[str, Any]) -> dict[str, Any]:
     """Convert a `transformers` configuration to arguments for timm's `VisionTransformer`.
 
-    There are two extra keys: `eps` for LayerNorm, and `gated` for SwiGLU MLPs.
+    `kind` is the configuration's `model_type`. The result has two extra keys: `eps` for LayerNorm,
+    and `gated` for SwiGLU MLPs.
     """
     is_dino = kind.startswith("dinov2")
     is_clip = kind.startswith("clip")
