@@ -134,14 +134,14 @@ def render(known: Shapes, labels: np.ndarray, rng: np.random.Generator, easy: fl
     # `mask` (count, 1, 32, 32) is the object's opacity, from 0 to 1. The textures of the background
     # and of the object have shape (count, 3, 32, 32).
     mask = _mask(_distance_field(known, labels, rng), labels, rng)[:, None]
-    back = texture(count, rng, plain=0.35)
-    front = texture(count, rng, plain=0.6)
-    front = _ensure_contrast(front, back)
+    background = texture(count, rng, plain=0.35)
+    foreground = texture(count, rng, plain=0.6)
+    foreground = _ensure_contrast(foreground, background)
     # The object is either painted over the background, or blended by absolute difference.
-    painted = back * (1 - mask) + front * mask
-    difference = (back - mask * (0.4 + 0.6 * front)).abs()
+    painted = background * (1 - mask) + foreground * mask
+    difference = (background - mask * (0.4 + 0.6 * foreground)).abs()
     images = torch.where(_bernoulli(rng, count, 0.5), painted, difference)
-    grey_on_black = mask * (0.3 + 0.7 * front.mean(1, keepdim=True))
+    grey_on_black = mask * (0.3 + 0.7 * foreground.mean(1, keepdim=True))
     is_easy = _bernoulli(rng, count, easy)
     return torch.where(is_easy, grey_on_black, _augment(images, rng))
 
@@ -188,17 +188,17 @@ def _distance_field(geometry: Shapes, labels: np.ndarray, rng: np.random.Generat
     return field * size[:, None, None]  # This converts the distances to pixels.
 
 
-def _contour(geometry: Shapes, kind: Tensor, x: Tensor, y: Tensor) -> Tensor:
-    """Return the signed distances of the points (x, y) to the contours of the classes `kind`.
+def _contour(geometry: Shapes, labels: Tensor, x: Tensor, y: Tensor) -> Tensor:
+    """Return the signed distances of the points (x, y) to the contours of the given classes.
 
-    `kind` has one class per image. `x`, `y` and the result have shape (images, height, width).
+    `labels` has one class per image. `x`, `y` and the result have shape (images, height, width).
     """
     # A point has the polar coordinates (ρ, θ). The tables give r(θ) and dr/dθ at its angle.
     rho = (x.square() + y.square()).sqrt()
     table_position = torch.atan2(y, x) * (ANGLES / (2 * torch.pi))
     index = (table_position.floor().long() % ANGLES).flatten(1)
-    radius = geometry.radius[kind].gather(1, index).view_as(x)
-    slope = geometry.slope[kind].gather(1, index).view_as(x)
+    radius = geometry.radius[labels].gather(1, index).view_as(x)
+    slope = geometry.slope[labels].gather(1, index).view_as(x)
     # The function g = r(θ) − ρ is 0 on the outline, so g / |∇g| is the distance to first order. The
     # gradient has the radial component −1 and the angular component (dr/dθ) / ρ. The clamp keeps
     # the latter finite at the centre.
@@ -263,19 +263,19 @@ def texture(count: int, rng: np.random.Generator, *, plain: float) -> Tensor:
     grating = grating * _uniform(rng, per_image, 0, 1.5).exp()
     grating = grating.clamp(-1, 1) * _uniform(rng, (count, 3, 1, 1), -0.5, 0.5)
     noise = _normal(rng, (count, 3, SIDE, SIDE))
-    pattern = _strength(rng, count, share=0.7, most=0.35) * smooth
-    pattern = pattern + _strength(rng, count, share=0.5, most=0.25) * rough
-    pattern = pattern + _strength(rng, count, share=0.4, most=1.0) * grating
-    pattern = pattern + _strength(rng, count, share=0.3, most=0.2) * noise
+    pattern = _strength(rng, count, probability=0.7, maximum=0.35) * smooth
+    pattern = pattern + _strength(rng, count, probability=0.5, maximum=0.25) * rough
+    pattern = pattern + _strength(rng, count, probability=0.4, maximum=1.0) * grating
+    pattern = pattern + _strength(rng, count, probability=0.3, maximum=0.2) * noise
     return (colour + pattern * _bernoulli(rng, count, 1 - plain)).clamp(0, 1)
 
 
-def _ensure_contrast(front: Tensor, back: Tensor) -> Tensor:
+def _ensure_contrast(foreground: Tensor, background: Tensor) -> Tensor:
     """Brighten or darken each foreground whose mean colour is too similar to its background's."""
-    mean = back.mean((2, 3), keepdim=True)
-    gap = front.mean((2, 3), keepdim=True) - mean
+    mean = background.mean((2, 3), keepdim=True)
+    gap = foreground.mean((2, 3), keepdim=True) - mean
     low_contrast = gap.square().sum(1, keepdim=True).sqrt() < 0.35
-    return (front + torch.where(mean < 0.5, 0.45, -0.45) * low_contrast).clamp(0, 1)
+    return (foreground + torch.where(mean < 0.5, 0.45, -0.45) * low_contrast).clamp(0, 1)
 
 
 def _augment(images: Tensor, rng: np.random.Generator) -> Tensor:
@@ -292,7 +292,7 @@ def _augment(images: Tensor, rng: np.random.Generator) -> Tensor:
     offset = _uniform(rng, (count, 1, 1, 1), 0, 1)
     # A gain below 1 compresses the values, and the offset then shifts them within 0..1.
     images = images * gain + offset * (1 - gain).clamp(min=0)
-    noise = _normal(rng, tuple(images.shape)) * _strength(rng, count, share=0.4, most=0.08)
+    noise = _normal(rng, tuple(images.shape)) * _strength(rng, count, probability=0.4, maximum=0.08)
     return (images + noise).clamp(0, 1)
 
 
@@ -321,17 +321,17 @@ def _symbols() -> tuple[Tensor, np.ndarray]:
     files = sorted(file for pattern in _FONTS for file in folder.glob(pattern))
     charmaps = {file: FT2Font(str(file)).get_charmap() for file in files}
     fields = []
-    first = [0]
+    offsets = [0]
     for symbol in SYMBOLS:
-        owners = [file for file in files if ord(symbol) in charmaps[file]]
-        if not owners:
+        font_files = [file for file in files if ord(symbol) in charmaps[file]]
+        if not font_files:
             raise RuntimeError(
                 f"none of matplotlib's fonts in {folder} has the symbol {symbol!r}, which the "
                 "pretraining images need; reinstall matplotlib"
             )
-        fields += [_distances(symbol, file) for file in owners]
-        first.append(len(fields))
-    return _tensor(np.stack(fields)[:, None]), np.array(first)
+        fields += [_distances(symbol, file) for file in font_files]
+        offsets.append(len(fields))
+    return _tensor(np.stack(fields)[:, None]), np.array(offsets)
 
 
 def _distances(symbol: str, file: Path) -> np.ndarray:
@@ -368,14 +368,14 @@ def _normal(rng: np.random.Generator, shape: tuple[int, ...]) -> Tensor:
     return torch.from_numpy(rng.standard_normal(shape, dtype=np.float32))
 
 
-def _bernoulli(rng: np.random.Generator, count: int, share: float) -> Tensor:
-    """Return a mask (count, 1, 1, 1) that selects each image with probability `share`."""
-    return torch.from_numpy(rng.random(count) < share).view(count, 1, 1, 1)
+def _bernoulli(rng: np.random.Generator, count: int, probability: float) -> Tensor:
+    """Return a mask (count, 1, 1, 1) that selects each image with the given probability."""
+    return torch.from_numpy(rng.random(count) < probability).view(count, 1, 1, 1)
 
 
-def _strength(rng: np.random.Generator, count: int, share: float, most: float) -> Tensor:
+def _strength(rng: np.random.Generator, count: int, probability: float, maximum: float) -> Tensor:
     """Sample the strength of a random image effect for `count` images, as (count, 1, 1, 1).
 
-    With probability `share`, the strength is uniform in [0, most]; otherwise it is 0.
+    With the given probability, the strength is uniform in [0, maximum]; otherwise it is 0.
     """
-    return _bernoulli(rng, count, share) * _uniform(rng, (count, 1, 1, 1), 0, most)
+    return _bernoulli(rng, count, probability) * _uniform(rng, (count, 1, 1, 1), 0, maximum)

@@ -266,9 +266,9 @@ def _train_and_save(recipe: Recipe, out: Path, every: int) -> None:
 
         def on_step(step: int, loss: float, accuracy: float, model: BundledViT) -> None:
             nonlocal mean_loss, mean_accuracy
-            keep = min(0.98, 1 - 1 / step)  # a plain mean for 50 steps, then a moving average
-            mean_loss = keep * mean_loss + (1 - keep) * loss
-            mean_accuracy = keep * mean_accuracy + (1 - keep) * accuracy
+            decay = min(0.98, 1 - 1 / step)  # a plain mean for 50 steps, then a moving average
+            mean_loss = decay * mean_loss + (1 - decay) * loss
+            mean_accuracy = decay * mean_accuracy + (1 - decay) * accuracy
             seconds = time.perf_counter() - began
             text = (
                 f"step {step}/{recipe.steps} loss {mean_loss:.3f} accuracy {mean_accuracy:.3f} "
@@ -282,19 +282,19 @@ def _train_and_save(recipe: Recipe, out: Path, every: int) -> None:
         train(recipe, on_step)
 
 
-def _print_probe(probed: str) -> None:
+def _print_probe(weights_name: str) -> None:
     """Print a weights file's metadata, and its probe accuracies beside an untrained model's."""
     from fedscale._pretraining import probe  # only the probe reads datasets
 
     console = Console()
     try:
-        models = {name: Nano(weights=name).module() for name in ("random", probed)}
-        notes = weights.read_metadata(_weights_file(probed))
+        models = {name: Nano(weights=name).module() for name in ("random", weights_name)}
+        metadata = weights.read_metadata(_weights_file(weights_name))
     except weights.WeightsUnavailableError as error:
         raise click.ClickException(str(error)) from None
-    for key, value in sorted(notes.items()):
+    for key, value in sorted(metadata.items()):
         console.print(f"{key}: {value}", highlight=False)
-    named = {"untrained": models["random"], "trained": models[probed]}
+    named = {"untrained": models["random"], "trained": models[weights_name]}
     console.print(probe.table(probe.probe("nano", named)))
     console.print(probe.PROTOCOL, highlight=False)
 

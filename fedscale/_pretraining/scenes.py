@@ -111,9 +111,9 @@ def compose(
 
     The objects are drawn from the pool `known`. Each scene has 1 to `most` relevant attributes.
     """
-    scenes = np.arange(count)
-    pick = torch.from_numpy(rng.integers(0, len(known.grey), (count, 4)))
-    grey = known.grey[pick].float() / 255
+    scene_indices = np.arange(count)
+    object_indices = torch.from_numpy(rng.integers(0, len(known.grey), (count, 4)))
+    grey = known.grey[object_indices].float() / 255
 
     # Each row of `order` is a random permutation of the attributes, whose first `relevant_count`
     # entries are relevant. The order 7, 2, 9, … with a count of 2 makes 7 and 2 relevant.
@@ -137,15 +137,15 @@ def compose(
 
     # One object then becomes the target by getting one of the relevant attributes.
     target_quadrant = rng.integers(0, 4, count)
-    target_attribute = order[scenes, rng.integers(0, relevant_count)]
+    target_attribute = order[scene_indices, rng.integers(0, relevant_count)]
     # An object has a single hue, so the target's hue is cleared if the new attribute is a hue too.
     keeps_hue = target_attribute >= HUES
-    marks[scenes, target_quadrant, :HUES] &= keeps_hue[:, None]
-    marks[scenes, target_quadrant, target_attribute] = True
+    marks[scene_indices, target_quadrant, :HUES] &= keeps_hue[:, None]
+    marks[scene_indices, target_quadrant, target_attribute] = True
     return Scenes(
         images=paint(grey, marks, rng),
         grey=grey,
-        labels=known.labels[pick],
+        labels=known.labels[object_indices],
         marks=torch.from_numpy(marks),
         relevant=order[:, :MAX_RELEVANT],
         count=relevant_count,

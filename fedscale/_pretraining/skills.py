@@ -159,20 +159,19 @@ class Student(nn.Module):
         super().__init__()
         self.body = Nano().module().requires_grad_().train()
         width = self.body.embed_dim
-        # These are the output sizes of the linear heads. The first two heads read the CLS feature,
-        # and the others read the mean patch token of each quadrant. Only "early" reads it before
-        # the first block; the rest read it before the last block.
-        outputs = {
-            "names": formula.CLASSES,  # the target's class
-            "drawing": pretrain.THUMBNAIL**2,  # the target's greyscale pixels
-            "parts": formula.CLASSES,  # the class of the quadrant's object
-            "chosen": 1,  # whether the quadrant holds the target
-            "early": scenes.ATTRIBUTES,  # the attributes of the quadrant's object
-            "late": scenes.ATTRIBUTES,  # the same attributes
+        # The "target" heads read the CLS feature, and the others the mean patch token of each
+        # quadrant: "early_attributes" before the first block, and the rest before the last one.
+        output_sizes = {
+            "target_class": formula.CLASSES,
+            "target_pixels": pretrain.THUMBNAIL**2,
+            "quadrant_class": formula.CLASSES,
+            "is_target": 1,
+            "early_attributes": scenes.ATTRIBUTES,
+            "late_attributes": scenes.ATTRIBUTES,
         }
         with torch.random.fork_rng(devices=[]):  # nn.Linear consumes global random numbers
             self.heads = nn.ModuleDict(
-                {name: nn.Linear(width, size) for name, size in outputs.items()}
+                {name: nn.Linear(width, size) for name, size in output_sizes.items()}
             )
         for values in self.heads.parameters():
             nn.init.zeros_(values)
@@ -276,27 +275,27 @@ def _apply_block_to_cls(block: Any, x: Tensor) -> Tensor:
 
 
 def _scene_loss(
-    student: Student, batch: scenes.Scenes, n: int, level: float, rng: np.random.Generator
+    student: Student, batch: scenes.Scenes, num_prompts: int, level: float, rng: np.random.Generator
 ) -> tuple[Tensor, dict[str, float]]:
-    """Return the loss and accuracies on scenes with `n` prompts, whose noise level is `level`."""
+    """Return the loss and accuracies on scenes whose prompts have the noise level `level`."""
     heads = student.heads
     target_quadrant = batch.place
     rows = torch.arange(len(target_quadrant))
-    cls, early, late = student(batch.images, student.tokens(batch, n, level, rng))
-    logits = heads["names"](cls).float()
+    cls, early, late = student(batch.images, student.tokens(batch, num_prompts, level, rng))
+    logits = heads["target_class"](cls).float()
     # The CLS loss alone is too weak to learn the tokens, so each quadrant also predicts its
     # object's class (`batch.labels`), its attributes (`batch.marks`), and whether it is the target.
-    quadrant_logits = heads["parts"](late).float()
+    quadrant_logits = heads["quadrant_class"](late).float()
     loss = 0.5 * F.cross_entropy(quadrant_logits.flatten(0, 1), batch.labels.flatten())
-    early_attributes = heads["early"](F.layer_norm(early, early.shape[2:]))
-    late_attributes = heads["late"](late)
+    early_attributes = heads["early_attributes"](F.layer_norm(early, early.shape[2:]))
+    late_attributes = heads["late_attributes"](late)
     loss = loss + 0.5 * _attribute_loss(early_attributes, batch.marks)
     loss = loss + 0.25 * _attribute_loss(late_attributes, batch.marks)
     label = batch.labels[rows, target_quadrant]
     loss = loss + F.cross_entropy(logits, label)
-    location_logits = heads["chosen"](late).float()[..., 0]  # (batch, 4)
+    location_logits = heads["is_target"](late).float()[..., 0]  # (batch, 4)
     loss = loss + F.cross_entropy(location_logits, target_quadrant)
-    reconstruction = heads["drawing"](cls).float()
+    reconstruction = heads["target_pixels"](cls).float()
     # `batch.grey` has each object's greyscale pixels. They are rescaled from [0, 1] to [−2, 2], the
     # range that `pretrain.thumbnails` gives the reconstruction targets in `_image_loss`.
     target_pixels = 4 * batch.grey[rows, target_quadrant].flatten(1) - 2
@@ -307,15 +306,15 @@ def _scene_loss(
     }
 
 
-def _attribute_loss(logits: Tensor, marks: Tensor) -> Tensor:
-    """Return the loss for predicting the visual attributes (`marks`) of synthetic objects.
+def _attribute_loss(logits: Tensor, attributes: Tensor) -> Tensor:
+    """Return the loss for predicting the visual attributes of synthetic objects.
 
     Both arguments have the shape (batch, 4, attributes). The first `scenes.HUES` attributes are a
     one-hot hue, which gets a cross-entropy loss. The last two say whether the object is inverted
     and whether it is framed, and get a binary cross-entropy loss.
     """
     hue_logits, flag_logits = logits.float().flatten(0, 1).tensor_split([scenes.HUES], 1)
-    hues, flags = marks.flatten(0, 1).float().tensor_split([scenes.HUES], 1)
+    hues, flags = attributes.flatten(0, 1).float().tensor_split([scenes.HUES], 1)
     hue_loss = F.cross_entropy(hue_logits, hues.argmax(1))
     return hue_loss + F.binary_cross_entropy_with_logits(flag_logits, flags)
 
@@ -330,11 +329,13 @@ def _image_loss(
     truth = torch.from_numpy(labels)
     no_prompts = torch.zeros(count, 0, student.marks.shape[2])
     cls, _, late = student(images, no_prompts)
-    logits = student.heads["names"](cls).float()
+    logits = student.heads["target_class"](cls).float()
     loss = F.cross_entropy(logits, truth)
     # The image has only one object, so the quadrants' class head reads the mean of all four.
-    loss = loss + 0.5 * F.cross_entropy(student.heads["parts"](late.mean(1)).float(), truth)
-    reconstruction = student.heads["drawing"](cls).float()
+    loss = loss + 0.5 * F.cross_entropy(
+        student.heads["quadrant_class"](late.mean(1)).float(), truth
+    )
+    reconstruction = student.heads["target_pixels"](cls).float()
     loss = loss + F.mse_loss(reconstruction, pretrain.thumbnails(images))
     return loss, {"image class": _accuracy(logits, truth)}
 
