@@ -12,7 +12,7 @@ current assignment uses candidate i, and 0 otherwise. The Bernoulli term is ther
 a used candidate and log(1 − b(φ_i)) for an unused one.
 
 `merge` alternates between assigning the prompts and training the candidates and the networks, and
-returns the candidates in use. In the code, `scale` is the network of s, and `use` is that of b.
+returns the candidates in use. `std_network` computes s, and `usage_network` computes b.
 """
 
 from __future__ import annotations
@@ -57,14 +57,19 @@ def merge(
     """
     client_sets = [prompts.detach().cpu().double() for prompts in sets]
     candidates = torch.cat(client_sets).requires_grad_()
-    scale, use = initial_networks(candidates.shape[1], seed=seed, round=round, client=client)
-    optimizer = torch.optim.Adam([candidates, *scale, *use], lr=LEARNING_RATE, fused=True)
+    std_network, usage_network = initial_networks(
+        candidates.shape[1], seed=seed, round=round, client=client
+    )
+    optimizer = torch.optim.Adam(
+        [candidates, *std_network, *usage_network], lr=LEARNING_RATE, fused=True
+    )
     try:
         # `matches[k]` has the index of the candidate that is assigned to each prompt of set k. The
         # authors draw the first assignment at random. Here, it is the best one when all c_i are 0.
         with torch.no_grad():
             matches = [
-                assign(scores(prompts, candidates, None, scale, use)) for prompts in client_sets
+                assign(scores(prompts, candidates, None, std_network, usage_network))
+                for prompts in client_sets
             ]
         # As in the authors' code, each iteration visits the clients in turn. A client takes one
         # Adam step on the scores of its assignment, and is then reassigned by the scores from
@@ -72,10 +77,14 @@ def merge(
         for _ in range(loops):
             for k, prompts in enumerate(client_sets):
                 with torch.no_grad():
-                    scores_before_step = scores(prompts, candidates, matches[k], scale, use)
+                    scores_before_step = scores(
+                        prompts, candidates, matches[k], std_network, usage_network
+                    )
                 optimizer.zero_grad()
                 with torch.enable_grad():
-                    _assigned_loss(prompts, candidates[matches[k]], scale, use).backward()
+                    _assigned_loss(
+                        prompts, candidates[matches[k]], std_network, usage_network
+                    ).backward()
                 optimizer.step()
                 matches[k] = assign(scores_before_step)
     except FloatingPointError as error:
@@ -134,13 +143,13 @@ def scores(
         use: the network that predicts the probability that a client uses a candidate.
     """
     log_s = F.logsigmoid(_mlp_logits(candidates, scale))
-    logit = _mlp_logits(candidates, use)[:, 0]
-    taken = torch.zeros(len(candidates), dtype=torch.bool)
+    usage_logit = _mlp_logits(candidates, use)[:, 0]
+    is_used = torch.zeros(len(candidates), dtype=torch.bool)
     if columns is not None:
-        taken[columns] = True
-    density = log_densities(prompts, candidates, log_s)
-    # This adds log b for the taken candidates, and log(1 − b) = log sigmoid(−logit) for the others.
-    return density + F.logsigmoid(torch.where(taken, logit, -logit))
+        is_used[columns] = True
+    log_density = log_densities(prompts, candidates, log_s)
+    # This adds log b for the used candidates, and log(1 − b) = log sigmoid(−logit) for the others.
+    return log_density + F.logsigmoid(torch.where(is_used, usage_logit, -usage_logit))
 
 
 @backward_compatible("_signatures.log_densities")
@@ -185,7 +194,7 @@ def assign(scores: torch.Tensor) -> torch.Tensor:
 
 
 def _assigned_loss(
-    prompts: torch.Tensor, assigned: torch.Tensor, scale: Layers, use: Layers
+    prompts: torch.Tensor, assigned: torch.Tensor, std_network: Layers, usage_network: Layers
 ) -> torch.Tensor:
     """Return the negative total score of prompts at their `assigned` candidates, up to a constant.
 
@@ -194,9 +203,9 @@ def _assigned_loss(
     # For a prompt w at its candidate φ, the negative score is ‖(w − φ) / s‖² / 2 + Σ log s − log b.
     # The authors' code multiplies the term log b by the client's number of prompts, which this
     # implementation does not do.
-    log_s = F.logsigmoid(_mlp_logits(assigned, scale))
+    log_s = F.logsigmoid(_mlp_logits(assigned, std_network))
     distance = ((prompts - assigned) * torch.exp(-log_s)).square().sum() / 2
-    return distance + log_s.sum() - F.logsigmoid(_mlp_logits(assigned, use)).sum()
+    return distance + log_s.sum() - F.logsigmoid(_mlp_logits(assigned, usage_network)).sum()
 
 
 def _mlp_logits(x: torch.Tensor, layers: Layers) -> torch.Tensor:

@@ -80,35 +80,48 @@ def distil(
     Returns:
         The student's parameters, with a leading axis of size 1.
     """
-    payload, weights = select_teachers(payload, samples)
+    teachers, teacher_weights = select_teachers(payload, samples)
     student = cnn.initial([0], seed=seed)
-    moments = SGD(momentum=MOMENTUM).init(student)
+    momentum_buffers = SGD(momentum=MOMENTUM).init(student)
     generator_options = {
         "steps": generator_steps,
         "width": generator_width,
         "batch": batch,
         "seed": seed,
     }
+    is_boosted = boost is not None
     all_images: list[Tensor] = []
     # DENSE stores the teacher's logits for each image. Co-Boosting stores the labels instead and
     # lets `boost` compute the logits, because they change with the ensemble weights.
     all_targets: list[Tensor] = []
     for epoch in range(epochs):
         images, labels = synthesise(
-            cnn, payload, weights, student, epoch=epoch, hard=boost is not None, **generator_options
+            cnn,
+            teachers,
+            teacher_weights,
+            student,
+            epoch=epoch,
+            hard=is_boosted,
+            **generator_options,
         )
         all_images.append(images)
         with torch.no_grad():
-            all_targets.append(labels if boost else ensemble(cnn, payload, images, weights))
+            all_targets.append(
+                labels if boost else ensemble(cnn, teachers, images, teacher_weights)
+            )
         x = torch.cat(all_images)
         y = torch.cat(all_targets)
-        batches = shuffle_batches(len(x), batch, student_steps, seed=seed, epoch=epoch)
+        index_batches = shuffle_batches(len(x), batch, student_steps, seed=seed, epoch=epoch)
         teacher_batches: DistillationBatches
         if boost:
-            weights, teacher_batches = boost(cnn, payload, weights, x, y, batches, seed, epoch)
+            teacher_weights, teacher_batches = boost(
+                cnn, teachers, teacher_weights, x, y, index_batches, seed, epoch
+            )
         else:
-            teacher_batches = ((x[rows], y[rows]) for rows in batches)
-        train_student(cnn, student, moments, teacher_batches, lr=lr, temperature=temperature)
+            teacher_batches = ((x[indices], y[indices]) for indices in index_batches)
+        train_student(
+            cnn, student, momentum_buffers, teacher_batches, lr=lr, temperature=temperature
+        )
     return student
 
 
@@ -146,26 +159,30 @@ def synthesise(
         rng.standard_normal((batch, NOISE_DIM)), dtype=cnn.dtype, device=cnn.device
     )
     labels = torch.tensor(rng.integers(cnn.num_classes, size=batch), device=cnn.device)
-    leaves = {**generator, "noise": noise}  # the tensors to optimize
+    optimized = {**generator, "noise": noise}
     # This optimizer is functional: `init` returns its state, and `update` works in place, given a
     # learning rate per tensor and the step number.
     optimizer = Adam(beta1=GENERATOR_BETAS[0], beta2=GENERATOR_BETAS[1])
-    moments = optimizer.init(leaves)
-    rates = dict.fromkeys(leaves, GENERATOR_LR)
+    adam_state = optimizer.init(optimized)
+    learning_rates = dict.fromkeys(optimized, GENERATOR_LR)
     best_images = torch.empty(0)
     lowest_loss = float("inf")
     for step in range(steps):
-        trainable = {name: value.requires_grad_() for name, value in leaves.items()}
+        trainable = {name: value.requires_grad_() for name, value in optimized.items()}
         images = generate(trainable, trainable["noise"], cnn)
-        teacher = ensemble(cnn, payload, images, weights)
-        loss = generator_loss(teacher, cnn.logits(student, images)[0], labels, hard)
+        teacher_logits = ensemble(cnn, payload, images, weights)
+        loss = generator_loss(teacher_logits, cnn.logits(student, images)[0], labels, hard)
         grads = torch.autograd.grad(loss, list(trainable.values()))
         if step == 0 or float(loss.detach()) < lowest_loss:
             best_images = images.detach()
             lowest_loss = float(loss.detach())
         with torch.no_grad():
             optimizer.update(
-                leaves, dict(zip(leaves, grads, strict=True)), moments, rates, step + 1
+                optimized,
+                dict(zip(optimized, grads, strict=True)),
+                adam_state,
+                learning_rates,
+                step + 1,
             )
     return best_images.contiguous(), labels
 
@@ -244,14 +261,15 @@ def generator_loss(teacher: Tensor, student: Tensor, labels: Tensor, hard: bool 
         hard: whether to weight each image's cross-entropy by its difficulty, as in Co-Boosting.
             The difficulty is 1 minus the teacher's probability of the label.
     """
-    errors = CLASSES.losses(teacher, labels)
+    cross_entropy = CLASSES.losses(teacher, labels)
     if hard:
-        errors = errors * (1 - teacher.softmax(1).gather(1, labels[:, None])[:, 0]).detach()
+        difficulty = (1 - teacher.softmax(1).gather(1, labels[:, None])[:, 0]).detach()
+        cross_entropy = cross_entropy * difficulty
     divergence = F.kl_div(
         student.log_softmax(1), teacher.log_softmax(1), reduction="none", log_target=True
     )
-    differ = student.argmax(1) != teacher.argmax(1)
-    return errors.mean() - (differ * divergence.sum(1)).mean()
+    predictions_differ = student.argmax(1) != teacher.argmax(1)
+    return cross_entropy.mean() - (predictions_differ * divergence.sum(1)).mean()
 
 
 def shuffle_batches(total: int, batch: int, limit: int, *, seed: int, epoch: int) -> list[Tensor]:
@@ -275,13 +293,15 @@ def train_student(
 ) -> None:
     """Train the student model in place, with one SGD step per (images, teacher logits) batch."""
     optimizer = SGD(momentum=MOMENTUM)
-    rates = dict.fromkeys(student, lr)
-    for images, teacher in lessons:
+    learning_rates = dict.fromkeys(student, lr)
+    for images, teacher_logits in lessons:
         params = {name: value.detach().requires_grad_() for name, value in student.items()}
-        loss = distillation_loss(cnn.logits(params, images)[0], teacher, temperature)
+        loss = distillation_loss(cnn.logits(params, images)[0], teacher_logits, temperature)
         grads = torch.autograd.grad(loss, list(params.values()))
         # `moments` holds the momentum buffers. SGD does not use the last argument, the step number.
-        optimizer.update(student, dict(zip(student, grads, strict=True)), moments, rates, 1)
+        optimizer.update(
+            student, dict(zip(student, grads, strict=True)), moments, learning_rates, 1
+        )
 
 
 def distillation_loss(student: Tensor, teacher: Tensor, temperature: float) -> Tensor:

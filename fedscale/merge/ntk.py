@@ -121,32 +121,32 @@ class NTK(Merge):
         """
         from fedscale.local.ondemand import preprocess_rows
 
-        # `neighbourhood` describes a group of receiving clients and the models that were sent.
         learner: Any = neighbourhood.model  # the object that runs the MLP
         device = learner.device
-        # `mean` holds w̄. Each of its tensors has one row per receiving client, and the loop
-        # overwrites the rows of the clients that train in this round, which `active` marks.
-        mean = neighbourhood.mean()
-        train = neighbourhood.dataset.train
-        for receiver in np.flatnonzero(neighbourhood.active).tolist():
-            # `receiver` is a row of `mean`. `senders` has the IDs of all clients that sent a model,
-            # and `sender_indices` returns the positions of those that this receiver averages.
-            positions = neighbourhood.sender_indices(receiver)
-            neighbours = neighbourhood.senders[positions].tolist()
+        # `models` starts as w̄, with one row per receiving client. The loop overwrites the rows of
+        # the clients that train in this round.
+        models = neighbourhood.mean()
+        train_set = neighbourhood.dataset.train
+        for receiver_row in np.flatnonzero(neighbourhood.active).tolist():
+            sender_rows = neighbourhood.sender_indices(receiver_row)
+            sender_ids = neighbourhood.senders[sender_rows].tolist()
             # `partition` has the indices of each client's training samples.
-            samples = np.concatenate([neighbourhood.partition[client] for client in neighbours])
-            if not len(samples):
+            sample_indices = np.concatenate(
+                [neighbourhood.partition[sender] for sender in sender_ids]
+            )
+            if not len(sample_indices):
                 continue
-            # `preprocess_rows` loads these samples as one batch. `view` is the model's input
-            # transform, whose method `ready` resizes and normalizes images. `x` is then (N, d).
-            x = learner.view.ready(preprocess_rows(train, samples, learner.inputs)).flatten(1)
-            y = torch.as_tensor(train.labels[samples], device=device)
-            start = [mean[name][receiver].to(device) for name in LAYERS]
-            evolved = evolve(start, x, y, time=self.time, tried=self.times, loss=self.loss)
-            for name, value in zip(LAYERS, evolved, strict=True):
-                mean[name][receiver] = value.to(mean[name])
+            # `view.ready` resizes and normalizes the images, and `x` is (N, d).
+            x = learner.view.ready(
+                preprocess_rows(train_set, sample_indices, learner.inputs)
+            ).flatten(1)
+            y = torch.as_tensor(train_set.labels[sample_indices], device=device)
+            averaged = [models[name][receiver_row].to(device) for name in LAYERS]
+            evolved = evolve(averaged, x, y, time=self.time, tried=self.times, loss=self.loss)
+            for name, layer in zip(LAYERS, evolved, strict=True):
+                models[name][receiver_row] = layer.to(models[name])
         # The message sizes that `initial` has computed are passed on unchanged.
-        return mean | neighbourhood.payload.only(SENT)
+        return models | neighbourhood.payload.only(SENT)
 
 
 @no_grad
@@ -193,24 +193,29 @@ def evolve(
     interval_ends = [time / 2**n for n in reversed(range(DOUBLINGS))]
     integrals = _integrate_residuals(kernel, outputs, targets, interval_ends, loss)
     candidate_integrals = islice(integrals, DOUBLINGS - tried, None)
-    best = list(start)
-    lowest = math.inf
+    best_weights = list(start)
+    lowest_loss = math.inf
     for integral in candidate_integrals:
-        residual = integral / len(x)  # (1/N) ∫ r ds, with shape (N, K)
-        # Backpropagating `residual` through the MLP multiplies it by Jᵀ. The result, `change`, has
-        # one tensor for each of `LAYERS`.
-        hidden_grad = (residual @ head) * relu_slopes
-        change = (hidden_grad.T @ x, hidden_grad.sum(0), residual.T @ hidden, residual.sum(0))
+        scaled_integral = integral / len(x)  # (1/N) ∫ r ds, with shape (N, K)
+        # Backpropagating `scaled_integral` through the MLP multiplies it by Jᵀ. The result,
+        # `change`, has one tensor for each of `LAYERS`.
+        hidden_grad = (scaled_integral @ head) * relu_slopes
+        change = (
+            hidden_grad.T @ x,
+            hidden_grad.sum(0),
+            scaled_integral.T @ hidden,
+            scaled_integral.sum(0),
+        )
         candidate = [value - step for value, step in zip(start, change, strict=True)]
         # Candidates are compared by the loss of the real model, not the linearized one.
         logits = F.linear(F.linear(x, *candidate[:2]).relu(), *candidate[2:])
         # `CLASSES` is the classification task, whose `total` sums the cross-entropy over samples.
         cross_entropy = CLASSES.total(logits, y) / len(y)
-        error = cross_entropy if loss == "cross_entropy" else F.mse_loss(logits, targets)
-        if float(error) < lowest:
-            best = candidate
-            lowest = float(error)
-    return best
+        candidate_loss = cross_entropy if loss == "cross_entropy" else F.mse_loss(logits, targets)
+        if float(candidate_loss) < lowest_loss:
+            best_weights = candidate
+            lowest_loss = float(candidate_loss)
+    return best_weights
 
 
 def _integrate_residuals(

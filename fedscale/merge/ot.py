@@ -103,30 +103,31 @@ class OT(Merge):
             return Payload(prompts=neighbourhood.before["prompts"])
         # `weights` is the mixing matrix, so `support` (C, M) marks the senders of each receiver.
         support = neighbourhood.weights != 0
-        updated = neighbourhood.received["prompts"]  # (M, n, d)
-        own = _own_rows(neighbourhood, support)
-        start = _initial_prompts(self.start, neighbourhood, support, updated, own)
+        sender_prompts = neighbourhood.received["prompts"]  # (M, n, d)
+        own_rows = _own_rows(neighbourhood, support)
+        initial_prompts = _initial_prompts(
+            self.start, neighbourhood, support, sender_prompts, own_rows
+        )
 
-        # `watch` fills both tensors after each batch of receivers. Those without neighbours are in
-        # no batch, and keep NaN. A row of `bounds` has the values of the class's three `columns`.
-        bounds = torch.full((len(own), 3), torch.nan, dtype=torch.float64)
-        transported = updated.new_full((len(own),), torch.nan)
+        # Receivers without neighbours are in none of the solver's batches, and keep NaN in both
+        # tensors. A row of `diagnostics` has the values of the class's three `columns`.
+        diagnostics = torch.full((len(own_rows), 3), torch.nan, dtype=torch.float64)
+        transported_shares = sender_prompts.new_full((len(own_rows),), torch.nan)
 
-        def watch(receivers: torch.Tensor, merged: OTMerge) -> None:
-            transported[receivers] = _transported_share(merged.plan)
+        def record_batch(receivers: torch.Tensor, merged: OTMerge) -> None:
+            transported_shares[receivers] = _transported_share(merged.plan)
             if neighbourhood.run.diagnostics:
-                bounds[receivers.cpu()] = theorem_1(
+                diagnostics[receivers.cpu()] = theorem_1(
                     merged, self.epsilon, self.lam, self.sigma2, self.schedule, self.tolerance
                 ).cpu()
 
-        # As in the paper, Φ (`phi`) stands for the aggregated prompts. All settings of this class
-        # are options of the solver, except `start` and the inherited `head`.
-        phi, _ = merge_neighbourhoods(
+        # All settings of this class are options of the solver, except `start` and `head`.
+        merged_prompts, _ = merge_neighbourhoods(
             support,
-            updated,
-            start,
-            own,
-            watch=watch,
+            sender_prompts,
+            initial_prompts,
+            own_rows,
+            watch=record_batch,
             objective=neighbourhood.run.diagnostics,
             **self.model_dump(exclude={"head", "start"}),
         )
@@ -134,11 +135,11 @@ class OT(Merge):
         # custom rule that calls this method but declares other ones. This value is therefore
         # written directly to `notes`, the dict in which `log` stores its values.
         notes = cast("Clients", neighbourhood).notes
-        notes["merge_transported"] = transported.double().cpu().numpy()
+        notes["merge_transported"] = transported_shares.double().cpu().numpy()
         if neighbourhood.run.diagnostics:
-            for column, values in zip(self.columns, bounds.T, strict=True):
+            for column, values in zip(self.columns, diagnostics.T, strict=True):
                 neighbourhood.log(column, values)
-        return Payload(prompts=phi)
+        return Payload(prompts=merged_prompts)
 
 
 def _own_rows(neighbourhood: Near, support: torch.Tensor) -> np.ndarray:
@@ -156,21 +157,25 @@ def _own_rows(neighbourhood: Near, support: torch.Tensor) -> np.ndarray:
 
 
 def _initial_prompts(
-    mode: str, neighbourhood: Near, support: torch.Tensor, updated: torch.Tensor, own: np.ndarray
+    mode: str,
+    neighbourhood: Near,
+    support: torch.Tensor,
+    sender_prompts: torch.Tensor,
+    own_rows: np.ndarray,
 ) -> torch.Tensor:
     """Return each receiver's initial prompts Φ(0), (C, n, d). `mode` is `merge.start`."""
-    start_rows = own
+    start_rows = own_rows
     # With a server, all receivers compute the server's result, so they need the same start.
     if neighbourhood.run.regime.server:
         first_sender_row = int(support[0].nonzero()[0])
-        start_rows = np.full_like(own, first_sender_row)
+        start_rows = np.full_like(own_rows, first_sender_row)
     if mode == "previous":
         return neighbourhood.before["prompts"]
     if mode == "updated":
-        return updated[torch.as_tensor(start_rows)]
+        return sender_prompts[torch.as_tensor(start_rows)]
     return sample_starts(
         support,
-        updated,
+        sender_prompts,
         start_rows,
         seed=neighbourhood.run.seed,
         round=neighbourhood.step.round,
@@ -224,8 +229,8 @@ def merge_neighbourhoods(
     """
     support = torch.as_tensor(support, dtype=torch.bool, device=updated.device)
     own = torch.as_tensor(own, dtype=torch.long, device=updated.device)
-    sizes = support.sum(1)  # The number of senders of each client
-    has_neighbours = sizes > 1
+    sender_counts = support.sum(1)
+    has_neighbours = sender_counts > 1
     # Only the senders that reach a client with neighbours enter the solver, and are checked.
     enters_solver = support[has_neighbours].any(0)  # (M,)
     not_finite = enters_solver & ~updated.isfinite().flatten(1).all(1)
@@ -237,20 +242,20 @@ def merge_neighbourhoods(
         )
 
     options.setdefault("objective", watch is not None)
-    n = updated.shape[1]
+    num_prompts = updated.shape[1]
     # These are the results for clients without neighbours. The loop overwrites the others.
     phi = updated[own].clone()
-    mass = torch.full_like(phi[..., 0], 1 / n)
+    mass = torch.full_like(phi[..., 0], 1 / num_prompts)
 
     # `pending` has the clients with neighbours, by increasing neighbourhood size. Batches are taken
     # from its end, so neighbourhoods of similar size share one, which minimizes padding.
-    num_isolated = len(sizes) - int(has_neighbours.sum())
-    pending = sizes.argsort(stable=True)[num_isolated:]
+    num_isolated = len(sender_counts) - int(has_neighbours.sum())
+    pending = sender_counts.argsort(stable=True)[num_isolated:]
     # Sorting moves the indices of each client's senders to the front: the support [0, 1, 0, 1]
     # gives [1, 3, 0, 2]. The indices after the senders serve as padding.
     senders_first = (~support).to(torch.uint8).argsort(dim=1, stable=True)
     while len(pending):
-        max_senders = int(sizes[pending[-1]])
+        max_senders = int(sender_counts[pending[-1]])
         elements_per_client = max_senders * updated[0].numel()
         batch_size = max(1, CHUNK_ELEMENTS // elements_per_client)
         batch = pending[-batch_size:]
@@ -259,8 +264,9 @@ def merge_neighbourhoods(
         # Ω (`omega`) has the prompts that each client receives, (batch, max_senders × n, d).
         # `mask`, (batch, max_senders × n), is False for those that are only padding.
         omega = updated[senders_first[batch, :max_senders]].flatten(1, 2)
-        is_sender = torch.arange(max_senders, device=updated.device) < sizes[batch].unsqueeze(1)
-        mask = is_sender.repeat_interleave(n, dim=1)
+        sender_slots = torch.arange(max_senders, device=updated.device)
+        is_sender = sender_slots < sender_counts[batch].unsqueeze(1)
+        mask = is_sender.repeat_interleave(num_prompts, dim=1)
         merged = ot_merge(omega, start[batch], mask=mask, **options)
         phi[batch] = merged.phi
         mass[batch] = merged.mass
@@ -297,11 +303,12 @@ def theorem_1(
     decrease = (J[..., 0] - J[..., -1]).clamp(min=0)
     if tolerance:  # After an early stop, the remaining steps have Δ = 0 and do not count.
         iterations = (delta > 0).sum(dim=-1).clamp(min=1)
-        smallest = torch.where(delta > 0, delta, torch.inf).min(dim=-1).values
+        smallest_delta = torch.where(delta > 0, delta, torch.inf).min(dim=-1).values
     else:
         iterations = torch.full_like(decrease, delta.shape[-1])
-        smallest = delta.min(dim=-1).values
-    smallest = torch.where(smallest.isinf(), 0.0, smallest)  # It is infinite if no Δ was positive.
+        smallest_delta = delta.min(dim=-1).values
+    # The minimum is infinite if no Δ was positive.
+    smallest_delta = torch.where(smallest_delta.isinf(), 0.0, smallest_delta)
 
     if schedule != "fixed":
         bound = torch.full_like(decrease, torch.nan)
@@ -309,7 +316,7 @@ def theorem_1(
         bound = (4 * decrease / (mu * iterations)).sqrt()
     else:
         bound = torch.full_like(decrease, torch.inf)
-    return torch.stack([J[..., -1], smallest, bound], -1)
+    return torch.stack([J[..., -1], smallest_delta, bound], -1)
 
 
 def sample_starts(
@@ -339,10 +346,12 @@ def sample_starts(
     n = updated.shape[1]
     starts = []
     for sender_flags, own_row in zip(is_sender, torch.as_tensor(own).tolist(), strict=True):
-        pool = np.flatnonzero(sender_flags)  # the rows of this client's senders
+        sender_rows = np.flatnonzero(sender_flags)
         client = own_row if senders is None else int(senders[own_row])
         rng = seeds.stream(seed, "merge_start", round, client)
-        # Draw k stands for prompt k % n of the sender `pool[k // n]`.
-        pick = rng.choice(len(pool) * n, n, replace=False)
-        starts.append(updated[torch.from_numpy(pool[pick // n]), torch.from_numpy(pick % n)])
+        # Draw k stands for prompt k % n of the sender `sender_rows[k // n]`.
+        draws = rng.choice(len(sender_rows) * n, n, replace=False)
+        starts.append(
+            updated[torch.from_numpy(sender_rows[draws // n]), torch.from_numpy(draws % n)]
+        )
     return torch.stack(starts)

@@ -85,19 +85,19 @@ class PFPT(Merge):
         `limit` of at least the initial number of prompts.
         """
         require_prompts(self, run, server=True)  # PFPT supports a server as well as gossip.
-        pooled = bool(_num_selected(run))
+        has_pool = bool(_num_selected(run))
         has_plain_prompts = run.prompts.key == "all"
-        if not (has_plain_prompts or pooled):
+        if not (has_plain_prompts or has_pool):
             raise ValueError(
                 f"{run.prompts.as_setting}: PFPT aggregation (merge.name=pfpt) does not support "
                 "this type of prompt; set prompts.name=all"
             )
-        if pooled and not run.regime.server:
+        if has_pool and not run.regime.server:
             raise ValueError(
                 f"{run.prompts.as_setting}: PFPT selects from one pool that a server shares with "
                 "all clients; set prompts.name=all or regime.name=server"
             )
-        if pooled and run.optimizer.weight_decay:
+        if has_pool and run.optimizer.weight_decay:
             raise ValueError(
                 f"optimizer.weight_decay={run.optimizer.weight_decay:g}: PFPT aggregates the "
                 "prompts that training changed, and weight decay changes the whole pool; set "
@@ -108,7 +108,7 @@ class PFPT(Merge):
         if self.limit < run.prompts.held:
             raise ValueError(
                 f"merge.limit={self.limit}: the maximum number of prompts must be at least "
-                f"prompts.{'pool' if pooled else 'count'}={run.prompts.held}, which each client "
+                f"prompts.{'pool' if has_pool else 'count'}={run.prompts.held}, which each client "
                 "starts with; raise merge.limit"
             )
 
@@ -188,15 +188,15 @@ def _merge_once_for_all(rule: PFPT, neighbourhood: Near, support: torch.Tensor) 
         # the next round's pool.
         pool_size = int(neighbourhood.before[PROMPT_COUNTS][0])
         pool = neighbourhood.before["prompts"][0, :pool_size]
-        trained = _trained_rows(pool, prompts[is_sender], num_selected, rule.limit)
-        prompts = prompts[:, trained]
-        counts = torch.full_like(counts, len(trained))
+        trained_rows = _trained_rows(pool, prompts[is_sender], num_selected, rule.limit)
+        prompts = prompts[:, trained_rows]
+        counts = torch.full_like(counts, len(trained_rows))
     merged = _merged_payload(rule, neighbourhood, support[:1], prompts, counts, own_rows)
     return merged.at([0] * len(neighbourhood.ids))  # This repeats row 0 for every receiver.
 
 
 def _trained_rows(
-    pool: torch.Tensor, received: torch.Tensor, selected: int, limit: int
+    pool: torch.Tensor, trained_pools: torch.Tensor, num_selected: int, limit: int
 ) -> torch.Tensor:
     """Return the sorted indices of the prompts in a pool that the server aggregates.
 
@@ -205,20 +205,20 @@ def _trained_rows(
 
     Args:
         pool: (n, d) the prompts from before training.
-        received: (clients, at least n, d) each client's padded version of the pool after training.
-        selected: the number of prompts that an image selects. At least this many must remain.
+        trained_pools: (clients, at least n, d) each client's padded pool after training.
+        num_selected: the number of prompts that an image selects. At least this many must remain.
         limit: the largest size of the next pool.
     """
     # The distance that each prompt has moved, summed over the clients.
-    distances = (received[:, : len(pool)].double() - pool).norm(dim=2).sum(0)
+    distances = (trained_pools[:, : len(pool)].double() - pool).norm(dim=2).sum(0)
     num_changed = int(distances.count_nonzero())
     # If too few prompts have changed, as when no client has data, the whole pool counts as trained.
-    num_trained = num_changed if num_changed >= selected else len(pool)
+    num_trained = num_changed if num_changed >= num_selected else len(pool)
     # Each client's version of a prompt may become a prompt of its own in the next pool. With 10
     # clients and a limit of 200, at most 20 prompts can thus be aggregated. Unlike the authors'
     # code, this function drops the prompts that moved least to stay within that number.
-    num_within_limit = min(num_trained, limit // len(received))
-    num_kept = max(num_within_limit, selected)  # An image must still find enough prompts.
+    num_within_limit = min(num_trained, limit // len(trained_pools))
+    num_kept = max(num_within_limit, num_selected)  # An image must still find enough prompts.
     farthest_first = distances.argsort(descending=True, stable=True)
     return farthest_first[:num_kept].sort().values
 
@@ -291,33 +291,37 @@ def merge_neighbourhoods(
         ValueError: the arguments are inconsistent, or prompts are not finite or too large.
     """
     _check_arguments(support, prompts, counts, clients, loops, limit)
-    sizes = counts.tolist()
-    aggregated = []
+    prompt_counts = counts.tolist()
+    merged_sets = []
     client_ids = senders or range(len(prompts))
     for is_sender, own_row in zip(support.cpu(), clients, strict=True):
         client = client_ids[own_row]
         sender_rows = is_sender.nonzero()[:, 0].tolist()
         if len(sender_rows) == 1:  # The client has no neighbours.
-            merged = prompts[own_row, : sizes[own_row]]
+            merged = prompts[own_row, : prompt_counts[own_row]]
         else:
-            sets = {client_ids[row]: prompts[row, : sizes[row]] for row in sender_rows}
-            _check_finite(sets, round)
-            merged = merge(list(sets.values()), loops=loops, seed=seed, round=round, client=client)
+            prompts_by_sender = {
+                client_ids[row]: prompts[row, : prompt_counts[row]] for row in sender_rows
+            }
+            _check_finite(prompts_by_sender, round)
+            merged = merge(
+                list(prompts_by_sender.values()), loops=loops, seed=seed, round=round, client=client
+            )
         if len(merged) > limit:
             raise TooManyPromptsError(
                 f"merge.limit={limit}: client {client} has {len(merged)} prompts after the "
                 f"aggregation of round {round}, which is too many; raise merge.limit, lower "
                 "local.prompt_lr, or use the method pfpt_pp, which selects prompts from a pool"
             )
-        aggregated.append(merged)
-    return _pad(aggregated, prompts)
+        merged_sets.append(merged)
+    return _pad(merged_sets, prompts)
 
 
 def _check_arguments(
     support: torch.Tensor,
     prompts: torch.Tensor,
     counts: torch.Tensor,
-    clients: Sequence[int],
+    own_rows: Sequence[int],
     loops: int,
     limit: int,
 ) -> None:
@@ -325,13 +329,13 @@ def _check_arguments(
     shapes_fit = (
         prompts.ndim == 3
         and prompts.shape[2] > 0
-        and support.shape == (len(clients), len(prompts))
+        and support.shape == (len(own_rows), len(prompts))
         and counts.shape == (len(prompts),)
     )
     dtypes_fit = prompts.is_floating_point() and not counts.is_floating_point()
     if not shapes_fit or support.dtype != torch.bool or not dtypes_fit:
         raise ValueError(
-            f"PFPT aggregation for {len(clients)} receivers got inconsistent tensors: support is "
+            f"PFPT aggregation for {len(own_rows)} receivers got inconsistent tensors: support is "
             f"{tuple(support.shape)} {support.dtype}, prompts is {tuple(prompts.shape)} "
             f"{prompts.dtype} and counts is {tuple(counts.shape)} {counts.dtype}; pass a boolean "
             "(receivers, senders) mask, floating-point (senders, prompts, width) prompts and one "
@@ -347,10 +351,10 @@ def _check_arguments(
             f"merge.limit={limit}: every client needs a prompt; set this maximum number of prompts "
             "to at least 1"
         )
-    for row, client in zip(support, clients, strict=True):
-        if not 0 <= client < len(prompts) or not row[client]:
+    for is_sender, own_row in zip(support, own_rows, strict=True):
+        if not 0 <= own_row < len(prompts) or not is_sender[own_row]:
             raise ValueError(
-                f"client {client} is not in its own neighbourhood, but PFPT must aggregate a "
+                f"client {own_row} is not in its own neighbourhood, but PFPT must aggregate a "
                 "client's own prompts too; give every client a non-zero mixing weight on itself"
             )
     for sender in support.any(0).nonzero()[:, 0].tolist():
@@ -361,8 +365,8 @@ def _check_arguments(
             )
 
 
-def _check_finite(sets: dict[int, torch.Tensor], round: int) -> None:
-    for client, prompts in sets.items():
+def _check_finite(prompts_by_client: dict[int, torch.Tensor], round: int) -> None:
+    for client, prompts in prompts_by_client.items():
         if not prompts.isfinite().all():
             raise ValueError(
                 f"the prompts of client {client} in round {round} are not finite; training may "
@@ -370,15 +374,16 @@ def _check_finite(sets: dict[int, torch.Tensor], round: int) -> None:
             )
 
 
-def _pad(
-    aggregated: list[torch.Tensor], prompts: torch.Tensor
-) -> tuple[torch.Tensor, torch.Tensor]:
-    """Stack prompt sets of different sizes with zero padding; also return each set's size."""
-    sizes = torch.tensor(
-        [len(part) for part in aggregated], dtype=torch.int64, device=prompts.device
+def _pad(prompt_sets: list[torch.Tensor], like: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Stack prompt sets with zero padding, and return them with each set's number of prompts.
+
+    The result has the prompt width, dtype and device of `like`.
+    """
+    counts = torch.tensor(
+        [len(prompt_set) for prompt_set in prompt_sets], dtype=torch.int64, device=like.device
     )
-    longest = max((len(part) for part in aggregated), default=0)
-    padded = prompts.new_zeros(len(aggregated), longest, prompts.shape[2])
-    for row, part in zip(padded, aggregated, strict=True):
-        row[: len(part)] = part
-    return padded, sizes
+    longest = max((len(prompt_set) for prompt_set in prompt_sets), default=0)
+    padded = like.new_zeros(len(prompt_sets), longest, like.shape[2])
+    for padded_set, prompt_set in zip(padded, prompt_sets, strict=True):
+        padded_set[: len(prompt_set)] = prompt_set
+    return padded, counts

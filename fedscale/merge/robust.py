@@ -118,35 +118,43 @@ class RobustMerge(Merge):
         )
         is_finite = is_finite.cpu()
 
-        results = []  # one single-row payload per receiver
-        for position, client in enumerate(neighbourhood.ids):
-            # `sources` are the rows of `models` to which this receiver gives a nonzero weight.
-            sources = neighbourhood.sender_indices(position)
-            sources = sources[is_finite[sources]]
-            if not len(sources):  # Without a finite message, the client keeps its previous model.
-                results.append(neighbourhood.before.at(slice(position, position + 1)))
+        merged_by_receiver = []  # Each of these payloads has a single row.
+        for receiver_row, client in enumerate(neighbourhood.ids):
+            weighted_rows = neighbourhood.sender_indices(receiver_row)  # those with nonzero weight
+            sender_rows = weighted_rows[is_finite[weighted_rows]]
+            if not len(sender_rows):  # Without a finite message, the client keeps its model.
+                merged_by_receiver.append(
+                    neighbourhood.before.at(slice(receiver_row, receiver_row + 1))
+                )
                 continue
 
             # An update is a received model minus `origin`. A gossip client measures the updates
-            # from its own trained model, provided that this model is among its sources.
-            own_rows = sources[neighbourhood.senders[sources] == client]
+            # from its own trained model, provided that this model is among the finite messages.
+            own_rows = sender_rows[neighbourhood.senders[sender_rows] == client]
             if len(own_rows) and not has_server:
                 origin = models[own_rows[0]]
             else:
-                origin = default_origins[position]
+                origin = default_origins[receiver_row]
 
             # `step.alike` means that all receivers have the same mixing weights, as with a server.
             # They must then get the same result, so they all draw the buckets of client 0.
             rng = neighbourhood.rng(0 if neighbourhood.step.alike else client)
-            rows = sources.to(models.device, non_blocking=True)
-            updates = bucket_means(models[rows].sub_(origin), self.bucket_size, rng)
+            rows_on_device = sender_rows.to(models.device, non_blocking=True)
+            updates = bucket_means(models[rows_on_device].sub_(origin), self.bucket_size, rng)
             # `checked_vector` rejects a result that does not have the shape of `origin`.
-            model = origin + checked_vector(self.aggregate(updates, len(sources)), origin)
-            rest = _merge_untrained(untrained.at(rows), neighbourhood.weights[position, sources])
+            model = origin + checked_vector(self.aggregate(updates, len(sender_rows)), origin)
+            merged_untrained = _merge_untrained(
+                untrained.at(rows_on_device), neighbourhood.weights[receiver_row, sender_rows]
+            )
             # `unflatten` splits the vector into tensors with the received names and shapes.
-            results.append(unflatten(model[None], neighbourhood.received, names) | rest)
+            merged_by_receiver.append(
+                unflatten(model[None], neighbourhood.received, names) | merged_untrained
+            )
         return Payload(
-            {name: torch.cat([row[name] for row in results]) for name in neighbourhood.received}
+            {
+                name: torch.cat([merged[name] for merged in merged_by_receiver])
+                for name in neighbourhood.received
+            }
         )
 
 

@@ -88,19 +88,19 @@ def ot_merge(
     # With lam = 0, equation (9) would be 0 / 0 for a representative without mass. It becomes 0.
     lam = max(lam, 1e-300)
     epsilons = _epsilons(schedule, epsilon, epsilon_init, steps)
-    plan, delta, history = _alternate(
+    transposed_plan, delta, objective_values = _alternate(
         z, start, mask, epsilons, lam=lam, sigma2=sigma2, tolerance=tolerance, objective=objective
     )
-    # `_alternate` returns the plan transposed, as (…, n, N). It has computed φ only in reduced
-    # coordinates, so equation (9) is applied once more to the original prompts.
-    mass = plan.sum(-1)
-    phi = plan @ z / (mass + lam).unsqueeze(-1)
+    # `_alternate` has computed φ only in reduced coordinates, so equation (9) is applied once more
+    # to the original prompts.
+    mass = transposed_plan.sum(-1)
+    phi = transposed_plan @ z / (mass + lam).unsqueeze(-1)
     return OTMerge(
         phi=phi.to(omega.dtype),
-        plan=plan.mT.to(omega.dtype),
+        plan=transposed_plan.mT.to(omega.dtype),
         mass=mass.to(omega.dtype),
         delta=delta,
-        objective=torch.stack(history, -1) if objective else None,
+        objective=torch.stack(objective_values, -1) if objective else None,
     )
 
 
@@ -117,8 +117,8 @@ def _alternate(
 ) -> tuple[torch.Tensor, torch.Tensor, list[torch.Tensor]]:
     """Alternate between updating the transport plan and the aggregated prompts.
 
-    Return the final plan (…, n, N), the change in each iteration (…, S), and the 2S + 1 values of
-    the objective, or an empty list if they are not requested.
+    Return the final plan, transposed to (…, n, N), the change in each iteration (…, S), and the
+    2S + 1 values of the objective, or an empty list if they are not requested.
     """
     steps = len(epsilons)
     final_epsilon = epsilons[-1]
@@ -133,39 +133,43 @@ def _alternate(
     plan = (input_mass / n).expand(*input_mass.shape[:-2], n, input_mass.shape[-1])
     cost = _cost(phi, inputs, sigma2)
     delta = torch.zeros(*mask.shape[:-1], steps, dtype=torch.float64, device=z.device)
-    # `running` has the shape (…, 1, 1). A batch element that stops early keeps its plan and φ.
-    running = torch.ones_like(input_mass[..., :1], dtype=torch.bool)
-    history: list[torch.Tensor] = []
+    # `is_running` has the shape (…, 1, 1). A batch element that stops early keeps its plan and φ.
+    is_running = torch.ones_like(input_mass[..., :1], dtype=torch.bool)
+    objective_values: list[torch.Tensor] = []
     if objective:
-        history.append(_objective(plan, cost, phi - origin, final_epsilon, lam, sigma2))
+        objective_values.append(_objective(plan, cost, phi - origin, final_epsilon, lam, sigma2))
 
     for step, step_epsilon in enumerate(epsilons):
         plan_before = plan
         phi_before = phi
 
         # Update the plan by equation (8).
-        plan = torch.where(running, input_mass * torch.softmax(-cost / step_epsilon, -2), plan)
+        plan = torch.where(is_running, input_mass * torch.softmax(-cost / step_epsilon, -2), plan)
         if objective:
-            history.append(_objective(plan, cost, phi - origin, final_epsilon, lam, sigma2))
+            objective_values.append(
+                _objective(plan, cost, phi - origin, final_epsilon, lam, sigma2)
+            )
 
         # Update φ by equation (9). It is the weighted mean of the inputs and of one more point, the
         # zero vector, with the weight lam. That point lies at `origin` in these coordinates.
         weighted_sum = plan @ inputs + lam * origin
-        phi = torch.where(running, weighted_sum / (plan.sum(-1, keepdim=True) + lam), phi)
+        phi = torch.where(is_running, weighted_sum / (plan.sum(-1, keepdim=True) + lam), phi)
         cost = _cost(phi, inputs, sigma2)
         if objective:
-            history.append(_objective(plan, cost, phi - origin, final_epsilon, lam, sigma2))
+            objective_values.append(
+                _objective(plan, cost, phi - origin, final_epsilon, lam, sigma2)
+            )
 
         delta[..., step] = _frobenius(plan - plan_before) + _frobenius(phi - phi_before)
         if tolerance > 0:
-            running = running & (delta[..., step, None, None] >= tolerance)
-            if not running.any():
+            is_running = is_running & (delta[..., step, None, None] >= tolerance)
+            if not is_running.any():
                 break
 
     if objective:  # After an early stop, the last value is repeated up to the full length.
-        missing_values = 2 * steps + 1 - len(history)
-        history += [history[-1]] * missing_values
-    return plan, delta, history
+        missing_values = 2 * steps + 1 - len(objective_values)
+        objective_values += [objective_values[-1]] * missing_values
+    return plan, delta, objective_values
 
 
 def _coordinates(
