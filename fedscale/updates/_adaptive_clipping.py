@@ -85,22 +85,22 @@ class AdaptiveClipping(Privacy):
         # One client changes the count by at most ½, so noise with the standard deviation σ has the
         # noise multiplier 2σ. If that does not exceed the multiplier that the privacy budget
         # requires of the count and the updates together, no budget remains for the updates.
-        noise = self.multiplier(run)
-        if 2 * self.count_noise <= noise:
+        noise_multiplier = self.multiplier(run)
+        if 2 * self.count_noise <= noise_multiplier:
             raise ValueError(
                 f"privacy.count_noise={self.count_noise:g}: the count alone would use up the "
-                f"privacy budget; set it well above {noise / 2:.3g}, or remove it"
+                f"privacy budget; set it well above {noise_multiplier / 2:.3g}, or remove it"
             )
 
     def _count_noise(self, run: RunSettings) -> float:
         """Return the standard deviation of the noise on the count; see `count_noise`."""
-        noise = self.multiplier(run)
+        noise_multiplier = self.multiplier(run)
         if self.count_noise:
             return self.count_noise
-        if noise == 0:  # Without noise on the updates, the count gets none either.
+        if noise_multiplier == 0:  # Without noise on the updates, the count gets none either.
             return 0.0
         # `_expected_cohort` is the expected number of clients that are sampled in a round.
-        return max(self._expected_cohort(run) / 20, 2 * noise)
+        return max(self._expected_cohort(run) / 20, 2 * noise_multiplier)
 
     def _update_multiplier(self, run: RunSettings) -> float:
         """Return the updates' noise multiplier, (z⁻² − (2σ)⁻²)^(−½), or 0 without noise.
@@ -109,10 +109,10 @@ class AdaptiveClipping(Privacy):
         count's noise. By Theorem 1 of the paper, noisy updates and a noisy count with these values
         together cost as much privacy as one Gaussian mechanism with the multiplier z.
         """
-        noise = self.multiplier(run)
-        if noise == 0:
-            return noise
-        return float((noise**-2 - (2 * self._count_noise(run)) ** -2) ** -0.5)
+        noise_multiplier = self.multiplier(run)
+        if noise_multiplier == 0:
+            return noise_multiplier
+        return float((noise_multiplier**-2 - (2 * self._count_noise(run)) ** -2) ** -0.5)
 
     def _bound(self, state: Payload) -> float:
         """Return the clip norm of this round's updates, given the state before the round."""
@@ -137,18 +137,18 @@ class AdaptiveClipping(Privacy):
         `neighbourhood` describes the aggregation, and `merged` has the averages of the entries that
         the clients have sent. The result replaces entries of `merged` and of the clients' state.
         """
-        result = super()._after_merge(neighbourhood, merged, hooks)  # the noisy model
+        noisy_model = super()._after_merge(neighbourhood, merged, hooks)
         clip = self._bound(neighbourhood.before)
         # `log` takes one value per receiver, and their mean becomes a column of the results.
         neighbourhood.log("privacy_clip", np.full(len(neighbourhood.ids), clip))
         next_clip = clip
         if neighbourhood.step.train:
-            fraction = self._noisy_unclipped_fraction(neighbourhood, merged)
-            logarithm = math.log(clip) - self.clip_lr * (fraction - self.quantile)
-            next_clip = math.exp(min(max(logarithm, -MAX_LOG_CLIP), MAX_LOG_CLIP))
+            unclipped_fraction = self._noisy_unclipped_fraction(neighbourhood, merged)
+            log_next_clip = math.log(clip) - self.clip_lr * (unclipped_fraction - self.quantile)
+            next_clip = math.exp(min(max(log_next_clip, -MAX_LOG_CLIP), MAX_LOG_CLIP))
         zeros = torch.zeros(len(neighbourhood.ids))
         # The reports are reset for the next round.
-        return result | {CLIP: zeros.double() + next_clip, UNCLIPPED: zeros}
+        return noisy_model | {CLIP: zeros.double() + next_clip, UNCLIPPED: zeros}
 
     def _noisy_unclipped_fraction(self, neighbourhood: Near, merged: Payload) -> float:
         """Return the server's private estimate of the fraction of updates that were not clipped."""

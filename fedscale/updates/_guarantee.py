@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, NoReturn
+from typing import Any
 
 from fedscale.heads.sums import Ridge
 from fedscale.part import ConfigError, RunSettings, overrides_hook
+from fedscale.updates._placeholder import _Hidden
 from fedscale.updates.checks import custom_hooks, require_updates
 
 _DRAWS = "sample_noise", "sample_cohort"
@@ -43,12 +44,11 @@ def require_guarantee(privacy: Any, run: RunSettings) -> None:
 def _mechanism_conflicts(privacy: Any, run: RunSettings) -> list[str]:
     """Return the ways in which a user's subclass of `Privacy` breaks the accounting."""
     conflicts = []
-    # `custom_hooks` returns those of the named methods that the user's class defines.
-    custom = custom_hooks(privacy, *MECHANISM, "spent")
+    custom_methods = custom_hooks(privacy, *MECHANISM, "spent")
 
     # `spent` does the accounting: it returns the privacy budget that has been used so far.
-    if custom and "spent" not in custom:
-        name = custom[0]
+    if custom_methods and "spent" not in custom_methods:
+        name = custom_methods[0]
         conflicts.append(
             f"a custom {name}() needs its own accounting; implement spent() and set "
             f"privacy.noise, or remove {name}()"
@@ -56,13 +56,13 @@ def _mechanism_conflicts(privacy: Any, run: RunSettings) -> list[str]:
 
     # The built-in `multiplier` derives the amount of noise from `privacy.epsilon`, if that is set.
     # Its formula assumes the built-in distributions of the noise and of the sampled clients.
-    has_custom_draws = any(method in custom for method in _DRAWS)
-    if privacy.epsilon and has_custom_draws and "multiplier" not in custom:
+    has_custom_draws = any(method in custom_methods for method in _DRAWS)
+    if privacy.epsilon and has_custom_draws and "multiplier" not in custom_methods:
         conflicts.append(
             "privacy.epsilon calibrates the noise of the built-in mechanism only; set privacy.noise"
         )
 
-    if "sample_cohort" in custom and not privacy.is_central(run):
+    if "sample_cohort" in custom_methods and not privacy.is_central(run):
         conflicts.append(
             "sample_cohort() is called only if a server adds the noise; remove that method"
         )
@@ -164,59 +164,16 @@ def _sampling_conflicts(protocol: Any) -> list[str]:
     return []
 
 
-class _Hidden:
-    """A placeholder for private values that reveals only their shape, and fails on other uses.
-
-    Attributes:
-        name: what the error message calls the values.
-        shape: the shape of the values, or () to hide the shape too.
-        remedy: the advice in the error message.
-        was_read: whether a use has failed, which shows even if the caller caught the error.
-    """
-
-    def __init__(
-        self, name: str, shape: tuple[int, ...] = (), remedy: str = "treat all clients alike"
-    ) -> None:
-        self.name = name
-        self.shape = shape
-        self.remedy = remedy
-        self.was_read = False
-
-    def __len__(self) -> int:
-        return self.shape[0] if self.shape else self._read()
-
-    def __getitem__(self, index: Any) -> Any:
-        # Slicing a placeholder without a shape gives the same placeholder, which reveals nothing.
-        if isinstance(index, slice) and not self.shape:
-            return self
-        return self._read()
-
-    def _read(self, *args: Any, **options: Any) -> NoReturn:
-        self.was_read = True
-        raise ConfigError(
-            f"{self.name}: privacy does not cover these values, so using them would leak client "
-            f"data; {self.remedy}, or disable privacy"
-        )
-
-
-# Every other way of reading a placeholder must fail too. For each word below, such as "add", the
-# loop has the effect of `_Hidden.__add__ = _Hidden._read`.
-_USES = "getattr array iter bool int float index neg eq ne lt le gt ge"
-_OPERATORS = "add radd sub rsub mul rmul truediv rtruediv floordiv mod pow matmul rmatmul"
-for _name in f"{_USES} {_OPERATORS}".split():
-    setattr(_Hidden, f"__{_name}__", _Hidden._read)
-
-
-def _plan_all_rounds(run: RunSettings, hidden: dict[str, Any]) -> None:
-    """Let the protocol plan the whole run, with the placeholders `hidden` as client statistics.
+def _plan_all_rounds(run: RunSettings, placeholders: dict[str, Any]) -> None:
+    """Let the protocol plan the whole run, with `placeholders` as client statistics.
 
     The plans are discarded. Planning only shows whether the protocol reads a placeholder.
     """
     protocol = run.regime
     # `groups` returns clusters of clients, or None if the protocol forms none. Each of the
     # protocol's methods gets its own copy of the dict, which it could modify.
-    clusters = protocol.groups(run, dict(hidden))
-    client_stats = dict(hidden)
+    clusters = protocol.groups(run, dict(placeholders))
+    client_stats = dict(placeholders)
     if clusters:
         # `places` returns the index of each client's cluster.
         client_stats["cluster"] = clusters.places(run.data.clients)
@@ -236,14 +193,14 @@ def require_public_schedule(run: RunSettings, classes: int) -> None:
         return
     # A protocol normally gets each client's number of samples and its count of each label.
     shapes = {"samples": (num_clients,), "labels": (num_clients, classes)}
-    hidden: dict[str, Any] = {
+    placeholders: dict[str, Any] = {
         key: _Hidden(f'client_stats["{key}"]', shape) for key, shape in shapes.items()
     }
     # All errors can be ignored here. A placeholder sets its `was_read` before it raises its error,
     # and any other error recurs in the run itself, which reports it with its location.
     with suppress(Exception):
-        _plan_all_rounds(run, hidden)
-    read_names = [placeholder.name for placeholder in hidden.values() if placeholder.was_read]
+        _plan_all_rounds(run, placeholders)
+    read_names = [placeholder.name for placeholder in placeholders.values() if placeholder.was_read]
     if read_names:
         raise ConfigError(
             f"{run.privacy.as_setting}: {protocol.as_setting} reads {read_names[0]}, so its "

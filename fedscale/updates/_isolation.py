@@ -20,7 +20,7 @@ from fedscale.local.clients import Clients
 from fedscale.local.cohort import CohortData
 from fedscale.local.ondemand import OnDemand
 from fedscale.part import Part, has_custom_hook
-from fedscale.updates._guarantee import _Hidden
+from fedscale.updates._placeholder import _Hidden
 
 # The remedies that the placeholders' errors suggest.
 _OWN_DATA = (

@@ -153,10 +153,10 @@ class Attack(UpdateTransform):
         return round >= self.first_round and not has_ended
 
     def _check_rounds(self, run: RunSettings) -> None:
-        total = run.regime.total(run)  # the number of communication rounds
-        if self.first_round > max(total, 1):
+        num_rounds = run.regime.total(run)
+        if self.first_round > max(num_rounds, 1):
             raise ValueError(
-                f"attack.first_round={self.first_round}: the run ends after round {total}, so "
+                f"attack.first_round={self.first_round}: the run ends after round {num_rounds}, so "
                 "nobody would attack; start earlier (a warm start also counts from round 1)"
             )
         if 0 < self.last_round < self.first_round:
@@ -168,12 +168,12 @@ class Attack(UpdateTransform):
     def check(self, run: RunSettings) -> None:
         """Reject runs in which the attack would have no effect or leave no honest client."""
         self._check_rounds(run)
-        clients = run.data.clients
-        count = int(faulty_mask(run.seed, clients, self.fraction, self.placement).sum())
-        if self.fraction and count in (0, clients):
+        num_clients = run.data.clients
+        num_faulty = int(faulty_mask(run.seed, num_clients, self.fraction, self.placement).sum())
+        if self.fraction and num_faulty in (0, num_clients):
             raise ValueError(
-                f"attack.fraction={self.fraction:g}: {count} of {clients} clients would be faulty; "
-                "choose a fraction that leaves at least one faulty and one honest client"
+                f"attack.fraction={self.fraction:g}: {num_faulty} of {num_clients} clients would "
+                "be faulty; choose a fraction that leaves at least one faulty and one honest client"
             )
         # The two `require_` functions raise an error if the attack cannot act on what clients send.
         if self.changes_updates:
@@ -216,10 +216,10 @@ class Attack(UpdateTransform):
     ) -> None:
         """Falsify the faulty clients' labels in place. `owners` has each sample's client ID."""
         if overrides_hook(self, "relabel"):
-            faulty = torch.from_numpy(self.faulty(run)[owners])
+            has_faulty_owner = torch.from_numpy(self.faulty(run)[owners])
             # This context adds the attack's name to any exception from custom code.
             with hooks.attribute_errors(self, "relabel"):
-                labels[faulty] = self.relabel(labels[faulty], classes)
+                labels[has_faulty_owner] = self.relabel(labels[has_faulty_owner], classes)
 
     def _targeted_samples(self, dataset: Dataset, split: Split) -> tuple[Split, np.ndarray]:
         """Return `split` with the attacker's inputs and labels, and a mask of the changed samples.
@@ -235,13 +235,13 @@ class Attack(UpdateTransform):
         is_attack_round = clients.step.train and self._is_active(clients.step.round)
         if not (is_attack_round and self.changes_updates and overrides_hook(self, "corrupt")):
             return
-        attackers = clients.active & self.faulty(clients.run)[np.asarray(clients.ids)]
+        is_attacker = clients.active & self.faulty(clients.run)[np.asarray(clients.ids)]
         # `parameters` selects the trainable parameters among the names of the tensors sent.
-        names = self.attacked(parameters(outgoing.sent))
+        attacked_names = self.attacked(parameters(outgoing.sent))
         # This function of (update, client ID) calls `corrupt` with that client's generator.
         corrupt_update = self._per_client(outgoing, "corrupt")
-        # For each attacker, `replace` passes the flattened update of `names` through the function.
-        outgoing.replace(self, names, attackers, corrupt_update)
+        # For each attacker, `replace` passes the flattened update through the function.
+        outgoing.replace(self, attacked_names, is_attacker, corrupt_update)
 
     def _reads_all_updates(self) -> bool:
         """Return whether `_before_merge` needs the separate updates of one receiver at a time."""
@@ -257,7 +257,7 @@ class Attack(UpdateTransform):
         if not self.omniscient:
             return Payload()
         run = neighbourhood.run
-        names = self.attacked(parameters(list(neighbourhood.received)))
+        attacked_names = self.attacked(parameters(list(neighbourhood.received)))
         # `payload` has the receiver's own tensors. `craft` may change this copy of the state.
         stored_state = neighbourhood.payload.only(ATTACK_STATE)
         state = Payload({name: value.clone() for name, value in stored_state.items()})
@@ -265,28 +265,29 @@ class Attack(UpdateTransform):
             return state
 
         # `weights` has the shape (1, senders), `senders` has their client IDs, and `ids[0]` is the
-        # receiver's ID. `honest` and `attackers` are positions among the senders.
+        # receiver's ID.
         has_weight = neighbourhood.weights[0].numpy() != 0
-        faulty = self.faulty(run)[neighbourhood.senders.numpy()]
-        honest = np.flatnonzero(has_weight & ~faulty)
-        attackers = np.flatnonzero(has_weight & faulty)
+        is_faulty_sender = self.faulty(run)[neighbourhood.senders.numpy()]
+        honest_rows = np.flatnonzero(has_weight & ~is_faulty_sender)
+        attacker_rows = np.flatnonzero(has_weight & is_faulty_sender)
         # A server is attacked in every training round, and a peer only if it is honest.
         if run.regime.server:
             is_target = neighbourhood.step.train
         else:
             is_target = not self.faulty(run)[neighbourhood.ids[0]]
-        if not (names and is_target and len(honest) and len(attackers)):
+        has_honest_and_faulty_senders = len(honest_rows) > 0 and len(attacker_rows) > 0
+        if not (attacked_names and is_target and has_honest_and_faulty_senders):
             return state
 
-        models = flatten(neighbourhood.received, names)  # (senders, attacked values)
+        models = flatten(neighbourhood.received, attacked_names)  # (senders, attacked values)
         # `before` has the receiver's own tensors from before the round.
-        previous_model = flatten(neighbourhood.before, names)[0]
+        previous_model = flatten(neighbourhood.before, attacked_names)[0]
         # `seed_hook` seeds the random generators, including the global ones, while `craft` runs.
         with hooks.attribute_errors(self, "craft"), hooks.seed_hook(self, "craft", neighbourhood):
             rng = neighbourhood.rng(0 if run.regime.server else neighbourhood.ids[0])
             update = self.craft(
-                models[honest].sub_(previous_model),
-                neighbourhood.senders[honest].tolist(),
+                models[honest_rows].sub_(previous_model),
+                neighbourhood.senders[honest_rows].tolist(),
                 state,
                 rng,
             )
@@ -295,14 +296,14 @@ class Attack(UpdateTransform):
         if "robust aggregation" not in run.merge.offers and not crafted_model.isfinite().all():
             raise FloatingPointError(
                 f"round {neighbourhood.step.round}, client "
-                f"{int(neighbourhood.senders[attackers[0]])}: the attack crafted a model that is "
-                "not finite (NaN or infinity); weaken the attack, or use a robust aggregation "
+                f"{int(neighbourhood.senders[attacker_rows[0]])}: the attack crafted a model that "
+                "is not finite (NaN or infinity); weaken the attack, or use a robust aggregation "
                 "rule such as merge.name=median"
             )
-        models[attackers] = crafted_model
+        models[attacker_rows] = crafted_model
         # `unflatten` splits the rows into named tensors again, which replace the received ones.
         neighbourhood.received = neighbourhood.received | unflatten(
-            models, neighbourhood.received, names
+            models, neighbourhood.received, attacked_names
         )
         return state
 

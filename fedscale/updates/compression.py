@@ -155,17 +155,16 @@ class Compression(UpdateTransform):
         """
         run = outgoing.clients.run
         step = outgoing.clients.step  # the plan of this round
-        # `outgoing.sent` names the tensors that clients send. Only the trainable parameters among
-        # them are compressed, and `parameters` returns their names.
-        names = parameters(outgoing.sent)
-        if not names:
+        # Of the tensors that clients send, only the trainable parameters are compressed.
+        parameter_names = parameters(outgoing.sent)
+        if not parameter_names:
             return
         is_gossip_round = not has_server(run, step)
         is_upload_round = run.regime.server and step.train
         if is_gossip_round:
-            self._update_estimates(outgoing, names)
+            self._update_estimates(outgoing, parameter_names)
         elif is_upload_round:
-            self._compress_upload(outgoing, names)
+            self._compress_upload(outgoing, parameter_names)
         else:
             # Two kinds of round are not compressed: a server's round without training, and the
             # occasional server round of a protocol that otherwise gossips, such as TT-HF.
@@ -173,8 +172,8 @@ class Compression(UpdateTransform):
         # The engine counts `parameter_bytes` as traffic, in place of the uncompressed size. `size`
         # may be a user's code, so its errors are reported with the component's name.
         with outgoing.hooks.attribute_errors(self, "size"):
-            count = sum(outgoing.after[name][0].numel() for name in names)  # values per client
-            outgoing.parameter_bytes = float(self.size(count))
+            parameter_count = sum(outgoing.after[name][0].numel() for name in parameter_names)
+            outgoing.parameter_bytes = float(self.size(parameter_count))
 
     def _compress_upload(self, outgoing: Outgoing, names: list[str]) -> None:
         """Compress each active client's update to the server.
@@ -182,23 +181,23 @@ class Compression(UpdateTransform):
         With error feedback, add the previous compression error first and store the new one.
         """
         models = flatten(outgoing.after, names)  # (clients, parameters)
-        active = outgoing.clients.active  # the mask of the clients that take part in this round
+        is_active = outgoing.clients.active
         residual_names = [f"{RESIDUAL}.{name}" for name in names]
         has_feedback = residual_names[0] in outgoing.before
         if has_feedback:
-            for row in np.flatnonzero(active).tolist():
+            for row in np.flatnonzero(is_active).tolist():
                 # `flat_row` concatenates one client's tensors into a vector.
                 models[row] += flat_row(outgoing.before, residual_names, row)
         # The server knows the model from before training, so only the difference from it is
         # compressed. This call overwrites `models` with what the server decodes.
-        errors = self._compress_rows_in_place(outgoing, models, outgoing.before, names, active)
+        errors = self._compress_rows_in_place(outgoing, models, outgoing.before, names, is_active)
         # `unflatten` splits the rows into tensors with the shapes of those in `outgoing.after`.
         outgoing.store(unflatten(models, outgoing.after, names))
         # `altered` is the mask of the changed updates. Compression can lengthen an update, so
         # central differential privacy clips these updates again when they reach the server.
-        outgoing.altered = active
+        outgoing.altered = is_active
         if has_feedback:
-            _store_rows(outgoing, errors, residual_names, active)
+            _store_rows(outgoing, errors, residual_names, is_active)
 
     def _update_estimates(self, outgoing: Outgoing, names: list[str]) -> None:
         """Update CHOCO-SGD's public estimate x̂ of each sender's model x: x̂ += compress(x − x̂)."""
@@ -206,14 +205,14 @@ class Compression(UpdateTransform):
         ids = np.asarray(outgoing.clients.ids)
         # In the order "adapt" (adapt-then-combine), x is the trained model. In the order "combine"
         # (combine-then-adapt), it is the model from before training.
-        values = flatten(outgoing.after if step.order == "adapt" else outgoing.before, names)
+        models = flatten(outgoing.after if step.order == "adapt" else outgoing.before, names)
         num_messages = step.message_counts.at(ids)  # how many messages each client sends
         is_sending = num_messages > 0
         # `inside` selects the names with a prefix and removes that prefix.
         old_estimates = outgoing.before.inside(ESTIMATE)
-        # This turns each sender's row of `values` from x into the new x̂.
-        self._compress_rows_in_place(outgoing, values, old_estimates, names, is_sending)
-        _store_rows(outgoing, values, [f"{ESTIMATE}.{name}" for name in names], is_sending)
+        self._compress_rows_in_place(outgoing, models, old_estimates, names, is_sending)
+        new_estimates = models  # The call above has replaced each sender's x by its new x̂.
+        _store_rows(outgoing, new_estimates, [f"{ESTIMATE}.{name}" for name in names], is_sending)
 
         # The engine normally counts one copy of the correction per message as traffic. If the
         # neighbours change between rounds, however, a later neighbour needs every correction to x̂,
@@ -229,31 +228,31 @@ class Compression(UpdateTransform):
     def _compress_rows_in_place(
         self,
         outgoing: Outgoing,
-        values: torch.Tensor,
-        known: Payload,
+        models: torch.Tensor,
+        known_models: Payload,
         names: list[str],
-        selected: np.ndarray,
+        is_selected: np.ndarray,
     ) -> torch.Tensor:
         """Replace the selected clients' flattened models by what receivers would decompress.
 
-        Clients compress only the difference from `known`, a model that the receivers already have.
-        Each selected row of `values` becomes known + compress(row − known), in place.
+        Clients compress only the difference from `known_models`, which the receivers already have.
+        Each selected row of `models` becomes known + compress(row − known), in place.
 
         Return the compression errors, which are the old rows minus the new ones.
         """
-        errors = torch.zeros_like(values)
+        errors = torch.zeros_like(models)
         # The inherited `_per_client` returns a function of (vector, client ID). That function calls
         # `self.compress` with the client's random generator, and checks the result's shape.
         compress = self._per_client(outgoing, "compress")
         # This context seeds the global random generators, which a user's `compress` may draw from.
         with outgoing.hooks.seed_hook(self, "compress", outgoing.clients):
-            for row in np.flatnonzero(selected).tolist():
-                difference = values[row] - flat_row(known, names, row)
+            for row in np.flatnonzero(is_selected).tolist():
+                difference = models[row] - flat_row(known_models, names, row)
                 compressed = compress(difference, int(outgoing.clients.ids[row]))
                 torch.sub(difference, compressed, out=errors[row])
                 # The result equals known + compressed. In this form, lossless compression leaves
                 # the row exactly as it was, without rounding errors.
-                values[row] -= errors[row]
+                models[row] -= errors[row]
         return errors
 
     def _stand_ins(self, run: RunSettings, step: Step, sent: Sequence[str]) -> dict[str, str]:
@@ -275,12 +274,12 @@ class Compression(UpdateTransform):
         `neighbourhood` holds the inputs of the aggregation. Its `before` and `payload` have the
         receivers' own tensors from before and after training, and `received` has the messages.
         """
-        result = Payload()
+        new_models = Payload()
         gamma = self.gamma or self.default_gamma
         # `_before_custom_merge`, below, sets this flag if it has already taken the step.
-        is_done = getattr(neighbourhood, "_has_consensus_step", False)
-        if is_done or has_server(neighbourhood.run, neighbourhood.step):
-            return result
+        has_consensus_step = getattr(neighbourhood, "_has_consensus_step", False)
+        if has_consensus_step or has_server(neighbourhood.run, neighbourhood.step):
+            return new_models
         trained_first = neighbourhood.step.order == "adapt"
         models = neighbourhood.payload if trained_first else neighbourhood.before
         isolated_rows = _isolated_receivers(neighbourhood)
@@ -288,10 +287,10 @@ class Compression(UpdateTransform):
             # `estimate`, `merged[name]` and `models[name]` all have the shape (receivers, …).
             estimate = neighbourhood.payload[f"{ESTIMATE}.{name}"]
             # `lerp` gives x̂ + γ (merge(x̂) − x̂), and adding x − x̂ gives the formula above.
-            result[name] = estimate.lerp(merged[name], gamma) + (models[name] - estimate)
+            new_models[name] = estimate.lerp(merged[name], gamma) + (models[name] - estimate)
             for row in isolated_rows:  # These keep their models exactly, without rounding errors.
-                result[name][row] = models[name][row]
-        return result
+                new_models[name][row] = models[name][row]
+        return new_models
 
     def _before_custom_merge(self, neighbourhood: Any) -> None:
         """Take the consensus step in advance, for a method with its own `Algorithm.aggregate`.
@@ -329,10 +328,10 @@ def _isolated_receivers(neighbourhood: Near) -> list[int]:
 
 
 def _store_rows(
-    outgoing: Outgoing, values: torch.Tensor, names: list[str], selected: np.ndarray
+    outgoing: Outgoing, values: torch.Tensor, names: list[str], is_selected: np.ndarray
 ) -> None:
-    """Store the `selected` rows of `values` as the tensors `names`; other clients keep theirs."""
-    for row in np.flatnonzero(~selected).tolist():
+    """Store the selected rows of `values` as the tensors `names`; other clients keep theirs."""
+    for row in np.flatnonzero(~is_selected).tolist():
         values[row] = flat_row(outgoing.before, names, row)
     outgoing.store(unflatten(values, outgoing.before, names))
 
@@ -434,27 +433,27 @@ class Quantize(Compression):
         """Round the update stochastically to 2^bits levels, with one scale per 512 values."""
         if self.bits == 32:
             return update
-        # The update is padded with zeros and split into blocks, one per row of `values`.
+        # The update is padded with zeros and split into blocks, one per row.
         padding = -len(update) % QUANTIZATION_BLOCK
-        values = torch.nn.functional.pad(update, (0, padding)).view(-1, QUANTIZATION_BLOCK)
+        blocks = torch.nn.functional.pad(update, (0, padding)).view(-1, QUANTIZATION_BLOCK)
         # The levels are −top, −top + 1, …, top, such as ±0.5 and ±1.5 with two bits. A block's
         # scale maps its largest magnitude to `top`, and a value is decoded as level · scale.
         top = (2**self.bits - 1) / 2
-        scale = values.abs().amax(1, keepdim=True) / top
+        scale = blocks.abs().amax(1, keepdim=True) / top
 
         # Stochastic rounding gives the level floor(u + value / scale + top) − top, where u is
         # uniform in [0, 1). To save memory, `levels` starts as u and is changed in place.
-        levels = torch.from_numpy(rng.random(values.shape, np.float32))
-        levels = levels.to(values, non_blocking=True)
-        levels.addcdiv_(values, scale.where(scale > 0, 1))  # A block of zeros is divided by 1.
+        levels = torch.from_numpy(rng.random(blocks.shape, np.float32))
+        levels = levels.to(blocks, non_blocking=True)
+        levels.addcdiv_(blocks, scale.where(scale > 0, 1))  # A block of zeros is divided by 1.
         levels.add_(top).floor_().sub_(top).clamp_(-top, top)
         levels.view(-1)[len(update) :] = 0  # The padding must not affect the scale below.
 
         if self.error_feedback:
-            # The scale ⟨values, levels⟩ / ‖levels‖² minimizes a block's squared error. The error is
+            # The scale ⟨block, levels⟩ / ‖levels‖² minimizes a block's squared error. The error is
             # then no longer than the block itself, so the residuals stay bounded. The denominator's
             # lower bound, 0.25, is the square of the smallest level.
-            scale = ((values * levels).sum(1) / levels.square().sum(1).clamp(min=0.25))[:, None]
+            scale = ((blocks * levels).sum(1) / levels.square().sum(1).clamp(min=0.25))[:, None]
         return levels.mul_(scale).view(-1)[: len(update)]
 
     def size(self, count: int) -> int:

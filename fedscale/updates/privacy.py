@@ -106,11 +106,11 @@ class Privacy(UpdateTransform):
 
     def spent(self, run: RunSettings, round: int) -> float:
         """Return the privacy budget ε spent by the end of `round`, or NaN if no noise is added."""
-        if not (noise := self.multiplier(run)):
+        if not (noise_multiplier := self.multiplier(run)):
             return math.nan
-        rate = self.sampling_rate(run)
-        releases = count_releases(run, round)  # how often noisy results have left a client
-        return accounting.spent_epsilon(noise, rate, releases, self.delta)
+        sampling_rate = self.sampling_rate(run)
+        num_releases = count_releases(run, round)  # how often noisy results have left a client
+        return accounting.spent_epsilon(noise_multiplier, sampling_rate, num_releases, self.delta)
 
     def multiplier(self, run: RunSettings) -> float:
         """Return the noise multiplier: the noise's standard deviation divided by the clip norm.
@@ -119,10 +119,10 @@ class Privacy(UpdateTransform):
         """
         if not self.epsilon:
             return self.noise
-        rate = self.sampling_rate(run)
+        sampling_rate = self.sampling_rate(run)
         total_rounds = run.regime.total(run)
-        releases = count_releases(run, total_rounds)
-        return accounting.calibrate_noise(self.epsilon, rate, releases, self.delta)
+        num_releases = count_releases(run, total_rounds)
+        return accounting.calibrate_noise(self.epsilon, sampling_rate, num_releases, self.delta)
 
     def is_central(self, run: RunSettings) -> bool:
         """Return whether a trusted server adds the noise (central DP) instead of each client."""
@@ -149,11 +149,11 @@ class Privacy(UpdateTransform):
         Privacy accounting assumes this Poisson sampling. It may select no client at all.
         """
         rng = run.stream("participation", round)
-        clients = run.data.clients
-        count = rng.binomial(clients, self.sampling_rate(run))
-        ids = np.sort(rng.choice(clients, count, replace=False))
-        # The mask has the length `clients`, and is True at the positions `ids`.
-        return SparseVector(clients, ids, np.ones(count, bool))
+        num_clients = run.data.clients
+        num_sampled = rng.binomial(num_clients, self.sampling_rate(run))
+        ids = np.sort(rng.choice(num_clients, num_sampled, replace=False))
+        # The mask has the length `num_clients`, and is True at the positions `ids`.
+        return SparseVector(num_clients, ids, np.ones(num_sampled, bool))
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
         """Return ranges for the clip norms. Feature statistics are much longer than updates."""
@@ -268,22 +268,24 @@ class Privacy(UpdateTransform):
         step = clients.step  # the plan of this round
         # Each client that adds noise itself gets a random generator. In central DP, none does.
         noisy_clients = [] if self.is_central(run) else clients.ids
-        rngs = {client: run.rng(self, step.round, client) for client in noisy_clients}
+        noise_rngs = {client: run.rng(self, step.round, client) for client in noisy_clients}
         if step.train:
-            self._protect_updates(outgoing, rngs)
+            self._protect_updates(outgoing, noise_rngs)
         if step.describe:  # This flag says that clients compute feature statistics in this round.
-            self._protect_statistics(outgoing, rngs)
+            self._protect_statistics(outgoing, noise_rngs)
         # Every component that changes a client's message marks the client in `outgoing.altered`.
         # The marks are cleared now that the updates are clipped. An attack or compression may then
         # set new marks, and `_on_arrival` clips the updates of only those clients again.
         outgoing.altered = np.zeros(len(clients.ids), bool)
 
-    def _protect_updates(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
-        """Clip the sampled clients' model updates, and add noise for the clients in `rngs`."""
+    def _protect_updates(
+        self, outgoing: Outgoing, noise_rngs: dict[int, np.random.Generator]
+    ) -> None:
+        """Clip the sampled clients' model updates, and add noise for those in `noise_rngs`."""
         clients = outgoing.clients
-        bound = self._bound(outgoing.before)
+        clip_norm = self._bound(outgoing.before)
         multiplier = self._update_multiplier(clients.run)
-        mechanism = Mechanism(self, outgoing, bound, multiplier, rngs)
+        mechanism = Mechanism(self, outgoing, clip_norm, multiplier, noise_rngs)
         # `replace` flattens the change in the named tensors for each client in the mask
         # `clients.active`, and replaces that update with `mechanism.protect(update, client ID)`.
         outgoing.replace(self, parameters(outgoing.sent), clients.active, mechanism.protect)
@@ -296,11 +298,13 @@ class Privacy(UpdateTransform):
         if self._noise_to_signal(outgoing) > 1:
             outgoing.warnings.add(TOO_MUCH_NOISE)
 
-    def _protect_statistics(self, outgoing: Outgoing, rngs: dict[int, np.random.Generator]) -> None:
-        """Clip every client's feature statistics, and add noise for the clients in `rngs`."""
+    def _protect_statistics(
+        self, outgoing: Outgoing, noise_rngs: dict[int, np.random.Generator]
+    ) -> None:
+        """Clip every client's feature statistics, and add noise for those in `noise_rngs`."""
         clients = outgoing.clients
-        bound = self._statistics_bound()
-        mechanism = Mechanism(self, outgoing, bound, self.multiplier(clients.run), rngs)
+        clip_norm = self._statistics_bound()
+        mechanism = Mechanism(self, outgoing, clip_norm, self.multiplier(clients.run), noise_rngs)
         everyone = np.ones(len(clients.ids), bool)
         outgoing.replace(self, statistics(list(outgoing.after)), everyone, mechanism.protect)
 
@@ -313,15 +317,15 @@ class Privacy(UpdateTransform):
         z·C·√(d·T / v). The mean updates sum to at most C·T, so the ratio is z·√(d / (v·T)).
         """
         run = outgoing.clients.run
-        # Each tensor has one row per client, so the first rows together have the model's size d.
-        size = sum(outgoing.after[name][0].numel() for name in parameters(outgoing.sent))
+        # Each tensor has one row per client, so the first rows together are one model.
+        parameter_count = sum(outgoing.after[name][0].numel() for name in parameters(outgoing.sent))
         if self.is_central(run):  # The server divides one draw of noise by the number of clients.
             variance_reduction = self._expected_cohort(run) ** 2
         else:  # The clients' independent draws are averaged.
             variance_reduction = cohort_size(run)
         training_rounds, _ = _release_bounds(run, run.regime.total(run))
         return self._update_multiplier(run) * math.sqrt(
-            size / (variance_reduction * max(1, training_rounds))
+            parameter_count / (variance_reduction * max(1, training_rounds))
         )
 
     def _observe(self, outgoing: Outgoing, norms: np.ndarray) -> None:
@@ -362,8 +366,8 @@ class Privacy(UpdateTransform):
         """
         if not self.is_central(outgoing.clients.run):
             return
-        bound = self._bound(outgoing.before)
-        clipping_only = Mechanism(self, outgoing, bound, multiplier=0, rngs={})
+        clip_norm = self._bound(outgoing.before)
+        clipping_only = Mechanism(self, outgoing, clip_norm, multiplier=0, rngs={})
         outgoing.replace(self, parameters(outgoing.sent), outgoing.altered, clipping_only.protect)
 
     def _before_merge(self, neighbourhood: Near, hooks: Hooks) -> Payload:
@@ -391,9 +395,9 @@ class Privacy(UpdateTransform):
         """
         run = neighbourhood.run
         step = neighbourhood.step
-        result = Payload()
+        noisy_tensors = Payload()
         if not self.is_central(run):
-            return result
+            return noisy_tensors
         num_expected = self._expected_cohort(run)
         rng = run.rng(self, step.round)
         update_std = self._bound(neighbourhood.before) * self._update_multiplier(run)
@@ -417,8 +421,8 @@ class Privacy(UpdateTransform):
                 total = (flatten(merged, names) - origin) * num_sampled
                 noise = self._call(hooks, "sample_noise", total[0], rng)
                 total += noise_std * noise
-                result |= unflatten(origin + total / num_expected, merged, names)
-        return result
+                noisy_tensors |= unflatten(origin + total / num_expected, merged, names)
+        return noisy_tensors
 
     def _round_columns(self, run: RunSettings, step: Step, hooks: Hooks) -> dict[str, float]:
         """Return the budget that has been spent so far, for the round's row of the results."""
