@@ -117,19 +117,20 @@ class AsyncServer(Asynchronous):
 
     def _updates_per_round(self, run: RunSettings) -> int:
         """Return the number of client updates in one round."""
-        server_updates, buffer = self.round_shape(run)
-        return server_updates * buffer
+        server_updates, buffer_size = self.round_shape(run)
+        return server_updates * buffer_size
 
     def _models_in_flight(self, run: RunSettings) -> int:
         """Estimate how many older global models the clients that are still training started from.
 
-        While one client trains, about `running` client updates arrive, and every `buffer` of them
-        produce a new global model. An update is thus `running / buffer` models old on average. The
-        estimate is three times that, but at most one model per training client, and at least 1.
+        While one client trains, about `concurrency` client updates arrive, and every `buffer_size`
+        of them produce a new global model. An update is thus `concurrency / buffer_size` models old
+        on average. The estimate is three times that, but at most one model per training client, and
+        at least 1.
         """
-        running = self.concurrent_clients(run)
-        _, buffer = self.round_shape(run)
-        return min(running, 3 * running // buffer) or 1
+        concurrency = self.concurrent_clients(run)
+        _, buffer_size = self.round_shape(run)
+        return min(concurrency, 3 * concurrency // buffer_size) or 1
 
     def _default_updates(self, run: RunSettings) -> int:
         """Return the default client updates per round: half the concurrency, but at most 10."""
@@ -138,8 +139,8 @@ class AsyncServer(Asynchronous):
     def check(self, run: RunSettings) -> None:
         """Reject too few clients, per-client initial models and unsupported aggregation rules."""
         super().check(run)
-        _, buffer = self.round_shape(run)
-        for name, count in (("concurrency", self.concurrency), ("buffer", buffer)):
+        _, buffer_size = self.round_shape(run)
+        for name, count in (("concurrency", self.concurrency), ("buffer", buffer_size)):
             if count > run.data.clients:
                 raise ValueError(
                     f"regime.{name}={count}: there are only {run.data.clients} clients; lower "

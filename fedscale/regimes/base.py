@@ -302,10 +302,10 @@ def _size_for_rate(run: RunSettings, participation: float) -> int:
 
 def _sample(run: RunSettings, count: int, round: int) -> SparseVector:
     """Return the mask of `count` distinct clients, drawn from the round's seeded generator."""
-    clients = run.data.clients
-    if count < clients:
-        ids = np.sort(run.stream("participation", round).choice(clients, count, replace=False))
+    num_clients = run.data.clients
+    if count < num_clients:
+        ids = np.sort(run.stream("participation", round).choice(num_clients, count, replace=False))
     else:
-        ids = np.arange(clients)
+        ids = np.arange(num_clients)
     # A `SparseVector` stores its length, the IDs of its non-zero elements, and their values.
-    return SparseVector(clients, ids, np.ones(len(ids), bool))
+    return SparseVector(num_clients, ids, np.ones(len(ids), bool))

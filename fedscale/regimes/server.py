@@ -91,8 +91,9 @@ class Server(SamplingRegime):
                 "weights clients by their sample counts, so those weights would apply twice; set "
                 "regime.average=uniform"
             )
-        if self.samples_clients and (self.average == "none" or run.head.from_statistics):
-            local_only = self.average == "none"
+        local_only = self.average == "none"
+        needs_every_client = local_only or run.head.from_statistics
+        if self.samples_clients and needs_every_client:
             conflicting_setting = "regime.average=none" if local_only else run.head.as_setting
             if self.clients_per_round:
                 sampling_setting = f"regime.clients_per_round={self.clients_per_round}"
@@ -152,24 +153,26 @@ class Server(SamplingRegime):
         self, run: RunSettings, client_stats: ClientStats, round: int, active: SparseVector
     ) -> Step:
         """Return a round's participants and aggregation weights, given the sampled clients."""
-        clients = run.data.clients
-        cohort = active.ids  # `active` is a sparse mask that selects the clients with these IDs.
+        num_clients = run.data.clients
+        cohort_ids = active.ids
         is_extra_round = round > run.rounds  # The setting `restat` adds this round.
         is_evaluated = round >= run.rounds or round % run.eval_every == 0
         # Under privacy, sample counts must not influence the weights, so every client counts as 1.
-        sizes = np.ones(len(cohort)) if run.privacy else client_stats["samples"][cohort]
+        sample_counts = (
+            np.ones(len(cohort_ids)) if run.privacy else client_stats["samples"][cohort_ids]
+        )
         # Training is skipped if no sampled client has data. Central differential privacy never
         # skips it, because the server must add its noise even if the cohort is empty.
-        skips_training = not _has_central_privacy(run) and not sizes.any()
+        skips_training = not _has_central_privacy(run) and not sample_counts.any()
         if self.average == "none":  # Every client keeps its own model, and none sends anything.
-            weights = Mixing.identity(clients)
-            senders = cohort[:0]
+            weights = Mixing.identity(num_clients)
+            sender_ids = cohort_ids[:0]
         else:
-            # If training is skipped, all sizes are 0 and cannot serve as weights.
+            # If training is skipped, all sample counts are 0 and cannot serve as weights.
             is_weighted_by_size = self.average == "samples" and not skips_training
-            shares = sizes if is_weighted_by_size else np.ones(len(sizes))
-            weights = _broadcast_average(clients, cohort, shares)
-            senders = cohort
+            shares = sample_counts if is_weighted_by_size else np.ones(len(sample_counts))
+            weights = _broadcast_average(num_clients, cohort_ids, shares)
+            sender_ids = cohort_ids
         return Step(
             round=round,
             phase="restat" if is_extra_round else "server",
@@ -177,15 +180,16 @@ class Server(SamplingRegime):
             train=not is_extra_round and not skips_training,
             weights=weights,
             describe=run.head.from_statistics and is_evaluated,
-            messages=SparseVector(clients, senders, np.ones(len(senders), np.int64)),  # one each
+            # Each sender sends one message.
+            messages=SparseVector(num_clients, sender_ids, np.ones(len(sender_ids), np.int64)),
         )
 
 
-def _broadcast_average(clients: int, cohort: np.ndarray, shares: np.ndarray) -> Mixing:
+def _broadcast_average(num_clients: int, cohort_ids: np.ndarray, shares: np.ndarray) -> Mixing:
     """Return the mixing matrix that gives all clients the cohort's `shares`-weighted average."""
     has_share = shares > 0
-    # This vector has one weight for each of the `clients`, which is 0 except at the given IDs.
-    row = SparseVector(clients, cohort[has_share], shares[has_share] / shares.sum())
+    # This vector has one weight per client, which is 0 except at the given IDs.
+    row = SparseVector(num_clients, cohort_ids[has_share], shares[has_share] / shares.sum())
     return Mixing(row=row)  # Every row of the mixing matrix is this one.
 
 

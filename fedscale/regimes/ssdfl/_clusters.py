@@ -197,49 +197,53 @@ def _candidates(
 
     Return one row of `Clusters.candidates` for each intermediate clustering.
     """
-    # `current` is the clustering, which starts as the connected components. Each cluster (a `part`)
-    # is a `Subgraph`, with its client IDs in `devices` and its conductance in `phi`. The clients
-    # without links are not in `current`, but in `isolated`.
-    current, isolated = partitions.start()
-    if not current:
+    # The clustering starts as the connected components, without the isolated clients. A cluster is
+    # a `Subgraph`, with its client IDs in `devices` and its conductance in `phi`.
+    clusters, isolated = partitions.start()
+    if not clusters:
         return []
-    num_linked_clients = sum(len(part.devices) for part in current)
+    num_linked_clients = sum(len(cluster.devices) for cluster in clusters)
     singletons = [partitions.part((device,)) for device in isolated]
     scale = _conductance_scale(partitions)
-    score = cycle_score if options["accept"] == "cycle" else stationarity_score
+    score_clustering = cycle_score if options["accept"] == "cycle" else stationarity_score
     stops_when_feasible = options["order"] == "cure" and options["accept"] == "first"
-    rows: list[dict[str, Any]] = []
+    candidates: list[dict[str, Any]] = []
     while True:
         thresholds = [
             threshold(
-                inputs, size=len(part.devices), devices=num_linked_clients, clusters=len(current)
+                inputs,
+                size=len(cluster.devices),
+                devices=num_linked_clients,
+                clusters=len(clusters),
             )
-            for part in current
+            for cluster in clusters
         ]
-        passing = [
-            _meets_threshold(part, limit, scale)
-            for part, limit in zip(current, thresholds, strict=True)
+        meets_threshold = [
+            _meets_threshold(cluster, min_conductance, scale)
+            for cluster, min_conductance in zip(clusters, thresholds, strict=True)
         ]
-        all_parts = [*current, *singletons]
-        rows.append(
+        with_singletons = [*clusters, *singletons]
+        candidates.append(
             {
-                "S": len(current),
-                "clusters": sorted(list(part.devices) for part in all_parts),
-                "conductances": [part.phi for part in current],
+                "S": len(clusters),
+                "clusters": sorted(list(cluster.devices) for cluster in with_singletons),
+                "conductances": [cluster.phi for cluster in clusters],
                 # By Cheeger's inequality, Φ ≥ (1 − λ₂) / 2, where λ₂ is the second largest
                 # eigenvalue of the cluster's mixing matrix.
-                "lower_bounds": [(1 - part.lambda2) / 2 for part in current],
+                "lower_bounds": [(1 - cluster.lambda2) / 2 for cluster in clusters],
                 "thresholds": thresholds,
-                "score": score(inputs, partitions, all_parts),
-                "feasible": all(passing),
+                "score": score_clustering(inputs, partitions, with_singletons),
+                "feasible": all(meets_threshold),
             }
         )
         # A cluster of one client has Φ = 0, so this and all later clusterings are infeasible.
-        if any(len(part.devices) == 1 for part in current):
-            return rows
-        if all(passing) and stops_when_feasible:
-            return rows
-        current = _split_one(partitions, inputs, options, current, passing, num_linked_clients)
+        if any(len(cluster.devices) == 1 for cluster in clusters):
+            return candidates
+        if all(meets_threshold) and stops_when_feasible:
+            return candidates
+        clusters = _split_one(
+            partitions, inputs, options, clusters, meets_threshold, num_linked_clients
+        )
 
 
 def _conductance_scale(partitions: Partitions) -> float:
@@ -250,118 +254,133 @@ def _conductance_scale(partitions: Partitions) -> float:
     return 2.0 if partitions.lazy else 1.0
 
 
-def _meets_threshold(part: Subgraph, limit: float, scale: float) -> bool:
-    """Return whether a cluster is connected well enough: `scale` × its conductance ≥ `limit`."""
-    if scale * part.phi < limit - TIE_TOLERANCE:
+def _meets_threshold(cluster: Subgraph, min_conductance: float, scale: float) -> bool:
+    """Return whether a cluster's conductance, multiplied by `scale`, reaches `min_conductance`."""
+    if scale * cluster.phi < min_conductance - TIE_TOLERANCE:
         return False
-    if part.exact:
+    if cluster.exact:
         return True
     # For a large cluster, `phi` is only an upper bound on the conductance. The threshold is meant
-    # to guarantee a spectral gap 1 − λ₂ of at least limit² / 2 (35), so that is checked directly.
-    return scale * (1 - part.lambda2) >= limit * limit / 2 - TIE_TOLERANCE
+    # to guarantee a spectral gap 1 − λ₂ of at least half its square (35), so that is checked here.
+    return scale * (1 - cluster.lambda2) >= min_conductance * min_conductance / 2 - TIE_TOLERANCE
 
 
 def _split_one(
     partitions: Partitions,
     inputs: ScoreInputs,
     options: dict[str, str],
-    current: list[Subgraph],
-    passing: list[bool],
+    clusters: list[Subgraph],
+    meets_threshold: list[bool],
     num_linked_clients: int,
 ) -> list[Subgraph]:
-    """Return the next clustering, in which two halves replace one of the `current` clusters.
+    """Return the next clustering, in which two halves replace one of the `clusters`.
 
-    `passing` says whether each cluster reaches its threshold, and `num_linked_clients` is the
-    number of clients in all of them.
+    `meets_threshold` has one flag per cluster, and `num_linked_clients` counts all their clients.
     """
     # Sort by conductance. After rounding, values that differ only by floating-point noise are
     # equal, and the smallest client ID decides.
-    ascending = sorted(current, key=lambda part: (round(part.phi, 12), part.devices[0]))
-    failing = {part.devices for part, passes in zip(current, passing, strict=True) if not passes}
-    if options["order"] == "cure" and failing:
-        to_split = next(part for part in ascending if part.devices in failing)
+    weakest_first = sorted(
+        clusters, key=lambda cluster: (round(cluster.phi, 12), cluster.devices[0])
+    )
+    below_threshold = {
+        cluster.devices
+        for cluster, passes in zip(clusters, meets_threshold, strict=True)
+        if not passes
+    }
+    if options["order"] == "cure" and below_threshold:
+        to_split = next(cluster for cluster in weakest_first if cluster.devices in below_threshold)
         halves = partitions.split(to_split, options["split"])
     else:
         to_split, halves = _split_by_algorithm2(
-            partitions, inputs, options["split"], ascending, num_linked_clients
+            partitions, inputs, options["split"], weakest_first, num_linked_clients
         )
-    unsplit = [part for part in current if part is not to_split]
-    return sorted([*unsplit, *halves], key=lambda part: part.devices[0])
+    unsplit = [cluster for cluster in clusters if cluster is not to_split]
+    return sorted([*unsplit, *halves], key=lambda cluster: cluster.devices[0])
 
 
 def _split_by_algorithm2(
     partitions: Partitions,
     inputs: ScoreInputs,
-    split: str,
-    ascending: list[Subgraph],
+    split_rule: str,
+    weakest_first: list[Subgraph],
     num_linked_clients: int,
 ) -> tuple[Subgraph, tuple[Subgraph, Subgraph]]:
     """Return the next cluster to split and its halves, by Algorithm 2 of the SSD-FL paper.
 
-    `ascending` lists the clusters by increasing conductance. The first one whose halves both reach
+    `weakest_first` lists the clusters by increasing conductance. The first whose halves both reach
     the conductance threshold is chosen. If there is none, the least connected cluster is chosen.
     """
     scale = _conductance_scale(partitions)
 
     def reaches_threshold(half: Subgraph) -> bool:
         """Compare only the conductance, without the spectral gap of `_meets_threshold`."""
-        limit = threshold(
-            inputs, size=len(half.devices), devices=num_linked_clients, clusters=len(ascending)
+        min_conductance = threshold(
+            inputs, size=len(half.devices), devices=num_linked_clients, clusters=len(weakest_first)
         )
-        return scale * half.phi >= limit - TIE_TOLERANCE
+        return scale * half.phi >= min_conductance - TIE_TOLERANCE
 
-    for part in ascending:
-        halves = partitions.split(part, split)
+    for cluster in weakest_first:
+        halves = partitions.split(cluster, split_rule)
         if all(reaches_threshold(half) for half in halves):
-            return part, halves
-    least_connected = ascending[0]
-    return least_connected, partitions.split(least_connected, split)
+            return cluster, halves
+    least_connected = weakest_first[0]
+    return least_connected, partitions.split(least_connected, split_rule)
 
 
 def _select(
     partitions: Partitions,
     inputs: ScoreInputs,
     options: dict[str, str],
-    rows: list[dict[str, Any]],
+    candidates: list[dict[str, Any]],
 ) -> Clusters:
-    """Choose one of the candidate clusterings in `rows`, and log any warnings about it."""
+    """Choose one of the candidate clusterings, and log any warnings about it."""
     _, isolated = partitions.start()
     warnings = []
     if isolated:
         warnings.append(f"{len(isolated)} isolated device(s): each is a cluster of its own")
-    if rows:
-        best, choice_warnings = _best_row(rows, options["accept"])
+    if candidates:
+        best, choice_warnings = _best_candidate(candidates, options["accept"])
         warnings += choice_warnings
     else:  # No client has a link.
         best = {"clusters": [[device] for device in isolated]}
     for line in warnings:
         log.info("cluster formation: %s", line)
-    for row in rows:
-        row["chosen"] = row is best
+    for candidate in candidates:
+        candidate["chosen"] = candidate is best
     import pandas as pd  # takes a third of a second to load
 
-    return Clusters(best["clusters"], pd.DataFrame(rows, columns=list(COLUMNS)), tuple(warnings))
+    return Clusters(
+        best["clusters"], pd.DataFrame(candidates, columns=list(COLUMNS)), tuple(warnings)
+    )
 
 
-def _best_row(rows: list[dict[str, Any]], accept: str) -> tuple[dict[str, Any], list[str]]:
+def _best_candidate(
+    candidates: list[dict[str, Any]], accept: str
+) -> tuple[dict[str, Any], list[str]]:
     """Return the candidate clustering that the option `accept` selects, and warnings about it.
 
-    The `rows` are ordered by increasing number of clusters.
+    The `candidates` are ordered by increasing number of clusters.
     """
-    feasible = [row for row in rows if row["feasible"]]
+    feasible = [candidate for candidate in candidates if candidate["feasible"]]
     if not feasible:
         # Maximize the lowest conductance of any cluster. In a tie, fewer clusters win.
-        best = max(rows, key=lambda row: (round(min(row["conductances"]), 12), -row["S"]))
+        best = max(
+            candidates,
+            key=lambda candidate: (round(min(candidate["conductances"]), 12), -candidate["S"]),
+        )
+        coarsest = candidates[0]
         return best, [
-            f"no partition reaches its conductance threshold ({rows[0]['thresholds'][0]:.3g} at "
-            f"{rows[0]['S']} clusters), so the clustering whose worst cluster is best connected "
+            f"no partition reaches its conductance threshold ({coarsest['thresholds'][0]:.3g} at "
+            f"{coarsest['S']} clusters), so the clustering whose worst cluster is best connected "
             "is used"
         ]
     if accept == "first":
         return feasible[0], []
     # Take the first clustering whose convergence bound is the lowest, up to rounding.
-    lowest = min(row["score"] for row in feasible)
-    best = next(row for row in feasible if row["score"] <= lowest * (1 + TIE_TOLERANCE))
+    lowest = min(candidate["score"] for candidate in feasible)
+    best = next(
+        candidate for candidate in feasible if candidate["score"] <= lowest * (1 + TIE_TOLERANCE)
+    )
     if math.isinf(lowest):
         return best, [
             "the convergence bound is infinite for every feasible partition, so the one "

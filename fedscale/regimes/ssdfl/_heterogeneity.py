@@ -67,14 +67,15 @@ def link_divergences(
     """
     divergences = np.zeros(len(links))
     if labels is not None:
-        shares = label_frequencies(labels)
-        divergences += jensen_shannon(shares[links[:, 0]], shares[links[:, 1]])
+        label_shares = label_frequencies(labels)
+        divergences += jensen_shannon(label_shares[links[:, 0]], label_shares[links[:, 1]])
     if samples is not None:
         stacked = _stacked(samples)
-        within = [cdist(x, x).mean() for x in stacked]
-        for row, (u, v) in enumerate(links.tolist()):
-            across = 2 * cdist(stacked[u], stacked[v]).mean()
-            divergences[row] += (across - within[u] - within[v]) / stacked.shape[2]
+        distance_within = [cdist(x, x).mean() for x in stacked]
+        for edge, (u, v) in enumerate(links.tolist()):
+            twice_distance_across = 2 * cdist(stacked[u], stacked[v]).mean()
+            squared_energy = twice_distance_across - distance_within[u] - distance_within[v]
+            divergences[edge] += squared_energy / stacked.shape[2]
     return divergences
 
 

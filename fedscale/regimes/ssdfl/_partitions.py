@@ -90,9 +90,10 @@ class Partitions:
 
         A client without links appears only in the second list.
         """
-        groups = EdgeList(self.devices, self.links).components()  # an array of IDs per component
-        isolated = [int(ids[0]) for ids in groups if len(ids) == 1]
-        clusters = [self.part(tuple(ids.tolist())) for ids in groups if len(ids) > 1]
+        # Each component is an array of client IDs.
+        components = EdgeList(self.devices, self.links).components()
+        isolated = [int(ids[0]) for ids in components if len(ids) == 1]
+        clusters = [self.part(tuple(ids.tolist())) for ids in components if len(ids) > 1]
         return clusters, isolated
 
     def part(self, devices: tuple[int, ...]) -> Subgraph:
@@ -103,9 +104,9 @@ class Partitions:
 
     def inside(self, devices: tuple[int, ...]) -> np.ndarray:
         """Return the indices of the graph's edges that connect two of the clients in `devices`."""
-        member = np.zeros(self.devices, dtype=bool)
-        member[list(devices)] = True
-        return np.flatnonzero(member[self.links].all(axis=1))
+        is_member = np.zeros(self.devices, dtype=bool)
+        is_member[list(devices)] = True
+        return np.flatnonzero(is_member[self.links].all(axis=1))
 
     def weights(self, devices: tuple[int, ...]) -> Matrix:
         """Return the Metropolis mixing matrix of the cluster with the sorted client IDs `devices`.
@@ -145,39 +146,39 @@ class Partitions:
             self._splits[key] = (a, b) if a.devices[0] < b.devices[0] else (b, a)
         return self._splits[key]
 
-    def _prefix_size(self, part: Subgraph, how: str) -> int:
-        """Return the size of the prefix that the rule `how` cuts from a cluster."""
-        A = self.weights(part.devices)
-        n = len(part.devices)
+    def _prefix_size(self, cluster: Subgraph, split_rule: str) -> int:
+        """Return the size of the prefix that `split_rule` cuts from a cluster."""
+        A = self.weights(cluster.devices)
+        n = len(cluster.devices)
         # The next three arrays have one entry for each of the n − 1 possible cuts.
         all_sizes = np.arange(1, n)
-        cut_conductances = conductance.cuts(A, part.order)
-        is_usable = conductance.connected_prefixes(A, part.order)  # Both halves are connected.
+        cut_conductances = conductance.cuts(A, cluster.order)
+        is_usable = conductance.connected_prefixes(A, cluster.order)  # Both halves are connected.
         is_usable[[0, -1]] = False  # The first and the last cut would leave a device alone.
         if not is_usable.any():  # The cluster has to be split anyway, so any cut will do.
             is_usable[:] = True
         usable_sizes = all_sizes[is_usable]
         usable_conductances = cut_conductances[is_usable]
 
-        if how == "cut":
+        if split_rule == "cut":
             return _weakest_cut(usable_sizes, usable_conductances, n)
         if n <= MAX_EXHAUSTIVE_DEVICES:
-            return self._maxmin(part, all_sizes)
+            return self._maxmin(cluster, all_sizes)
         # Rounding makes cuts that differ only by numerical noise tie, so their order is stable.
         rounded = np.round(usable_conductances, 12)
         weakest = np.argsort(rounded, kind="stable")[:MAX_TRIAL_CUTS]
         log.info("maxmin: %d of %d prefixes of a cluster tried", len(weakest), n - 1)
-        return self._maxmin(part, np.sort(usable_sizes[weakest]))
+        return self._maxmin(cluster, np.sort(usable_sizes[weakest]))
 
-    def _maxmin(self, part: Subgraph, sizes: np.ndarray) -> int:
-        """Return the prefix size among `sizes` that maximizes the worse half's conductance."""
+    def _maxmin(self, cluster: Subgraph, prefix_sizes: np.ndarray) -> int:
+        """Return the one of the `prefix_sizes` that maximizes the worse half's conductance."""
         best_phi = -1.0
-        best_size = int(sizes[0])
-        for size in sizes.tolist():
-            worse_phi = min(self._phi(devices) for devices in _halves(part, size))
+        best_size = int(prefix_sizes[0])
+        for prefix_size in prefix_sizes.tolist():
+            worse_phi = min(self._phi(devices) for devices in _halves(cluster, prefix_size))
             if worse_phi > best_phi + TIE_TOLERANCE:
                 best_phi = worse_phi
-                best_size = size
+                best_size = prefix_size
         return best_size
 
     def _phi(self, devices: tuple[int, ...]) -> float:
@@ -227,9 +228,9 @@ def _weakest_cut(sizes: np.ndarray, conductances: np.ndarray, n: int) -> int:
     return int(tied_sizes[imbalance.argmin()])
 
 
-def _halves(part: Subgraph, size: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Split a cluster into its first `size` clients and the rest, in spectral (Fiedler) order."""
-    devices = np.array(part.devices)
-    first = np.sort(devices[part.order[:size]])
-    second = np.sort(devices[part.order[size:]])
+def _halves(cluster: Subgraph, prefix_size: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    """Split a cluster into its first `prefix_size` clients and the rest, in Fiedler order."""
+    devices = np.array(cluster.devices)
+    first = np.sort(devices[cluster.order[:prefix_size]])
+    second = np.sort(devices[cluster.order[prefix_size:]])
     return tuple(first.tolist()), tuple(second.tolist())

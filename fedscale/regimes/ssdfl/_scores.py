@@ -86,19 +86,20 @@ def stationarity_score(
     The bound (SSD-FL paper, Eq. 28) is evaluated at the initial model for each cluster in `parts`.
     It is +inf if the learning rate is too large for the bound to hold.
     """
-    return sum(_initial_stationarity_bound(inputs, partitions, part) for part in parts) / len(parts)
+    bounds = (_initial_stationarity_bound(inputs, partitions, cluster) for cluster in parts)
+    return sum(bounds) / len(parts)
 
 
 def _initial_stationarity_bound(
-    inputs: ScoreInputs, partitions: Partitions, part: Subgraph
+    inputs: ScoreInputs, partitions: Partitions, cluster: Subgraph
 ) -> float:
     """Return a cluster's `stationarity_bound` for the `tau_a` steps from the initial model."""
 
     def compute() -> float:
-        loss = float(inputs.loss[list(part.devices)].sum())
-        return stationarity_bound(inputs, partitions, part, loss, inputs.tau_a)
+        loss = float(inputs.loss[list(cluster.devices)].sum())
+        return stationarity_bound(inputs, partitions, cluster, loss, inputs.tau_a)
 
-    return partitions.remembered("stationarity", part, compute)
+    return partitions.remembered("stationarity", cluster, compute)
 
 
 def stationarity_bound(
@@ -138,26 +139,27 @@ def cycle_score(inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Sub
     tau_a = inputs.tau_a
     tau_r = inputs.tau_r
     B = inputs.B
-    total = 0.0
+    score = 0.0
     # `start` returns the connected components. Like a cluster, each is a `Subgraph` with the
     # smallest (`lambda_min`) and second largest (`lambda2`) eigenvalue of its own mixing matrix.
     components, _isolated_clients = partitions.start()
     for component in components:
         # A cluster lies within one component, so its first client shows where it belongs.
         members = set(component.devices)
-        clusters = [part for part in parts if part.devices[0] in members]
-        size = len(component.devices)
+        clusters = [cluster for cluster in parts if cluster.devices[0] in members]
+        component_size = len(component.devices)
 
         # The intra-cluster mixing matrix has one diagonal block per cluster, so its smallest
         # eigenvalue is the smallest of any cluster.
-        intra_lambda_min = min(part.lambda_min for part in clusters)
+        intra_lambda_min = min(cluster.lambda_min for cluster in clusters)
         gamma_eff = _effective_smoothness(inputs, component.devices, intra_lambda_min)
-        smoothness_constants = [smoothness(inputs, part) for part in clusters]
-        noise_factor = max(amplification(inputs, partitions, part) for part in clusters)
+        smoothness_constants = [smoothness(inputs, cluster) for cluster in clusters]
+        noise_factor = max(amplification(inputs, partitions, cluster) for cluster in clusters)
 
-        # The bound needs a small enough learning rate, and gossip that converges (λ₂ < 1).
-        component_smoothness = gamma_eff + tau_a * B * math.sqrt(size)  # as in `smoothness`
+        # This is the formula of `smoothness`, applied to the whole component.
+        component_smoothness = gamma_eff + tau_a * B * math.sqrt(component_size)
         denominator = eta - noise_factor * eta * eta * component_smoothness / 2
+        # The bound needs a small enough learning rate, and gossip that converges (λ₂ < 1).
         if denominator <= 0 or component.lambda2 >= 1:
             return math.inf
 
@@ -166,16 +168,16 @@ def cycle_score(inputs: ScoreInputs, partitions: Partitions, parts: Sequence[Sub
         loss_term = (2 * tau_r - 1) * initial_loss
         variance_coefficient = (tau_a + 2 * tau_r - 2) * eta * eta / 2
         variance_term = ALPHA * variance_coefficient * sum(smoothness_constants)
-        total += (loss_term + variance_term) / denominator
+        score += (loss_term + variance_term) / denominator
 
         # The second part grows with the bound on the gradient norms, and with the drift of the
         # models during training. The drift counts more if gossip mixes slowly (λ₂ is near 1).
-        norm_term = (tau_a * B) * (tau_a * B) * size * tau_r * (tau_a + tau_r - 1) ** 2
+        norm_term = (tau_a * B) * (tau_a * B) * component_size * tau_r * (tau_a + tau_r - 1) ** 2
         spectral_factor = gamma_eff * (1 - component.lambda_min) / (1 - component.lambda2)
-        squared_drift = sum(_drift(inputs, partitions, part) for part in clusters)
+        squared_drift = sum(_drift(inputs, partitions, cluster) for cluster in clusters)
         drift_term = 4 * tau_r * spectral_factor * spectral_factor * eta * eta * squared_drift
-        total += drift_term + 4 * norm_term
-    return total if math.isfinite(total) else math.inf
+        score += drift_term + 4 * norm_term
+    return score if math.isfinite(score) else math.inf
 
 
 def smoothness(inputs: ScoreInputs, part: Subgraph) -> float:
@@ -216,7 +218,7 @@ def amplification(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -
     return partitions.remembered("amplification", part, compute)
 
 
-def _drift(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float:
+def _drift(inputs: ScoreInputs, partitions: Partitions, cluster: Subgraph) -> float:
     """Estimate how far a cluster's models drift from the mean during `tau_a` training steps.
 
     The result is ‖(I + A + … + A^(tau_a − 1)) (g − ḡ)‖², for the cluster's mixing matrix A, its
@@ -224,10 +226,10 @@ def _drift(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float
     """
     assert inputs.gram is not None, "checked by form_clusters"
     gram = inputs.gram
-    members = list(part.devices)
+    members = list(cluster.devices)
 
     def compute() -> float:
-        A = partitions.weights(part.devices)  # the cluster's mixing matrix
+        A = partitions.weights(cluster.devices)  # the cluster's mixing matrix
         power = summed = np.eye(len(members))
         for _ in range(inputs.tau_a - 1):
             power = A @ power
@@ -238,7 +240,7 @@ def _drift(inputs: ScoreInputs, partitions: Partitions, part: Subgraph) -> float
         squared_norm = float(((summed @ cluster_gram) * summed).sum())
         return max(0.0, squared_norm)  # Rounding could make it negative.
 
-    return partitions.remembered("drift", part, compute)
+    return partitions.remembered("drift", cluster, compute)
 
 
 def make_score_inputs(
@@ -273,16 +275,16 @@ def make_score_inputs(
     Raises:
         ValueError: an argument has an invalid value or length.
     """
-    n = partitions.devices  # the number of clients
+    num_clients = partitions.devices
     for argument, per_client in (
         ("labels", labels),
         ("samples", samples),
         ("optimizers", optimizers),
     ):
-        if per_client is not None and len(per_client) != n:
+        if per_client is not None and len(per_client) != num_clients:
             raise ValueError(
-                f"{argument}: this list has {len(per_client)} entries, but the graph has {n} "
-                "clients; pass one entry per client"
+                f"{argument}: this list has {len(per_client)} entries, but the graph has "
+                f"{num_clients} clients; pass one entry per client"
             )
     divergences = None
     if labels is not None or samples is not None:
@@ -293,8 +295,8 @@ def make_score_inputs(
         tau_a=_checked_count("tau_a", tau_a),
         tau_r=_checked_count("tau_r", tau_r),
         B=_checked_positive("B", B),
-        gamma=_checked_per_client("gamma", gamma, n),
-        loss=_checked_per_client("loss", loss, n),
+        gamma=_checked_per_client("gamma", gamma, num_clients),
+        loss=_checked_per_client("loss", loss, num_clients),
         tolerance=_checked_positive("tolerance", tolerance),
         with_tau_a=with_tau_a,
         per_cluster=per_cluster,
@@ -319,15 +321,16 @@ def _checked_count(name: str, value: int) -> int:
     return int(value)
 
 
-def _checked_per_client(name: str, values: float | Sequence[float], n: int) -> np.ndarray:
-    """Validate a scalar or one value per client, and return an array for all `n` clients."""
+def _checked_per_client(name: str, values: float | Sequence[float], num_clients: int) -> np.ndarray:
+    """Validate a scalar or one value per client, and return an array with one value per client."""
     array = np.asarray(values, dtype=np.float64)
-    if array.shape not in ((), (n,)) or not (np.isfinite(array).all() and (array >= 0).all()):
+    has_valid_shape = array.shape in ((), (num_clients,))
+    if not (has_valid_shape and np.isfinite(array).all() and (array >= 0).all()):
         raise ValueError(
             f"{name}: the array of shape {array.shape} has the wrong size or an invalid value; "
-            f"pass one finite, non-negative number, or one for each of the {n} clients"
+            f"pass one finite, non-negative number, or one for each of the {num_clients} clients"
         )
-    return np.broadcast_to(array, (n,))
+    return np.broadcast_to(array, (num_clients,))
 
 
 def _checked_gram_matrix(partitions: Partitions, gradients: np.ndarray | None) -> np.ndarray:

@@ -10,7 +10,12 @@ them, over the whole graph. A gap is the Euclidean distance of the clients' para
 mean.
 
 After every round, `measure_step` computes the gaps and gradient norms on a worker, and
-`Bounds.columns` turns these measurements into a result row that has the bounds beside them.
+`Bounds.columns` turns these measurements into a result row that has the bounds beside them. A round
+takes one of two paths through `columns`:
+
+- A training round adds to the sums of its phase, and `_cluster_bounds` evaluates Eqs. 28 and 31.
+  The first round of a cycle resets these sums in `_begin_training_phase`.
+- A gossip round only advances the bound on the gap of all clients, in `_advance_gossip_bound`.
 """
 
 from __future__ import annotations
@@ -112,13 +117,15 @@ class Bounds:
         """Return whether `step` is the first round of a cycle, and so of its training phase."""
         return (step.round - 1) % self.length == 0  # Rounds count from 1.
 
-    def _begin_training_phase(self, watched: Mapping[str, Any], client_losses: np.ndarray) -> None:
+    def _begin_training_phase(
+        self, measurements: Mapping[str, Any], client_losses: np.ndarray
+    ) -> None:
         """Record the gap and the loss with which each cluster starts a training phase."""
-        self.start = watched["start_gaps"]
+        self.start = measurements["start_gaps"]
         self.total = np.zeros(len(self.parts))
-        cluster_losses = [client_losses[list(part.devices)].sum() for part in self.parts]
+        cluster_losses = [client_losses[list(subgraph.devices)].sum() for subgraph in self.parts]
         # The loss in the bound includes the penalty on disagreement.
-        self.losses = np.array(cluster_losses) + watched["coupling"]
+        self.losses = np.array(cluster_losses) + measurements["coupling"]
         self.instances = 0
 
     def columns(
@@ -200,14 +207,14 @@ class Bounds:
         """
         eta = self.problem.eta  # the learning rate
         q = self.instances  # the training rounds so far in this phase
-        size = len(subgraph.devices)  # the cluster's number of clients
+        num_clients = len(subgraph.devices)
         # `radius` is the second largest absolute eigenvalue of the cluster's mixing matrix. Unlike
         # the paper, this code allows for negative eigenvalues, which Metropolis matrices can have.
-        radius = max(subgraph.lambda2, -subgraph.lambda_min) if size > 1 else 0.0
+        radius = max(subgraph.lambda2, -subgraph.lambda_min) if num_clients > 1 else 0.0
         if eta >= 1 - radius:
             return math.inf
         # `B` bounds the gradient norms. With one step per round, `_effective_steps` returns q.
-        drift = 2 * eta * self._effective_steps() * self.problem.B * math.sqrt(size)
+        drift = 2 * eta * self._effective_steps() * self.problem.B * math.sqrt(num_clients)
         # Mixing shrinks the initial gap (first term), while training adds to it (second term).
         return (radius + eta) ** (q - 1) * float(start_gap) + drift / (1 - eta - radius)
 
@@ -287,21 +294,22 @@ def measure_step(
         - `squares`: the squared norm of the gradient, which is estimated as the update / eta.
         - `coupling`: the penalty on disagreement that Eq. 15 of the paper adds to the loss.
     """
-    old = _stacked(before)  # (clients, parameters)
-    new = _stacked(after)
+    theta_before = _stacked(before)  # (clients, parameters)
+    theta_after = _stacked(after)
+    squared_grad_norms = np.square((theta_before - theta_after) / eta).sum(axis=1)
     # Use the sparse mixing matrix if the step has one.
     weights = step.weights if step.mixing.matrix is None else step.mixing.matrix
-    # With the mixing matrix W, the penalty of client m is ⟨θ_m, θ_m − (Wθ)_m⟩ / (2 eta), where θ is
-    # `old`. It is 0 if the client agrees with the weighted mean of its neighbours.
-    coupling = np.einsum("mp,mp->m", old, old - weights @ old) / (2 * eta)
-    squares = np.square((old - new) / eta).sum(axis=1)
-    groups = [list(cluster) for cluster in clusters]
+    # With the mixing matrix W, the penalty of client m is ⟨θ_m, θ_m − (Wθ)_m⟩ / (2 eta). It is 0
+    # if the client agrees with the weighted mean of its neighbours.
+    disagreement = theta_before - weights @ theta_before
+    coupling = np.einsum("mp,mp->m", theta_before, disagreement) / (2 * eta)
+    member_lists = [list(cluster) for cluster in clusters]
     return {
-        "gap": _gap(new),
-        "cluster_gaps": np.array([_gap(new[group]) for group in groups]),
-        "start_gaps": np.array([_gap(old[group]) for group in groups]),
-        "squares": np.array([squares[group].sum() for group in groups]),
-        "coupling": np.array([coupling[group].sum() for group in groups]),
+        "gap": _gap(theta_after),
+        "cluster_gaps": np.array([_gap(theta_after[members]) for members in member_lists]),
+        "start_gaps": np.array([_gap(theta_before[members]) for members in member_lists]),
+        "squares": np.array([squared_grad_norms[members].sum() for members in member_lists]),
+        "coupling": np.array([coupling[members].sum() for members in member_lists]),
     }
 
 

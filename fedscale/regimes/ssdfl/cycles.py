@@ -188,16 +188,17 @@ class Cycles(Regime):
         all_edges = round_edges(run)
         training_steps = self._training_steps(run)
         cycle_length = training_steps + self.tau_r
-        clients = run.data.clients
+        num_clients = run.data.clients
         # With `mix_after="batch"`, this vector of ones limits each client to one mini-batch a step.
-        one_batch = SparseVector(clients, np.arange(clients), np.ones(clients, np.int64))
+        one_batch_each = SparseVector(
+            num_clients, np.arange(num_clients), np.ones(num_clients, np.int64)
+        )
         # The engine has called `groups`, and stored each client's cluster index under "cluster".
         cluster_of = client_stats["cluster"]
-        # Training ("intra") steps use only the links within clusters, and gossip ("inter") steps
-        # use all links.
-        intra_edges = _intra_cluster_edges(all_edges, cluster_of)
-        intra_weights = _metropolis_weights(intra_edges, self.lazy)
-        inter_weights = _metropolis_weights(all_edges, self.lazy)
+        # Training steps use only the links within clusters, and gossip steps use all links.
+        training_edges = _intra_cluster_edges(all_edges, cluster_of)
+        training_weights = _metropolis_weights(training_edges, self.lazy)
+        gossip_weights = _metropolis_weights(all_edges, self.lazy)
 
         for round in range(start, self.total(run) + 1):
             # Steps (`round`) and cycles count from 1, and the position within a cycle from 0.
@@ -205,12 +206,12 @@ class Cycles(Regime):
             cycle = earlier_cycles + 1
             is_training = position < training_steps
             if is_training:
-                edges = intra_edges
-                weights = intra_weights
+                edges = training_edges
+                weights = training_weights
                 drop_probability = 0.5 if self.half_links else run.graph.link_drop
             else:
                 edges = all_edges
-                weights = inter_weights
+                weights = gossip_weights
                 drop_probability = run.graph.link_drop
             if drop_probability:  # The weights are computed again for the links that remain.
                 rng = run.stream("link_drop", round)
@@ -231,7 +232,7 @@ class Cycles(Regime):
                 # `remember` keeps the optimizer's state for the next step.
                 remember=training_continues,
                 cycle=cycle,
-                step_limits=one_batch if self.mix_after == "batch" else None,
+                step_limits=one_batch_each if self.mix_after == "batch" else None,
             )
 
 
@@ -355,8 +356,8 @@ def _check_batch_mixing(run: RunSettings) -> None:
         )
 
 
-def _intra_cluster_edges(edges: EdgeList, cluster: np.ndarray) -> EdgeList:
-    """Keep the edges whose two ends have the same index in `cluster`."""
-    end_clusters = cluster[edges.pairs]  # Both this and `edges.pairs` have the shape (edges, 2).
+def _intra_cluster_edges(edges: EdgeList, cluster_of: np.ndarray) -> EdgeList:
+    """Keep the edges whose two ends have the same index in `cluster_of`."""
+    end_clusters = cluster_of[edges.pairs]  # Both this and `edges.pairs` have the shape (edges, 2).
     is_within_cluster = end_clusters[:, 0] == end_clusters[:, 1]
     return EdgeList(edges.nodes, edges.pairs[is_within_cluster])

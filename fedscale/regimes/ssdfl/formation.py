@@ -50,49 +50,58 @@ def survey(clients: Clients) -> Payload:
         FloatingPointError: an estimate is not finite.
     """
     samples_by_client = _draw_gradient_samples(clients)
-    # These are the positions in `clients.ids` of the clients that have samples.
-    with_data = [place for place, samples in enumerate(samples_by_client) if len(samples)]
-    count = len(clients.ids)
+    rows_with_data = [row for row, samples in enumerate(samples_by_client) if len(samples)]
+    num_clients = len(clients.ids)
     # `clients.trained` maps each trainable parameter's name to a tensor of shape (clients, ...).
     parameter_count = sum(stacked[0].numel() for stacked in clients.trained.values())
     stats = {
-        "loss": torch.zeros(count, dtype=torch.float64),
-        "gradient": torch.zeros(count, parameter_count),
-        "smoothness": torch.zeros(count, dtype=torch.float64),
+        "loss": torch.zeros(num_clients, dtype=torch.float64),
+        "gradient": torch.zeros(num_clients, parameter_count),
+        "smoothness": torch.zeros(num_clients, dtype=torch.float64),
     }
-    if not with_data:
+    if not rows_with_data:
         return Payload(stats) | _pixels(clients)
 
-    # All clients' samples are concatenated into one batch, and `batch_sizes` says how many of them
-    # belong to each client.
-    index = torch.from_numpy(np.concatenate([samples_by_client[place] for place in with_data]))
-    # `clients.model` is the learner, which runs the model for many clients at once. `data.stored`
-    # holds the samples in the form that it expects.
-    inputs = clients.data.stored.inputs[index].to(clients.model.device)
-    labels = clients.data.labels[index].to(clients.model.device)
-    batch_sizes = [len(samples_by_client[place]) for place in with_data]
-
-    # The smoothness is ‖g′ − g‖ / ‖η g‖, with the gradients g before and g′ after one SGD step.
-    params = clients.trained.at(with_data)  # `at` selects these clients in every tensor.
-    # `gradients` returns each client's gradients, by parameter name, and its mean loss.
-    grads, losses = clients.model.gradients(params, inputs, labels, batch_sizes)
-    eta = clients.run.local.lr
-    moved = Payload({name: value - eta * grads[name] for name, value in params.items()})
-    moved_grads, _ = clients.model.gradients(moved, inputs, labels, batch_sizes)
-    before = torch.cat([grad.flatten(1) for grad in grads.values()], 1)  # (clients, parameters)
-    after = torch.cat([grad.flatten(1) for grad in moved_grads.values()], 1)
-    smoothness = (after - before).norm(dim=1) / (eta * before.norm(dim=1)).clamp(min=1e-30)
-
-    for name, value in (("loss", losses), ("gradient", before), ("smoothness", smoothness)):
-        stats[name][with_data] = value.cpu().to(stats[name].dtype)
+    estimates = _estimate_at_initial_model(clients, samples_by_client, rows_with_data)
+    for name, value in estimates.items():
+        stats[name][rows_with_data] = value.cpu().to(stats[name].dtype)
     not_finite = ~stats["smoothness"].isfinite()
     if not_finite.any():
         client = clients.ids[int(not_finite.nonzero()[0])]
         raise FloatingPointError(
             f"initial gradients, client {client}: the gradient is NaN or infinite after one SGD "
-            f"step with local.lr={eta:g}; lower the learning rate"
+            f"step with local.lr={clients.run.local.lr:g}; lower the learning rate"
         )
     return Payload(stats) | _pixels(clients)
+
+
+def _estimate_at_initial_model(
+    clients: Clients, samples_by_client: list[np.ndarray], rows_with_data: list[int]
+) -> dict[str, torch.Tensor]:
+    """Return the loss, gradient and smoothness of the clients in `rows_with_data`, one row each."""
+    # All clients' samples are concatenated into one batch, and `batch_sizes` says how many of them
+    # belong to each client.
+    sample_indices = torch.from_numpy(
+        np.concatenate([samples_by_client[row] for row in rows_with_data])
+    )
+    # `clients.model` is the learner, which runs the model for many clients at once. `data.stored`
+    # holds the samples in the form that it expects.
+    inputs = clients.data.stored.inputs[sample_indices].to(clients.model.device)
+    labels = clients.data.labels[sample_indices].to(clients.model.device)
+    batch_sizes = [len(samples_by_client[row]) for row in rows_with_data]
+
+    # The smoothness is ‖g′ − g‖ / ‖η g‖, with the gradients g before and g′ after one SGD step.
+    params = clients.trained.at(rows_with_data)
+    # `gradients` returns each client's gradients, by parameter name, and its mean loss.
+    grads, losses = clients.model.gradients(params, inputs, labels, batch_sizes)
+    eta = clients.run.local.lr
+    stepped_params = Payload({name: value - eta * grads[name] for name, value in params.items()})
+    stepped_grads, _ = clients.model.gradients(stepped_params, inputs, labels, batch_sizes)
+    gradient = torch.cat([grad.flatten(1) for grad in grads.values()], 1)  # (clients, parameters)
+    stepped_gradient = torch.cat([grad.flatten(1) for grad in stepped_grads.values()], 1)
+    gradient_change = (stepped_gradient - gradient).norm(dim=1)
+    step_length = (eta * gradient.norm(dim=1)).clamp(min=1e-30)
+    return {"loss": losses, "gradient": gradient, "smoothness": gradient_change / step_length}
 
 
 def _draw_gradient_samples(clients: Clients) -> list[np.ndarray]:
@@ -113,26 +122,25 @@ def _pixels(clients: Clients) -> Payload:
     """
     from fedscale.regimes.ssdfl._heterogeneity import IMAGES_PER_DEVICE
 
-    train = clients.dataset.train
-    # A dataset may combine several sources, and `train.images` has one array for each of them.
-    has_one_image_size = len({images.shape[1:] for images in train.images}) == 1
+    train_set = clients.dataset.train
+    # A dataset may combine several sources, and `train_set.images` has one array for each of them.
+    has_one_image_size = len({images.shape[1:] for images in train_set.images}) == 1
     sample_counts = clients.client_stats["samples"]  # This covers all clients of the run.
-    if not (has_one_image_size and train.has_images and sample_counts.all()):
+    if not (has_one_image_size and train_set.has_images and sample_counts.all()):
         return Payload(pixels=torch.zeros(len(clients.ids), 0, 0, dtype=torch.uint8))
-    channels = 1 if train.grey else 3  # Grayscale images have one feature per pixel.
-    drawn = []
-    # The raw images are in `train`, not in `clients.data`. `clients.rows` has each client's indices
-    # into `train`.
+    channels = 1 if train_set.grey else 3  # Grayscale images have one feature per pixel.
+    pixels_by_client = []
+    # `clients.rows` has each client's indices into `train_set`, which holds the raw images.
     for client, indices in zip(clients.ids, clients.rows, strict=True):
         # The ID is shifted by 1, because a baseline with random clusters (CSTC) draws them from
         # this stream with the ID 0.
         rng = seeds.stream(clients.run.seed, "clusters", 0, client + 1)
         picked = rng.choice(indices, IMAGES_PER_DEVICE, replace=len(indices) < IMAGES_PER_DEVICE)
-        # `train.groups` yields a (positions, images) pair for each source. The images have the
+        # `train_set.groups` yields a (positions, images) pair for each source. The images have the
         # shape (count, height, width, channels).
-        images = np.concatenate([images for _, images in train.groups(np.sort(picked))])
-        drawn.append(images[..., :channels].reshape(IMAGES_PER_DEVICE, -1))
-    return Payload(pixels=torch.from_numpy(np.stack(drawn)))
+        images = np.concatenate([images for _, images in train_set.groups(np.sort(picked))])
+        pixels_by_client.append(images[..., :channels].reshape(IMAGES_PER_DEVICE, -1))
+    return Payload(pixels=torch.from_numpy(np.stack(pixels_by_client)))
 
 
 def bound_constants(run: RunSettings, client_stats: ClientStats) -> dict[str, Any]:
@@ -236,8 +244,8 @@ def build_groups(
     from fedscale.regimes.ssdfl._clusters import COLUMNS
 
     edges = round_edges(run)
-    if (components := len(edges.components())) > 1:
-        problem = f"the graph has {components} disconnected components"
+    if (num_components := len(edges.components())) > 1:
+        problem = f"the graph has {num_components} disconnected components"
         warnings = (*warnings, f"{problem}; graph.connect=bridge joins them")
     # The baselines have fixed clusters and no candidates, so they get a single row. It fills only
     # three of the result table's `COLUMNS`. "S" is the number of clusters.
@@ -246,8 +254,8 @@ def build_groups(
     candidates = rows or [only_row]
 
     links = edges.pairs.tolist()  # the two client IDs of each edge
-    optimizers = [name for name, _, _ in describe_optimizers(run)]
-    plot_data: dict[str, Any] = {"links": links, "optimizers": optimizers}
+    optimizer_names = [name for name, _, _ in describe_optimizers(run)]
+    plot_data: dict[str, Any] = {"links": links, "optimizers": optimizer_names}
     no_plot_data: dict[str, Any] = {"links": None, "optimizers": None}
     table = [row | (plot_data if row["chosen"] else no_plot_data) for row in candidates]
     return Groups([list(cluster) for cluster in members], table, warnings)
