@@ -55,10 +55,9 @@ class Effort(NamedTuple):
     gradients: float
     """The samples that passed backward in training and in the final evaluation's fine-tuning."""
     steps: float
-    weights: float
-    """The number of trained parameters."""
-    sent: float
-    downloaded: float
+    trained_weights: float
+    bytes_sent: float
+    bytes_downloaded: float
     trials: int
     """The number of tuning trials behind the run, or 0 if it was not tuned."""
     ignored: tuple[str, ...] | None
@@ -72,30 +71,36 @@ def measure(
 ) -> dict[str, Effort]:
     """Return the effort of each completed run by run ID, given each tuned run's `trials`."""
     runs = runs[runs["status"] == "completed"].drop_duplicates("run_id")
-    counts = _totals(rounds).reindex(runs["run_id"]).astype(float)
+    totals = _totals(rounds).reindex(runs["run_id"]).astype(float)
     # The size of the evaluated sample is the one data setting that leaves the clients unchanged.
-    data = runs.filter(regex=r"^data\.(?!eval_size)").astype(str)
+    data_settings = runs.filter(regex=r"^data\.(?!eval_size)").astype(str)
     # Runs with equal data settings get the same number.
-    partitions = data.groupby([*data], dropna=False).ngroup() if data.size else [0] * len(runs)
+    data_ids = (
+        data_settings.groupby([*data_settings], dropna=False).ngroup()
+        if data_settings.size
+        else [0] * len(runs)
+    )
     columns = ["run_id", "method", "seed", "ignored_conditions", "compression.name"]
-    rows = runs.filter([*columns, *_TRAINING_SETTINGS]).to_dict("records")
+    records = runs.filter([*columns, *_TRAINING_SETTINGS]).to_dict("records")
     efforts = {}
-    for row, partition, count in zip(rows, partitions, counts.to_dict("records"), strict=True):
+    for record, data_id, run_totals in zip(
+        records, data_ids, totals.to_dict("records"), strict=True
+    ):
         ignored_keys = None
-        if isinstance(recorded := row.get("ignored_conditions"), str):
+        if isinstance(recorded := record.get("ignored_conditions"), str):
             ignored_keys = tuple(key for key in recorded.split(",") if key)
-        efforts[row["run_id"]] = Effort(
-            method=row["method"],
-            draw=(row["seed"], partition),
-            gradients=count["gradients"],
-            steps=count["steps"],
-            weights=count["weights"],
-            sent=count["sent"],
-            downloaded=count["downloaded"],
-            trials=trials.get(row["run_id"], 0),
+        efforts[record["run_id"]] = Effort(
+            method=record["method"],
+            draw=(record["seed"], data_id),
+            gradients=run_totals["gradients"],
+            steps=run_totals["steps"],
+            trained_weights=run_totals["trained_weights"],
+            bytes_sent=run_totals["bytes_sent"],
+            bytes_downloaded=run_totals["bytes_downloaded"],
+            trials=trials.get(record["run_id"], 0),
             ignored=ignored_keys,
-            settings={key: row[key] for key in _TRAINING_SETTINGS if pd.notna(row.get(key))},
-            is_compressed=pd.notna(row.get("compression.name")),
+            settings={key: record[key] for key in _TRAINING_SETTINGS if pd.notna(record.get(key))},
+            is_compressed=pd.notna(record.get("compression.name")),
         )
     return efforts
 
@@ -116,9 +121,9 @@ def _totals(rounds: pd.DataFrame) -> pd.DataFrame:
         {
             "gradients": total("gradient_samples") + finetuning,
             "steps": total("gradient_steps").where(total("gradient_samples").notna()),
-            "weights": by_run["trained_weights"].max(),
-            "sent": total("bytes_sent"),
-            "downloaded": total("bytes_downloaded"),
+            "trained_weights": by_run["trained_weights"].max(),
+            "bytes_sent": total("bytes_sent"),
+            "bytes_downloaded": total("bytes_downloaded"),
         }
     )
 
@@ -133,11 +138,11 @@ def default_baseline(rows: Mapping[Row, Sequence[Effort]]) -> Row:
     def rank(row: Row) -> tuple[float, ...]:
         runs = rows[row]
         method = runs[0].method
-        usual = _USUAL_BASELINES.index(method) if method in _USUAL_BASELINES else math.inf
-        amounts = (_mean(runs, name) for name in ("gradients", "weights", "sent"))
+        usual_rank = _USUAL_BASELINES.index(method) if method in _USUAL_BASELINES else math.inf
+        amounts = (_mean(runs, name) for name in ("gradients", "trained_weights", "bytes_sent"))
         # The smallest tuple wins, so each test that is true counts against the row.
         return (
-            usual,
+            usual_rank,
             method not in METHODS,
             method in _CONTROLS,
             runs[0].is_compressed,
@@ -164,14 +169,14 @@ def differences(
     # method that has chosen its own batch size.
     if not gradient_phrases and len(batch_sizes) == 1:
         yield from describe("steps", "gradient steps", _STEPS_TOLERANCE)
-    yield from describe("weights", "trained weights", _COUNT_TOLERANCE)
-    sent_phrases = describe("sent", "bytes", _BYTES_TOLERANCE)
-    downloaded_phrases = describe("downloaded", "bytes", _BYTES_TOLERANCE)
+    yield from describe("trained_weights", "trained weights", _COUNT_TOLERANCE)
+    sent_phrases = describe("bytes_sent", "bytes", _BYTES_TOLERANCE)
+    downloaded_phrases = describe("bytes_downloaded", "bytes", _BYTES_TOLERANCE)
     if sent_phrases == downloaded_phrases:  # One phrase covers both directions.
         yield from sent_phrases
     else:
-        yield from describe("sent", "bytes sent", _BYTES_TOLERANCE)
-        yield from describe("downloaded", "bytes downloaded", _BYTES_TOLERANCE)
+        yield from describe("bytes_sent", "bytes sent", _BYTES_TOLERANCE)
+        yield from describe("bytes_downloaded", "bytes downloaded", _BYTES_TOLERANCE)
     if runs[0].trials != baseline[0].trials:
         yield f"{counted(runs[0].trials, 'trial')} against {baseline[0].trials}"
     for key, value in runs[0].settings.items():
@@ -184,34 +189,34 @@ def _format_setting(value: object) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value).lower()
 
 
-def _mean(runs: Iterable[Effort], name: str) -> float:
-    known = [amount for run in runs if not math.isnan(amount := getattr(run, name))]
+def _mean(runs: Iterable[Effort], field: str) -> float:
+    known = [amount for run in runs if not math.isnan(amount := getattr(run, field))]
     return fmean(known) if known else math.nan
 
 
 def _describe_ratio(
-    runs: Sequence[Effort], baseline: Sequence[Effort], name: str, noun: str, tolerance: float
+    runs: Sequence[Effort], baseline: Sequence[Effort], field: str, noun: str, tolerance: float
 ) -> list[str]:
-    """Return one phrase such as "2.0 times the bytes" if both sides measured `name`, and differ."""
-    runs = [run for run in runs if not math.isnan(getattr(run, name))]
-    baseline = [run for run in baseline if not math.isnan(getattr(run, name))]
+    """Return one phrase such as "2.0 times the bytes" if both sides measured `field` and differ."""
+    runs = [run for run in runs if not math.isnan(getattr(run, field))]
+    baseline = [run for run in baseline if not math.isnan(getattr(run, field))]
     if not runs or not baseline:
         return []
     common_draws = {run.draw for run in runs} & {run.draw for run in baseline}
     if common_draws:
         runs = [run for run in runs if run.draw in common_draws]
         baseline = [run for run in baseline if run.draw in common_draws]
-    elif name != "weights":  # A model's size does not depend on the sampled clients.
+    elif field != "trained_weights":  # A model's size does not depend on the sampled clients.
         tolerance = max(tolerance, _SAMPLING_NOISE)
-    ours = _mean(runs, name)
-    theirs = _mean(baseline, name)
-    if abs(ours - theirs) <= tolerance * theirs:
+    amount = _mean(runs, field)
+    baseline_amount = _mean(baseline, field)
+    if abs(amount - baseline_amount) <= tolerance * baseline_amount:
         return []
-    if not theirs:
+    if not baseline_amount:
         return [f"{noun} against none"]
-    if not ours:
+    if not amount:
         return ["no communication" if noun == "bytes" else f"no {noun}"]
-    return [f"{_format_ratio(ours / theirs)} times the {noun}"]
+    return [f"{_format_ratio(amount / baseline_amount)} times the {noun}"]
 
 
 def _format_ratio(ratio: float) -> str:
@@ -241,6 +246,6 @@ def is_measured(runs: Iterable[Effort]) -> bool:
 def _is_partly_counted(run: Effort) -> bool:
     """Return whether a run has counted gradients in some of its rounds, but not in all.
 
-    This happens if an earlier release started it. The total is then NaN, but `weights` is known.
+    This happens if an earlier release started it. Only `trained_weights` is then known.
     """
-    return math.isnan(run.gradients) and not math.isnan(run.weights)
+    return math.isnan(run.gradients) and not math.isnan(run.trained_weights)

@@ -5,20 +5,17 @@ baseline is the row with which the others are compared. `compare` gives each row
 `write` turns the notes into marks and footnotes such as "Compared with FedAvg: ᵃ 2.0 times the
 bytes."
 
-A sweep's summary table, which has one row per configuration, carries its notes in columns:
-`add_columns` stores them and `from_columns` reads them back.
+`of_baselines` does both for a benchmark's leaderboard. A sweep's summary table instead carries its
+notes in columns, which `_note_columns` adds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import partial
-from typing import Any, NamedTuple, TypeVar
-
-import pandas as pd
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import NamedTuple, TypeVar
 
 from fedscale.records import _baselines
-from fedscale.report import _effort, differences, legends, tables
+from fedscale.report import _effort
 from fedscale.report._effort import Effort
 
 Row = TypeVar("Row")
@@ -66,12 +63,12 @@ def compare(
     baseline_title = title(baseline)
     notes = {}
     for row, runs in rows.items():
-        # Each part is a phrase such as "2.0 times the bytes". An equal row has none.
-        parts = [*_effort.differences(runs, rows[baseline], shown)]
-        compared_with = baseline_title if parts else ""
+        # An example is "2.0 times the bytes". An equal row has no phrases.
+        phrases = [*_effort.differences(runs, rows[baseline], shown)]
+        compared_with = baseline_title if phrases else ""
         # A row that ignores a shared setting, such as weight decay, is marked in any case.
-        parts += _effort.departures(runs)
-        notes[row] = Note("; ".join(parts), compared_with, _effort.is_measured(runs))
+        phrases += _effort.departures(runs)
+        notes[row] = Note("; ".join(phrases), compared_with, _effort.is_measured(runs))
     return notes
 
 
@@ -142,149 +139,6 @@ def _letters(index: int) -> str:
     return (_letters(prefix - 1) if prefix else "") + _LETTERS[last]
 
 
-# These columns of a summary table or CSV file hold the three fields of each row's `Note`.
-NOTE = "effort.note"
-BASELINE = "effort.baseline"
-MEASURED = "effort.measured"
-
-
-def as_columns(notes: Sequence[Note]) -> dict[str, list[Any]]:
-    """Return the columns that state the rows' notes in a summary table or CSV file.
-
-    A column is left out if it tells nothing about individual rows: `NOTE` and `BASELINE` if no row
-    has a text, and `MEASURED` if all rows have the same value.
-    """
-    columns: dict[str, list[Any]] = {}
-    if any(note.text for note in notes):
-        columns[NOTE] = [note.text for note in notes]
-        columns[BASELINE] = [note.baseline for note in notes]
-    only_some_are_measured = len({note.is_measured for note in notes}) > 1
-    if only_some_are_measured:
-        columns[MEASURED] = [note.is_measured for note in notes]
-    return columns
-
-
-def from_columns(table: pd.DataFrame) -> list[Note]:
-    """Return the note of each row of a summary table to which `add_columns` was applied."""
-    # A table without the column `MEASURED` has the common value of its rows in `attrs`, the
-    # metadata of a DataFrame.
-    all_are_measured = table.attrs.get(MEASURED, True)
-    # `filter` selects those of the columns that exist. It includes "name", which always exists,
-    # because a table without any columns would give no records instead of one for each row.
-    records = table.filter(["name", NOTE, BASELINE, MEASURED]).to_dict("records")
-    return [
-        Note(row.get(NOTE, ""), row.get(BASELINE, ""), row.get(MEASURED, all_are_measured))
-        for row in records
-    ]
-
-
-def add_columns(
-    table: pd.DataFrame,
-    rounds: pd.DataFrame,
-    runs: pd.DataFrame,
-    keys: Sequence[str],
-    trials: Mapping[str, int],
-) -> None:
-    """Add the rows' notes to a summary table of the results.
-
-    Each row's effort is compared within the same group of rows as its score.
-
-    Args:
-        table: The result of `sweep_table`, or a table whose columns include some of its keys.
-        rounds, runs: The sweep's result tables, with one row per round and per run.
-        keys: The names of the settings that distinguish configurations.
-        trials: The number of tuning trials behind each tuned run, by run ID.
-    """
-    if table.empty:
-        return
-    # `compared_runs` returns a table with one row per run, and the names of all settings that vary
-    # among the runs. `setting_keys` removes "method" from these names.
-    by_run, varying = tables.compared_runs(rounds, keys, runs)
-    settings = tables.setting_keys(varying)
-    efforts = _effort.measure(rounds, runs, trials)  # by run ID, for the completed runs
-    notes = _summary_notes(table, by_run, settings, efforts)
-    for name, values in as_columns(notes).items():
-        table[name] = values
-    table.attrs[MEASURED] = all(note.is_measured for note in notes)  # `from_columns` reads this.
-
-
-Position = tuple[Any, ...]
-"""The values that locate a row in a summary table, such as (False, "fedavg", 0.1).
-
-In this example, they come from the identifying columns "reference", "name" and "local.lr". "name"
-is the method's name, and "reference" is True if the sweep has declared the row as a baseline.
-"""
-
-
-def _summary_notes(
-    table: pd.DataFrame,
-    by_run: pd.DataFrame,
-    settings: Sequence[str],
-    efforts: Mapping[str, Effort],
-) -> list[Note]:
-    """Return the note of each row of a summary table, in the table's order.
-
-    `by_run` has one row per run, and `settings` names the settings that vary among these runs.
-    """
-    # Both tables have the identifying columns, so these tell to which row a run belongs.
-    id_columns = [name for name in ("reference", "name", *settings) if name in table]
-    notes: dict[Position, Note] = {}
-    # `comparisons` splits the runs into groups whose scores are comparable. With each group, it
-    # returns the runs against which the table compares the scores of that group.
-    for group, score_baseline in differences.comparisons(by_run, settings):
-        rows = _efforts_by_row(group, id_columns, efforts)
-        baseline = _declared_baseline(score_baseline, id_columns)
-        notes |= compare(rows, baseline, title=partial(_title, id_columns, rows), shown=settings)
-    return [notes.get(row, Note()) for row in _positions(table, id_columns)]
-
-
-def _positions(table: pd.DataFrame, id_columns: Sequence[str]) -> list[Position]:
-    """Return each row's values in the identifying columns, with None for missing ones."""
-    values = table[[*id_columns]].astype(object)
-    return [*values.where(values.notna(), None).itertuples(index=False, name=None)]
-
-
-def _efforts_by_row(
-    group: pd.DataFrame, id_columns: Sequence[str], efforts: Mapping[str, Effort]
-) -> dict[Position, list[Effort]]:
-    """Collect the efforts of a group's runs by row; a row without completed runs gets []."""
-    rows: dict[Position, list[Effort]] = {}
-    for row, run_id in zip(_positions(group, id_columns), group["run_id"], strict=True):
-        row_efforts = rows.setdefault(row, [])
-        if run_id in efforts:
-            row_efforts.append(efforts[run_id])
-    return rows
-
-
-def _declared_baseline(score_baseline: pd.DataFrame, id_columns: Sequence[str]) -> Position | None:
-    """Return the row of the runs `score_baseline` if the sweep has declared them as its baseline.
-
-    If the sweep declares no baseline, scores are compared with the best row. That row does not suit
-    a comparison of effort, because a method that wins by training longer must carry the mark
-    itself. The result is then None, and `compare` chooses the baseline.
-    """
-    declared = _positions(score_baseline[score_baseline["reference"]], id_columns)
-    return declared[0] if declared else None
-
-
-def _title(id_columns: Sequence[str], all_rows: Iterable[Position], row: Position) -> str:
-    """Return a row's method, followed by the settings in which that method's rows differ.
-
-    For example, the title is "fedavg, local.lr=0.1" if `all_rows` has FedAvg with several learning
-    rates, and "fedavg" if it has only one row for that method.
-    """
-    name_column = id_columns.index("name")
-    method = row[name_column]
-    same_method = [other for other in all_rows if other[name_column] == method]
-    parts = [tables.format_value(method)]
-    for column, key in enumerate(id_columns):
-        value = row[column]
-        if key != "reference" and any(other[column] != value for other in same_method):
-            # `legends.name` applies the label that the user has chosen for the key, if any.
-            parts.append(f"{legends.name(key)}={tables.format_value(value) or 'none'}")
-    return ", ".join(parts)
-
-
 def of_baselines(
     stored: _baselines.Baselines, title: Callable[[str], str]
 ) -> tuple[dict[str, str], list[str]]:
@@ -293,15 +147,15 @@ def of_baselines(
     `stored` is the leaderboard: the results that come with the benchmark. Although its class is
     called `Baselines`, only one of its rows is the baseline with which the others are compared.
     """
-    rows = _stored_efforts(stored)
+    efforts_by_row = _stored_efforts(stored)
     # `stored.methods` omits the controls, such as centralized training, which are never chosen.
-    candidates = {name: rows[name] for name in stored.methods if rows[name]}
+    candidates = {name: efforts_by_row[name] for name in stored.methods if efforts_by_row[name]}
     baseline = _effort.default_baseline(candidates) if candidates else None
-    notes = compare(rows, baseline, title, shown=())
-    titles = [title(name) for name in rows]
-    marks, footnotes = write([notes.get(name, Note()) for name in rows], titles)
+    notes = compare(efforts_by_row, baseline, title, shown=())
+    titles = [title(name) for name in efforts_by_row]
+    marks, footnotes = write([notes.get(name, Note()) for name in efforts_by_row], titles)
     marked_titles = map(marked, titles, marks)
-    return dict(zip(rows, marked_titles, strict=True)), footnotes
+    return dict(zip(efforts_by_row, marked_titles, strict=True)), footnotes
 
 
 def _stored_efforts(stored: _baselines.Baselines) -> dict[str, list[Effort]]:
@@ -315,7 +169,7 @@ def _stored_efforts(stored: _baselines.Baselines) -> dict[str, list[Effort]]:
     }
     trials_by_run = {run["run_id"]: trials_by_method.get(run["method"], 0) for run in stored.runs}
     # The keys of `stored.scores` are the names of all rows.
-    rows: dict[str, list[Effort]] = {name: [] for name in stored.scores}
+    efforts_by_row: dict[str, list[Effort]] = {name: [] for name in stored.scores}
     for effort in _effort.measure(rounds, runs, trials_by_run).values():
-        rows[effort.method].append(effort)
-    return rows
+        efforts_by_row[effort.method].append(effort)
+    return efforts_by_row

@@ -130,20 +130,20 @@ def add_columns(
         return
     # `by_run` has one row per run, and `varying_keys` are the settings that differ between runs.
     by_run, varying_keys = compared_runs(rounds, keys, runs)
-    statistics = _client_statistics(folder, local_test_rounds, varying_keys)
-    new_columns = list(statistics.columns)
+    statistics_by_run = _client_statistics(folder, local_test_rounds, varying_keys)
+    new_columns = list(statistics_by_run.columns)
 
     # Average over the runs of each configuration, which these columns identify. "reference" is True
     # for a baseline that the sweep declares. "name" is that baseline's label, or else the method.
-    identifiers = ["reference", "name", *varying_keys]
-    configurations = by_run.join(statistics, on="run_id").groupby(identifiers, dropna=False)
+    id_columns = ["reference", "name", *varying_keys]
+    configurations = by_run.join(statistics_by_run, on="run_id").groupby(id_columns, dropna=False)
     means = configurations[new_columns].mean().reset_index()
 
     # Copy each configuration's means to its row of `table`. Grouping can change a column's dtype,
     # and `merge` refuses to match different dtypes, so both sides are converted to `object`.
-    means = means.astype(dict.fromkeys(identifiers, object))
-    table_identifiers = table[identifiers].astype(object)
-    table[new_columns] = table_identifiers.merge(means, how="left", on=identifiers)[new_columns]
+    means = means.astype(dict.fromkeys(id_columns, object))
+    table_identifiers = table[id_columns].astype(object)
+    table[new_columns] = table_identifiers.merge(means, how="left", on=id_columns)[new_columns]
 
 
 def _client_statistics(

@@ -57,20 +57,20 @@ def is_rising(seeds: Sequence[Curve]) -> bool:
 
     # The noise of neighbouring evaluations is correlated, so they are averaged in blocks.
     blocks = np.array_split(np.arange(len(window)), min(_MAX_BLOCKS, len(window)))
-    time = np.array([np.log2(window[block]).mean() for block in blocks])
+    log_rounds = np.array([np.log2(window[block]).mean() for block in blocks])
     block_scores = np.column_stack([late_scores[:, block].mean(axis=1) for block in blocks])
     centred_scores = block_scores - block_scores.mean(axis=1, keepdims=True)
-    return _has_significant_slope(time - time.mean(), centred_scores)
+    return _has_significant_slope(log_rounds - log_rounds.mean(), centred_scores)
 
 
-def _late_rounds(seeds: Sequence[Curve]) -> NDArray[np.float64] | None:
+def _late_rounds(seed_curves: Sequence[Curve]) -> NDArray[np.float64] | None:
     """Return the rounds of the window, among those in which all seeds were evaluated.
 
     The window is the last quarter of training. It starts earlier if it would otherwise have fewer
     than `_MIN_EVALUATIONS`. The result is None if even the last half of training has too few.
     """
-    rounds, _ = seeds[0]
-    for x, _ in seeds[1:]:
+    rounds, _ = seed_curves[0]
+    for x, _ in seed_curves[1:]:
         rounds = np.intersect1d(rounds, x)
     if len(rounds) < _MIN_EVALUATIONS:
         return None
@@ -82,32 +82,35 @@ def _late_rounds(seeds: Sequence[Curve]) -> NDArray[np.float64] | None:
     return rounds[rounds >= start]
 
 
-def _has_significant_slope(time: NDArray[np.float64], values: NDArray[np.float64]) -> bool:
+def _has_significant_slope(
+    log_rounds: NDArray[np.float64], block_scores: NDArray[np.float64]
+) -> bool:
     """Return whether the scores rise by enough, without levelling off, and by more than noise.
 
     Args:
-        time: (blocks,), log₂ of the round, with a mean of 0.
-        values: (seeds, blocks), the scores, with a mean of 0 for each seed.
+        log_rounds: (blocks,), log₂ of the round, with a mean of 0.
+        block_scores: (seeds, blocks), the scores, with a mean of 0 for each seed.
     """
     # 1. Every seed must rise, and the mean slope must reach `MIN_GAIN`. For centred data, the
     # least-squares slope is Σ t·y / Σ t².
-    time_squares = time @ time
-    slopes = values @ time / time_squares
+    time_squares = log_rounds @ log_rounds
+    slopes = block_scores @ log_rounds / time_squares
     slope = slopes.mean()
     if slope < MIN_GAIN or slopes.min() <= 0:
         return False
 
     # 2. The mean curve has levelled off if its second half has less than a third of that slope.
-    second_half = slice((len(time) - 1) // 2, None)
-    late_slope = np.polyfit(time[second_half], values.mean(axis=0)[second_half], deg=1)[0]
+    second_half = slice((len(log_rounds) - 1) // 2, None)
+    mean_curve = block_scores.mean(axis=0)
+    late_slope = np.polyfit(log_rounds[second_half], mean_curve[second_half], deg=1)[0]
     if late_slope < slope / 3:
         return False
 
     # 3. The slope must pass a one-sided t-test. The fit has estimated one mean per seed and one
     # common slope, and each of these costs a degree of freedom.
-    num_seeds = len(values)
-    degrees_of_freedom = values.size - num_seeds - 1
-    noise_variance = ((values - slope * time) ** 2).sum() / degrees_of_freedom
+    num_seeds = len(block_scores)
+    degrees_of_freedom = block_scores.size - num_seeds - 1
+    noise_variance = ((block_scores - slope * log_rounds) ** 2).sum() / degrees_of_freedom
     # Noise of the variance σ² gives one seed's slope the variance σ² / Σ t². If the seeds' slopes
     # differ by more than that, their observed variance is used instead.
     slope_variance = noise_variance / time_squares

@@ -85,10 +85,10 @@ class SettingCurve:
 
     def draw(self, axes: Axes, panel: Panel) -> None:
         """Plot the metric that `panel` names: its mean over seeds, and a faint dot for each run."""
-        swept_looks = cycle(product(MARKERS, COLORS))
-        reference_looks = cycle(product(MARKERS, GREYS))
+        swept_styles = cycle(product(MARKERS, COLORS))
+        reference_styles = cycle(product(MARKERS, GREYS))
         for index, line in enumerate(self.lines):
-            marker, default_color = next(reference_looks if line.is_reference else swept_looks)
+            marker, default_color = next(reference_styles if line.is_reference else swept_styles)
             # The label is a text such as "fedavg, graph.name=ring (3 runs)".
             label = legend_text(line.values, self.line_keys, line.rows["runs"].tolist())
             # The user may have chosen a colour for the line's label or for one of its values.

@@ -47,12 +47,14 @@ def _size_warnings(warnings: pd.Series) -> pd.Series:
 
 def title(records: pd.DataFrame) -> str:
     """Return the part of a title that gives the sample counts of subsets, or ""."""
-    found = _distinct(records)
-    used_subsets = [subset for subset in found if subset]
+    distinct_subsets = _distinct(records)
+    used_subsets = [subset for subset in distinct_subsets if subset]
     if not used_subsets:
         return ""
     # `counts` returns a text such as "2,000 training and 500 test samples".
-    texts = (subset.counts(totals=False) if subset else "all samples" for subset in found)
+    texts = (
+        subset.counts(totals=False) if subset else "all samples" for subset in distinct_subsets
+    )
     distinct_texts = list(dict.fromkeys(texts))
     # A title has no room to list more than two training set sizes, so it gives their range. A
     # count of 0 means that the size is unknown.
@@ -64,11 +66,11 @@ def title(records: pd.DataFrame) -> str:
 
 def caption(records: pd.DataFrame) -> str:
     """Return a caption's sentence about the subsets that the runs use, or ""."""
-    found = _distinct(records)
-    texts = [f"{subset.counts()} of {subset.name}" for subset in found if subset]
+    distinct_subsets = _distinct(records)
+    texts = [f"{subset.counts()} of {subset.name}" for subset in distinct_subsets if subset]
     if not texts:
         return ""
-    some_use_whole_dataset = None in found
+    some_use_whole_dataset = None in distinct_subsets
     start = "Some runs use" if some_use_whole_dataset else "The runs use"
     listed = ", ".join(texts[:_MAX_LISTED])
     if len(texts) > _MAX_LISTED:
@@ -84,13 +86,13 @@ def extend_caption(text: str, sentence: str) -> str:
 
 def advice(records: pd.DataFrame) -> str:
     """Return the terminal's line on how to use the whole dataset, or "" if the runs do."""
-    found = subsets(records)
-    if not found:
+    distinct_subsets = subsets(records)
+    if not distinct_subsets:
         return ""
-    if len(found) == 1:
-        return str(found[0])  # A subset's own text includes the advice.
+    if len(distinct_subsets) == 1:
+        return str(distinct_subsets[0])  # A subset's own text includes the advice.
     # A remedy lists the settings that select the whole dataset, such as "data.train_size=0".
-    settings = dict.fromkeys(word for subset in found for word in subset.remedy.split())
+    settings = dict.fromkeys(word for subset in distinct_subsets for word in subset.remedy.split())
     return f"the runs use subsets; set {' '.join(settings)} to use the whole datasets"
 
 
@@ -100,13 +102,18 @@ def with_counts(table: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     The table has one row per configuration. An added cell is null if the row's runs use the whole
     dataset, or different subsets.
     """
-    found = _distinct(runs)
+    distinct_subsets = _distinct(runs)
     has_counts = COLUMNS[0] in table
-    if not any(found) or table.empty or has_counts:
+    if not any(distinct_subsets) or table.empty or has_counts:
         return table
 
-    is_uniform = len(found) == 1  # All runs use the same subset, so all rows get the same counts.
-    rows = [_sample_counts(found)] * len(table) if is_uniform else _counts_by_row(table, runs)
+    # If all runs use the same subset, all rows get the same counts.
+    is_uniform = len(distinct_subsets) == 1
+    rows = (
+        [_sample_counts(distinct_subsets)] * len(table)
+        if is_uniform
+        else _counts_by_row(table, runs)
+    )
     added = pd.DataFrame(rows, index=table.index, columns=[*COLUMNS], dtype="Int64")
     return table.assign(**{name: added[name] for name in COLUMNS})
 
@@ -134,9 +141,9 @@ def _runs_with(runs: pd.DataFrame, pairs: Iterable[tuple[Any, Any]]) -> pd.DataF
     return matching
 
 
-def _sample_counts(found: list[Subset | None]) -> list[int | None]:
-    """Return the numbers of training and test samples if `found` is a single subset."""
-    subset = found[0] if len(found) == 1 else None
+def _sample_counts(distinct_subsets: list[Subset | None]) -> list[int | None]:
+    """Return the numbers of training and test samples if there is a single subset."""
+    subset = distinct_subsets[0] if len(distinct_subsets) == 1 else None
     if not subset:
         return [None, None]
     return [subset.train.used or None, subset.test.used or None]  # A count of 0 means unknown.

@@ -62,9 +62,10 @@ def value_columns(table: pd.DataFrame, *, with_consensus: bool, with_costs: bool
     # objective's `column` names that metric, and its `measure` formats it like a score.
     objective = table.attrs.get("ranked_by")
     objective_column = objective.column if objective else ""
-    tuned = _tuning_columns(table)
-    to_target = _target_columns(table)
-    has_spare_room = not (tuned or to_target)  # These take the place of the secondary columns.
+    tuning_columns = _tuning_columns(table)
+    target_columns = _target_columns(table)
+    # The tuning and target columns take the place of the secondary ones.
+    has_spare_room = not (tuning_columns or target_columns)
     fits_consensus = has_spare_room and with_consensus
     fits_costs = has_spare_room and with_costs
 
@@ -72,14 +73,13 @@ def value_columns(table: pd.DataFrame, *, with_consensus: bool, with_costs: bool
         Column(legends.name(key), [format_cell(row[key]) for row in rows])
         for key in swept_keys(table)
     ]
-    shown += tuned
+    shown += tuning_columns
     shown.append(Column("runs", [str(row["runs"]) for row in rows]))
-    shown += _score_columns(table, task_scores, prefix="test " if tuned else "")
+    shown += _score_columns(table, task_scores, prefix="test " if tuning_columns else "")
     shown += _comparison_columns(table, task_scores)
-    shown += to_target
-    # "noted" names the additional metrics that the runs recorded besides their scores.
-    extra = [name for name in table.attrs["noted"] if name != objective_column]
-    shown += _extra_columns(table, extra, count=3 if fits_costs else 1)
+    shown += target_columns
+    extra_metric_names = [name for name in table.attrs["noted"] if name != objective_column]
+    shown += _extra_columns(table, extra_metric_names, count=3 if fits_costs else 1)
     shown += _client_columns(table, task_scores)
     if shows_local_scores(table):
         shown += _local_score_columns(table, task_scores, objective_column)
@@ -196,14 +196,14 @@ def _target_columns(table: pd.DataFrame) -> list[Column]:
     """Return the rounds and bytes needed to reach the target score, if there is one."""
     if "target.rounds" not in table:
         return []
-    cells = []
+    round_cells = []
     counts = table[["target.rounds", "target.reached", "runs"]]
     for rounds, reached, runs in counts.itertuples(index=False):
         # If only some seeds reached the target, the cell says how many, as in "12 (2 of 3)".
-        seeds = f" ({reached} of {runs})" if reached < runs else ""
-        cells.append(format_cell(rounds) + seeds)
-    sent = [bytes_text(count) for count in table["target.bytes"]]
-    return [Column("rounds to target", cells), Column("sent to target", sent)]
+        seed_note = f" ({reached} of {runs})" if reached < runs else ""
+        round_cells.append(format_cell(rounds) + seed_note)
+    bytes_cells = [bytes_text(num_bytes) for num_bytes in table["target.bytes"]]
+    return [Column("rounds to target", round_cells), Column("sent to target", bytes_cells)]
 
 
 def _extra_columns(table: pd.DataFrame, names: list[str], count: int) -> list[Column]:

@@ -18,7 +18,7 @@ import pandas as pd
 from rich.console import Console
 
 from fedscale.records._baselines import STORED
-from fedscale.report import _fitting, _footnotes, _objective, differences, layout
+from fedscale.report import _fitting, _note_columns, _objective, differences, layout
 from fedscale.report._export.citations import method_title
 from fedscale.report._table_columns import SECONDARY_HEADINGS, swept_keys
 from fedscale.report.tables import format_value
@@ -42,10 +42,10 @@ def print_comparison(
         table = _without_irrelevant_metrics(table)
         _hide_uninformative_columns(table)
         table = _with_paper_names(table)
-    shown = layout.render(table, title, console.width)
+    rendered = layout.render(table, title, console.width)
     # The stubs are the columns that identify a row: the name and the swept settings. The optional
     # columns, such as the aggregation time, are left out if the terminal is too narrow.
-    _fitting.print_table(console, shown, num_stubs=1 + len(keys), optional=SECONDARY_HEADINGS)
+    _fitting.print_table(console, rendered, num_stubs=1 + len(keys), optional=SECONDARY_HEADINGS)
 
 
 def _group_keys(table: pd.DataFrame, keys: Sequence[str], ordered_key: str) -> list[str]:
@@ -91,7 +91,7 @@ def _best_first(table: pd.DataFrame, group_keys: Sequence[str]) -> pd.DataFrame:
     # The groups are numbered in the order in which they first appear.
     group = table.groupby(["reference", *group_keys], dropna=False, sort=False).ngroup()
     # The rows are sorted by these columns, in this order.
-    ranks = pd.DataFrame(
+    sort_columns = pd.DataFrame(
         {
             "reference": table["reference"],
             "group": group,
@@ -101,7 +101,7 @@ def _best_first(table: pd.DataFrame, group_keys: Sequence[str]) -> pd.DataFrame:
             "negated_score": -score,
         }
     )
-    return table.loc[ranks.sort_values(list(ranks.columns)).index]
+    return table.loc[sort_columns.sort_values(list(sort_columns.columns)).index]
 
 
 def _without_irrelevant_metrics(table: pd.DataFrame) -> pd.DataFrame:
@@ -178,8 +178,8 @@ def _with_paper_names(table: pd.DataFrame) -> pd.DataFrame:
         return text
 
     table = table.assign(name=table["name"].map(retitle))
-    if _footnotes.BASELINE in table:  # This column describes a baseline for the footnotes.
-        table[_footnotes.BASELINE] = table[_footnotes.BASELINE].map(retitle_start)
+    if _note_columns.BASELINE in table:  # This column describes a baseline for the footnotes.
+        table[_note_columns.BASELINE] = table[_note_columns.BASELINE].map(retitle_start)
 
     # The caption reads the names of methods from four attributes. The first is the baseline.
     table.attrs["compared"] = retitle(table.attrs["compared"])

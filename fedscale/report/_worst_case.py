@@ -13,7 +13,7 @@ from collections.abc import Mapping
 import numpy as np
 import pandas as pd
 
-from fedscale.report import _footnotes
+from fedscale.report import _note_columns
 from fedscale.report.tables import compared_runs, sweep_table, varying_keys
 from fedscale.tasks.measures import ATTACK_SUCCESS_RATE
 
@@ -75,7 +75,7 @@ def table(
     summary = sweep_table(rounds, keys, runs=runs)
     # The footnotes mark the rows that spent a different effort than the baseline, such as more
     # bytes or tuning trials.
-    _footnotes.add_columns(summary, rounds, runs, keys, trials or {})
+    _note_columns.add_columns(summary, rounds, runs, keys, trials or {})
     summary[["difference", "difference_ci"]] = np.nan
     # The caption names the rows in "unpaired", which have no difference because they share no seed
     # with the baseline. That remark is pointless in a table without differences.

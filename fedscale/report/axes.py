@@ -97,10 +97,11 @@ def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
     return candidates[:2]
 
 
-def _objective_panels(done: pd.DataFrame) -> list[Panel]:
+def _objective_panels(completed: pd.DataFrame) -> list[Panel]:
     """Return a panel for the objective, a metric that ranks the runs in place of the score."""
-    objective = _objective.current(done)  # It is None if the sweep ranks its runs by the score.
-    if not objective or objective.column not in done:
+    # There is no objective if the sweep ranks its runs by the score.
+    objective = _objective.current(completed)
+    if not objective or objective.column not in completed:
         return []
     measure = objective.measure
     panel = Panel(
@@ -113,54 +114,54 @@ def _objective_panels(done: pd.DataFrame) -> list[Panel]:
     return [panel]
 
 
-def _score_panel(score: Measure, done: pd.DataFrame) -> Panel:
+def _score_panel(score: Measure, completed: pd.DataFrame) -> Panel:
     """Return the panel of a score's mean over clients."""
-    label = split_label(score, done)
+    label = split_label(score, completed)
     return Panel(
         column=score.name, recorded=score.mean, factor=score.factor, label=label, is_score=True
     )
 
 
-def _backdoor_panels(done: pd.DataFrame, earlier: list[Panel]) -> list[Panel]:
+def _backdoor_panels(completed: pd.DataFrame, earlier: list[Panel]) -> list[Panel]:
     """Return a panel for a backdoor's success rate, if it was recorded and is not yet shown."""
     rate = KNOWN[ATTACK_SUCCESS_RATE]  # the `Measure` of this metric
     is_shown = any(panel.recorded == rate.name for panel in earlier)
-    if is_shown or not _has_values(done, rate.name):
+    if is_shown or not _has_values(completed, rate.name):
         return []
     return [Panel(column=rate.name, recorded=rate.name, factor=rate.factor, label=rate.label)]
 
 
-def _custom_metric_panels(done: pd.DataFrame) -> list[Panel]:
+def _custom_metric_panels(completed: pd.DataFrame) -> list[Panel]:
     """Return a panel for the metric that the user has added with `metric.name`, if any."""
-    if not _has_values(done, "metric.name"):
+    if not _has_values(completed, "metric.name"):
         return []
     # `extra_metrics` lists all non-standard result columns, and those of the user's metric come
     # last. The list may be empty.
     return [
-        Panel(column=summary_column(name, done), recorded=name, factor=1.0, label=name)
-        for name in extra_metrics(done)[-1:]
+        Panel(column=summary_column(name, completed), recorded=name, factor=1.0, label=name)
+        for name in extra_metrics(completed)[-1:]
     ]
 
 
-def _diagnostic_panels(done: pd.DataFrame, first: str) -> list[Panel]:
+def _diagnostic_panels(completed: pd.DataFrame, first: str) -> list[Panel]:
     """Return the panels of the diagnostics that vary, starting with the one named `first`."""
     # With a single row of results, nothing can vary, so it is enough that a value was recorded.
-    min_distinct = 2 if len(done) > 1 else 1
+    min_distinct = 2 if len(completed) > 1 else 1
     diagnostics = (_PANELS[name] for name in (first, "consensus_error", "prompt_spread"))
-    return [panel for panel in diagnostics if done[panel.recorded].nunique() >= min_distinct]
+    return [panel for panel in diagnostics if completed[panel.recorded].nunique() >= min_distinct]
 
 
-def _local_score_panel(score: Measure, done: pd.DataFrame) -> Panel:
+def _local_score_panel(score: Measure, completed: pd.DataFrame) -> Panel:
     """Return the panel of the score on each client's own data, such as "accuracy_own"."""
     column = f"{score.name}_own"
-    label = score_label(score, f"on local {scores.split_name(done)} data")
+    label = score_label(score, f"on local {scores.split_name(completed)} data")
     return Panel(
         column=column, recorded=f"{column}_mean", factor=score.factor, label=label, is_score=True
     )
 
 
-def _has_values(done: pd.DataFrame, column: str) -> bool:
-    return column in done and bool(done[column].notna().any())
+def _has_values(completed: pd.DataFrame, column: str) -> bool:
+    return column in completed and bool(completed[column].notna().any())
 
 
 def x_positions(values: pd.Series) -> dict[Any, float]:

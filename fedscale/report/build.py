@@ -77,63 +77,67 @@ def report(
 
     # The summary has one row per configuration. Only its CSV file is never shortened.
     table = tuning.comparison_table(folder, rounds, runs, keys, order)
-    title = f"{sweep}: {describe(runs)}"
+    description = describe(runs)
     displayed_rows, title_suffix = best_rows(table, sweep)
-    title += title_suffix
+    title = f"{sweep}: {description}{title_suffix}"
     console = terminal()
     # The printed rows are ranked by score, but the values of `ordered_key` keep the given `order`.
     ordered_key = keys[0] if keys and len(order) else ""
     _terminal.print_comparison(console, displayed_rows, title, ordered_key)
-    written = save_table(results, sweep, table, shown=render(displayed_rows, title, PAGE))
+    paths = save_table(results, sweep, table, shown=render(displayed_rows, title, PAGE))
     # A tuned sweep also gets a plot of its best validation score against the number of trials.
-    written += tuning.save_budget_curve(results, sweep)
+    paths += tuning.save_budget_curve(results, sweep)
     if not (runs["status"] == "completed").any():
         console.print("no figure: no run has completed yet")
-        return written
-    written += _further_tables(results, sweep, rounds, runs)
+        return paths
+    paths += _show_worst_cases_and_claims(results, sweep, rounds, runs)
 
     # The main figure shows the score against one setting. If the requested setting is unknown,
     # `draw_figure` prints that error instead of a figure.
     x_key = requested_keys[0] if requested_keys else axis_of(runs, keys)
     if x_key:
         draw = partial(figure or sweep_curve, rounds, x_key, runs=runs, order=order)
-        written += draw_figure(results, sweep, draw)
+        paths += draw_figure(results, sweep, draw)
     # Runs whose clients have their own test samples get a figure of the clients' scores.
     if len(_personalization.with_local_test(rounds)):
         draw = partial(_personalization.client_figure, folder, rounds, keys)
-        written += draw_figure(results, f"{sweep}_clients", draw)
-    # Learning curves need a run with more than one evaluated round.
+        paths += draw_figure(results, f"{sweep}_clients", draw)
+    if over_rounds and _has_learning_curves(rounds):
+        learning_curves = rounds_curve(rounds, keys, runs=runs)
+        paths += save(learning_curves, files.join(results, "figures", f"{sweep}_rounds"))
+    return paths
+
+
+def _has_learning_curves(rounds: pd.DataFrame) -> bool:
+    """Return whether some run has more than one evaluated round."""
     evaluated_rounds = rounds[scores.round_scores(rounds).notna()]
     evaluations_per_run = evaluated_rounds.groupby("run_id", observed=True).size()
-    if over_rounds and evaluations_per_run.max() > 1:
-        learning_curves = rounds_curve(rounds, keys, runs=runs)
-        written += save(learning_curves, files.join(results, "figures", f"{sweep}_rounds"))
-    return written
+    return bool(evaluations_per_run.max() > 1)
 
 
-def _further_tables(
+def _show_worst_cases_and_claims(
     results: files.Place, sweep: str, rounds: pd.DataFrame, runs: pd.DataFrame
 ) -> list[str]:
     """Print and save the two tables that only some sweeps have, and return the paths."""
-    written = []
+    paths = []
     # A sweep over attack strengths gets a table of each configuration at its most harmful strength.
     tuning_trials = tuning.trial_counts(files.join(results, sweep), runs)  # for the footnotes
-    worst = _worst_case.table(rounds, runs, tuning_trials)
-    if len(worst):
+    worst_cases = _worst_case.table(rounds, runs, tuning_trials)
+    if len(worst_cases):
         title = f"{sweep}: {_worst_case.TITLE}"
-        _terminal.print_comparison(terminal(), worst, title, ordered_key="attack.name")
-        shown = render(worst, title, PAGE)
-        worst_with_sizes = _add_subset_sizes(worst, shown, runs)
-        written += save_table(results, f"{sweep}_worst_case", worst_with_sizes, shown)
+        _terminal.print_comparison(terminal(), worst_cases, title, ordered_key="attack.name")
+        rendered = render(worst_cases, title, PAGE)
+        worst_with_sizes = _state_subset_sizes(worst_cases, rendered, runs)
+        paths += save_table(results, f"{sweep}_worst_case", worst_with_sizes, rendered)
 
     # A sweep that repeats a paper's experiment gets a table of measured and published accuracies.
-    claimed = claims.compare(rounds, sweep)
-    if len(claimed):
+    claim_rows = claims.compare(rounds, sweep)
+    if len(claim_rows):
         scales = ", ".join(sorted(set(rounds["scale"])))  # such as "offline" or "paper"
         split = scores.split_name(rounds)  # such as "test" or "validation"
-        shown = claims.render(claimed, scales, split)
-        written += show_table(results, f"{sweep}_claims", claimed, shown, runs)
-    return written
+        rendered = claims.render(claim_rows, scales, split)
+        paths += show_table(results, f"{sweep}_claims", claim_rows, rendered, runs)
+    return paths
 
 
 def best_rows(table: pd.DataFrame, sweep: str) -> tuple[pd.DataFrame, str]:
@@ -179,22 +183,22 @@ def show_table(
     If the summarized `runs` use a subset of their data, the table gives its sample counts.
     """
     if runs is not None:
-        table = _add_subset_sizes(table, shown, runs)
+        table = _state_subset_sizes(table, shown, runs)
     terminal().print(shown)
     return save_table(results, name, table, shown)
 
 
-def _add_subset_sizes(table: pd.DataFrame, shown: Table, runs: pd.DataFrame) -> pd.DataFrame:
+def _state_subset_sizes(table: pd.DataFrame, rendered: Table, runs: pd.DataFrame) -> pd.DataFrame:
     """Return `table` with sample counts if the runs use only a subset of their dataset.
 
-    The caption of `shown` is changed in place to give the counts too.
+    The caption of `rendered` is changed in place to give the counts too.
     """
     sentence = _subsets.caption(runs)  # This is "" if all runs use their whole dataset.
     if not sentence:
         return table
-    caption = str(shown.caption or "")
+    caption = str(rendered.caption or "")
     if sentence not in caption:
-        shown.caption = Text(_subsets.extend_caption(caption, sentence), "table.caption")
+        rendered.caption = Text(_subsets.extend_caption(caption, sentence), "table.caption")
     return _subsets.with_counts(table, runs)
 
 

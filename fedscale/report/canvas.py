@@ -53,7 +53,7 @@ class _Page:
     """Figure width in inches."""
     font_size: float
     """Font size in points."""
-    panel: float
+    panel_height: float
     """The height of one panel, in inches per point of font size."""
     horizontal: bool
     """Whether panels are arranged horizontally instead of vertically."""
@@ -69,10 +69,12 @@ _IMAGES = {"png": {"Software": None}, "svg": {"Date": None, "Creator": None}}
 _PRINT = dict.fromkeys(("CreationDate", "Creator", "Producer"))
 """The metadata that PDF files omit."""
 _PAGES = {
-    "png": _Page(width=10.0, font_size=10.0, panel=0.43, horizontal=True, files=_IMAGES),
-    "pdf": _Page(width=7.16, font_size=7.0, panel=0.43, horizontal=True, files={"pdf": _PRINT}),
+    "png": _Page(width=10.0, font_size=10.0, panel_height=0.43, horizontal=True, files=_IMAGES),
+    "pdf": _Page(
+        width=7.16, font_size=7.0, panel_height=0.43, horizontal=True, files={"pdf": _PRINT}
+    ),
     "pdf-column": _Page(
-        width=3.5, font_size=7.0, panel=0.33, horizontal=False, files={"column.pdf": _PRINT}
+        width=3.5, font_size=7.0, panel_height=0.33, horizontal=False, files={"column.pdf": _PRINT}
     ),
 }
 _page = ContextVar("page", default=_PAGES["png"])
@@ -117,7 +119,7 @@ def canvas(
     else:
         panels = figure.subplots(2, 1, sharex=shared)
         panels[0].tick_params(labelbottom=True)
-    _resize(figure, lines=1.4)  # room for the title
+    _resize(figure, text_lines=1.4)  # room for the title
     for axes in panels:
         axes.grid(color="#e5e5e5", linewidth=0.8)
         axes.set_axisbelow(True)
@@ -126,16 +128,16 @@ def canvas(
     if is_for_screen:  # In a paper, the caption replaces the title.
         # A character of the title's large font is about `font_size` / 100 inches wide.
         line_length = int(100 * page.width / page.font_size)
-        shown = figure.suptitle(textwrap.fill(title, line_length), fontsize="large")
-        shown.set_parse_math(False)
+        suptitle = figure.suptitle(textwrap.fill(title, line_length), fontsize="large")
+        suptitle.set_parse_math(False)
     return figure, panels
 
 
-def _resize(figure: Figure, lines: float) -> None:
+def _resize(figure: Figure, text_lines: float) -> None:
     """Resize a figure to fit its panels and the given number of text lines."""
     page = _page.get()
     panel_rows = 1 if page.horizontal else 2
-    height = page.font_size * (page.panel * panel_rows + _LINE_HEIGHT * lines)
+    height = page.font_size * (page.panel_height * panel_rows + _LINE_HEIGHT * text_lines)
     figure.set_size_inches(page.width, height)
 
 
@@ -228,7 +230,7 @@ def finish(figure: Figure, axes: Axes, title: str, note: str) -> Figure:
         line for text in (title, note) for line in textwrap.wrap(text, int(heading_line_length))
     ]
     entry_lines = math.ceil(len(labels) / columns)
-    _resize(figure, lines=entry_lines + len(heading_lines))
+    _resize(figure, text_lines=entry_lines + len(heading_lines))
     legend = add_legend(
         figure,
         axes,
@@ -250,16 +252,16 @@ def save(figure: Figure, path_stem: files.Place) -> list[str]:
     it writes `.pdf` or `.column.pdf` instead.
     """
     folder, name = _split_path(os.fspath(path_stem))
-    written = []
+    paths = []
     for extension, metadata in _page.get().files.items():
-        sink = io.BytesIO()
-        form = extension.rpartition(".")[2]  # "column.pdf" has the format "pdf".
+        buffer = io.BytesIO()
+        file_format = extension.rpartition(".")[2]  # "column.pdf" has the format "pdf".
         dpi = _PNG_WIDTH / figure.get_figwidth()
         # A fixed salt makes SVG files reproducible, and font type 42 embeds TrueType fonts.
         with rc_context({"svg.hashsalt": "fedscale", "pdf.fonttype": 42}):
-            figure.savefig(sink, format=form, metadata=metadata, dpi=dpi)
-        written.append(files.write_bytes(folder, f"{name}.{extension}", sink.getvalue()))
-    return written
+            figure.savefig(buffer, format=file_format, metadata=metadata, dpi=dpi)
+        paths.append(files.write_bytes(folder, f"{name}.{extension}", buffer.getvalue()))
+    return paths
 
 
 def _split_path(path: str) -> tuple[str, str]:
@@ -287,6 +289,6 @@ def _show_in_notebooks() -> None:
 
 
 def _png(figure: Figure) -> bytes:
-    sink = io.BytesIO()
-    figure.savefig(sink, format="png", dpi=_PNG_WIDTH / figure.get_figwidth())
-    return sink.getvalue()
+    buffer = io.BytesIO()
+    figure.savefig(buffer, format="png", dpi=_PNG_WIDTH / figure.get_figwidth())
+    return buffer.getvalue()

@@ -174,12 +174,12 @@ def compare(rounds: pd.DataFrame, sweep: str) -> pd.DataFrame:
     if average_model_objective:
         finals = finals.assign(accuracy_mean=finals[average_model_objective.column])
     # Runs that differ in a setting that no query specifies are compared in separate groups.
-    unspecified = _unspecified_keys(finals, queries)
+    unspecified_keys = _unspecified_keys(finals, queries)
     # Each group is (the values of these settings, the runs with those values).
-    groups = group_by_settings(finals, unspecified) if unspecified else [((), finals)]
+    groups = group_by_settings(finals, unspecified_keys) if unspecified_keys else [((), finals)]
     rows = []
     for values, group in groups:
-        settings = zip(unspecified, values, strict=True)
+        settings = zip(unspecified_keys, values, strict=True)
         suffix = "".join(f", {key}={format_value(value)}" for key, value in settings)
         if average_model_objective:
             suffix += ", average model"
@@ -200,7 +200,7 @@ def _unspecified_keys(finals: pd.DataFrame, queries: Mapping[str, Query]) -> lis
     return unspecified
 
 
-def _by_seed(finals: pd.DataFrame, method: str, where: Mapping[str, Any]) -> pd.Series:
+def _accuracy_by_seed(finals: pd.DataFrame, method: str, where: Mapping[str, Any]) -> pd.Series:
     """Return a method's final accuracy in percent, indexed by seed; it is empty if no run matches.
 
     `finals` has one row per run, and `where` has the settings that the runs must have.
@@ -217,7 +217,7 @@ def _baseline_scores(finals: pd.DataFrame, claim_id: str, query: Query) -> dict[
     where = query.where if query.against_where is None else query.against_where
     # For a claim without a baseline, `against` is "", which matches no runs.
     names = listing.rivals(claim_id) if query.against == "best" else [query.against]
-    by_name = {name: _by_seed(finals, name, where) for name in names}
+    by_name = {name: _accuracy_by_seed(finals, name, where) for name in names}
     return {name: scores for name, scores in by_name.items() if not scores.empty}
 
 
@@ -250,20 +250,22 @@ class _Measurement(NamedTuple):
 
 
 def _measure(
-    query: Query, method_scores: pd.Series, baselines: Mapping[str, pd.Series]
+    query: Query, method_scores: pd.Series, scores_by_baseline: Mapping[str, pd.Series]
 ) -> _Measurement:
-    """Compare a method's accuracies by seed with those of the strongest of the `baselines`."""
-    if not baselines:
+    """Compare a method's accuracies by seed with those of the strongest baseline."""
+    if not scores_by_baseline:
         # The table still names the baseline that has no runs, unless the query leaves it open.
         baseline_name = "" if query.against == "best" else query.against
         return _Measurement(float(method_scores.mean()), baseline_name, None)
-    means = {name: _paired_means(method_scores, scores) for name, scores in baselines.items()}
+    means = {
+        name: _paired_means(method_scores, scores) for name, scores in scores_by_baseline.items()
+    }
     # The strongest baseline is the one that the method leads by the least.
     strongest = max(means, key=lambda name: means[name].baseline - means[name].method)
     return _Measurement(means[strongest].method, strongest, means[strongest].baseline)
 
 
-def _verdict(claim_id: str, method_scores: pd.Series, baselines: list[pd.Series]) -> str:
+def _verdict(claim_id: str, method_scores: pd.Series, baseline_scores: list[pd.Series]) -> str:
     """Judge whether a method leads its baselines, as a claim from `_papers` says.
 
     The size of the lead is not judged, because a sweep's settings may differ from the paper's.
@@ -273,15 +275,15 @@ def _verdict(claim_id: str, method_scores: pd.Series, baselines: list[pd.Series]
     # size of a difference, or need the paper's scale, and only `fedscale reproduce` judges those.
     if not verdicts.has_direction(claim) or claim_id in _ON_OTHER_BACKBONES:
         return f"none: see fedscale reproduce {paper.name}"
-    if not baselines:
+    if not baseline_scores:
         return verdicts.NOT_RUN
     # Each lead is the method's accuracy minus that of one baseline, for the seeds that both have.
-    leads = [differences.paired(method_scores, baseline).dropna() for baseline in baselines]
+    leads = [differences.paired(method_scores, baseline).dropna() for baseline in baseline_scores]
     # The direction holds if all leads are significantly positive. Otherwise, the verdict says that
     # the claim fails or is undecided.
     verdict = verdicts.direction(leads)
     # One baseline can refute the claim, but it takes all of them to confirm it.
-    lacks_a_rival = len(baselines) < len(listing.rivals(claim_id))
+    lacks_a_rival = len(baseline_scores) < len(listing.rivals(claim_id))
     if verdict == verdicts.DIRECTION_HOLDS and lacks_a_rival:
         return "none: a baseline has not run"
     return verdict
@@ -299,14 +301,16 @@ def _claim_rows(
         query = queries.get(claim["id"])
         if query is None:
             continue
-        method_scores = _by_seed(finals, query.method, query.where)
+        method_scores = _accuracy_by_seed(finals, query.method, query.where)
         if method_scores.empty:
             continue
-        baselines = _baseline_scores(finals, claim["id"], query)
-        measured = _measure(query, method_scores, baselines)
+        scores_by_baseline = _baseline_scores(finals, claim["id"], query)
+        measured = _measure(query, method_scores, scores_by_baseline)
         # A claim from `claims.csv` keeps the verdict that is recorded there.
         if claim["id"] in listing.DECLARED:
-            claim["verdict"] = _verdict(claim["id"], method_scores, list(baselines.values()))
+            claim["verdict"] = _verdict(
+                claim["id"], method_scores, list(scores_by_baseline.values())
+            )
         rows.append(
             {
                 "id": claim["id"],
@@ -333,7 +337,7 @@ def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
     `table` comes from `compare`. The title names the experiment size `scale`, such as "paper", and
     the evaluated data `split`, such as "test".
     """
-    shown = Table(
+    rendered = Table(
         title=f"Published numbers, and accuracy % measured at scale {scale} ({split} set)",
         caption="Except at scale paper, data and models differ from the papers', so compare "
         "differences and rankings, not values. Difference: measured method minus measured "
@@ -342,7 +346,7 @@ def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
         title_justify="left",
         caption_justify="left",
     )
-    head = [
+    headings = [
         "claim",
         "setting",
         "method",
@@ -354,8 +358,8 @@ def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
         "difference",
         "verdict",
     ]
-    for name in head:
-        shown.add_column(name, overflow="fold")
+    for name in headings:
+        rendered.add_column(name, overflow="fold")
     for row in table.to_dict("records"):
         no_baseline = pd.isna(row["against_measured"])
         # The title already names the usual unit, so only other units are shown.
@@ -363,7 +367,7 @@ def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
         # The verdict is followed by the setting in which it was tested, if one is recorded.
         verdict = ": ".join(filter(None, (row["verdict"], row["setting_tested"])))
         add_row(
-            shown,
+            rendered,
             f"{row['id']} ({row['where']})",
             row["setting"],
             row["method"],
@@ -375,4 +379,4 @@ def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
             "" if no_baseline else f"{row['measured'] - row['against_measured']:+.1f}",
             verdict,
         )
-    return shown
+    return rendered

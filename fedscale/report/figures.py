@@ -189,12 +189,12 @@ def configuration_scatter(
         column = score.name
         factor = score.factor
         best_word = "best"
-    done = table[table["runs"] > 0]
+    with_results = table[table["runs"] > 0]
     x_keys = [*keys, *keys][:2]  # A single setting is drawn in both panels.
     for axes, key in zip(all_axes, x_keys, strict=True):
-        position = x_positions(done[key].dropna())  # each value's x coordinate
+        x_by_value = x_positions(with_results[key].dropna())
         colors = cycle(COLORS)
-        for (reference, name), rows in done.groupby(["reference", "name"]):
+        for (reference, name), rows in with_results.groupby(["reference", "name"]):
             label = f"{format_value(name)} ({len(rows)} configurations)"
             # A reference, or a method that lacks this setting, is drawn as a horizontal line.
             if reference or rows[key].isna().all():
@@ -203,7 +203,7 @@ def configuration_scatter(
                 continue
             points = rows[rows[key].notna()]
             axes.errorbar(
-                points[key].map(position),
+                points[key].map(x_by_value),
                 factor * points[column],
                 yerr=factor * points[f"{column}_std"].fillna(0.0),
                 linestyle="",
@@ -216,7 +216,7 @@ def configuration_scatter(
         axes.set_xlabel(axis_label(key))
         split = table.attrs.get("split", "test")
         axes.set_ylabel(plot_text(y) or score_label(score, f"on the {split} set"))
-        set_x_scale(axes, list(position.items()))
+        set_x_scale(axes, list(x_by_value.items()))
     caption = "one point per configuration: mean ± standard deviation over seeds"
     return finish(figure, all_axes[0], caption, _not_completed_note(table, keys))
 
@@ -252,7 +252,7 @@ def rounds_curve(
     """
     table = sweep_table(rounds, key, runs=runs)
     keys = _swept_columns(table)
-    done = completed_rounds(rounds)  # the evaluated rounds of the completed runs
+    evaluated = completed_rounds(rounds)
     captions = []
     num_swept = int((~table["reference"]).sum())
     if num_swept > MAX_LINES:
@@ -262,16 +262,16 @@ def rounds_curve(
     if table["runs"].max() > 1:
         captions.append("mean and standard deviation over seeds")
 
-    figure, all_axes = canvas(describe(done))
-    for axes, panel in zip(all_axes, _with_chosen_metric(panels(done), y), strict=True):
-        plotted_rounds = _rounds_with_metric(rounds, y) if panel.column == _CHOSEN else done
+    figure, all_axes = canvas(describe(evaluated))
+    for axes, panel in zip(all_axes, _with_chosen_metric(panels(evaluated), y), strict=True):
+        plotted_rounds = _rounds_with_metric(rounds, y) if panel.column == _CHOSEN else evaluated
         draw_learning_curves(axes, plotted_rounds, table, keys, panel)
-        shade_attack(axes, done)
+        shade_attack(axes, evaluated)
         if panel.is_score:
             _zoom_if_crowded(axes)  # With many curves, this cuts off the early rounds' low scores.
         set_integer_axis(axes, "communication round")
         axes.set_ylabel(panel.label)
-        if panel.column == "consensus_error" and is_wide(done[panel.recorded]):
+        if panel.column == "consensus_error" and is_wide(evaluated[panel.recorded]):
             axes.set_yscale("log")
         low, high = axes.get_ylim()
         is_nearly_constant = high - low < 1e-4 * high
@@ -325,7 +325,7 @@ def _not_completed_note(table: pd.DataFrame, keys: Sequence[str]) -> str:
 
     The note lists up to three configurations, each like "2 diverged (fedavg, local.lr=10)".
     """
-    parts = []
+    entries = []
     for row in table.to_dict("records"):
         # The table counts the incomplete runs in one column per status, such as "failed".
         counts = [f"{row[status]} {status}" for status in schemas.STATUSES if row.get(status)]
@@ -333,9 +333,9 @@ def _not_completed_note(table: pd.DataFrame, keys: Sequence[str]) -> str:
             continue
         # `format_value` returns "" for a setting that the configuration lacks.
         settings = [f"{key}={format_value(row[key])}" for key in keys if format_value(row[key])]
-        parts.append(f"{', '.join(counts)} ({', '.join([row['name'], *settings])})")
-    if not parts:
+        entries.append(f"{', '.join(counts)} ({', '.join([row['name'], *settings])})")
+    if not entries:
         return ""
-    if len(parts) > 3:
-        parts[3:] = [f"{len(parts) - 3} more"]
-    return f"not completed, not drawn: {'; '.join(parts)}"
+    if len(entries) > 3:
+        entries[3:] = [f"{len(entries) - 3} more"]
+    return f"not completed, not drawn: {'; '.join(entries)}"

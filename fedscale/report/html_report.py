@@ -22,7 +22,7 @@ from fedscale.records import _baselines, files, provenance, reading, schemas
 from fedscale.records.loading import load
 from fedscale.report import (
     _finals,
-    _footnotes,
+    _note_columns,
     _subsets,
     _worst_case,
     legends,
@@ -61,13 +61,14 @@ def write(results: files.Place, names: Sequence[str]) -> str:
         # In this context, `legends.name` returns the display names that were saved with the sweep.
         with legends.use_legend(place, reading.load(place, "runs")):
             sweeps.append(sweep_data(place, name))
-    # The page's "measures" are the metrics that the user can choose to plot.
-    measures = list(dict.fromkeys(measure for sweep in sweeps for measure in sweep["measures"]))
+    metric_names = list(
+        dict.fromkeys(metric_name for sweep in sweeps for metric_name in sweep["measures"])
+    )
     content = {
         "made": f"{files.display_path(results)}, {provenance.now()}",
-        "measures": measures,
+        "measures": metric_names,
         # The page shows these metrics as percentages.
-        "shares": [name for name in measures if scores.is_percent(name)],
+        "shares": [name for name in metric_names if scores.is_percent(name)],
         "sweeps": sweeps,
     }
     # Escape "<" so that text in the results cannot close the enclosing script element.
@@ -88,7 +89,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     score = scores.primary_metrics(tables.runs)[0]  # the task's main metric, such as accuracy
     # The summary has one row per configuration, with its means over seeds.
     summary = tuning.comparison_table(place, tables.rounds, tables.runs)
-    measures = _objective_first(titles, summary)
+    metric_names = _objective_first(titles, summary)
     common_settings, varying_settings = _split_settings(tables.runs)
     run_entries = runs_data(place, tables, list(titles), score.name, varying_settings)
 
@@ -101,9 +102,9 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     return {
         "name": name,
         "score": score.mean,  # the main metric's column, such as "accuracy_mean"
-        "comparison": _comparison(summary, name),
-        "worst_case": _worst_attacks(grid_rounds, grid_runs, trials),
-        "times": _times(grid_rounds, grid_runs, trials),
+        "comparison": _comparison_table(summary, name),
+        "worst_case": _worst_case_table(grid_rounds, grid_runs, trials),
+        "times": _time_table(grid_rounds, grid_runs, trials),
         # If any run has continued past its best round, the page says "Best-round" for "Final".
         "stops_early": bool(_finals.is_after_best(tables.evaluated).any()),
         # This sentence is "" unless some runs have evaluated only a sample of their clients.
@@ -111,7 +112,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         # `describe` names the method, the data, and the numbers of clients and rounds.
         "about": f"{describe(grid_runs)}. Runs: {_count_runs(tables.runs)}",
         "keys": _swept_settings(summary),
-        "measures": measures,
+        "measures": metric_names,
         "titles": titles,
         "common": common_settings,
         "runs": run_entries,
@@ -175,12 +176,12 @@ def _score_titles(runs: pd.DataFrame) -> dict[str, str]:
 
 def _objective_first(columns: Iterable[str], summary: pd.DataFrame) -> list[str]:
     """Return the metrics' columns in the order of the page, which initially plots the first one."""
-    measures = list(columns)
+    metric_names = list(columns)
     # The objective is a metric by which the sweep ranks its runs in place of the score, or None.
     objective = summary.attrs["ranked_by"]
     if objective:  # False sorts before True, and the other columns keep their order.
-        measures.sort(key=lambda column: column != objective.column)
-    return measures
+        metric_names.sort(key=lambda column: column != objective.column)
+    return metric_names
 
 
 def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, Any]]]:
@@ -197,14 +198,14 @@ def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, 
     return {str(key): json_value(settings[key].iloc[0]) for key in constant}, varying
 
 
-def _comparison(table: pd.DataFrame, name: str) -> dict[str, Any]:
+def _comparison_table(table: pd.DataFrame, name: str) -> dict[str, Any]:
     """Return the formatted cells of the summary table."""
     # A long table is cut to its best rows. The suffix then says so, and is otherwise "".
     rows, title_suffix = best_rows(table, name)
-    return _cells(render(rows), f"Comparison{title_suffix}")  # `render` returns a Rich table.
+    return _table_data(render(rows), f"Comparison{title_suffix}")  # `render` returns a Rich table.
 
 
-def _worst_attacks(
+def _worst_case_table(
     rounds: pd.DataFrame, runs: pd.DataFrame, trials: Mapping[str, int]
 ) -> dict[str, Any] | None:
     """Return the table of each attack's most harmful strength.
@@ -212,10 +213,10 @@ def _worst_attacks(
     Return None unless the sweep has tried an attack at several strengths.
     """
     table = _worst_case.table(rounds, runs, trials)
-    return _cells(render(table), _worst_case.TITLE, runs) if len(table) else None
+    return _table_data(render(table), _worst_case.TITLE, runs) if len(table) else None
 
 
-def _times(
+def _time_table(
     rounds: pd.DataFrame, runs: pd.DataFrame, trials: Mapping[str, int]
 ) -> dict[str, Any] | None:
     """Return the HTML report's table of simulated times to reach target scores.
@@ -227,12 +228,12 @@ def _times(
     table = time_to_target(rounds, runs=runs)
     # This adds, in place, notes on the rows whose training or tuning effort differs from the
     # baseline's.
-    _footnotes.add_columns(table, rounds, runs, keys=(), trials=trials)
+    _note_columns.add_columns(table, rounds, runs, keys=(), trials=trials)
     rendered = render_times(table, runs)
-    return _cells(rendered, str(rendered.title), runs)
+    return _table_data(rendered, str(rendered.title), runs)
 
 
-def _cells(rendered: Table, title: str, runs: pd.DataFrame | None = None) -> dict[str, Any]:
+def _table_data(rendered: Table, title: str, runs: pd.DataFrame | None = None) -> dict[str, Any]:
     """Convert a Rich table to the page's format.
 
     If `runs` is given and some of them use only a subset of their dataset, the caption says so.

@@ -13,7 +13,7 @@ import pandas as pd
 from rich.table import Table
 from rich.text import Text
 
-from fedscale.report import _footnotes, _latex, _table_caption
+from fedscale.report import _footnotes, _latex, _note_columns, _table_caption
 from fedscale.report._table_caption import SEQUENTIAL_NOTE as SEQUENTIAL_NOTE  # a released name
 from fedscale.report._table_columns import Column, status_column, value_columns
 from fedscale.report.escaping import latex_text
@@ -33,7 +33,7 @@ def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:
     names = [format_value(name) for name in table["name"]]
     # A footnote says how a row's training effort differs from the baseline's. Its mark, a letter,
     # follows the row's name.
-    marks, footnotes = _footnotes.write(_footnotes.from_columns(table), names)
+    marks, footnotes = _footnotes.write(_note_columns.from_columns(table), names)
     method = Column("method", list(map(_footnotes.marked, names, marks)))
     values = value_columns(table, with_consensus=width >= NARROW, with_costs=width >= WIDE)
     shown = [method, *values]

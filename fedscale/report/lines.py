@@ -105,13 +105,13 @@ def line_styles(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
 
 
 def _styles_by_setting(
-    told_apart: pd.DataFrame, color_keys: list[Any], dash_key: Any
+    line_settings: pd.DataFrame, color_keys: list[Any], dash_key: Any
 ) -> list[tuple[Any, str]]:
     """Return a colour per combination of `color_keys`, and a dash style per value of `dash_key`."""
-    color_indices = told_apart.groupby(color_keys, sort=False, dropna=False).ngroup()
+    color_indices = line_settings.groupby(color_keys, sort=False, dropna=False).ngroup()
     num_colors = color_indices.max() + 1
     colors = COLORS if num_colors <= len(COLORS) else _shades(num_colors)
-    style_indices = pd.factorize(told_apart[dash_key], use_na_sentinel=False)[0]
+    style_indices = pd.factorize(line_settings[dash_key], use_na_sentinel=False)[0]
     pairs = zip(color_indices, style_indices, strict=True)
     return [(colors[color_index], STYLES[style_index]) for color_index, style_index in pairs]
 
@@ -131,17 +131,17 @@ def records_of(
     """
     # A reference is a baseline that a sweep runs besides its grid. Only references have a label.
     is_reference = records["label"] != ""
-    chosen = is_reference == reference
+    mask = is_reference == reference
     # For example, names=["name", "local.lr"] and values=["fedavg", 0.1] select the swept runs of
-    # FedAvg with that learning rate. Each pair narrows the mask `chosen`.
+    # FedAvg with that learning rate. Each pair narrows the mask.
     for key, value in zip(names, values, strict=True):
         if key != "name":
-            chosen = _narrow(chosen, records[key], value)
+            mask = _narrow(mask, records[key], value)
         elif reference:
-            chosen &= _is_reference_named(records, value)
+            mask &= _is_reference_named(records, value)
         else:
-            chosen = _narrow(chosen, records["method"], value)
-    return records[chosen]
+            mask = _narrow(mask, records["method"], value)
+    return records[mask]
 
 
 def _is_reference_named(records: pd.DataFrame, line_name: str) -> pd.Series:
@@ -151,18 +151,18 @@ def _is_reference_named(records: pd.DataFrame, line_name: str) -> pd.Series:
     return (records["label"] == line_name) | (with_method(records) == line_name)
 
 
-def _narrow(chosen: pd.Series, column: pd.Series, value: Any) -> pd.Series:
-    """Restrict the mask `chosen`, in place, to the rows with a line's `value`, and return it."""
+def _narrow(mask: pd.Series, column: pd.Series, value: Any) -> pd.Series:
+    """Restrict `mask`, in place, to the rows with a line's `value`, and return it."""
     if pd.notna(value):
-        chosen &= column == value
-        return chosen
+        mask &= column == value
+        return mask
     # The line has no value for this setting, for one of two reasons. If some of the chosen runs
     # lack the setting, the line consists of those. Otherwise, it is a reference that does not vary
     # in this setting, and all its rows are kept.
-    some_lack_setting = column[chosen].isna().any()
+    some_lack_setting = column[mask].isna().any()
     if some_lack_setting:
-        chosen &= column.isna()
-    return chosen
+        mask &= column.isna()
+    return mask
 
 
 def legend_text(values: Sequence[Any], keys: Sequence[str], runs: Sequence[int]) -> str:

@@ -41,9 +41,9 @@ def progress(rounds: pd.DataFrame) -> pd.DataFrame:
     Two columns are added: `score` (the primary metric) and `sent` (megabytes sent so far).
     """
     done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
-    sent = done.groupby("run_id", observed=True)["bytes_sent"].cumsum() / 1e6
+    megabytes_sent = done.groupby("run_id", observed=True)["bytes_sent"].cumsum() / 1e6
     # The score is NaN in rounds without an evaluation, so those rounds are dropped.
-    return done.assign(sent=sent, score=scores.round_scores(done)).dropna(subset="score")
+    return done.assign(sent=megabytes_sent, score=scores.round_scores(done)).dropna(subset="score")
 
 
 def progress_table(rounds: pd.DataFrame, keys: Sequence[str] = ()) -> pd.DataFrame:
@@ -73,28 +73,28 @@ def _compare_methods(finished: pd.DataFrame) -> list[dict[str, object]]:
     """Return a row of `progress_table` for each method, given the rounds of one configuration."""
     evaluated = progress(finished)
     finals = evaluated.groupby("run_id", observed=True).tail(1)
-    metric = scores.primary_metrics(finished)[0].name  # such as "accuracy"
+    metric_name = scores.primary_metrics(finished)[0].name  # such as "accuracy"
     weakest_score = finals.groupby("method", observed=True)["score"].mean().min()
     target = _target_below(weakest_score)
-    budget = finals["sent"].min()
+    budget_megabytes = finals["sent"].min()
 
     rows: list[dict[str, object]] = []
     for method, evaluations in evaluated.groupby("method", observed=True, sort=False):
         at_target = evaluations[evaluations["score"] >= target]
         first_at_target = at_target.groupby("run_id", observed=True).head(1)  # one row per run
         scores_at_budget = [
-            np.interp(budget, run["sent"], run["score"], left=np.nan)
+            np.interp(budget_megabytes, run["sent"], run["score"], left=np.nan)
             for _, run in evaluations.groupby("run_id", observed=True)
         ]
         rows.append(
             {
                 "method": method,
-                metric: target,
+                metric_name: target,
                 "rounds": first_at_target["round"].mean(),
                 "sent": first_at_target["sent"].mean(),
                 "reached": len(first_at_target),
-                "budget": budget,
-                f"{metric}_then": float(np.mean(scores_at_budget)),
+                "budget": budget_megabytes,
+                f"{metric_name}_then": float(np.mean(scores_at_budget)),
                 "runs": finished.loc[finished["method"] == method, "run_id"].nunique(),
             }
         )
@@ -129,10 +129,12 @@ def progress_curve(
     # `canvas` creates a figure with two panels. `describe` gives its title.
     figure, panels = canvas(describe(evaluated), shared=False)
     # `varying_keys` names the settings that differ between runs. Each combination gets a line.
-    names = list(dict.fromkeys(["method", key, *varying_keys(evaluated)]))
-    groups = evaluated.groupby(names, sort=False, observed=True, dropna=False)
-    for (color, style), (values, part) in zip(cycle(COLORS_AND_STYLES), groups, strict=False):
-        means = part.groupby("round")[["score", "sent"]].mean().reset_index()
+    line_keys = list(dict.fromkeys(["method", key, *varying_keys(evaluated)]))
+    groups = evaluated.groupby(line_keys, sort=False, observed=True, dropna=False)
+    for (color, style), (values, line_rounds) in zip(
+        cycle(COLORS_AND_STYLES), groups, strict=False
+    ):
+        means = line_rounds.groupby("round")[["score", "sent"]].mean().reset_index()
         label = ", ".join(format_cell(value) for value in values)
         for axes, x in zip(panels, ("round", "sent"), strict=True):
             y = score.factor * means["score"]  # The factor is 100 for percentages.
@@ -141,8 +143,8 @@ def progress_curve(
     set_integer_axis(panels[0], "round")
     panels[1].set_xlabel("MB sent by all clients")
     # The axis is logarithmic if the runs' total traffic differs by a large factor.
-    totals = evaluated.groupby("run_id", observed=True)["sent"].max()
-    if totals.min() > 0 and totals.max() > LOG_SPAN * totals.min():
+    total_megabytes = evaluated.groupby("run_id", observed=True)["sent"].max()
+    if total_megabytes.min() > 0 and total_megabytes.max() > LOG_SPAN * total_megabytes.min():
         panels[1].set_xscale("log")
     return finish(figure, panels[0], title="mean over seeds", note="")  # This adds the legend.
 
@@ -151,21 +153,21 @@ def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
     """Write the standard report plus a table and a figure of communication efficiency."""
     # `report` saves the standard files, with `progress_curve` as its figure. Like `show_table`
     # below, it returns the paths that it has written.
-    written = report(results, sweep, keys or "method", progress_curve, over_rounds=False)
+    paths = report(results, sweep, keys or "method", progress_curve, over_rounds=False)
     rounds, runs = tuning.load_for_report(results, sweep)
     if not (rounds["status"] == "completed").any():
-        return written
-    names = list(dict.fromkeys([*keys, *varying_keys(rounds)]))
-    table = progress_table(finished_rounds(rounds, runs), names)
+        return paths
+    configuration_keys = list(dict.fromkeys([*keys, *varying_keys(rounds)]))
+    table = progress_table(finished_rounds(rounds, runs), configuration_keys)
     score = scores.primary_metrics(rounds)[0]
-    shown = _render(table, names, score, split=scores.split_name(rounds))
-    return written + show_table(results, f"{sweep}_progress", table, shown, runs)
+    rendered = _render(table, configuration_keys, score, split=scores.split_name(rounds))
+    return paths + show_table(results, f"{sweep}_progress", table, rendered, runs)
 
 
 def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure, split: str = "test") -> Table:
     """Format the result of `progress_table` for the terminal."""
     header = scores.title(score)  # This is `score.title` with its unit, as in "accuracy %".
-    shown = new_table(
+    rendered = new_table(
         f"Communication efficiency on the {split} set",
         f"Rounds and MB needed to reach the target {score.title}, averaged over the seeds that "
         f"reach it, and {score.title} at a budget equal to the smallest total that any run sent.",
@@ -173,14 +175,14 @@ def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure, split: str
     )
     for row in table.to_dict("records"):
         # If some seeds have missed the target, the number of those that reached it is shown.
-        seeds = "" if row["reached"] == row["runs"] else f" ({row['reached']} of {row['runs']})"
+        seed_note = "" if row["reached"] == row["runs"] else f" ({row['reached']} of {row['runs']})"
         add_row(
-            shown,
+            rendered,
             *(format_cell(row[name]) for name in (*keys, "method")),
             scores.format_score(score, row[score.name]),
-            f"{format_cell(row['rounds'])}{seeds}",
+            f"{format_cell(row['rounds'])}{seed_note}",
             format_cell(row["sent"]),
             format_cell(row["budget"]),
             format_cell(score.factor * row[f"{score.name}_then"]),
         )
-    return shown
+    return rendered

@@ -120,28 +120,28 @@ def judge(
         resolution: Lower bound on the standard deviation. Accuracy is a count, so differences can
             tie by chance; pass the value of one test sample unless both sides are deterministic.
     """
-    seeds = len(differences)
-    if seeds < MIN_SEEDS:
+    num_seeds = len(differences)
+    if num_seeds < MIN_SEEDS:
         return Verdict("open", math.inf)
     mean = float(np.mean(differences))
     deviation = max(float(np.std(differences, ddof=1)), resolution)
     direction: Outcome = "better" if mean > 0 else "worse"
     if deviation < _ROUNDING_ERROR:  # Deterministic methods: more seeds would repeat the result.
         return Verdict("equal" if abs(mean) < _ROUNDING_ERROR else direction, 0.0)
-    width = half_width(deviation, seeds, count)
-    if abs(mean) > width:
-        return Verdict(direction, width)
-    if width <= within:
-        return Verdict("known", width)
+    margin = half_width(deviation, num_seeds, count)
+    if abs(mean) > margin:
+        return Verdict(direction, margin)
+    if margin <= within:
+        return Verdict("known", margin)
     # More seeds are futile if the mean would not be significant with `MAX_SEEDS` seeds, even if it
     # grew by one standard error.
-    optimistic_mean = abs(mean) + deviation / math.sqrt(seeds)
+    optimistic_mean = abs(mean) + deviation / math.sqrt(num_seeds)
     is_futile = optimistic_mean < half_width(deviation, MAX_SEEDS, count)
     # With a target width, sampling continues even then, because the interval still narrows.
     has_target_width = bool(within)
-    if seeds >= MAX_SEEDS or (is_futile and not has_target_width):
-        return Verdict("undecided", width)
-    return Verdict("open", width)
+    if num_seeds >= MAX_SEEDS or (is_futile and not has_target_width):
+        return Verdict("undecided", margin)
+    return Verdict("open", margin)
 
 
 @dataclass(frozen=True)
@@ -166,18 +166,18 @@ def standings(runs: pd.DataFrame, keys: Sequence[str], within: float) -> list[St
     """
     # `runs` has each run's settings, its `name` (method or label), its `score` (higher is better)
     # and its `difference` from the baseline run with the same seed.
-    count = count_comparisons(runs, keys)
+    num_comparisons = count_comparisons(runs, keys)
     standings = []
     # `comparisons` returns each group of comparable runs, and the baseline runs within that group.
     for comparable, baseline in comparisons(runs, keys):
         for _, configuration in comparable.groupby(["name", *keys], dropna=False):
-            verdict = _judge_configuration(configuration, baseline, within, count)
+            verdict = _judge_configuration(configuration, baseline, within, num_comparisons)
             standings.append(Standing(configuration, baseline, verdict))
     return standings
 
 
 def _judge_configuration(
-    runs: pd.DataFrame, baseline: pd.DataFrame, within: float, count: int
+    runs: pd.DataFrame, baseline: pd.DataFrame, within: float, num_comparisons: int
 ) -> Verdict:
     """Return the verdict on one configuration's `runs`, which is "" if there is nothing to test."""
     is_unscored = runs["score"].isna().all() and runs["status"].eq("completed").all()
@@ -188,9 +188,10 @@ def _judge_configuration(
         return Verdict("not completed", math.nan)
     differences = [*runs["difference"].dropna()]
     both = pd.concat([runs, baseline])
-    worst = both.get(WORST_CLIENT, both["score"])  # Without that column, the score stands in.
-    resolution = score_resolution(runs["score"], baseline["score"], worst)
-    return judge(differences, within, count, resolution)
+    # Without the column `WORST_CLIENT`, the score stands in.
+    worst_client_scores = both.get(WORST_CLIENT, both["score"])
+    resolution = score_resolution(runs["score"], baseline["score"], worst_client_scores)
+    return judge(differences, within, num_comparisons, resolution)
 
 
 def score_resolution(scores: pd.Series, baseline: pd.Series, worst: pd.Series) -> float:

@@ -27,7 +27,7 @@ from rich.table import Table
 
 from fedscale.records import checkpoint, files
 from fedscale.records.timeline import ACTIVITIES, Timeline
-from fedscale.report import _footnotes, legends, scores, tuning
+from fedscale.report import _footnotes, _note_columns, legends, scores, tuning
 from fedscale.report.axes import is_wide, split_label
 from fedscale.report.build import draw_figure, show_table
 from fedscale.report.canvas import COLORS, canvas, finish
@@ -70,13 +70,15 @@ def time_report(results: files.Place, sweep: str) -> list[str]:
     rounds, runs = tuning.load_for_report(results, sweep)
     table = time_to_target(rounds, runs=runs)
     # This adds the columns with the notes on training effort, which `render_times` prints.
-    _footnotes.add_columns(table, rounds, runs, keys=(), trials=tuning.trial_counts(folder, runs))
+    _note_columns.add_columns(
+        table, rounds, runs, keys=(), trials=tuning.trial_counts(folder, runs)
+    )
     # `show_table` and `draw_figure` save their results, and return the paths of the files.
-    written = show_table(results, f"{sweep}_time", table, render_times(table, runs), runs)
-    written += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))
+    paths = show_table(results, f"{sweep}_time", table, render_times(table, runs), runs)
+    paths += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))
     run_ids = _timeline_runs(rounds)
-    written += draw_figure(results, f"{sweep}_activity", partial(activity_figure, folder, run_ids))
-    return written
+    paths += draw_figure(results, f"{sweep}_activity", partial(activity_figure, folder, run_ids))
+    return paths
 
 
 def has_clock(runs: pd.DataFrame) -> bool:
@@ -105,10 +107,10 @@ def time_to_target(
     # `finished_rounds` keeps the runs that completed, diverged or failed. It adds an empty row for
     # each such run in `runs` that stored no round.
     timed, keys = _timed_rounds(finished_rounds(rounds, rounds if runs is None else runs))
-    levels = np.atleast_1d(targets).tolist() or _default_targets(timed, keys)
+    target_scores = np.atleast_1d(targets).tolist() or _default_targets(timed, keys)
     rows = []
     for values, group in timed.groupby(keys, dropna=False):
-        for target in levels:
+        for target in target_scores:
             # The rows are sorted by round, so `drop_duplicates` keeps each run's earliest one.
             first_rounds_at_target = group[group["score"] >= target].drop_duplicates("run_id")
             times = first_rounds_at_target["sim_seconds"]
@@ -170,30 +172,30 @@ def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
     # `table` comes from `time_to_target`, so the columns before "target" identify a configuration.
     keys = list(table.columns[: list(table.columns).index("target")])
     targets = [scores.format_score(score, target) for target in table["target"].unique()]
-    # Each group is a configuration: its values of `keys`, and its rows, one for each target.
-    groups = [*table.groupby(keys, dropna=False)]
+    # Each configuration has its values of `keys`, and its rows, one for each target.
+    configurations = [*table.groupby(keys, dropna=False)]
     caption = (
         "Time of the first evaluation at or above each target: mean ± standard deviation over the "
         "seeds that reach it. A dash means that none does."
     )
-    if len(groups) > MAX_ROWS:
+    if len(configurations) > MAX_ROWS:
         caption += f" Only the first {MAX_ROWS} rows are shown."
-        groups = groups[:MAX_ROWS]
-    names = [format_cell(values[0]) for values, _ in groups]
+        configurations = configurations[:MAX_ROWS]
+    names = [format_cell(values[0]) for values, _ in configurations]
     # A note says how a configuration's training effort differs from that of the baseline. All rows
     # of a group have the same note, so the first one suffices.
-    notes = [_footnotes.from_columns(group)[0] for _, group in groups]
+    notes = [_note_columns.from_columns(group)[0] for _, group in configurations]
     # `write` returns the mark that follows each name, and the footnotes that explain the marks.
     marks, footnotes = _footnotes.write(notes, names)
-    shown = new_table(
+    rendered = new_table(
         f"Simulated seconds to a target {scores.title(score)}",
         "\n".join([caption, *footnotes]),
         ["method", *keys[1:], *targets],
     )
-    for (values, group), name, mark in zip(groups, names, marks, strict=True):
+    for (values, group), name, mark in zip(configurations, names, marks, strict=True):
         cells = [_time_cell(row) for row in group.to_dict("records")]
-        add_row(shown, _footnotes.marked(name, mark), *map(format_cell, values[1:]), *cells)
-    return shown
+        add_row(rendered, _footnotes.marked(name, mark), *map(format_cell, values[1:]), *cells)
+    return rendered
 
 
 def _time_cell(row: Mapping[Hashable, Any]) -> str:
@@ -216,17 +218,14 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
     Raises:
         ValueError: No completed run has simulated time.
     """
-    timed, keys = _timed_rounds(rounds)
-    score = scores.primary_metrics(timed)[0]
-    timed = completed_rounds(timed)
-    panel_key = _panel_key(timed, keys)
-    keys = [key for key in keys if key != panel_key]
-    lines = [_Line(values, rows) for values, rows in timed.groupby(keys, dropna=False)]
-    note = ""
-    if len(lines) > MAX_LINES:
-        note = f"; the best {MAX_LINES} of {len(lines)} configurations"
-        lines = sorted(lines, key=lambda line: -line.rounds["score"].max())[:MAX_LINES]
-    styles = line_styles(pd.DataFrame([line.values for line in lines], columns=keys))
+    all_timed, configuration_keys = _timed_rounds(rounds)
+    score = scores.primary_metrics(all_timed)[0]
+    timed = completed_rounds(all_timed)
+    panel_key = _panel_key(timed, configuration_keys)
+    line_keys = [key for key in configuration_keys if key != panel_key]
+    all_lines = [_Line(values, rows) for values, rows in timed.groupby(line_keys, dropna=False)]
+    lines, note = _best_lines(all_lines)
+    styles = line_styles(pd.DataFrame([line.values for line in lines], columns=line_keys))
 
     # `canvas` creates a figure with two panels, and `shared=False` gives each its own time axis.
     figure, panels = canvas(describe(timed), shared=False)
@@ -242,7 +241,7 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
             title = ""
             panel_lines = lines
             is_logarithmic = index == 1
-        _draw_lines(axes, panel_lines, keys, styles, score.factor)
+        _draw_lines(axes, panel_lines, line_keys, styles, score.factor)
         axes.set(xlabel="simulated seconds", ylabel=split_label(score, rounds))
         if is_logarithmic:
             axes.set_xscale("log")
@@ -252,6 +251,14 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
     # `finish` adds a legend of the lines in the given panel.
     legend_title = f"mean over seeds; a dot marks the end of the runs{note}"
     return finish(figure, panels[0], title=legend_title, note="")
+
+
+def _best_lines(lines: list[_Line]) -> tuple[list[_Line], str]:
+    """Return the `MAX_LINES` best lines, and a note for the legend if any are left out."""
+    if len(lines) <= MAX_LINES:
+        return lines, ""
+    best_first = sorted(lines, key=lambda line: -line.rounds["score"].max())
+    return best_first[:MAX_LINES], f"; the best {MAX_LINES} of {len(lines)} configurations"
 
 
 def _panel_key(timed: pd.DataFrame, keys: Sequence[str]) -> str:
@@ -365,25 +372,27 @@ def load_timeline(folder: files.Place, run_id: str) -> Timeline | None:
 
 def _draw_timeline(axes: Axes, timeline: Timeline) -> None:
     """Draw one horizontal bar per client, coloured by what the client does at each time."""
-    ids = sorted(timeline.clients)
+    client_ids = sorted(timeline.clients)
     # The time axis ends at the horizon, up to which the log is complete. If that is 0, the axis
     # ends with the last logged round, or after one second if no time has passed at all.
-    end = timeline.horizon or timeline.round_ends[-1] or 1.0
+    end_time = timeline.horizon or timeline.round_ends[-1] or 1.0
     # Each interval is (client, index in `ACTIVITIES`, start, stop).
-    clients, activities, starts, stops = np.array(timeline.intervals).reshape(-1, 4).T
+    interval_clients, activities, starts, stops = np.array(timeline.intervals).reshape(-1, 4).T
     # The empty lines supply the legend's entries.
     axes.hlines([], [], [], "#dddddd", linewidth=6, label="waiting or idle")
     # The activities are drawn over a grey bar for each client.
-    axes.barh(range(len(ids)), width=end, height=0.8, color="#dddddd")
+    axes.barh(range(len(client_ids)), width=end_time, height=0.8, color="#dddddd")
     for activity, (name, color) in enumerate(zip(ACTIVITIES, COLORS, strict=False)):
         axes.hlines([], [], [], color, linewidth=6, label=name)
         height = 0.8 if name == "computing" else 0.45  # Transfers may overlap with computing.
-        for row, client in enumerate(ids):
-            chosen = (activities == activity) & (clients == client)
-            spans = [*zip(starts[chosen], (stops - starts)[chosen], strict=True)]
+        for row, client in enumerate(client_ids):
+            is_selected = (activities == activity) & (interval_clients == client)
+            spans = [*zip(starts[is_selected], (stops - starts)[is_selected], strict=True)]
             # The thinner a bar is, the higher its `zorder`, so that transfers lie on top.
             axes.broken_barh(spans, (row - height / 2, height), facecolor=color, zorder=3 - height)
-    ends = axes.vlines(timeline.round_ends, -1, len(ids), "black", ":", label="end of a round")
-    ends.set(linewidth=0.8, zorder=3)
-    axes.set(xlim=(0, end), ylim=(len(ids) - 0.4, -0.6), yticks=[])
-    axes.set(xlabel="simulated seconds", ylabel=f"{len(ids)} clients")
+    round_lines = axes.vlines(
+        timeline.round_ends, -1, len(client_ids), "black", ":", label="end of a round"
+    )
+    round_lines.set(linewidth=0.8, zorder=3)
+    axes.set(xlim=(0, end_time), ylim=(len(client_ids) - 0.4, -0.6), yticks=[])
+    axes.set(xlabel="simulated seconds", ylabel=f"{len(client_ids)} clients")

@@ -121,23 +121,30 @@ def sweep_table(
 
     standard_columns = columns(primary_metrics)
     standard_metrics = metrics_among(standard_columns)
-    extra = [summary_column(name, rounds) for name in extra_metrics(rounds)]
+    extra_columns = [summary_column(name, rounds) for name in extra_metrics(rounds)]
     # `_objective.VALUE` is the name of the column that holds the objective.
-    added_metrics = [*extra, _objective.VALUE] if objective else extra
+    added_metrics = [*extra_columns, _objective.VALUE] if objective else extra_columns
     table = _statistics(by_run, keys, [*standard_metrics, *added_metrics], num_comparisons)
     if objective:
         # `compared_runs` has negated an objective that is minimized, for which `sign` is −1. The
         # table shows the original direction, so a loss of 0.3 against 0.5 has the difference −0.2.
         table["difference"] *= objective.sign
     table = _sort_rows(table, keys, order)
-    optional = [name for name in ("verdict", *TO_TARGET) if name in table]
-    shown = ["name", "reference", *keys, *standard_columns, *with_std(added_metrics), *optional]
-    table = table[shown].reset_index(drop=True)
+    optional_columns = [name for name in ("verdict", *TO_TARGET) if name in table]
+    column_order = [
+        "name",
+        "reference",
+        *keys,
+        *standard_columns,
+        *with_std(added_metrics),
+        *optional_columns,
+    ]
+    table = table[column_order].reset_index(drop=True)
 
     # The code that prints or exports the table reads these attributes, mostly for the caption.
     table.attrs |= {
         "scores": [score.name for score in primary_metrics],
-        "noted": extra,  # the columns of the additional metrics
+        "noted": extra_columns,
         # This names the baseline of the differences, such as "the best method".
         "compared": describe_baseline(by_run, keys_without_method),
         "comparisons": num_comparisons,
@@ -191,9 +198,9 @@ def compared_runs(
     distinct_runs = (rounds if runs is None else runs).drop_duplicates("run_id")
     keys = _shown_keys(distinct_runs, key)
     options = _options.get()
-    extra = {name: summary_column(name, rounds) for name in extra_metrics(rounds)}
+    extra_columns = {name: summary_column(name, rounds) for name in extra_metrics(rounds)}
     finals = summarize_runs(rounds)
-    by_run = _one_row_per_run(distinct_runs, finals, keys, extra)
+    by_run = _one_row_per_run(distinct_runs, finals, keys, extra_columns)
     if objective := _objective.current(rounds):
         by_run = _with_objective_as_score(by_run, finals, objective)
     if options.target is not None:
@@ -280,17 +287,18 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
     Raises:
         ValueError: A completed run has no evaluated round.
     """
-    done = rounds[rounds["status"] == "completed"]
-    evaluated = done[scores.round_scores(done).notna()]  # Other rounds have NaN as their score.
-    if missing := set(done["run_id"]) - set(evaluated["run_id"]):
+    completed = rounds[rounds["status"] == "completed"]
+    # A round without an evaluation has NaN as its score.
+    evaluated = completed[scores.round_scores(completed).notna()]
+    if unevaluated_ids := set(completed["run_id"]) - set(evaluated["run_id"]):
         raise InvalidResultsError(
             "these runs are marked as completed but never evaluated: "
-            f"{', '.join(sorted(missing))}; rerun with --fresh"
+            f"{', '.join(sorted(unevaluated_ids))}; rerun with --fresh"
         )
     # Under early stopping, `until_best` drops the rounds after each run's best one.
-    last = _finals.until_best(evaluated).groupby("run_id", sort=False).tail(1)
-    costs = _finals.final_values(done, COSTS)  # These are means over all rounds, by run ID.
-    return last.drop(columns=[*COSTS]).join(costs, on="run_id").reset_index(drop=True)
+    last_rounds = _finals.until_best(evaluated).groupby("run_id", sort=False).tail(1)
+    costs = _finals.final_values(completed, COSTS)  # These are means over all rounds, by run ID.
+    return last_rounds.drop(columns=[*COSTS]).join(costs, on="run_id").reset_index(drop=True)
 
 
 def _metric_columns(rounds: pd.DataFrame) -> list[str]:
@@ -308,12 +316,12 @@ def _metric_columns(rounds: pd.DataFrame) -> list[str]:
 
 
 def _one_row_per_run(
-    runs: pd.DataFrame, finals: pd.DataFrame, keys: Sequence[str], extra: Mapping[str, str]
+    runs: pd.DataFrame, finals: pd.DataFrame, keys: Sequence[str], extra_columns: Mapping[str, str]
 ) -> pd.DataFrame:
     """Return one row per run with its display name, settings, status and final metrics.
 
-    `finals` comes from `summarize_runs`, and `extra` maps each additional metric to its column in
-    the summary.
+    `finals` comes from `summarize_runs`, and `extra_columns` maps each additional metric to its
+    column in the summary.
     """
     # The summary drops the suffix of the means over clients: accuracy_mean becomes accuracy.
     summary_names = {
@@ -322,8 +330,10 @@ def _one_row_per_run(
         for column in (score.mean, f"{score.name}_own_mean")
     }
     finals = finals.set_index("run_id")
-    metric_columns = [*summary_names, "consensus_error", "prompt_spread", *extra, *COSTS]
-    values = finals.reindex(columns=metric_columns).rename(columns={**summary_names, **extra})
+    metric_columns = [*summary_names, "consensus_error", "prompt_spread", *extra_columns, *COSTS]
+    values = finals.reindex(columns=metric_columns).rename(
+        columns={**summary_names, **extra_columns}
+    )
     values["score"] = scores.round_scores(finals)  # This is the mean over the clients.
     # The sequential test of `--until` needs the number N of test samples, which is not stored. A
     # single client's accuracy is a multiple of 1/N, so the test infers N from the worst client's.
@@ -359,7 +369,7 @@ def _without_fixed_settings_of_references(
 
 
 def _with_objective_as_score(
-    by_run: pd.DataFrame, finals: pd.DataFrame, objective: Any
+    by_run: pd.DataFrame, finals: pd.DataFrame, objective: _objective.Objective
 ) -> pd.DataFrame:
     """Return `by_run` with the objective's final values, which also replace the runs' scores.
 
@@ -477,10 +487,10 @@ def _needs_own_group(combination: Mapping[str, Any], combinations: pd.DataFrame)
 
 def completed_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
     """Return the evaluated rounds of completed runs. Raise ValueError if there are none."""
-    done = rounds[(rounds["status"] == "completed") & scores.round_scores(rounds).notna()]
-    if done.empty:
+    completed = rounds[(rounds["status"] == "completed") & scores.round_scores(rounds).notna()]
+    if completed.empty:
         raise ValueError(_NOTHING_TO_DRAW)
-    return done
+    return completed
 
 
 def finished_rounds(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:

@@ -150,17 +150,17 @@ def _defaults(slot: str, name: str) -> list[Any]:
     return defaults
 
 
-def _benchmark_text(records: pd.DataFrame, tuned: list[str]) -> str:
+def _benchmark_text(records: pd.DataFrame, tuned_keys: list[str]) -> str:
     """Return a text such as "benchmark NAME changed by local.lr=0.1", or "" without a benchmark.
 
-    The settings whose keys are in `tuned` are not listed as changes.
+    The settings in `tuned_keys` are not listed as changes.
     """
     if not _has_benchmark_runs(records):
         return ""
     runs = records[records["overridden"].notna()]  # the runs on a benchmark
     # For example, the values "local.lr rounds" and "rounds" give the keys `local.lr` and `rounds`.
     distinct_keys = dict.fromkeys(" ".join(runs["overridden"].unique()).split())
-    texts = [_change_text(runs, key) for key in distinct_keys if key not in tuned]
+    texts = [_change_text(runs, key) for key in distinct_keys if key not in tuned_keys]
     changes = [text for text in texts if text]
     # These runs took their defaults from the benchmark, so their `scale` is its name.
     title = f"benchmark {', '.join(runs['scale'].unique())}"
@@ -213,35 +213,35 @@ def describe(records: pd.DataFrame) -> str:
     if len(swept) == 0:
         swept = records
     tuned_texts = set(swept.get(TUNED_KEYS, ()))  # such as {"local.lr server.lr"}
-    tuned = " ".join(tuned_texts).split()
-    swept = swept.drop(columns=[TUNED_KEYS, *tuned], errors="ignore")
+    tuned_keys = " ".join(tuned_texts).split()
+    swept = swept.drop(columns=[TUNED_KEYS, *tuned_keys], errors="ignore")
 
-    def values(key: str) -> str:
+    def values_text(key: str) -> str:
         """Return a setting's values as one text, which is "" if the runs lack the setting."""
         texts = _distinct_texts(swept, key)
         return ", ".join(texts) if len(texts) <= _MAX_VALUES else "several"
 
-    parameter_key = _PARTITION_PARAMETERS.get(values("data.partition"), "")
-    partition = f"{values('data.partition')} {values(parameter_key)}".strip()
-    # These settings have their own parts of the title, so they are not repeated among `others`.
-    mentioned = {"data.name", "data.partition", "data.clients", "rounds", parameter_key}
-    mentioned |= {"data.train_size", "data.test_size"}
-    seeds = swept["seed"].nunique()
+    parameter_key = _PARTITION_PARAMETERS.get(values_text("data.partition"), "")
+    partition = f"{values_text('data.partition')} {values_text(parameter_key)}".strip()
+    # These settings have their own parts of the title, so they are not listed as other changes.
+    mentioned_keys = {"data.name", "data.partition", "data.clients", "rounds", parameter_key}
+    mentioned_keys |= {"data.train_size", "data.test_size"}
+    num_seeds = swept["seed"].nunique()
     num_methods = swept["method"].nunique()
-    others = [
+    other_changes = [
         f"{key}={format_value(value)}"
         for key, value in non_default_settings(swept).items()
-        if key not in mentioned
+        if key not in mentioned_keys
     ]
     parts = [
-        _benchmark_text(swept, tuned),
-        values("method") if num_methods <= _MAX_VALUES else f"{num_methods} methods",
-        f"{values('data.name')} ({partition})" if partition else values("data.name"),
+        _benchmark_text(swept, tuned_keys),
+        values_text("method") if num_methods <= _MAX_VALUES else f"{num_methods} methods",
+        f"{values_text('data.name')} ({partition})" if partition else values_text("data.name"),
         _subsets.title(records),  # the sample counts, if the runs use only a part of the dataset
-        f"{values('data.clients')} clients",
-        f"{values('rounds')} round{'s' if values('rounds') != '1' else ''}",
-        f"{seeds} seed{'s' if seeds != 1 else ''}",
-        "tuned" if tuned else "",
-        *_shorten(others, "more settings changed"),
+        f"{values_text('data.clients')} clients",
+        f"{values_text('rounds')} round{'s' if values_text('rounds') != '1' else ''}",
+        f"{num_seeds} seed{'s' if num_seeds != 1 else ''}",
+        "tuned" if tuned_keys else "",
+        *_shorten(other_changes, "more settings changed"),
     ]
     return " · ".join(part for part in parts if _has_value(part))

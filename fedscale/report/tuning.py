@@ -24,7 +24,14 @@ from fedscale.records._nested import leaves
 from fedscale.records.keys import fill_added_settings
 from fedscale.records.loading import load
 from fedscale.records.tuning import Selection
-from fedscale.report import _footnotes, _objective, _personalization, _rising, _subsets, sequential
+from fedscale.report import (
+    _note_columns,
+    _objective,
+    _personalization,
+    _rising,
+    _subsets,
+    sequential,
+)
 from fedscale.report._budget_curve import budget_curve
 from fedscale.report._selections import selections_by_run_id
 from fedscale.report.canvas import save
@@ -139,7 +146,7 @@ def comparison_table(
         table = sweep_table(rounds, keys, runs=runs, order=order, until=until)
         rising = _rising.rising_rows(rounds, runs, keys)
         # This call adds the `effort.*` columns in place.
-        _footnotes.add_columns(table, rounds, runs, keys, trial_counts(folder, runs))
+        _note_columns.add_columns(table, rounds, runs, keys, trial_counts(folder, runs))
     # The next two calls add the `clients.*` and the `subset.*` columns.
     _personalization.add_columns(table, folder, rounds, runs, keys)
     table = _subsets.with_counts(table, runs)
@@ -176,8 +183,10 @@ def _add_tuning_columns(
 ) -> None:
     """Add the `tuned.*` columns to a summary table, and describe the searches in its `attrs`."""
     row_selections = _row_selections(table, selections, rounds, runs, keys)
-    tuned = list(dict.fromkeys(key for selection in row_selections for key in selection.chosen))
-    for key in tuned:
+    tuned_keys = list(
+        dict.fromkeys(key for selection in row_selections for key in selection.chosen)
+    )
+    for key in tuned_keys:
         table[f"tuned.{key}"] = [selection.chosen.get(key) for selection in row_selections]
     # `at_edge` lists the settings whose chosen value lies at an end of its search range.
     table["tuned.at_edge"] = [" ".join(selection.at_edge) for selection in row_selections]
@@ -189,7 +198,7 @@ def _add_tuning_columns(
     is_unimproved = [selection.is_unimproved for selection in row_selections]
     table.attrs["unimproved"] = [*table["name"][is_unimproved]]
     # "tuned" lists the tuned settings, and "objective" is the metric of `tuned.validation`.
-    table.attrs |= {"tuned": tuned, "objective": selections[0].metric}
+    table.attrs |= {"tuned": tuned_keys, "objective": selections[0].metric}
 
 
 def _row_selections(
@@ -237,7 +246,7 @@ def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selectio
     # with each seed in `runs`, and maps these IDs to the selection.
     selection_of = selections_by_run_id(all_selections(folder), runs)
     no_other_source = ""
-    found = {
+    origin_by_run = {
         run_id: (selection_of[run_id], no_other_source)
         for run_id in runs["run_id"]
         if run_id in selection_of
@@ -245,8 +254,8 @@ def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selectio
     # The remaining runs may have inherited values that another sweep or a benchmark has tuned.
     inherited = _inherited.read(folder)
     if not inherited:
-        return found
-    other_runs = runs[~runs["run_id"].isin(found)]
+        return origin_by_run
+    other_runs = runs[~runs["run_id"].isin(origin_by_run)]
     for run in other_runs.to_dict("records"):
         settings = _flat_settings(run["config"])
         name = run["label"] or run["method"]  # Only a sweep's baselines have a label.
@@ -254,8 +263,8 @@ def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selectio
         # Otherwise, the result has a `selection` with the values that the run still uses, and a
         # `source` such as "the sweep main".
         if origin := _inherited.kept(inherited, name, settings):
-            found[run["run_id"]] = origin.selection, origin.source
-    return found
+            origin_by_run[run["run_id"]] = origin.selection, origin.source
+    return origin_by_run
 
 
 def _flat_settings(config_json: str) -> dict[str, Any]:

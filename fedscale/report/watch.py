@@ -145,31 +145,33 @@ def _run_tables(
     `runs` and `rounds` cover the whole sweep, and `evaluated` holds the rounds that have a `score`.
     """
     # The tables show the first three swept settings, because more would not fit a terminal.
-    keys = varying_keys(runs)[:3]
+    setting_keys = varying_keys(runs)[:3]
     score_heading = " or ".join(map(scores.title, scores.primary_metrics(runs)))
     curves = evaluated.groupby("run_id")["score"].agg(list)
     last_rounds = rounds.groupby("run_id")["round"].max()
     tables: list[RenderableType] = []
-    for title, chosen in runs_by_title.items():
-        if len(chosen) == 0:
+    for title, shown_runs in runs_by_title.items():
+        if len(shown_runs) == 0:
             continue
-        more = f" ({len(chosen) - MAX_ROWS} more)" if len(chosen) > MAX_ROWS else ""
-        headings = ["run", *keys, "round", score_heading, "curve"]
+        more = f" ({len(shown_runs) - MAX_ROWS} more)" if len(shown_runs) > MAX_ROWS else ""
+        headings = ["run", *setting_keys, "round", score_heading, "curve"]
         # The caption notes if the runs use only a subset of their dataset.
-        table = Table(*headings, title=title + more, caption=Text(_subsets.caption(chosen)))
-        for _, run in chosen.head(MAX_ROWS).iterrows():
+        table = Table(*headings, title=title + more, caption=Text(_subsets.caption(shown_runs)))
+        for _, run in shown_runs.head(MAX_ROWS).iterrows():
             curve = curves.get(run["run_id"], [])  # The run's score at each evaluation
             last_round = last_rounds.get(run["run_id"], 0)
             total_rounds = run["steps"]
             # `measures.score` finds the run's metric in its settings. The metric decides on the
             # format, such as 81.2 for an accuracy and 0.812 for R².
-            latest = scores.format_score(measures.score(dict(run)), curve[-1]) if curve else "–"
+            latest_score = (
+                scores.format_score(measures.score(dict(run)), curve[-1]) if curve else "–"
+            )
             add_row(
                 table,
                 run["run_id"],
-                *(format_cell(run[key]) for key in keys),
+                *(format_cell(run[key]) for key in setting_keys),
                 f"{last_round}/{total_rounds}",
-                latest,
+                latest_score,
                 sparkline(curve),
             )
         tables.append(table)
@@ -198,10 +200,11 @@ def _best_runs(
         suffix = ""
     # From here on, the column `score` holds the merit, by which the runs are only sorted.
     completed = runs.assign(score=runs["run_id"].map(merits))[runs["status"] == "completed"]
-    metrics = scores.primary_metrics(runs)  # Each task has one, such as accuracy or perplexity.
+    # Each task has one primary metric, such as accuracy or perplexity.
+    primary_metrics = scores.primary_metrics(runs)
     best = {}
-    for metric in metrics:
-        title = "best" if len(metrics) == 1 else f"best {metric.title}"
+    for metric in primary_metrics:
+        title = "best" if len(primary_metrics) == 1 else f"best {metric.title}"
         of_task = completed[scores.metric_names(completed) == metric.name]
         best[title + suffix] = of_task.nlargest(MAX_ROWS, "score")
     return best

@@ -89,7 +89,7 @@ def test_every_format_has_the_mark_and_its_footnote(tmp_path):
     shown = layout.render(table)
     assert [*map(str, shown.columns[0].cells)] == ["Mine ᵃ", "fedavg", "fedprox"]
     assert str(shown.caption).endswith(f"\nCompared with fedavg: ᵃ {note}.")
-    page = html_report._comparison(table, "s")
+    page = html_report._comparison_table(table, "s")
     assert page["rows"][0][0]["text"] == "Mine ᵃ" and note in page["caption"]
     build.save_table(tmp_path, "s", table, shown)
     row = pd.read_csv(tmp_path / "figures/s.csv").iloc[0]

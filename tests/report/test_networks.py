@@ -57,8 +57,10 @@ def test_markers_show_optimizers(place):
     c = config("ssdfl", rounds=0, case="mild", **{"graph.connect": "resample", "local.lr": 0.01})
     kinds = {kind for kind, _, _ in formation.describe_optimizers(c)}
     shown = {text.get_text() for text in figure.axes[0].get_legend().get_texts()}
-    assert {networks._KINDS[kind] for kind in kinds} <= shown
-    assert not ({networks._KINDS[kind] for kind in {"sgd", "prox", "momentum"} - kinds} & shown)
+    assert {networks._OPTIMIZER_LABELS[kind] for kind in kinds} <= shown
+    assert not (
+        {networks._OPTIMIZER_LABELS[kind] for kind in {"sgd", "prox", "momentum"} - kinds} & shown
+    )
     assert len(runs) == 5
 
 

@@ -11,7 +11,7 @@ from analysis.published import resolve_command
 from fedscale.cli import cli
 from fedscale.records import _inherited, store, tuning
 from fedscale.report import _objective
-from fedscale.report._export.comparison import _appendix_files
+from fedscale.report._export._paper_files import _appendix_files
 from fedscale.sweep import _starting_values
 from fedscale.sweep.options import run_command
 from fedscale.sweep.plan import Plan

@@ -106,21 +106,21 @@ def about_evaluation(
 def about_settings(grid: Arrangement) -> Iterator[str]:
     """Yield the sentences on settings that were tuned, were changed, or differ between runs."""
     runs = grid.runs
-    tuned = [run.selection is not None for run in runs]
-    if any(tuned):
-        subject = "Hyperparameters" if all(tuned) else "Some rows' hyperparameters"
+    is_tuned = [run.selection is not None for run in runs]
+    if any(is_tuned):
+        subject = "Hyperparameters" if all(is_tuned) else "Some rows' hyperparameters"
         yield f"{subject} were tuned on validation data."
         yield from inheritance_note(runs)  # It names the source of values tuned elsewhere.
-    if changed := _overridden_keys(runs, [*grid.row_keys, *grid.column_keys]):
-        yield markup.plain(f"Changed from the benchmark: {', '.join(changed)}.")
+    if changed_keys := _overridden_keys(runs, [*grid.row_keys, *grid.column_keys]):
+        yield markup.plain(f"Changed from the benchmark: {', '.join(changed_keys)}.")
     # These are settings of the experiment, such as `rounds`, that differ without being shown.
-    if unequal := grid.unequal_conditions():
-        more = " and other settings" if len(unequal) > 4 else ""
-        yield markup.plain(f"The compared runs differ in {', '.join(unequal[:4])}{more}.")
+    if unequal_keys := grid.unequal_conditions():
+        more = " and other settings" if len(unequal_keys) > 4 else ""
+        yield markup.plain(f"The compared runs differ in {', '.join(unequal_keys[:4])}{more}.")
 
 
-def _overridden_keys(runs: Sequence[Run], shown: Sequence[str]) -> list[str]:
-    """Return the untuned settings, other than `shown`, in which runs deviate from a benchmark."""
+def _overridden_keys(runs: Sequence[Run], shown_keys: Sequence[str]) -> list[str]:
+    """Return the untuned settings, besides `shown_keys`, in which runs depart from a benchmark."""
     # A run on a benchmark has the setting "overridden", a text with the keys in which it departs
     # from the benchmark, such as "local.lr rounds". `selection.chosen` has the tuned keys.
     changed = {
@@ -129,7 +129,7 @@ def _overridden_keys(runs: Sequence[Run], shown: Sequence[str]) -> list[str]:
         for key in run.settings.get("overridden", "").split()
         if not (run.selection and key in run.selection.chosen)
     }
-    return sorted(changed - {*shown})
+    return sorted(changed - {*shown_keys})
 
 
 def about_stored_results(grid: Arrangement) -> Iterator[str]:

@@ -40,10 +40,10 @@ def divide(loaded: Sweeps, wanted: Sequence[object]) -> Sweeps:
             f"others have no test scores of their own; remove {CLIENT} and use --columns "
             "data.test_client"
         )
-    all_rows = _load(loaded)
-    names_in_rounds = _per_client_columns(loaded.rounds, all_rows)
-    clients = _select(all_rows[CLIENT], [*map(str, wanted)])
-    by_client = _metrics_by_client(all_rows, clients, names_in_rounds)
+    client_rows = _load(loaded)
+    names_in_rounds = _per_client_columns(loaded.rounds, client_rows)
+    client_names = _select(client_rows[CLIENT], [*map(str, wanted)])
+    by_client = _metrics_by_client(client_rows, client_names, names_in_rounds)
     runs = [
         replace(run, settings={**run.settings, CLIENT: client})
         for run in loaded.runs
@@ -54,12 +54,12 @@ def divide(loaded: Sweeps, wanted: Sequence[object]) -> Sweeps:
 
 
 def _metrics_by_client(
-    all_rows: pd.DataFrame, clients: Sequence[str], names_in_rounds: dict[str, str]
+    client_rows: pd.DataFrame, client_names: Sequence[str], names_in_rounds: dict[str, str]
 ) -> dict[str, pd.DataFrame]:
     """Return the metrics of each client, and their mean, as tables indexed by run ID and round."""
-    selected_rows = all_rows[all_rows[CLIENT].isin(clients)]
-    rows_of = {client: selected_rows[selected_rows[CLIENT] == client] for client in clients}
-    if len(clients) > 1:
+    selected_rows = client_rows[client_rows[CLIENT].isin(client_names)]
+    rows_of = {client: selected_rows[selected_rows[CLIENT] == client] for client in client_names}
+    if len(client_names) > 1:
         rows_of[MEAN] = selected_rows
     by_client = {}
     for client, rows in rows_of.items():
@@ -69,37 +69,37 @@ def _metrics_by_client(
     return by_client
 
 
-def _load(loaded: Sweeps) -> pd.DataFrame:
+def _load(sweeps: Sweeps) -> pd.DataFrame:
     """Return the completed runs' `clients` table, which has one row per run, round and client.
 
     Its column `client` holds each client's name, or its number as text if it has no name.
     """
     sweep_of_run = {
-        run.row["run_id"]: run.settings["sweep"] for run in loaded.runs if run.is_completed
+        run.row["run_id"]: run.settings["sweep"] for run in sweeps.runs if run.is_completed
     }
-    parts = []
+    tables = []
     for sweep in dict.fromkeys(sweep_of_run.values()):
-        folder = store.join(loaded.results, sweep)
+        folder = store.join(sweeps.results, sweep)
         # A sweep with `--baselines stored` also shows the results that come with its benchmark.
         rows = _baselines.append_stored(folder, loading.load(folder, "clients"))
         rows[CLIENT] = rows["client_name"].astype(object).fillna(rows[CLIENT].astype(str))
         # A run that several sweeps share is taken from only one of them.
         belongs_to_sweep = rows["run_id"].map(sweep_of_run) == sweep
-        parts.append(rows[belongs_to_sweep].dropna(axis=1, how="all"))
-    table = pd.concat(parts, ignore_index=True)
+        tables.append(rows[belongs_to_sweep].dropna(axis=1, how="all"))
+    table = pd.concat(tables, ignore_index=True)
     if table.empty:
         raise ConfigError(f"{CLIENT}: these runs evaluated no clients; remove this key")
     return table
 
 
-def _per_client_columns(rounds: pd.DataFrame, clients: pd.DataFrame) -> dict[str, str]:
-    """Map each metric in the table `clients` to the name of its column in the table `rounds`.
+def _per_client_columns(rounds: pd.DataFrame, client_rows: pd.DataFrame) -> dict[str, str]:
+    """Map each metric in `client_rows` to the name of its column in the table `rounds`.
 
     `rounds` has one row per run and round, which summarizes the clients. For example, the result
     maps "accuracy" to "accuracy_mean".
     """
     columns = {}
-    for name in map(str, clients.select_dtypes(float)):
+    for name in map(str, client_rows.select_dtypes(float)):
         if f"{name}_mean" in rounds:
             columns[name] = f"{name}_mean"
         elif name in rounds and "." not in name:  # Dotted columns are settings.

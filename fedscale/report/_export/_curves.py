@@ -36,31 +36,37 @@ def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:
     """
     quantity = panel.quantity
     rounds = data.grid.sweeps.rounds
-    # `overall` has the x and y of each record in `rounds` in which both were measured.
-    overall = pd.DataFrame({"x": _progress(data), "y": values.by_round(quantity, rounds)}).dropna()
-    # `heading` chooses a unit, such as MB. It returns the number by which to divide the values,
-    # and an axis title that names the unit. All curves of the panel use these units.
-    y_unit, y_title = data.summary.heading(quantity, [overall["y"].max()])
-    x_unit, x_title = _progress_heading(data, overall["x"])
+    # There is one point for each record in `rounds` in which both x and y were measured.
+    overall_points = pd.DataFrame(
+        {"x": _progress(data), "y": values.by_round(quantity, rounds)}
+    ).dropna()
+    # `heading` chooses a unit, such as MB, which all curves of the panel share.
+    y_divisor, y_title = data.summary.heading(quantity, [overall_points["y"].max()])
+    x_divisor, x_title = _progress_heading(data, overall_points["x"])
 
     handles: dict[Position, Artist] = {}
-    plotted = overall
+    points = overall_points
     for row, column in data.panel_samples(panel):
         runs = data.grid.cells[row, column]  # A cell has one run per seed.
         # In a table of results by client, a curve shows the values of its cell's client instead
         # of the overall ones. In any other table, `client` is None.
         client = runs[0].client
         if client is not None:
-            plotted = overall.assign(y=_client_values(data, quantity, client))
+            points = overall_points.assign(y=_client_values(data, quantity, client))
         completed_ids = [run.id for run in runs if run.is_completed]
-        mean, std = _over_seeds(plotted, rounds, completed_ids)
+        mean, std = _over_seeds(points, rounds, completed_ids)
         if len(mean):
             handles[row] = _draw_curve(
-                data, axes, line=row, x=mean["x"] / x_unit, y=mean["y"] / y_unit, std=std / y_unit
+                data,
+                axes,
+                line=row,
+                x=mean["x"] / x_divisor,
+                y=mean["y"] / y_divisor,
+                std=std / y_divisor,
             )
 
     # If the curves show different clients, the last client's values decide the y scale.
-    _scale_axes(data, axes, quantity, plotted["y"])
+    _scale_axes(data, axes, quantity, points["y"])
     axes.set(xlabel=markup.to_plot(x_title), ylabel=wrapped(y_title))
     return handles
 
@@ -69,16 +75,16 @@ def _progress(data: FigureData) -> pd.Series:
     """Return the x coordinate of each per-round record: its round or a running total."""
     if data.x == ROUND:
         return data.grid.sweeps.rounds["round"]
-    total = values.parse(data.x, data.grid.sweeps.rounds)  # This looks up a quantity by its name.
-    return values.by_round(total, data.grid.sweeps.rounds)
+    running_total = values.parse(data.x, data.grid.sweeps.rounds)
+    return values.by_round(running_total, data.grid.sweeps.rounds)
 
 
 def _progress_heading(data: FigureData, x: pd.Series) -> tuple[float, str]:
-    """Return the unit and the title of the curves' x axis, whose coordinates are `x`."""
+    """Return the divisor for the coordinates `x`, and the axis title that names their unit."""
     if data.x == ROUND:
         return 1.0, data.grid.titles.label(ROUND, default="Round")  # The user may have renamed it.
-    total = values.parse(data.x, data.grid.sweeps.rounds)
-    return data.summary.heading(total, [x.max()])
+    running_total = values.parse(data.x, data.grid.sweeps.rounds)
+    return data.summary.heading(running_total, [x.max()])
 
 
 def _client_values(data: FigureData, quantity: Value, client: str) -> pd.Series:

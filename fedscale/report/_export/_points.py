@@ -34,44 +34,46 @@ def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:
     """
     all_samples = data.panel_samples(panel)
     samples = {cell: sample for cell, sample in all_samples.items() if sample.by_seed}
-    unit, title = data.summary.heading(panel.quantity, [sample.mean for sample in samples.values()])
+    divisor, y_title = data.summary.heading(
+        panel.quantity, [sample.mean for sample in samples.values()]
+    )
     level_by_line, point_samples = _levels_and_points(data, samples)
 
     # The x coordinate of a number is the number itself, and that of a category is its index.
-    settings = dict.fromkeys(_x_setting(data, row, column) for row, column in point_samples)
-    is_numeric = all(type(setting) in (int, float) for setting in settings)
-    places = {
-        setting: float(setting if is_numeric else index) for index, setting in enumerate(settings)
+    x_settings = dict.fromkeys(_x_setting(data, row, column) for row, column in point_samples)
+    is_numeric = all(type(setting) in (int, float) for setting in x_settings)
+    x_by_setting = {
+        setting: float(setting if is_numeric else index) for index, setting in enumerate(x_settings)
     }
 
     handles: dict[Position, Artist] = {}
     for line in data.lines:
         if line in level_by_line:
-            level = level_by_line[line] / unit
+            level = level_by_line[line] / divisor
             color = data.style_of(line)["color"]
             handles[line] = axes.axhline(level, linewidth=1, color=color, linestyle="--")
-        by_setting = {
+        sample_by_setting = {
             _x_setting(data, row, column): sample
             for (row, column), sample in point_samples.items()
             if data.line_of(row) == line
         }
-        if by_setting:
+        if sample_by_setting:
             handles[line] = _error_bars(
                 data,
                 axes,
                 line,
-                x=[places[setting] for setting in by_setting],
-                mean=np.array([sample.mean for sample in by_setting.values()]) / unit,
-                std=np.array([sample.std for sample in by_setting.values()]) / unit,
+                x=[x_by_setting[setting] for setting in sample_by_setting],
+                mean=np.array([sample.mean for sample in sample_by_setting.values()]) / divisor,
+                std=np.array([sample.std for sample in sample_by_setting.values()]) / divisor,
                 is_numeric=is_numeric,
             )
 
     if is_numeric:
-        scales.set_x_scale(axes, list(places.items()))
+        scales.set_x_scale(axes, list(x_by_setting.items()))
     else:
-        _label_categories(data, axes, places)
+        _label_categories(data, axes, x_by_setting)
     x_title = data.grid.titles.of_key(data.x, heading=True)
-    axes.set(xlabel=markup.to_plot(x_title), ylabel=wrapped(title))
+    axes.set(xlabel=markup.to_plot(x_title), ylabel=wrapped(y_title))
     return handles
 
 
@@ -128,14 +130,14 @@ def _error_bars(
     return bars.lines[0]
 
 
-def _label_categories(data: FigureData, axes: Axes, places: Mapping[Any, float]) -> None:
+def _label_categories(data: FigureData, axes: Axes, x_by_setting: Mapping[Any, float]) -> None:
     """Write the name of each category at its place on the x axis."""
-    titles = [data.grid.titles.of_value(data.x, setting) for setting in places]
+    titles = [data.grid.titles.of_value(data.x, setting) for setting in x_by_setting]
     # The names share a width of 36 characters. Wrapping does not break long words, so the names
     # may need more. Beyond 48 characters they would overlap, and are rotated.
-    names = [wrapped(title, width=36 // len(places)) for title in titles]
-    axes.set_xticks(list(places.values()), names)
-    if max(map(drawn_length, names)) * len(places) > 48:
+    names = [wrapped(title, width=36 // len(x_by_setting)) for title in titles]
+    axes.set_xticks(list(x_by_setting.values()), names)
+    if max(map(drawn_length, names)) * len(x_by_setting) > 48:
         rotated_names = [wrapped(title, width=18) for title in titles]
         axes.set_xticklabels(rotated_names, rotation=35, ha="right", rotation_mode="anchor")
-    axes.set_xlim(-0.5, len(places) - 0.5)
+    axes.set_xlim(-0.5, len(x_by_setting) - 0.5)

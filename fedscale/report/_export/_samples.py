@@ -49,10 +49,10 @@ def cell_samples(
             curves=_learning_curves(quantity, rounds),
             worst_client_scores=_worst_client_scores(grid.sweeps, quantity, last),
         )
-        for position, runs in grid.cells.items():
+        for cell, runs in grid.cells.items():
             if runs[0].client == client:  # All runs of a cell belong to the same client.
-                samples[position] = _sample(quantity, runs, results)
-    return {position: samples[position] for position in grid.cells}
+                samples[cell] = _sample(quantity, runs, results)
+    return {cell: samples[cell] for cell in grid.cells}
 
 
 class _RunResults(NamedTuple):
@@ -71,7 +71,7 @@ def _learning_curves(quantity: Value, rounds: pd.DataFrame) -> dict[str, _rising
     return _rising.curves(rounds, rounds[quantity.column].astype(float))
 
 
-def _worst_client_scores(loaded: Sweeps, quantity: Value, last: int) -> dict[Hashable, float]:
+def _worst_client_scores(sweeps: Sweeps, quantity: Value, last: int) -> dict[Hashable, float]:
     """Return each run's lowest client score by run ID, or {} if these are not needed.
 
     `format_column` needs them for the confidence intervals of a sweep that used `--until`. A
@@ -82,34 +82,38 @@ def _worst_client_scores(loaded: Sweeps, quantity: Value, last: int) -> dict[Has
     their common denominator, N = 1000. That needs the scores of single clients instead of their
     mean, and the lowest score is one that the results record.
     """
-    if not loaded.is_adaptive:
+    if not sweeps.is_adaptive:
         return {}
-    rounds = loaded.rounds
+    rounds = sweeps.rounds
     for metric in scores.primary_metrics(rounds):
         # For the accuracy, these two names are "accuracy_mean" and "accuracy_min".
-        mean_name = metric.mean
-        min_name = f"{metric.name}_min"
-        if quantity.column == mean_name and min_name in rounds:
-            final_by_run = _finals.final_values(rounds, [min_name], last)
-            return final_by_run[min_name].to_dict()
+        mean_column = metric.mean
+        min_column = f"{metric.name}_min"
+        if quantity.column == mean_column and min_column in rounds:
+            final_by_run = _finals.final_values(rounds, [min_column], last)
+            return final_by_run[min_column].to_dict()
     return {}
 
 
 def _sample(quantity: Value, runs: Sequence[Run], results: _RunResults) -> Sample:
     """Return the sample of the cell that has the given runs."""
-    finals, curves, worst = results
-    run_ids = {run.row["seed"]: run.id for run in runs if run.is_completed}
+    finals, curves, worst_client_scores = results
+    run_id_by_seed = {run.row["seed"]: run.id for run in runs if run.is_completed}
     by_seed = {
         seed: finals[run_id]
-        for seed, run_id in run_ids.items()
+        for seed, run_id in run_id_by_seed.items()
         if math.isfinite(finals.get(run_id, math.nan))
     }
-    seed_curves = [curves[run_id] for run_id in run_ids.values() if run_id in curves]
+    seed_curves = [curves[run_id] for run_id in run_id_by_seed.values() if run_id in curves]
     return Sample(
         by_seed,
         missing=_why_missing(quantity, runs, num_values=len(by_seed)),
         rising=_rising.is_rising(seed_curves),
-        worst=[worst[run_id] for run_id in run_ids.values() if run_id in worst],
+        worst=[
+            worst_client_scores[run_id]
+            for run_id in run_id_by_seed.values()
+            if run_id in worst_client_scores
+        ],
     )
 
 

@@ -61,47 +61,46 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
         run_cells = _run_cells(runs, has_warnings_column)
         if is_tuned:
             # The seeds of a configuration share one search, so its first run stands for all.
-            search_cells, settings = _tuning_cells(runs[0], trial_seconds)
-            rows += _tuned_rows(name_cells, settings, [*search_cells, *run_cells], repeat)
+            search_cells, setting_cells = _tuning_cells(runs[0], trial_seconds)
+            rows += _tuned_rows(name_cells, setting_cells, [*search_cells, *run_cells], repeat)
         else:
             rows.append([*name_cells, *run_cells])
 
-    # The stubs are the headings of the leading columns, which name a row.
-    stubs = [grid.titles.of_key(key, heading=True) for key in keys]
-    headings = []
+    name_headings = [grid.titles.of_key(key, heading=True) for key in keys]
+    value_headings = []
     if is_tuned:
-        stubs.append("Tuned setting")
-        headings += ["Value", "Search range", "Trials", "Tuning time"]
-    headings += ["Seeds", "Time per run"]
+        name_headings.append("Tuned setting")
+        value_headings += ["Value", "Search range", "Trials", "Tuning time"]
+    value_headings += ["Seeds", "Time per run"]
     if has_warnings_column:
-        headings.append("Warnings")
+        value_headings.append("Warnings")
     return TextTable(
-        stubs=stubs,
-        headings=[(heading,) for heading in headings],  # Each heading has a single level.
+        stubs=name_headings,
+        headings=[(heading,) for heading in value_headings],  # Each heading has a single level.
         rows=[[Cell(text) for text in texts] for texts in rows],
         caption=" ".join(_caption(grid)),
         notes=list(_warning_notes(grid)),
     )
 
 
-def _trial_seconds(loaded: Sweeps) -> dict[str, float]:
+def _trial_seconds(sweeps: Sweeps) -> dict[str, float]:
     """Return the duration of every validation run that is still stored, by run ID."""
     seconds: dict[str, float] = {}
-    tuned_sweeps = {run.settings["sweep"] for run in loaded.runs if run.selection}
-    for name in tuned_sweeps:
+    tuned_sweeps = {run.settings["sweep"] for run in sweeps.runs if run.selection}
+    for sweep_name in tuned_sweeps:
         with suppress(store.StoreError):
             # The trials of the sweep NAME are stored in the folder NAME-validation.
-            trials = loading.load(store.join(loaded.results, name + VALIDATION), "runs")
+            trials = loading.load(store.join(sweeps.results, sweep_name + VALIDATION), "runs")
             timed = trials.dropna(subset="seconds")
             seconds.update(zip(timed["run_id"], timed["seconds"], strict=True))
     return seconds
 
 
 def _name_cells(
-    grid: Arrangement, keys: Sequence[str], values: Sequence[Any], runs: Sequence[Run]
+    grid: Arrangement, keys: Sequence[str], setting_values: Sequence[Any], runs: Sequence[Run]
 ) -> list[str]:
     """Return the title of a configuration's value for each key, with the method's citations."""
-    names = [*map(grid.titles.of_value, keys, values)]
+    names = [*map(grid.titles.of_value, keys, setting_values)]
     if "method" in keys:
         papers = sources(grid.sweeps, runs, ["method"])
         names[keys.index("method")] += "".join(markup.cite(paper.key) for paper in papers)
@@ -140,23 +139,23 @@ def _tuning_cells(run: Run, trial_seconds: dict[str, float]) -> tuple[list[str],
         The cells [number of trials, tuning time], and a list that has the cells [key, value, search
         range] for each tuned setting.
     """
-    no_settings = [["–", "–", "–"]]
+    dashes = [["–", "–", "–"]]
     selection = run.selection
     if selection is None:
-        return ["–", "–"], no_settings
+        return ["–", "–"], dashes
     times = [trial_seconds[run_id] for run_id in {*selection.trial_runs} if run_id in trial_seconds]
     num_trials = len(selection.best)  # `best` lists the best score after each trial.
     search_cells = [str(num_trials), _duration(sum(times)) if times else "–"]
-    settings = []
+    cells_by_setting = []
     for key, value in selection.chosen.items():
         mark = _EDGE if key in selection.at_edge else ""
         search_range = markup.plain(selection.ranges.get(key, "–"))
-        settings.append([markup.plain(key), _number(value) + mark, search_range])
-    return search_cells, settings or no_settings
+        cells_by_setting.append([markup.plain(key), _number(value) + mark, search_range])
+    return search_cells, cells_by_setting or dashes
 
 
 def _tuned_rows(
-    leading: list[str], settings: list[list[str]], trailing: list[str], repeat: bool
+    leading: list[str], cells_by_setting: list[list[str]], trailing: list[str], repeat: bool
 ) -> list[list[str]]:
     """Return one row per tuned setting, with its cells between the `leading` and `trailing` ones.
 
@@ -164,7 +163,7 @@ def _tuned_rows(
     them, unless `repeat` is set.
     """
     rows = []
-    for index, setting_cells in enumerate(settings):
+    for index, setting_cells in enumerate(cells_by_setting):
         if index == 0 or repeat:
             rows.append([*leading, *setting_cells, *trailing])
         else:

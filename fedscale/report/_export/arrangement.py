@@ -6,6 +6,13 @@ of the columns. With the row keys ["method"] and the column keys ["data.alpha"],
 
 A key is the name of a setting, or one of "method", "benchmark", "sweep", "case" (a named scenario
 of a sweep) and "client". A run's values of all these keys are in `run.settings`.
+
+`Arrangement` fills its cells in four steps:
+
+1. `_group_by_cell` puts each run into the cell that its settings determine.
+2. `_under_every_topology` repeats the runs without a graph in the column of each topology.
+3. `_sorted` orders the rows and the columns.
+4. `_one_per_seed` drops duplicate runs, and rejects a cell with several configurations.
 """
 
 from __future__ import annotations
@@ -71,12 +78,7 @@ class Arrangement:
             loaded.check_key(key)  # This raises a ConfigError if no run has the key.
             if keys.count(key) > 1:
                 raise ConfigError(f"{key}: it is listed twice in the rows and columns; remove one")
-        grouped: _Cells = {}
-        for run in loaded.runs:
-            row = self._position(run, row_keys)
-            column = self._position(run, column_keys)
-            grouped.setdefault((row, column), []).append(run)
-        grouped = self._under_every_topology(grouped)
+        grouped = self._under_every_topology(self._group_by_cell())
         self.rows = self._sorted({row for row, _ in grouped}, row_keys)
         self.columns = self._sorted({column for _, column in grouped}, column_keys)
         self.cells = {
@@ -112,6 +114,15 @@ class Arrangement:
             row_keys = ["method"]
         whole = replace(self.sweeps, runs=runs)
         return Arrangement(whole, row_keys, column_keys, self._order, self._distinct)
+
+    def _group_by_cell(self) -> _Cells:
+        """Return the runs by the row and the column that their own settings determine."""
+        grouped: _Cells = {}
+        for run in self.sweeps.runs:
+            row = self._position(run, self.row_keys)
+            column = self._position(run, self.column_keys)
+            grouped.setdefault((row, column), []).append(run)
+        return grouped
 
     @staticmethod
     def _position(run: Run, keys: Sequence[str]) -> Position:
@@ -173,9 +184,10 @@ class Arrangement:
             name = value.removesuffix(STORED) if key == "method" else value
             order: Sequence[Any] = self._order.get(key) or default_orders.get(key) or ()
             # `matches` also accepts the user's spelling of a value, such as "1e-2" for 0.01.
-            places = (index for index, word in enumerate(order) if matches(name, word))
-            place = next(places, len(order))  # Unlisted values follow the listed ones.
-            return place, _natural_rank(value)
+            matching_indices = (index for index, word in enumerate(order) if matches(name, word))
+            # Unlisted values follow the listed ones.
+            index_in_order = next(matching_indices, len(order))
+            return index_in_order, _natural_rank(value)
 
         return sorted(positions, key=lambda position: [*map(rank, keys, position)])
 
@@ -186,15 +198,15 @@ class Arrangement:
         """
         return sweeps.differing_keys(runs, also=self._distinct)
 
-    def _one_per_seed(self, runs: list[Run], cell: Position) -> list[Run]:
+    def _one_per_seed(self, runs: list[Run], cell_values: Position) -> list[Run]:
         """Return one run per seed; raise ConfigError if a cell has several configurations.
 
-        `cell` holds the values of the row keys, followed by those of the column keys.
+        `cell_values` holds the values of the row keys, followed by those of the column keys.
         """
         # Several sweeps may hold the same run, or runs with the same configuration and seed.
         unique_runs = list(_one_per_value(runs, "run_id").values())
         if differing := self._differing_keys(unique_runs):
-            settings = zip([*self.row_keys, *self.column_keys], cell, strict=True)
+            settings = zip([*self.row_keys, *self.column_keys], cell_values, strict=True)
             name = ", ".join(f"{key}={value}" for key, value in settings if value is not None)
             raise ConfigError(f"{name or 'the table'}: {_ambiguity(unique_runs, differing)}")
         by_seed = _one_per_value(unique_runs, "seed")
@@ -207,18 +219,22 @@ class Arrangement:
         """
         if {"case", "benchmark", "sweep"} & {*self.row_keys}:  # Such rows are meant to differ.
             return []
-        found = []
+        unequal_keys = []
         for column in self.columns:
             # A cell has a single configuration, so its first run represents it.
-            runs = [cell[0] for (_, other), cell in self.cells.items() if other == column]
+            runs = [
+                cell_runs[0]
+                for (_, cell_column), cell_runs in self.cells.items()
+                if cell_column == column
+            ]
             for key in self._differing_keys(runs):
                 if not _is_condition(key) or self._is_meant_to_differ(key, runs):
                     continue
                 # A key also counts as differing if some runs merely lack it, which is harmless.
                 values = {run.settings[key] for run in runs if key in run.settings}
                 if len(values) > 1:
-                    found.append(key)
-        return list(dict.fromkeys(found))
+                    unequal_keys.append(key)
+        return list(dict.fromkeys(unequal_keys))
 
     def _is_meant_to_differ(self, key: str, runs: Sequence[Run]) -> bool:
         """Return whether the rows or hyperparameter tuning explain why the runs differ in `key`."""

@@ -91,7 +91,8 @@ def format_column(
         comparisons: The number of differences in the table, which share the error rate.
         is_adaptive: Whether `--until` chose the number of seeds, which widens the intervals.
     """
-    means = {row: sample.mean / style.unit for row, sample in samples.items() if sample.by_seed}
+    divisor = style.unit
+    means = {row: sample.mean / divisor for row, sample in samples.items() if sample.by_seed}
     number_format = (
         _number_format([*means.values()]) if style.decimals is None else f".{style.decimals}f"
     )
@@ -101,7 +102,7 @@ def format_column(
         for row, mean in means.items()
         if not samples[row].missing
     }
-    best = _bold_value(list(rounded_means.values()), style, num_rows=len(samples))
+    bold_value = _bold_value(list(rounded_means.values()), style, num_rows=len(samples))
     baseline_sample = None if baseline is None else samples.get(baseline)
     cells = {}
     for row, sample in samples.items():
@@ -109,12 +110,12 @@ def format_column(
             cells[row] = Cell(sample.missing or "–")
             continue
         text = format(means[row], number_format) + _spread_text(sample, style, number_format)
-        difference = ""
+        difference_text = ""
         if baseline_sample and row != baseline:
             mean, margin = _difference(sample, baseline_sample, style, comparisons, is_adaptive)
-            difference = _difference_text(mean / style.unit, margin / style.unit, number_format)
-        suffix = _suffix(sample, seeds, note=difference or sample.note)
-        is_best = best is not None and rounded_means.get(row) == best
+            difference_text = _difference_text(mean / divisor, margin / divisor, number_format)
+        suffix = _suffix(sample, seeds, note=difference_text or sample.note)
+        is_best = bold_value is not None and rounded_means.get(row) == bold_value
         cells[row] = Cell(text, bold=is_best, suffix=suffix)
     return cells
 
@@ -170,26 +171,28 @@ def _difference(
 ) -> tuple[float, float]:
     """Return the mean paired difference and half of its 95 % interval; either may be NaN."""
     # `score_resolution` below needs accuracies as fractions, so percentages are converted back.
-    ours = pd.Series(sample.by_seed, dtype=float) / style.factor
-    theirs = pd.Series(baseline.by_seed, dtype=float) / style.factor
-    by_seed = differences.paired(ours, theirs).dropna()  # ours − theirs, for the seeds of both
-    if len(by_seed) < differences.MIN_SEEDS:
+    scores = pd.Series(sample.by_seed, dtype=float) / style.factor
+    baseline_scores = pd.Series(baseline.by_seed, dtype=float) / style.factor
+    seed_differences = differences.paired(scores, baseline_scores).dropna()
+    if len(seed_differences) < differences.MIN_SEEDS:
         return math.nan, math.nan
     if not is_adaptive:
-        margin = differences.half_width(by_seed, comparisons)
+        margin = differences.half_width(seed_differences, comparisons)
     elif sample.missing:  # `--until` gives no interval if a seed diverged.
         margin = math.nan
     else:
         # The resolution is the change in accuracy from one test sample, which is inferred from the
         # observed accuracies. It is a lower bound on the standard deviation of the differences,
         # which could otherwise be 0 by chance.
-        worst = pd.Series([*sample.worst, *baseline.worst], dtype=float)
-        resolution = sequential.score_resolution(ours, theirs, worst)
+        worst_client_scores = pd.Series([*sample.worst, *baseline.worst], dtype=float)
+        resolution = sequential.score_resolution(scores, baseline_scores, worst_client_scores)
         # `judge` computes the interval and decides whether more seeds are needed. Its argument
         # `within` affects only that decision, which is not used here.
-        verdict = sequential.judge([*by_seed], within=0, count=comparisons, resolution=resolution)
+        verdict = sequential.judge(
+            [*seed_differences], within=0, count=comparisons, resolution=resolution
+        )
         margin = verdict.half_width
-    return style.factor * by_seed.mean(), style.factor * margin
+    return style.factor * seed_differences.mean(), style.factor * margin
 
 
 def _difference_text(mean: float, margin: float, number_format: str) -> str:

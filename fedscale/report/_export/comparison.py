@@ -8,38 +8,24 @@ baselines are results that come with a benchmark and were not trained in this sw
 
 from __future__ import annotations
 
-import io
 import os
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pandas as pd
-from matplotlib import rc_context
 from matplotlib.figure import Figure
 
 from fedscale.config import ConfigError
-from fedscale.records import files
-from fedscale.report import _latex, canvas, scores, tables
-from fedscale.report._export import _clients, appendix, citations, markup, sweeps, typesetting
+from fedscale.report import _latex, scores, tables
+from fedscale.report._export import _clients, sweeps, typesetting
 from fedscale.report._export import values as quantities
-from fedscale.report._export._caption import with_stored_remarks
+from fedscale.report._export._paper_files import FOLDER as FOLDER  # a released name
+from fedscale.report._export._paper_files import render_figure, write_paper_files
 from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.figure import Plot
 from fedscale.report._export.summary import Summary
 from fedscale.report.escaping import csv_text
-
-FOLDER = "paper"
-_BIBLIOGRAPHY = "references"
-_KEEP_BYTES = "surrogateescape"
-"""The error handler that preserves a user's BibTeX entries in any encoding."""
-_DOCUMENT = r"""\documentclass[twocolumn]{article}
-\usepackage[margin=0.75in]{geometry}
-\usepackage{amsmath,amssymb,booktabs,graphicx}
-\begin{document}
-%s
-\end{document}
-"""
 
 
 def compare(
@@ -86,34 +72,36 @@ def compare(
     if not row_keys:
         raise ConfigError("rows: the table has no rows; name at least one key, such as method")
     # Unlike the other keys, "client" is applied after loading: it divides each run into clients.
-    by_client = sweeps.CLIENT in (*row_keys, *column_keys)
-    if sweeps.CLIENT in wanted_values and not by_client:
+    is_by_client = sweeps.CLIENT in (*row_keys, *column_keys)
+    if sweeps.CLIENT in wanted_values and not is_by_client:
         raise ConfigError("where client: the table shows whole runs; add client to its columns")
-    clients = wanted_values.pop(sweeps.CLIENT, [])
+    wanted_clients = wanted_values.pop(sweeps.CLIENT, [])
     with tables.summary_options(last, target):  # This validates both.
         loaded = sweeps.load(os.fspath(results), _items(sweep), wanted_values)
-    if by_client:
+    if is_by_client:
         if last > 1 and any(run.is_stored for run in loaded.runs):
             raise ConfigError(
                 f"last={last}: stored baselines have only the clients' final scores; use last=1"
             )
-        loaded = _clients.divide(loaded, clients)
+        loaded = _clients.divide(loaded, wanted_clients)
     # The runs of a cell must agree in their evaluation interval only where it affects the result:
     # in means over several evaluations, and in costs to a target.
-    must_agree = ["eval_every"] if last != 1 or target is not None else []
-    grid = Arrangement(loaded, row_keys, column_keys, order=wanted_values, distinct=must_agree)
-    shown = _shown_quantities(values, loaded, has_target=target is not None, by_client=by_client)
+    keys_that_must_agree = ["eval_every"] if last != 1 or target is not None else []
+    grid = Arrangement(
+        loaded, row_keys, column_keys, order=wanted_values, distinct=keys_that_must_agree
+    )
+    shown = _shown_quantities(values, loaded, has_target=target is not None, by_client=is_by_client)
     return Comparison(Summary(grid, shown, last=last, target=target, versus=versus))
 
 
 def _shown_quantities(
-    values: str | Sequence[str], loaded: sweeps.Sweeps, has_target: bool, by_client: bool
+    requested: str | Sequence[str], loaded: sweeps.Sweeps, has_target: bool, by_client: bool
 ) -> list[quantities.Value]:
     """Return the distinct quantities of the table, given the argument `values` of `compare`."""
-    names = _items(values) or _default_values(loaded)
-    requested = {name.partition(":")[0] for name in names}  # Without any ":min" or ":max"
+    names = _items(requested) or _default_values(loaded)
+    requested_names = {name.partition(":")[0] for name in names}  # Without any ":min" or ":max"
     # A target adds both the rounds and the bytes to reach it, unless the user has named either.
-    if has_target and requested.isdisjoint(quantities.TO_TARGET):
+    if has_target and requested_names.isdisjoint(quantities.TO_TARGET):
         names.extend(quantities.TO_TARGET)
     shown = [quantities.parse(name, loaded.rounds, loaded.objectives) for name in names]
     if by_client:
@@ -213,65 +201,21 @@ class Comparison:
             x: As in `figure`.
             width: As in `figure`.
         """
-        grid = self._grid
-        results = grid.sweeps.results
-        name = _checked(name or "-".join(grid.sweeps.names)[:80])
-        contents = {
+        name = _checked(name or "-".join(self._grid.sweeps.names)[:80])
+        table_files = {
             f"{name}.tex": typesetting.latex(self._table, name),
             f"{name}.md": self.to_markdown(),
             f"{name}.csv": csv_text(self._summary.flat_frame()),
         }
-        figures: dict[str, bytes] = {}
+        figure_files: dict[str, bytes] = {}
         try:
-            figures = _figure_files(self._plot(panels, x, width), name)
+            figure_files = render_figure(self._plot(panels, x, width), name)
         except ConfigError as error:
             # Only a figure that the user has asked for is worth an error.
             if panels or x or width:
                 raise
             print(f"no figure: {error}")
-        contents |= _appendix_files(grid.without_clients(), name)
-        cited = _cited_sources(grid)
-        if cited:
-            contents[f"{_BIBLIOGRAPHY}.bib"] = _extended_bibliography(results, cited)
-        contents[f"{name}_preview.tex"] = _preview_document(
-            name, has_figure=bool(figures), has_bibliography=bool(cited)
-        )
-        encoded = {path: text.encode(errors=_KEEP_BYTES) for path, text in contents.items()}
-        return _write_files(results, name, encoded | figures)
-
-
-def _cited_sources(grid: Arrangement) -> list[citations.Source]:
-    """Return the papers behind the runs' settings, and fedscale if it supplied stored baselines."""
-    cited = appendix.sources(grid.sweeps, grid.runs, citations.BY_SETTING)
-    if any(run.is_stored for run in grid.runs):
-        cited.append(citations.SOFTWARE)
-    return cited
-
-
-def _preview_document(name: str, has_figure: bool, has_bibliography: bool) -> str:
-    """Return a LaTeX document that includes the table, figure, appendix and bibliography."""
-    parts = [name, f"{name}_figure"] if has_figure else [name]
-    lines = [f"\\input{{{part}.tex}}" for part in (*parts, f"{name}_appendix")]
-    if has_bibliography:
-        lines += [r"\bibliographystyle{abbrv}", f"\\bibliography{{{_BIBLIOGRAPHY}}}"]
-    return _DOCUMENT % "\n".join(lines)
-
-
-def _write_files(results: files.Place, name: str, contents: Mapping[str, bytes]) -> list[str]:
-    """Warn of text that pdfLaTeX cannot typeset, write the files and return their paths."""
-    latex_sources = [
-        data.decode(errors=_KEEP_BYTES) for path, data in contents.items() if path.endswith(".tex")
-    ]
-    _latex.warn_of_problems(f"{FOLDER}/{name}", latex_sources)
-    return [
-        files.write_bytes(results, f"{FOLDER}/{path}", contents[path]) for path in sorted(contents)
-    ]
-
-
-def _extended_bibliography(results: files.Place, cited: Sequence[citations.Source]) -> str:
-    """Return the folder's BibTeX file, which may hold the user's entries, with `cited` added."""
-    existing = files.read_bytes(results, f"{FOLDER}/{_BIBLIOGRAPHY}.bib") or b""
-    return citations.bibtex([source.key for source in cited], existing.decode(errors=_KEEP_BYTES))
+        return write_paper_files(self._grid, name, table_files, figure_files)
 
 
 def _checked(name: str) -> str:
@@ -281,40 +225,3 @@ def _checked(name: str) -> str:
             f"name {name}: LaTeX cannot use this name; use only letters, digits, '_', '.' and '-'"
         )
     return name
-
-
-def _figure_files(plot: Plot, name: str) -> dict[str, bytes]:
-    """Return the figure as PDF and PNG, and the LaTeX float that includes it, by file name."""
-    figure = plot.draw()
-    contents = {}
-    # The metadata omit dates and software versions, so that equal results give identical files.
-    for form, metadata in (("pdf", canvas._PRINT), ("png", canvas._IMAGES["png"])):
-        sink = io.BytesIO()
-        with rc_context({"pdf.fonttype": 42}):  # Publishers refuse Type 3 fonts.
-            figure.savefig(sink, format=form, metadata=metadata, dpi=200)
-        contents[f"{name}_figure.{form}"] = sink.getvalue()
-    environment = "figure*" if plot.is_wide else "figure"
-    # The figure may shrink to fit the line, but is never enlarged.
-    natural_width = f"{figure.get_figwidth():g}in"
-    width = f"\\ifdim\\linewidth<{natural_width}\\linewidth\\else{natural_width}\\fi"
-    contents[f"{name}_figure.tex"] = (
-        f"% \\usepackage{{graphicx}}\n\\begin{{{environment}}}[tp]\n  \\centering\n"
-        f"  \\includegraphics[width={width}]{{{name}_figure.pdf}}\n"
-        f"  \\caption{{{markup.to_latex(plot.caption())}}}\n  \\label{{fig:{name}}}\n"
-        f"\\end{{{environment}}}\n"
-    ).encode()
-    return contents
-
-
-def _appendix_files(grid: Arrangement, name: str) -> dict[str, str]:
-    """Return the appendix table as LaTeX, Markdown and CSV, by file name."""
-    table = appendix.table(grid)
-    repeated = appendix.table(grid, repeat=True)  # In CSV, every row names its configuration.
-    texts = [[markup.to_text(cell.text) for cell in row] for row in repeated.rows]
-    headings = [markup.to_text(heading) for heading in repeated.flat_headings]
-    flat_table = pd.DataFrame(texts, columns=headings)
-    return {
-        f"{name}_appendix.tex": typesetting.latex(table, f"{name}_appendix"),
-        f"{name}_appendix.md": typesetting.markdown(table),
-        f"{name}_appendix.csv": csv_text(with_stored_remarks(flat_table, grid)),
-    }

@@ -68,21 +68,23 @@ class Plot:
     def draw(self) -> Figure:
         """Return the figure. Raise ConfigError if it is empty or too large for a page."""
         width = PAGE if self.is_wide else COLUMN
-        across = self._panels_across()
-        down = math.ceil(len(self.panels) / across)
+        panels_per_row = self._panels_across()
+        panel_rows = math.ceil(len(self.panels) / panels_per_row)
         # A label beside the y axis has room for fewer characters than one in the legend.
         max_characters = 24 if self.x == ROWS else 45
         labels = [self._label(line, max_characters) for line in self.data.lines]
 
         # The figure's height is that of the panels plus that of the legend below them.
-        text_lines = max(label.count("\n") + 1 for label in labels)  # of the tallest label
-        panel_height = _dots_height(text_lines * len(labels)) if self.x == ROWS else _PANEL_HEIGHT
-        height = down * panel_height
+        tallest_label_lines = max(label.count("\n") + 1 for label in labels)
+        panel_height = (
+            _dots_height(tallest_label_lines * len(labels)) if self.x == ROWS else _PANEL_HEIGHT
+        )
+        height = panel_rows * panel_height
         has_legend = self.x != ROWS and bool(self.data.line_keys)
         legend_columns = _legend_columns(labels, width)
         if has_legend:
             legend_rows = math.ceil(len(labels) / legend_columns)
-            height += _LINE_HEIGHT * text_lines * legend_rows
+            height += _LINE_HEIGHT * tallest_label_lines * legend_rows
         has_too_many_lines = has_legend and len(labels) > len(COLORS_AND_STYLES)
         if not self.panels or height > MAX_HEIGHT or has_too_many_lines:
             raise ConfigError(
@@ -92,7 +94,7 @@ class Plot:
 
         canvas._show_in_notebooks()  # This lets a notebook display figures without pyplot.
         figure = Figure(figsize=(width, height), layout="constrained")
-        handles = self._draw_panels(figure, down, across, labels)
+        handles = self._draw_panels(figure, panel_rows, panels_per_row, labels)
         if has_legend:
             named = zip(self.data.lines, labels, strict=True)
             entries = [(handles[line], label) for line, label in named if line in handles]
@@ -116,14 +118,14 @@ class Plot:
         return "\n".join(wrapped(term, max_characters) for term in terms)
 
     def _draw_panels(
-        self, figure: Figure, down: int, across: int, labels: Sequence[str]
+        self, figure: Figure, panel_rows: int, panels_per_row: int, labels: Sequence[str]
     ) -> dict[Position, Artist]:
         """Add all panels to the figure, and return the legend handle of each line that is drawn."""
         handles: dict[Position, Artist] = {}
         for index, panel in enumerate(self.panels):
-            axes = figure.add_subplot(down, across, index + 1)
+            axes = figure.add_subplot(panel_rows, panels_per_row, index + 1)
             if self.x == ROWS:
-                is_leftmost = index % across == 0
+                is_leftmost = index % panels_per_row == 0
                 _dots.draw(self.data, axes, panel, labels if is_leftmost else [])
             elif self._draws_curves:
                 handles |= _curves.draw(self.data, axes, panel)
@@ -143,8 +145,8 @@ class Plot:
         sentences = list(self.summary.about_runs(final=not self._draws_curves))
         if self.x == ROWS and self.summary.seeds > 1:
             sentences.append("Small dots show the seeds.")
-        if lost := sum(not run.is_completed for run in self.grid.runs):
-            sentences.append(f"Runs that did not complete are left out ({lost}).")
+        if num_incomplete := sum(not run.is_completed for run in self.grid.runs):
+            sentences.append(f"Runs that did not complete are left out ({num_incomplete}).")
         return " ".join(sentences)
 
     def _default_x(self, quantities: Sequence[Value]) -> str:

@@ -24,7 +24,7 @@ import pandas as pd
 
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
-from fedscale.report import _footnotes
+from fedscale.report import _footnotes, _note_columns
 from fedscale.report._export import _caption, markup
 from fedscale.report._export._effort_notes import effort_notes
 from fedscale.report._export._samples import Samples, cell_samples
@@ -71,10 +71,10 @@ class Summary:
         headings = []
         cells_by_column = []
         for column in self._columns:
-            unit, title = self._shared_heading(column.quantity)
+            divisor, title = self._shared_heading(column.quantity)
             terms = map(grid.titles.term, grid.column_keys, column.position)  # such as "α = 0.1"
             headings.append((title + _ARROWS[column.quantity.best], *terms))
-            cells_by_column.append(self._value_cells(column, unit))
+            cells_by_column.append(self._value_cells(column, divisor))
 
         # Each row gets the mark of its footnote, which is "" if it has none.
         marks, footnotes = _footnotes.write(self._notes, [*map(grid.row_title, grid.rows)])
@@ -117,7 +117,7 @@ class Summary:
         return pd.DataFrame([run.row for run in self.grid.runs])
 
     def _shared_heading(self, quantity: Value) -> tuple[float, str]:
-        """Return the unit and the title that all columns of a quantity share."""
+        """Return the divisor and the title that all columns of a quantity share."""
         means = [
             sample.mean
             for column in self._columns
@@ -127,17 +127,17 @@ class Summary:
         return self.heading(quantity, means)
 
     def heading(self, value: Value, amounts: Sequence[float]) -> tuple[float, str]:
-        """Return the unit in which to show a quantity's `amounts`, and its title with that unit."""
-        unit, symbol = value.unit(amounts)
+        """Return the divisor for a quantity's `amounts`, and a title that names their unit."""
+        divisor, symbol = value.unit(amounts)
         # `label` returns the user's own label for the quantity, or else the given title.
-        return unit, self.grid.titles.label(value.name, capitalize(value.title)) + symbol
+        return divisor, self.grid.titles.label(value.name, capitalize(value.title)) + symbol
 
-    def _value_cells(self, column: _Column, unit: float) -> dict[Position, Cell]:
+    def _value_cells(self, column: _Column, divisor: float) -> dict[Position, Cell]:
         """Return a column's cells by row. Only the first quantity is compared with the baseline."""
         is_first_quantity = column.quantity is self.values[0]
         return format_column(
             column.by_row,
-            _style(column.quantity, unit),
+            _style(column.quantity, divisor),
             self.seeds,
             baseline=self._baseline if is_first_quantity else None,
             comparisons=self._num_comparisons,
@@ -161,9 +161,9 @@ class Summary:
         # A benchmark comes with stored results, whose method names end in the mark `STORED`. The
         # first pass compares names as they are, so it prefers a method that the user trained. The
         # second pass ignores the mark.
-        for mark in ("", STORED):
+        for ignored_suffix in ("", STORED):
             for row in self.grid.rows:
-                if _is_named(row, self.versus, mark):
+                if _is_named(row, self.versus, ignored_suffix):
                     return row
         choices = [
             ",".join(str(setting) for setting in row if setting is not None)
@@ -257,16 +257,16 @@ class Summary:
             levels = pd.MultiIndex.from_tuples(labels, names=[*keys])
             return levels if len(keys) > 1 else levels.get_level_values(0)
 
-        data = [
+        numbers_by_row = [
             [number(column.by_row.get(row, Sample({}))) for column in self._columns]
             for row in grid.rows
         ]
         # The first level of the column index, named "value", holds the quantity's name.
-        columns = [(column.quantity.name, *column.position) for column in self._columns]
+        column_positions = [(column.quantity.name, *column.position) for column in self._columns]
         return pd.DataFrame(
-            data,
+            numbers_by_row,
             index=index(grid.row_keys, grid.rows),
-            columns=index(["value", *grid.column_keys], columns),
+            columns=index(["value", *grid.column_keys], column_positions),
         )
 
     def _frame_label(self, key: str, entry: object) -> object:
@@ -295,11 +295,11 @@ class Summary:
             note._replace(text=markup.to_text(note.text), baseline=markup.to_text(note.baseline))
             for note in self._notes
         ]
-        table = pd.DataFrame(columns).reset_index().assign(**_footnotes.as_columns(notes))
+        table = pd.DataFrame(columns).reset_index().assign(**_note_columns.as_columns(notes))
         return _caption.with_stored_remarks(table, self.grid)
 
 
-def _style(quantity: Value, unit: float) -> Style:
+def _style(quantity: Value, divisor: float) -> Style:
     """Return how a quantity's cells are written."""
     decimals = None
     if quantity.percent:
@@ -309,7 +309,7 @@ def _style(quantity: Value, unit: float) -> Style:
     return Style(
         best=quantity.best,
         decimals=decimals,
-        unit=unit,
+        unit=divisor,
         # Costs are often equal across seeds and methods. They therefore omit "± 0", and the best
         # value is not bold if most rows have it.
         zero_spread=not quantity.is_cost,
@@ -318,11 +318,11 @@ def _style(quantity: Value, unit: float) -> Style:
     )
 
 
-def _is_named(row: Position, name: str, mark: str) -> bool:
-    """Return whether `name`, such as "fedprox,0.1", lists a row's settings, ignoring `mark`."""
+def _is_named(row: Position, name: str, ignored_suffix: str) -> bool:
+    """Return whether `name`, such as "fedprox,0.1", lists a row's settings."""
     words = name.split(",")
     settings = [
-        setting.removesuffix(mark) if isinstance(setting, str) else setting
+        setting.removesuffix(ignored_suffix) if isinstance(setting, str) else setting
         for setting in row
         if setting is not None
     ]

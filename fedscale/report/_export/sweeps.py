@@ -161,11 +161,11 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
     """
     names = _sweep_names(results, names)
     folders = [store.join(results, name) for name in names]
-    # Each sweep has a pair of tables: its rounds and its runs.
-    loaded = [tuning.load_for_report(results, name) for name in names]
+    # Each sweep's pair consists of its rounds and its runs.
+    table_pairs = [tuning.load_for_report(results, name) for name in names]
     runs = [
         run
-        for name, folder, (_, runs_table) in zip(names, folders, loaded, strict=True)
+        for name, folder, (_, runs_table) in zip(names, folders, table_pairs, strict=True)
         for run in _runs(name, runs_table, folder)
     ]
     for key, wanted in where.items():
@@ -174,13 +174,13 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
     if not any(run.is_completed for run in runs):
         raise ConfigError(f"{', '.join(names)}: no run has completed yet; finish the sweep first")
 
-    rounds = _completed_rounds(runs, names, [rounds_table for rounds_table, _ in loaded])
+    rounds = _completed_rounds(runs, names, [rounds_table for rounds_table, _ in table_pairs])
     # Each sweep's folder stores the user's display names, colours and objective.
     legend = legends._combined(folders, pd.DataFrame([run.settings for run in runs]))
     objectives = [*map(_objective.read, folders)]
-    adaptive = sum(
+    adaptive_comparisons = sum(
         _adaptive_comparisons(folder, rounds_table, runs_table)
-        for folder, (rounds_table, runs_table) in zip(folders, loaded, strict=True)
+        for folder, (rounds_table, runs_table) in zip(folders, table_pairs, strict=True)
     )
     return Sweeps(
         results=results,
@@ -189,7 +189,7 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
         rounds=rounds,
         legend=legend,
         objectives=objectives,
-        adaptive_comparisons=adaptive,
+        adaptive_comparisons=adaptive_comparisons,
     )
 
 
@@ -205,16 +205,16 @@ def _sweep_names(results: files.Place, requested: Sequence[str]) -> list[str]:
 
 
 def _completed_rounds(
-    runs: Sequence[Run], names: Sequence[str], rounds_tables: Sequence[pd.DataFrame]
+    runs: Sequence[Run], sweep_names: Sequence[str], rounds_tables: Sequence[pd.DataFrame]
 ) -> pd.DataFrame:
-    """Concatenate the completed runs' rows from the `rounds_tables` of the sweeps `names`."""
+    """Concatenate the completed runs' rows from the sweeps' `rounds_tables`."""
     # A run that several sweeps share is taken from the last one in which it has completed.
     sweep_of_run = {run.id: run.settings["sweep"] for run in runs if run.is_completed}
-    parts = [
+    selected_tables = [
         rounds[rounds["run_id"].map(sweep_of_run) == name].dropna(axis=1, how="all")
-        for name, rounds in zip(names, rounds_tables, strict=True)
+        for name, rounds in zip(sweep_names, rounds_tables, strict=True)
     ]
-    return pd.concat([part for part in parts if len(part)], ignore_index=True)
+    return pd.concat([table for table in selected_tables if len(table)], ignore_index=True)
 
 
 def _adaptive_comparisons(folder: files.Place, rounds: pd.DataFrame, runs: pd.DataFrame) -> int:
@@ -232,22 +232,30 @@ def _runs(sweep: str, table: pd.DataFrame, folder: files.Place) -> Iterator[Run]
     """Yield a `Run` for each row of a sweep's `runs` table."""
     # This maps the ID of each tuned run to its `Run.selection` and `Run.inherited_from`.
     origins = tuning.origins(folder, table)
-    for row, name in zip(table.to_dict("records"), tables.run_names(table), strict=True):
-        # Each optional component defaults to "none", as in attack.name="none", so that a table can
-        # also arrange the runs that lack it.
-        settings = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
-        # The stored configuration is nested JSON. `fill_added_settings` adds the settings that
-        # older releases did not store, and `leaves` flattens the result to dotted keys.
-        settings |= leaves(fill_added_settings(json.loads(row["config"])))
-        # Only a baseline that the sweep declares has a label. Its display `name` is that label,
-        # which then takes the place of its method.
-        method = name if row["label"] else row["method"]
+    for record, name in zip(table.to_dict("records"), tables.run_names(table), strict=True):
+        settings = _run_settings(record, name, sweep)
+        selection, inherited_from = origins.get(record["run_id"], (None, ""))
+        yield Run(record, settings, selection, inherited_from)
+
+
+def _run_settings(record: Mapping[Any, Any], display_name: str, sweep: str) -> dict[str, Any]:
+    """Return a run's value for each key, given its record in the `runs` table."""
+    # Each optional component defaults to "none", as in attack.name="none", so that a table can also
+    # arrange the runs that lack it.
+    configuration: dict[str, Any] = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
+    # The stored configuration is nested JSON. `fill_added_settings` adds the settings that older
+    # releases did not store, and `leaves` flattens the result to dotted keys.
+    configuration |= leaves(fill_added_settings(json.loads(record["config"])))
+    return {
+        "case": "",  # The configuration replaces this default if it has a case.
+        **configuration,
+        # Only a baseline that the sweep declares has a label, which takes the place of its method.
+        "method": display_name if record["label"] else record["method"],
+        "sweep": sweep,
         # A run on a benchmark stores the benchmark's name in the setting "scale".
-        settings |= {"method": method, "sweep": sweep, "benchmark": settings.get("scale", "")}
-        # The case defaults to "", and the seed always comes from the table's row.
-        settings = {"case": "", **settings, "seed": row["seed"]}
-        selection, inherited_from = origins.get(row["run_id"], (None, ""))
-        yield Run(row, settings, selection, inherited_from)
+        "benchmark": configuration.get("scale", ""),
+        "seed": record["seed"],
+    }
 
 
 def inheritance_note(runs: Sequence[Run]) -> Iterator[str]:
@@ -292,19 +300,19 @@ def differing_keys(runs: Sequence[Run], also: Sequence[str] = ()) -> list[str]:
     The keys in `LABELS`, such as the seed, are ignored unless they are listed in `also`.
     """
     keys = dict.fromkeys(key for run in runs for key in run.settings)
-    values = {
+    values_by_key = {
         key: {run.settings.get(key) for run in runs}
         for key in keys
         if key in also or key not in LABELS
     }
-    tuned = {key for run in runs if run.selection for key in run.selection.chosen}
+    tuned_keys = {key for run in runs if run.selection for key in run.selection.chosen}
 
     def rank(key: str) -> tuple[bool, ...]:
         """Put the method first, and prefer untuned keys, components and keys that all runs have."""
         # Such a key selects a whole component, as "merge.name" and "data.partition" do.
         is_component = key.endswith((".name", ".partition"))
-        is_missing_somewhere = None in values[key]
+        is_missing_somewhere = None in values_by_key[key]
         # False sorts before True.
-        return key != "method", key in tuned, not is_component, is_missing_somewhere
+        return key != "method", key in tuned_keys, not is_component, is_missing_somewhere
 
-    return sorted((key for key, distinct in values.items() if len(distinct) > 1), key=rank)
+    return sorted((key for key, distinct in values_by_key.items() if len(distinct) > 1), key=rank)

@@ -87,12 +87,12 @@ def for_terminal(table: TextTable) -> Table:
     """Return a Rich table."""
     headings = [*table.stubs, *("\n".join(filter(None, levels)) for levels in table.headings)]
     caption = "\n".join(map(to_text, [table.caption, *table.notes]))
-    shown = new_table("", caption, [*map(to_text, headings)])  # a Rich table without a title
-    for column in shown.columns[: len(table.stubs)]:
+    rich_table = new_table("", caption, [*map(to_text, headings)])  # a Rich table without a title
+    for column in rich_table.columns[: len(table.stubs)]:
         column.justify = "left"
     for row in table.rows:
-        add_row(shown, *map(_terminal_cell, row))
-    return shown
+        add_row(rich_table, *map(_terminal_cell, row))
+    return rich_table
 
 
 def _terminal_cell(cell: Cell) -> Text:
@@ -150,7 +150,7 @@ def _latex_float(
     )
 
 
-def _lines(heading: str) -> list[str]:
+def _heading_lines(heading: str) -> list[str]:
     """Break a long heading at the space nearest to its middle, unless it contains a formula."""
     spaces = [index for index, character in enumerate(heading) if character == " "]
     has_markup = plain(heading) != heading  # `plain` removes the delimiters of formulas.
@@ -161,7 +161,7 @@ def _lines(heading: str) -> list[str]:
 
 
 def _latex_heading(heading: str) -> str:
-    lines = [to_latex(line) for line in _lines(heading)]
+    lines = [to_latex(line) for line in _heading_lines(heading)]
     if len(lines) == 1:
         return lines[0]
     upper, lower = lines
@@ -181,14 +181,14 @@ def _width(table: TextTable, columns: Sequence[int]) -> int:
     def column_width(cell_index: int, heading: str) -> int:
         """Return the width of a column with this heading and the cells `row[cell_index]`."""
         cells = [row[cell_index] for row in table.rows]
-        texts = [*_lines(heading), *(cell.text + cell.suffix for cell in cells)]
+        texts = [*_heading_lines(heading), *(cell.text + cell.suffix for cell in cells)]
         return max(len(to_text(text)) for text in texts) + _GAP
 
     num_stubs = len(table.stubs)
     width = sum(column_width(index, stub) for index, stub in enumerate(table.stubs))
     # A group is as wide as its top-level heading or as its columns together, whichever is more.
     for top_heading, group in _top_level_groups(table, columns):
-        top_width = max(len(to_text(line)) for line in _lines(top_heading)) + _GAP
+        top_width = max(len(to_text(line)) for line in _heading_lines(top_heading)) + _GAP
         widths = [column_width(num_stubs + column, table.headings[column][-1]) for column in group]
         width += max(top_width, sum(widths))
     return width

@@ -100,14 +100,14 @@ def parse(text: str, rounds: pd.DataFrame, objectives: Sequence[str] = ()) -> Va
     Raises:
         ConfigError: No completed run recorded it.
     """
-    name, _, mode = text.partition(":")
-    if mode not in ("", "min", "max"):
+    name, _, direction = text.partition(":")
+    if direction not in ("", "min", "max"):
         raise ConfigError(f"value {text}: unknown direction; write {name}:min or {name}:max")
     primary_metrics = scores.primary_metrics(rounds)
     column = _find_column(name, rounds, [metric.name for metric in primary_metrics])
     value = _describe(name, column, primary_metrics)
     # The user's direction comes first, and then the one that an objective declares.
-    return replace(value, best=mode or _declared_direction(column, objectives) or value.best)
+    return replace(value, best=direction or _declared_direction(column, objectives) or value.best)
 
 
 def _describe(name: str, column: str, primary_metrics: Sequence[measures.Measure]) -> Value:
@@ -162,15 +162,15 @@ def _declared_direction(column: str, objectives: Sequence[str]) -> str:
 def _recorded(rounds: pd.DataFrame) -> list[str]:
     """Return the names of the quantities that the completed runs can show."""
     numbers = rounds[rounds["status"] == "completed"].select_dtypes("number")
-    filled = [str(name) for name in numbers.columns[numbers.notna().any()]]
+    filled_names = [str(name) for name in numbers.columns[numbers.notna().any()]]
     # The run's settings, such as `seed` and `local.lr`, and the numbering of its rounds are not
     # results. A custom metric is one, even if it has the name of a field of `RunConfig`.
     custom_metrics = set(tables.extra_metrics(rounds))
     not_results = {*RunConfig.model_fields, "round", "cycle"} - custom_metrics
-    results = [name for name in filled if "." not in name and name not in not_results]
+    result_names = [name for name in filled_names if "." not in name and name not in not_results]
     # The remaining quantities are not columns of `rounds`; `final_values` computes them.
-    totals = [_finals.TOTAL + name for name in COUNTERS if name in results]
-    return [*results, *totals, "seconds", *TO_TARGET]
+    totals = [_finals.TOTAL + name for name in COUNTERS if name in result_names]
+    return [*result_names, *totals, "seconds", *TO_TARGET]
 
 
 def final_values(

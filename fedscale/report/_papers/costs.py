@@ -57,11 +57,11 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
     names = list(dict.fromkeys(per_run["name"]))
     by_name = per_run.groupby("name")[["train", "merge", "bytes"]]
     mean = by_name.mean().loc[names]
-    spread = by_name.std(ddof=1).fillna(0).loc[names]
+    std = by_name.std(ddof=1).fillna(0).loc[names]
 
     figure, panels = canvas(title=describe(completed))  # The title lists the runs' settings.
     x = np.arange(len(names))
-    _draw_times(panels[0], x, mean, spread)
+    _draw_times(panels[0], x, mean, std)
     panels[1].bar(x, mean["bytes"] / 1e3, color=COLORS[2])
     panels[1].set_ylabel("kB sent per client and round")
     for axes in panels:
@@ -89,14 +89,14 @@ def _costs_per_run(rounds: pd.DataFrame, key: str) -> pd.DataFrame:
     return costs.groupby(["name", "run"], sort=False).mean().reset_index()
 
 
-def _draw_times(axes: Axes, x: np.ndarray, mean: pd.DataFrame, spread: pd.DataFrame) -> None:
+def _draw_times(axes: Axes, x: np.ndarray, mean: pd.DataFrame, std: pd.DataFrame) -> None:
     """Stack aggregation time on training time, and write the aggregation's share above each bar."""
-    axes.bar(x, mean["train"], yerr=spread["train"], capsize=3, color=COLORS[0], label="training")
+    axes.bar(x, mean["train"], yerr=std["train"], capsize=3, color=COLORS[0], label="training")
     axes.bar(x, mean["merge"], bottom=mean["train"], color=COLORS[1], label="aggregation")
     axes.set_ylabel("seconds per client and round")
     totals = mean["train"] + mean["merge"]
     for place, total, merge_seconds, error_bar in zip(
-        x, totals, mean["merge"], spread["train"], strict=True
+        x, totals, mean["merge"], std["train"], strict=True
     ):
         axes.annotate(
             f"aggregation\n{100 * merge_seconds / total:.2g} %",
@@ -131,10 +131,10 @@ def prompts_curve(
         (score.mean, score.factor, score.label),
     )
     for axes, (column, factor, y_label) in zip(panels, quantities, strict=True):
-        for color, name, part in lines(evaluated, key):  # `part` has one configuration's rows.
-            count = part["run_id"].nunique()
-            label = f"{name} ({count} run{'s' if count != 1 else ''})"
-            by_round = (factor * part[column]).groupby(part["round"])
+        for color, name, line_rounds in lines(evaluated, key):
+            num_runs = line_rounds["run_id"].nunique()
+            label = f"{name} ({num_runs} run{'s' if num_runs != 1 else ''})"
+            by_round = (factor * line_rounds[column]).groupby(line_rounds["round"])
             mean_line(axes, by_round, color, label)  # It draws the means with error bars.
         set_integer_axis(axes, "communication round")
         axes.set_ylabel(y_label)
@@ -177,14 +177,14 @@ def head_error_curve(
     gossiped = _recorded(completed, "head_error", needed)
     figure, panels = canvas(title=describe(gossiped))
     score = scores.primary_metrics(gossiped)[0]
-    for color, name, part in lines(gossiped, key):
-        means = score.factor * part.groupby("round")[score.mean].mean()
-        _draw_head_error(panels[0], part, color, name)
+    for color, name, line_rounds in lines(gossiped, key):
+        means = score.factor * line_rounds.groupby("round")[score.mean].mean()
+        _draw_head_error(panels[0], line_rounds, color, name)
         panels[1].plot(means.index, means, color=color, marker="o", markersize=3)
     # The references appear as horizontal lines at their final scores, with a legend of their own
     # inside the second panel.
-    for label, part in final_rounds(rounds[rounds["label"] != ""]).groupby("label"):
-        mean = score.factor * part[score.mean].mean()
+    for label, reference_finals in final_rounds(rounds[rounds["label"] != ""]).groupby("label"):
+        mean = score.factor * reference_finals[score.mean].mean()
         panels[1].axhline(mean, color="#555555", linestyle="--", label=str(label))
         add_legend(parent=panels[1], axes=panels[1], frameon=False)
     panels[0].set_yscale("log")

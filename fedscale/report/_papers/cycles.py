@@ -95,20 +95,20 @@ def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
         seeds that reach the threshold, out of `runs`.
     """
     rows = []
-    for values, setting_rounds in group_by_settings(rounds, keys):
-        best = _best_final_score(setting_rounds)
-        if best is None:
+    for setting_values, setting_rounds in group_by_settings(rounds, keys):
+        best_score = _best_final_score(setting_rounds)
+        if best_score is None:
             continue
         for fraction in THRESHOLD_FRACTIONS:
             # The threshold must lie below the best score even if that is negative, as R² can be.
             # For example, the fraction 0.8 turns the score 1 into 0.8, and −1 into −1.2.
-            factor = fraction if best > 0 else 2 - fraction
-            threshold = round(float(best * factor), 2)
+            factor = fraction if best_score > 0 else 2 - fraction
+            threshold = round(float(best_score * factor), 2)
             for method, method_rounds in setting_rounds.groupby("method"):
                 cycles = cycles_to(method_rounds, threshold)
                 rows.append(
                     {
-                        **dict(zip(keys, values, strict=True)),
+                        **dict(zip(keys, setting_values, strict=True)),
                         "threshold": threshold,
                         "method": method,
                         "cycles": cycles.mean(),
@@ -149,20 +149,21 @@ def cycles_curve(
     done = completed_rounds(rounds)
     if case is None:
         case = cases(done)[0]
-    shown = done[done["case"] == case]
-    values = list(dict.fromkeys(shown[key].dropna()))
-    if not isinstance(values[0], str):  # Names keep the sweep's order.
-        values.sort()
-    panel_values = (values[0], values[-1])
-    shown = select_rows(shown, {key: panel_values})
-    row_scores, measure = _score(shown)
-    shown = shown.assign(measured=row_scores)
-    title = " · ".join(filter(None, (describe(shown), case)))  # the shared settings, and the case
+    shown_rounds = done[done["case"] == case]
+    key_values = list(dict.fromkeys(shown_rounds[key].dropna()))
+    if not isinstance(key_values[0], str):  # Names keep the sweep's order.
+        key_values.sort()
+    panel_values = (key_values[0], key_values[-1])
+    shown_rounds = select_rows(shown_rounds, {key: panel_values})
+    row_scores, measure = _score(shown_rounds)
+    shown_rounds = shown_rounds.assign(measured=row_scores)
+    # The title has the shared settings and the case.
+    title = " · ".join(filter(None, (describe(shown_rounds), case)))
     figure, panels = canvas(title)
     for axes, value in zip(panels, panel_values, strict=True):
         # `lines` gives each method a colour, a legend entry and its rows. `apart=key` keeps the
         # rows of all values of `key` together, so that a method has the same colour in both panels.
-        for color, name, rows in lines(shown, "method", apart=key):
+        for color, name, rows in lines(shown_rounds, "method", apart=key):
             grouped = select_rows(rows, {key: value}).groupby("cycle")["measured"]
             # `measure.factor` converts scores for display, and is 100 for percentages.
             mean_band(axes, grouped, measure.factor, color=color, label=name)
@@ -180,25 +181,25 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
     """
     # `report` saves the summary table, with `cycles_curve` as the main figure. That figure replaces
     # the usual learning curves over rounds.
-    written = report(results, sweep, key, cycles_curve, over_rounds=False)
+    paths = report(results, sweep, key, cycles_curve, over_rounds=False)
     rounds, runs = tuning.load_for_report(results, sweep)
     if not (rounds["status"] == "completed").any():
-        return written
+        return paths
 
     keys = [key, *(name for name in varying_keys(rounds) if name != key)]
     table = threshold_table(finished_rounds(rounds, runs), keys)
     _, measure = _score(rounds)
     rendered = _render(table, keys, measure, scores.split_name(rounds))
     # `show_table` prints the table, saves it as CSV and LaTeX, and returns the paths.
-    written += show_table(results, f"{sweep}_cycles", table, rendered, runs=rounds)
+    paths += show_table(results, f"{sweep}_cycles", table, rendered, runs=rounds)
 
     for case in cases(rounds)[1:]:  # The main figure shows the first scenario.
         # Runs that belong to no scenario have the case "", and their file is named "others".
         suffix = re.sub("[^a-z0-9]+", "_", case.lower()) or "others"
         stem = files.join(results, "figures", f"{sweep}_{suffix}")
-        written += save(cycles_curve(rounds, key, case=case), stem)
+        paths += save(cycles_curve(rounds, key, case=case), stem)
     stem = files.join(results, "figures", f"{sweep}_network")
-    return written + save(topology_figure(files.join(results, sweep)), stem)
+    return paths + save(topology_figure(files.join(results, sweep)), stem)
 
 
 def _render(

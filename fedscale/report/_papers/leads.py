@@ -70,14 +70,14 @@ def lead_curve(
         ValueError: There are not exactly two methods, or they share no seed.
     """
     table = sweep_table(rounds, key, runs=runs, order=order, until=until)
-    names = [method, *sorted({*table["name"]} - {method})]
-    if len(names) != 2 or method not in {*table["name"]}:
+    method_names = [method, *sorted({*table["name"]} - {method})]
+    if len(method_names) != 2 or method not in {*table["name"]}:
         raise ValueError(
             f"this figure compares {method} with exactly one other method, but the results contain "
             f"{', '.join(table['name'].unique())}; pass the results of just those two methods"
         )
-    paired = leads(table, key, method)
-    if paired.empty:
+    lead_table = leads(table, key, method)
+    if lead_table.empty:
         raise ValueError(
             "the two methods share no seed, so their scores cannot be paired; run both with the "
             "same --seeds"
@@ -90,23 +90,23 @@ def lead_curve(
     # The left panel shows the lead.
     left.axhline(0, color="#555555", linewidth=1)
     left.errorbar(
-        paired[key],
-        score.factor * paired["lead"],
-        yerr=score.factor * paired["half_width"].fillna(0.0),
+        lead_table[key],
+        score.factor * lead_table["lead"],
+        yerr=score.factor * lead_table["half_width"].fillna(0.0),
         marker="o",
         capsize=4,
         color=COLORS[0],
     )
     unit = " (points)" if score.percent else ""
-    left.set_ylabel(plot_text(" − ".join(map(format_value, names))) + unit)
+    left.set_ylabel(plot_text(" − ".join(map(format_value, method_names))) + unit)
 
     # The right panel shows each method's score where it has completed runs.
-    for name, color in zip(names, COLORS, strict=False):
-        part = table[(table["name"] == name) & (table["runs"] > 0)].sort_values(key)
+    for name, color in zip(method_names, COLORS, strict=False):
+        method_rows = table[(table["name"] == name) & (table["runs"] > 0)].sort_values(key)
         right.errorbar(
-            part[key],
-            score.factor * part[score.name],
-            yerr=score.factor * part[f"{score.name}_std"].fillna(0.0),
+            method_rows[key],
+            score.factor * method_rows[score.name],
+            yerr=score.factor * method_rows[f"{score.name}_std"].fillna(0.0),
             marker="o",
             capsize=3,
             color=color,
@@ -116,11 +116,11 @@ def lead_curve(
 
     for axes in (left, right):
         axes.set_xlabel(axis_label(key))
-        if paired[key].min() > 0:
+        if lead_table[key].min() > 0:
             axes.set_xscale("log")
         # `set_x_scale` places ticks at the swept values. It keeps a logarithmic scale, and may
         # choose a symmetric logarithmic one for values that start at 0.
-        values_and_coordinates = [(value, float(value)) for value in sorted(paired[key])]
+        values_and_coordinates = [(value, float(value)) for value in sorted(lead_table[key])]
         set_x_scale(axes, values_and_coordinates)
     heading = "left: paired by seed, simultaneous 95 % intervals; right: mean ± standard deviation"
     return finish(figure, right, heading, note="")  # This adds the right panel's legend.

@@ -33,7 +33,7 @@ from fedscale.report.tables import format_cell, varying_keys
 from fedscale.report.titles import describe
 
 _MARKERS = {"sgd": "o", "prox": "s", "momentum": "^"}
-_KINDS = {"sgd": "SGD", "prox": "proximal SGD", "momentum": "SGD with momentum"}
+_OPTIMIZER_LABELS = {"sgd": "SGD", "prox": "proximal SGD", "momentum": "SGD with momentum"}
 """Legend entries for the optimizers of `optimizer.name=mixed`. Others are drawn as diamonds."""
 _MAX_NUMBERED = 40
 """A graph with more devices has small markers without numbers."""
@@ -95,31 +95,37 @@ def _default_run_id(chosen: pd.DataFrame) -> str:
 
 
 def _draw_graph(
-    axes: Axes, graph: nx.Graph, members: Sequence[Sequence[int]], kinds: Sequence[str]
+    axes: Axes, graph: nx.Graph, members: Sequence[Sequence[int]], optimizers: Sequence[str]
 ) -> None:
-    """Draw the devices, given each cluster's `members` and each device's kind of optimizer."""
+    """Draw the devices, given each cluster's `members` and each device's optimizer."""
     cluster_of = {device: index for index, cluster in enumerate(members) for device in cluster}
     # Links inside clusters pull harder, so that clusters lie together.
     weighted = graph.copy()
     for u, v in weighted.edges:
         weighted.edges[u, v]["weight"] = 2.0 if cluster_of[u] == cluster_of[v] else 0.5
     positions = nx.spring_layout(weighted, seed=0, k=1.6 / np.sqrt(len(graph)), iterations=200)
-    inside = [(u, v) for u, v in graph.edges if cluster_of[u] == cluster_of[v]]
-    across = [(u, v) for u, v in graph.edges if cluster_of[u] != cluster_of[v]]
-    nx.draw_networkx_edges(graph, positions, inside, ax=axes, edge_color="#555555")
-    nx.draw_networkx_edges(graph, positions, across, ax=axes, edge_color="#bbbbbb", style="dashed")
+    inner_links = [(u, v) for u, v in graph.edges if cluster_of[u] == cluster_of[v]]
+    links_across = [(u, v) for u, v in graph.edges if cluster_of[u] != cluster_of[v]]
+    nx.draw_networkx_edges(graph, positions, inner_links, ax=axes, edge_color="#555555")
+    nx.draw_networkx_edges(
+        graph, positions, links_across, ax=axes, edge_color="#bbbbbb", style="dashed"
+    )
 
-    count = len(members)
-    shades = COLORS if count <= len(COLORS) else colormaps["turbo"](np.linspace(0.05, 0.95, count))
-    markers = _MARKERS | {optimizer: "D" for optimizer in kinds if optimizer not in _MARKERS}
+    num_clusters = len(members)
+    colors = (
+        COLORS
+        if num_clusters <= len(COLORS)
+        else colormaps["turbo"](np.linspace(0.05, 0.95, num_clusters))
+    )
+    markers = _MARKERS | {optimizer: "D" for optimizer in optimizers if optimizer not in _MARKERS}
     for optimizer, marker in markers.items():
-        nodes = [device for device in graph if kinds[device] == optimizer]
+        nodes = [device for device in graph if optimizers[device] == optimizer]
         nx.draw_networkx_nodes(
             graph,
             positions,
             nodes,
             ax=axes,
-            node_color=[shades[cluster_of[device]] for device in nodes],
+            node_color=[colors[cluster_of[device]] for device in nodes],
             node_shape=marker,
             node_size=260 if len(graph) <= _MAX_NUMBERED else 60,
             edgecolors="white",
@@ -127,13 +133,13 @@ def _draw_graph(
     if len(graph) <= _MAX_NUMBERED:
         nx.draw_networkx_labels(graph, positions, ax=axes, font_size=8, font_color="white")
     axes.set_axis_off()
-    _draw_graph_legend(axes, markers, kinds, has_links_across=bool(across))
+    _draw_graph_legend(axes, markers, optimizers, has_links_across=bool(links_across))
 
 
 def _draw_graph_legend(
-    axes: Axes, markers: Mapping[str, str], kinds: Sequence[str], has_links_across: bool
+    axes: Axes, markers: Mapping[str, str], optimizers: Sequence[str], has_links_across: bool
 ) -> None:
-    """Explain the markers of the optimizers in `kinds`, and the two styles of links."""
+    """Explain the markers of the `optimizers`, and the two styles of links."""
     handles: list[Line2D] = [
         Line2D(
             [],
@@ -141,10 +147,10 @@ def _draw_graph_legend(
             color="#777777",
             marker=marker,
             linestyle="",
-            label=_KINDS.get(optimizer, optimizer),
+            label=_OPTIMIZER_LABELS.get(optimizer, optimizer),
         )
         for optimizer, marker in markers.items()
-        if optimizer in kinds
+        if optimizer in optimizers
     ]
     handles.append(Line2D([], [], color="#555555", label="link inside a cluster"))
     if has_links_across:
@@ -163,32 +169,38 @@ def _draw_graph_legend(
     )
 
 
-def _draw_conductances(axes: Axes, rows: pd.DataFrame) -> None:
+def _draw_conductances(axes: Axes, candidates: pd.DataFrame) -> None:
     """Plot, for each candidate clustering, the cluster that exceeds its threshold by the least."""
-    if rows["conductances"].isna().all():
+    if candidates["conductances"].isna().all():
         axes.set_axis_off()
         axes.text(0.5, 0.5, "clusters are fixed by the method", ha="center")
         return
     worst_conductances = []
     worst_thresholds = []
-    for conductances, thresholds in zip(rows["conductances"], rows["thresholds"], strict=True):
+    for conductances, thresholds in zip(
+        candidates["conductances"], candidates["thresholds"], strict=True
+    ):
         worst = int(np.argmin(np.subtract(conductances, thresholds)))
         worst_conductances.append(conductances[worst])
         worst_thresholds.append(thresholds[worst])
     axes.plot(
-        rows["S"],
+        candidates["S"],
         worst_conductances,
         color=COLORS[0],
         marker="o",
         label="conductance Φ, worst cluster",
     )
     axes.plot(
-        rows["S"], worst_thresholds, color=COLORS[1], linestyle="--", label="threshold, eq. (37)"
+        candidates["S"],
+        worst_thresholds,
+        color=COLORS[1],
+        linestyle="--",
+        label="threshold, eq. (37)",
     )
-    picked = rows["chosen"].to_numpy()
+    is_chosen = candidates["chosen"].to_numpy()
     axes.plot(
-        rows["S"][picked],
-        np.array(worst_conductances)[picked],
+        candidates["S"][is_chosen],
+        np.array(worst_conductances)[is_chosen],
         color="#000000",
         marker="o",
         markersize=12,
@@ -216,14 +228,16 @@ def score_table(clusters: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
     """
     scored = clusters[clusters["score"].notna()]
     rows = []
-    for values, part in scored.groupby(list(keys), dropna=False):
-        runs = [run for _, run in part.groupby("run_id", observed=True)]
-        best_first = part[np.isfinite(part["score"])].sort_values("score", kind="stable")
+    for setting_values, candidates in scored.groupby(list(keys), dropna=False):
+        runs = [run for _, run in candidates.groupby("run_id", observed=True)]
+        best_first = candidates[np.isfinite(candidates["score"])].sort_values(
+            "score", kind="stable"
+        )
         # This has one S per run, and omits the runs without a finite score.
         lowest = best_first.groupby("run_id", observed=True)["S"].first()
         rows.append(
             {
-                **dict(zip(keys, values, strict=True)),
+                **dict(zip(keys, setting_values, strict=True)),
                 "chosen": np.mean([run.loc[run["chosen"], "S"].iloc[0] for run in runs]),
                 "lowest": lowest.mean(),
                 "feasible": np.mean([run["feasible"].sum() for run in runs]),
@@ -256,8 +270,8 @@ def score_curve(clusters: pd.DataFrame, key: str = "regime.tau_a") -> Figure:
         )
     case = "mild" if "mild" in set(scored["case"]) else scored["case"].iloc[0]
     scored = scored[scored["case"] == case]
-    least = scored.groupby("run_id", observed=True)["score"].transform("min")
-    scored = scored.assign(share=scored["score"] / least)  # 1 at each run's best S
+    lowest_score = scored.groupby("run_id", observed=True)["score"].transform("min")
+    scored = scored.assign(share=scored["score"] / lowest_score)  # 1 at each run's best S
     # These runs do not train, so the title omits the number of rounds.
     title = " · ".join(text for text in describe(scored).split(" · ") if "rounds" not in text)
     figure, panels = canvas(f"{title} · {case}" if case else title)
@@ -265,9 +279,9 @@ def score_curve(clusters: pd.DataFrame, key: str = "regime.tau_a") -> Figure:
     titles = {"paper": "bound (28), mean over clusters", "cycle": "bound (33) of a cycle"}
     for axes, rule in zip(panels, titles, strict=True):
         # `lines` groups the rows by configuration, but not by the setting `apart`.
-        for color, name, part in lines(scored, key, apart="regime.clustering"):
-            group = part[part["regime.clustering"] == rule]
-            mean_line(axes, group.groupby("S")["share"], color, f"{key} = {name}")
+        for color, name, line_rows in lines(scored, key, apart="regime.clustering"):
+            rule_rows = line_rows[line_rows["regime.clustering"] == rule]
+            mean_line(axes, rule_rows.groupby("S")["share"], color, f"{key} = {name}")
         axes.set_title(titles[rule], fontsize="medium")
         set_integer_axis(axes, "number of clusters S")
         axes.set_ylabel("score relative to the run's minimum")
@@ -284,18 +298,18 @@ def score_report(results: str, sweep: str, key: str = "regime.tau_a") -> list[st
         return report(results, sweep, key)
     keys = list(dict.fromkeys(["case", "regime.clustering", key, *varying_keys(clusters)]))
     table = score_table(clusters, keys)
-    shown = new_table(
+    rendered = new_table(
         f"{sweep}: number of clusters, mean over seeds",
         "Chosen: the feasible clustering that the rule selects. Lowest score: the minimum over all "
         "candidates. Unbounded: runs without a finite score. In the paper's figure 13, the best S "
         "falls from 4 to 2 as τ_a rises from 1 to 5.",
         [*keys, "chosen S", "lowest score at S", "feasible", "runs", "unbounded"],
     )
-    for *setting, chosen, lowest, feasible, runs, unbounded in table.itertuples(index=False):
+    for *setting_values, chosen, lowest, feasible, runs, unbounded in table.itertuples(index=False):
         cells = ["–" if pd.isna(number) else f"{number:.2f}" for number in (chosen, lowest)]
         counts = (f"{feasible:.2f}", str(runs), str(unbounded))
-        add_row(shown, *(format_cell(value) for value in setting), *cells, *counts)
-    written = show_table(results, sweep, table, shown, clusters)
-    written += draw_figure(results, sweep, lambda: score_curve(clusters, key))
+        add_row(rendered, *(format_cell(value) for value in setting_values), *cells, *counts)
+    paths = show_table(results, sweep, table, rendered, clusters)
+    paths += draw_figure(results, sweep, lambda: score_curve(clusters, key))
     stem = store.join(results, "figures", f"{sweep}_network")
-    return [*written, *save(topology_figure(place), stem)]
+    return [*paths, *save(topology_figure(place), stem)]

@@ -33,11 +33,12 @@ _MARKERS = "osv^Dp"
 def draw(results: Results, item: Item) -> Figure:
     """Return one of the paper's figures, with published values as stars."""
     panels = _headings_by_panel(item)
-    across = 3 if len(panels) % 3 == 0 else min(len(panels), 2)
-    down = math.ceil(len(panels) / across)
-    figure = Figure(figsize=(10, 0.8 + 2.6 * down), layout="constrained")  # 0.8 for the legend
+    panels_per_row = 3 if len(panels) % 3 == 0 else min(len(panels), 2)
+    panel_rows = math.ceil(len(panels) / panels_per_row)
+    # The legend takes 0.8 inches.
+    figure = Figure(figsize=(10, 0.8 + 2.6 * panel_rows), layout="constrained")
     for index, (title, headings) in enumerate(panels.items(), start=1):
-        axes = figure.add_subplot(down, across, index)
+        axes = figure.add_subplot(panel_rows, panels_per_row, index)
         axes.set_title(", ".join(title), fontsize="medium")
         axes.spines[["top", "right"]].set_visible(False)
         _PLOTS[item.kind](axes, results, item, headings)
@@ -119,7 +120,7 @@ def _draw_star(axes: Axes, item: Item, row: str, x: float, y: float, transform: 
     )
 
 
-def _curves(axes: Axes, results: Results, item: Item, headings: Sequence[Heading]) -> None:
+def _draw_curves(axes: Axes, results: Results, item: Item, headings: Sequence[Heading]) -> None:
     """Draw each row's learning curve, averaged over seeds. The panel has a single heading."""
     for index, row in enumerate(item.rows):
         position = (row, *headings[0])
@@ -140,27 +141,29 @@ def _curves(axes: Axes, results: Results, item: Item, headings: Sequence[Heading
     axes.xaxis.set_major_locator(MaxNLocator(nbins=6, integer=True))
 
 
-def _finals(axes: Axes, results: Results, item: Item, headings: Sequence[Heading]) -> None:
+def _draw_finals(axes: Axes, results: Results, item: Item, headings: Sequence[Heading]) -> None:
     """Draw each row's final values as bars or as a line, with one x tick per heading."""
     ticks = np.arange(len(headings), dtype=float)
     bar_width = 0.8 / len(item.rows)  # A group of bars spans 0.8, centred on its tick.
     for index, row in enumerate(item.rows):
         samples = [sample(results, item, (row, *heading)) for heading in headings]
-        means = [values.mean for values in samples]
-        spreads = np.nan_to_num([values.std for values in samples])
+        means = [cell_sample.mean for cell_sample in samples]
+        stds = np.nan_to_num([cell_sample.std for cell_sample in samples])
         if item.kind == "bars":
-            places = ticks + (index + 0.5) * bar_width - 0.4
-            axes.bar(places, np.nan_to_num(means), bar_width, yerr=spreads, color=COLORS[index])
+            x_positions = ticks + (index + 0.5) * bar_width - 0.4
+            axes.bar(x_positions, np.nan_to_num(means), bar_width, yerr=stds, color=COLORS[index])
         else:
-            places = ticks
-            axes.errorbar(places, means, yerr=spreads, color=COLORS[index], marker=_MARKERS[index])
-        for place, heading in zip(places, headings, strict=True):
-            _mark_published(axes, results, item, (row, *heading), x=place)
+            x_positions = ticks
+            axes.errorbar(
+                x_positions, means, yerr=stds, color=COLORS[index], marker=_MARKERS[index]
+            )
+        for x, heading in zip(x_positions, headings, strict=True):
+            _mark_published(axes, results, item, (row, *heading), x=x)
     axes.set_xticks(ticks, [heading[-1] for heading in headings])
     axes.set(xlabel=item.x_label, xlim=(-0.5, len(headings) - 0.5))
 
 
-def _scatter(axes: Axes, results: Results, item: Item, headings: Sequence[Heading]) -> None:
+def _draw_scatter(axes: Axes, results: Results, item: Item, headings: Sequence[Heading]) -> None:
     """Draw each row as one point, whose coordinates are its values under the two headings."""
     x_heading, y_heading = headings
     for index, row in enumerate(item.rows):
@@ -179,4 +182,9 @@ def _scatter(axes: Axes, results: Results, item: Item, headings: Sequence[Headin
     axes.set_xlabel(_label(results, item, x_heading))
 
 
-_PLOTS = {"curves": _curves, "lines": _finals, "bars": _finals, "scatter": _scatter}
+_PLOTS = {
+    "curves": _draw_curves,
+    "lines": _draw_finals,
+    "bars": _draw_finals,
+    "scatter": _draw_scatter,
+}

@@ -86,8 +86,8 @@ class Results:
             for run_id, status in statuses.items()
             if status in ("diverged", "failed")
         }
-        finals = results._read_rounds(folder)
-        results._read_cluster_scores(folder, runs)
+        finals = results._read_histories_and_finals(folder)
+        results._add_cluster_histories(folder, runs)
         results._measure_cells(statuses, finals)
         return results
 
@@ -120,7 +120,7 @@ class Results:
         values = self.histories[run_id][column].astype(float)
         return values[np.isfinite(values)]
 
-    def _read_rounds(self, folder: str) -> dict[str, pd.Series]:
+    def _read_histories_and_finals(self, folder: str) -> dict[str, pd.Series]:
         """Fill `histories` and `notes` from the table with one row per run and round.
 
         Return the final values of the completed runs, to be indexed as `finals[measure][run_id]`.
@@ -152,7 +152,7 @@ class Results:
             x_axis = "cycle" if rows["cycle"].any() else "round"
             self.histories[str(run_id)] = rows.set_index(x_axis)
 
-    def _read_cluster_scores(self, folder: str, runs: pd.DataFrame) -> None:
+    def _add_cluster_histories(self, folder: str, runs: pd.DataFrame) -> None:
         """Add the `histories` of the runs with `rounds=0`, which only form clusters."""
         untrained = runs.loc[runs["rounds"] == 0, "run_id"].tolist()
         if not untrained:

@@ -5,8 +5,11 @@ run with several seeds. A `Claim` lists pairs of cells, which it identifies by t
 the item. A pair's lead is the first cell's advantage over the second, for each seed. The claim is
 that every lead lies in the range `claim.between`, by default above 0.
 
-`judge` first checks that range (the direction), and then whether the results also agree with the
-paper's numbers (the size). `RULE` states the whole test.
+`judge` works in three steps, and `RULE` states the whole test:
+
+1. It rules out the cases in which the runs allow no verdict.
+2. `direction` checks whether the leads lie in the claimed range.
+3. At the paper's scale, `_judge_size` checks whether the results agree with the published numbers.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
     is_full_scale = all(cell.is_full_scale for cell in cells.values())
     # A cell matches the paper if it has the paper's dataset, model and settings.
     matches_paper = all(cell.matches_paper for cell in cells.values())
-    published = published_lead(item, claim, measure) if matches_paper else None
+    paper_lead = published_lead(item, claim, measure) if matches_paper else None
 
     # First rule out the cases in which the runs allow no verdict.
     if not all(cell.matches_dataset for cell in cells.values()):
@@ -70,44 +73,46 @@ def judge(results: Results, item: Item, claim: Claim) -> Verdict:
     # `results.failure` returns "failed", "diverged" or "", and `max` prefers them in that order.
     if failure := max(map(results.failure, cells.values())):
         return Verdict(f"none: a run {failure}")  # The other seeds would look too good.
-    # Each cell's values form a series that is indexed by seed.
-    values = {
+    measured = {
         position: pd.Series(results.by_seed(cell), dtype=float) for position, cell in cells.items()
     }
-    if any(seeds.empty for seeds in values.values()):
-        return Verdict(NOT_RUN, published_lead=published)
-    # `item.published` has the paper's values of some cells.
-    published_values = {at: item.published[at] for at in cells if at in item.published}
-    reaches_unlike_paper = any(
-        value == NEVER and values[at].notna().any() for at, value in published_values.items()
+    if any(by_seed.empty for by_seed in measured.values()):
+        return Verdict(NOT_RUN, published_lead=paper_lead)
+    # The paper gives the values of only some cells. `NEVER` says that a threshold was not reached.
+    paper_values = {
+        position: item.published[position] for position in cells if position in item.published
+    }
+    contradicts_never = any(
+        value == NEVER and measured[position].notna().any()
+        for position, value in paper_values.items()
     )
     # If the cells have a threshold, a value is the number of cycles (rounds) that a run needed to
     # reach that accuracy, or NaN if it never did.
     if first_cell.threshold:
-        if not is_full_scale and all(seeds.isna().all() for seeds in values.values()):
+        if not is_full_scale and all(by_seed.isna().all() for by_seed in measured.values()):
             return Verdict("none: threshold not reached")
         never = first_cell.config.rounds + 1
-        values = {position: seeds.fillna(never) for position, seeds in values.items()}
-        published_values = {at: min(value, never) for at, value in published_values.items()}
+        measured = {position: by_seed.fillna(never) for position, by_seed in measured.items()}
+        paper_values = {position: min(value, never) for position, value in paper_values.items()}
 
     # Judge the direction, and at the paper's scale also the size.
     sign = 1 if measure.best == "max" else -1  # A positive lead then always favours the first cell.
     leads = [
-        sign * differences.paired(values[first], values[second]).dropna()
+        sign * differences.paired(measured[first], measured[second]).dropna()
         for first, second in claim.pairs
     ]
     weakest = _weakest_lead(leads, claim.between)
-    text = direction(leads, claim.between)
-    if text == DIRECTION_HOLDS and matches_paper:
+    outcome = direction(leads, claim.between)
+    if outcome == DIRECTION_HOLDS and matches_paper:
         # Cells and leads are compared with their published values, seed by seed.
-        errors = [values[position] - value for position, value in published_values.items()]
-        if published is not None:
+        errors = [measured[position] - value for position, value in paper_values.items()]
+        if paper_lead is not None:
             compared_leads = leads if claim.lead_applies_to_all else [weakest]
-            errors += [lead - published for lead in compared_leads]
-        text = _judge_size(errors, measure.tolerance)
-        if text == HOLDS and reaches_unlike_paper:  # The tolerance does not extend to "never".
-            text = _SIZE_UNDECIDED
-    return Verdict(text, lead=weakest.mean(), margin=_margin(weakest), published_lead=published)
+            errors += [lead - paper_lead for lead in compared_leads]
+        outcome = _judge_size(errors, measure.tolerance)
+        if outcome == HOLDS and contradicts_never:  # The tolerance does not extend to "never".
+            outcome = _SIZE_UNDECIDED
+    return Verdict(outcome, lead=weakest.mean(), margin=_margin(weakest), published_lead=paper_lead)
 
 
 def _weakest_lead(leads: Sequence[pd.Series], between: tuple[float, float]) -> pd.Series:
