@@ -13,9 +13,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
-from numpy.random.bit_generator import ISeedSequence
 
 from fedscale import seeds
+from fedscale.local._seed_sequence import PrecomputedSeed, generator_states
 from fedscale.local.base import Local
 from fedscale.part import RunSettings, Step
 from fedscale.steps._position import seed_round
@@ -87,23 +87,23 @@ class BatchSchedule:
         The clients' mini-batches are concatenated in the order given by `self.order`.
         """
         for step in range(self.steps.max(initial=0)):
-            unfinished = np.count_nonzero(self.steps > step)
+            num_unfinished = np.count_nonzero(self.steps > step)
             # The following arrays have one value for each client that is still training.
-            offsets = self._offsets[:unfinished]
-            sizes = self._sizes[:unfinished]
-            epoch, batch = np.divmod(step, self._steps_per_epoch[:unfinished])
-            consumed = batch * self._batch_size  # the samples already used in this epoch
-            counts = np.minimum(self._batch_size, sizes - consumed)
+            offsets = self._offsets[:num_unfinished]
+            sizes = self._sizes[:num_unfinished]
+            epoch, batch_in_epoch = np.divmod(step, self._steps_per_epoch[:num_unfinished])
+            consumed = batch_in_epoch * self._batch_size  # the samples already used in this epoch
+            batch_sizes = np.minimum(self._batch_size, sizes - consumed)
 
             # Each client's mini-batch is a slice of `_shuffled`. To gather all slices at once, each
             # position in the result is shifted to its position in `_shuffled`. For example, with
-            # the source starts [10, 20] and the counts [2, 3], the result starts are [0, 2], and
+            # the source starts [10, 20] and the sizes [2, 3], the result starts are [0, 2], and
             # the positions are [0, 1, 2, 3, 4] + [10, 10, 18, 18, 18] = [10, 11, 20, 21, 22].
             source_starts = offsets + epoch * sizes + consumed
-            result_starts = counts.cumsum() - counts
+            result_starts = batch_sizes.cumsum() - batch_sizes
             shifts = source_starts - result_starts
-            positions = np.arange(counts.sum()) + shifts.repeat(counts)
-            yield self._shuffled[positions], counts.tolist()
+            positions = np.arange(batch_sizes.sum()) + shifts.repeat(batch_sizes)
+            yield self._shuffled[positions], batch_sizes.tolist()
 
 
 def current_batch(
@@ -128,68 +128,14 @@ def current_batch(
     return order[batch * batch_size : (batch + 1) * batch_size]
 
 
-# The rest of this module reproduces NumPy's SeedSequence (numpy/random/bit_generator.pyx), which
-# turns a seed and a key into the state of a generator in two stages:
-#   1. It hashes the 32-bit words of the seed and the key, and mixes them into a pool of four words.
-#   2. It hashes the words of the pool to get the state.
-# The constants are NumPy's. The hash of each stage has an initial value and a multiplier.
-_INPUT_HASH = 0x43B0D7E5, 0x931E8875
-_OUTPUT_HASH = 0x8B51F9DD, 0x58F38DED
-_MIX_LEFT = np.uint32(0xCA01F9DD)
-_MIX_RIGHT = np.uint32(0x4973F715)
-_POOL_WORDS = 4
-_XOR_SHIFT = 16
-
-
-def _hash(words: np.ndarray, initial: int, multiplier: int, skip: int) -> np.ndarray:
-    """Apply the 32-bit hash of NumPy's SeedSequence to each column of `words`.
-
-    NumPy's hash number n uses the constants c[n] and c[n + 1], where c[n] = initial · multiplier^n.
-    `skip` is the number of earlier hashes in the same stage, so column j is hash number skip + j.
-    """
-    powers = range(skip, skip + words.shape[1] + 1)
-    constants = np.array([initial * multiplier**n % 2**32 for n in powers], np.uint32)
-    mixed = (words ^ constants[:-1]) * constants[1:]  # (word XOR c[n]) · c[n + 1]
-    return mixed ^ (mixed >> _XOR_SHIFT)
-
-
-class _PrecomputedSeed(ISeedSequence):
-    """A replacement for NumPy's SeedSequence that gives a generator an already computed seed."""
-
-    def __init__(self, state: np.ndarray) -> None:
-        self.state = state
-
-    def generate_state(self, n_words: int, dtype: object = np.uint32) -> np.ndarray:
-        return self.state
-
-
 def client_streams(
     seed: int, purpose: str, round: int, clients: Sequence[int]
 ) -> Iterator[np.random.Generator]:
     """Yield one seeded random generator per client, as `seeds.stream` would, but faster.
 
-    Building one SeedSequence per client takes longer than training a small model. The client ID is
-    the last word of the key, so NumPy hashes the common prefix once, and only the remaining steps
-    of its algorithm are repeated here, for all clients at once.
+    Building one SeedSequence per client takes longer than training a small model, so the states
+    of all generators are computed at once.
     """
-    # The key is (purpose, round, client). NumPy runs stage 1 on all words before the client ID.
-    prefix = np.random.SeedSequence(seed, spawn_key=(seeds.PURPOSES.index(purpose), round))
-    # NumPy pads the seed to the size of its pool. The purpose and the round add one word each.
-    seed_words = math.ceil(int(seed).bit_length() / 32)
-    prefix_words = max(_POOL_WORDS, seed_words) + 2
-    prefix_hashes = _POOL_WORDS * prefix_words  # Stage 1 computes four hashes per word.
-
-    # Finish stage 1: hash the client ID four times, and mix each hash into one word of the pool.
-    # The arrays have the shape (clients, 4).
-    ids = np.asarray(clients, dtype=np.uint32)[:, None].repeat(_POOL_WORDS, axis=1)
-    hashed_ids = _hash(ids, *_INPUT_HASH, skip=prefix_hashes)
-    pool: np.ndarray = _MIX_LEFT * prefix.pool - _MIX_RIGHT * hashed_ids
-    pool ^= pool >> _XOR_SHIFT
-
-    # In stage 2, the generator PCG64 needs four 64-bit words. NumPy hashes the pool twice in a row
-    # to get eight 32-bit words, and joins them in little-endian pairs.
-    words = _hash(np.tile(pool, 2), *_OUTPUT_HASH, skip=0)  # (clients, 8)
-    states = words.astype("<u4").view("<u8").astype(np.uint64)  # (clients, 4)
-    for state in states:
-        sequence: Any = _PrecomputedSeed(state)
+    for state in generator_states(seed, purpose, round, clients):
+        sequence: Any = PrecomputedSeed(state)
         yield np.random.Generator(np.random.PCG64(sequence))
