@@ -76,13 +76,13 @@ def plan_batches(
     # mini-batch, and `batch` counts these calls from 1. Otherwise, `batch` is 0.
     mixes_after_each_batch = clients.step._position.batch > 0
     scheduled_rows = data.rows
-    limits = None  # the most optimizer steps that each client may take
+    step_limits = None
     if mixes_after_each_batch and active.any():
         scheduled_rows = _current_batches(clients, data)
-        limits = np.ones(len(active), int)
+        step_limits = np.ones(len(active), int)
     elif clients.step.step_limits is not None:  # Stragglers stop early, for example.
-        limits = clients.step.step_limits.at(clients.ids)
-    schedule = BatchSchedule(scheduled_rows, active, local, streams, limits=limits)
+        step_limits = clients.step.step_limits.at(clients.ids)
+    schedule = BatchSchedule(scheduled_rows, active, local, streams, limits=step_limits)
 
     augmenter = None
     if local.random_crop or local.random_flip:
@@ -112,13 +112,13 @@ def _current_batches(clients: Clients, data: CohortData) -> list[np.ndarray]:
 
 
 def _load_batch(
-    data: CohortData, augmenter: Augmenter | None, rows: np.ndarray, counts: Sequence[int]
+    data: CohortData, augmenter: Augmenter | None, rows: np.ndarray, batch_sizes: Sequence[int]
 ) -> tuple[Tensor, Tensor]:
-    """Return the inputs and labels of one step; `counts` has each client's number of the `rows`."""
+    """Return the inputs and labels of one step, whose `rows` concatenate the clients' batches."""
     labels = as_targets(load_rows(data.labels, rows))
     if augmenter is None:
         return load_rows(data.inputs, rows), labels
-    inputs = augmenter(rows, counts)
+    inputs = augmenter(rows, batch_sizes)
     # `targets` crops and flips segmentation masks like their images, and keeps other labels.
     return inputs, augmenter.targets(labels)
 
@@ -129,14 +129,15 @@ def _pool_data(clients: Clients, active: np.ndarray) -> tuple[CohortData, list[n
     The other clients get no samples. Return the pooled data, and each client's indices into the
     whole training set.
     """
-    split = clients.dataset.train
-    pooled = np.sort(clients.partition.indices)  # the training samples of all clients of the run
-    no_samples = pooled[:0]
-    indices_by_client = [pooled if trains else no_samples for trains in active]
-    labels = torch.as_tensor(clients.run.task.targets(split, clients.dataset)[pooled])
-    # Row i of the new data is the sample `pooled[i]`, so the training client has all rows.
+    training_set = clients.dataset.train
+    pooled_indices = np.sort(clients.partition.indices)  # those of all clients of the run
+    no_samples = pooled_indices[:0]
+    indices_by_client = [pooled_indices if trains else no_samples for trains in active]
+    all_labels = clients.run.task.targets(training_set, clients.dataset)
+    labels = torch.as_tensor(all_labels[pooled_indices])
+    # Row i of the new data is the sample `pooled_indices[i]`, so the training client has all rows.
     rows = [np.arange(len(indices)) for indices in indices_by_client]
-    inputs = OnDemand(split, pooled, clients.model.inputs)  # `model.inputs` preprocesses samples.
+    inputs = OnDemand(training_set, pooled_indices, prepare=clients.model.inputs)
     return CohortData(inputs, labels, rows), indices_by_client
 
 

@@ -31,64 +31,70 @@ from fedscale.payload import BUFFERS, DRAWS, Payload
 class BatchedTraining:
     """One round of local training.
 
+    `run` has the general loop. For plain SGD, it first offers the whole round to the learner's own
+    loop, which fuses the update with the backward pass.
+
     Attributes:
         learner: computes the gradients of many clients at once.
         schedule: yields each step's concatenated sample indices and the clients' batch sizes.
-        load: returns the inputs and targets for such indices and batch sizes.
+        load_batch: returns the inputs and targets for such indices and batch sizes.
         optimizer: the update rule and its settings, not a `torch.optim.Optimizer`.
         rates: the learning rate of each parameter to train, by name.
-        correct: modifies the gradients at each step, as `correct(grads, params, **aligned)`.
+        correct: modifies each step's gradients, as `correct(grads, params, **correction_args)`.
         loss: replaces the task's loss.
-        chunk: the largest number of samples per forward pass; None lets the learner choose.
-        width: the largest batch size, to which the learner may pad smaller batches.
+        max_samples_per_pass: limits a forward pass; None lets the learner choose.
+        padded_batch_size: the size to which the learner may pad smaller batches.
     """
 
     learner: Learner
     schedule: BatchSchedule
-    load: BatchLoader
+    load_batch: BatchLoader
     optimizer: Optimizer
     rates: Mapping[str, float]
     correct: Callable[..., Mapping[str, Tensor]] | None
     loss: CustomLoss | None
-    chunk: int | None
-    width: int
+    max_samples_per_pass: int | None
+    padded_batch_size: int
 
     def run(
         self,
         state: Payload,
-        moments: Payload,
-        aligned: Mapping[str, Payload | Tensor],
+        optimizer_state: Payload,
+        correction_args: Mapping[str, Payload | Tensor],
         previous_steps: Tensor,
     ) -> Tensor:
-        """Update `state` and `moments` in place, and return the sum of each client's losses.
+        """Update `state` and `optimizer_state` in place; return the sum of each client's losses.
 
         All arguments have one row per client, in the order of the schedule. `previous_steps` counts
         the optimizer's steps before this round.
         """
         device = next(iter(state.values())).device
-        loaded = self._batches(device)
+        batches = self._batches(device)
         if self._may_fuse_steps():
             # `_sgd_steps` either takes all steps, or returns None without consuming a batch.
-            loss_sums = self.learner._sgd_steps(state, loaded, rates=self.rates, width=self.width)
+            loss_sums = self.learner._sgd_steps(
+                state, batches, rates=self.rates, width=self.padded_batch_size
+            )
             if loss_sums is not None:
                 return loss_sums
 
         optimizer = self.optimizer
         has_earlier_steps = bool(previous_steps.any())
         loss_sums = torch.zeros(len(previous_steps), device=device)
-        for step, batch in enumerate(loaded, 1):
-            # `counts` has the batch size of each client that is still training. These clients are
-            # the first rows, so `at` returns views, whose updates in place reach the whole state.
-            _, _, counts = batch
-            unfinished = slice(len(counts))
-            current = state.at(unfinished)
-            params = Payload({name: current[name] for name in self.rates})
-            grads, batch_losses = self._step_gradients(current, params, batch)
+        for step, batch in enumerate(batches, 1):
+            # Only the clients that are still training have a batch size. These clients are the
+            # first rows, so `at` returns views, whose updates in place reach the whole state.
+            _, _, batch_sizes = batch
+            unfinished = slice(len(batch_sizes))
+            unfinished_state = state.at(unfinished)
+            params = Payload({name: unfinished_state[name] for name in self.rates})
+            grads, batch_losses = self._step_gradients(unfinished_state, params, batch)
             if optimizer.max_grad_norm:
                 grads = _clip(grads, optimizer.max_grad_norm)
             if self.correct is not None:
                 arguments = {
-                    name: select_clients(value, unfinished) for name, value in aligned.items()
+                    name: select_clients(value, unfinished)
+                    for name, value in correction_args.items()
                 }
                 grads = Payload(self.correct(grads, params, **arguments))
             grads = optimizer.decayed(params, grads)  # This adds the weight decay.
@@ -97,20 +103,21 @@ class BatchedTraining:
             if has_earlier_steps:
                 step_count = (previous_steps[unfinished] + step).to(device, non_blocking=True)
             optimizer._update_in_place(
-                params, grads, moments.at(unfinished), self.rates, step_count
+                params, grads, optimizer_state.at(unfinished), self.rates, step_count
             )
             loss_sums[unfinished] += batch_losses
             del grads  # Free the memory for the next step's gradients.
         return loss_sums
 
     def _batches(self, device: torch.device) -> Iterator[Batch]:
-        for rows, counts in self.schedule:
-            inputs, labels = self.load(rows, counts)
-            yield inputs.to(device), labels.to(device), counts
+        for sample_indices, batch_sizes in self.schedule:
+            inputs, labels = self.load_batch(sample_indices, batch_sizes)
+            yield inputs.to(device), labels.to(device), batch_sizes
 
     def _may_fuse_steps(self) -> bool:
         """Return whether the learner's own SGD loop, `_sgd_steps`, can replace the general one."""
-        if not is_plain_sgd(self.optimizer) or self.correct or self.loss or self.chunk:
+        needs_general_loop = self.correct or self.loss or self.max_samples_per_pass
+        if not is_plain_sgd(self.optimizer) or needs_general_loop:
             return False
         # Suppose that a subclass overrides the learner's `gradients`, but inherits `_sgd_steps`.
         # That loop never calls `gradients`, so it would ignore the override. It is therefore used
@@ -149,7 +156,13 @@ class BatchedTraining:
         """Return the clients' gradients and losses for one mini-batch, at the weights `state`."""
         if self.loss is not None:
             return custom_loss.gradients(self.learner, self.loss, state, *batch)
-        compute = partial(self.learner.gradients, state, *batch, pad=self.width, chunk=self.chunk)
+        compute = partial(
+            self.learner.gradients,
+            state,
+            *batch,
+            pad=self.padded_batch_size,
+            chunk=self.max_samples_per_pass,
+        )
         inputs, _, _ = batch
         if inputs.device.type == "cpu":
             return compute()

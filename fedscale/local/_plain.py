@@ -44,54 +44,56 @@ class PlainTraining:
     Attributes:
         path: lends each client an `nn.Module`, and runs its forward and backward passes.
         schedule: yields each step's concatenated sample indices and the clients' batch sizes.
-        load: returns the inputs and targets for such indices and batch sizes.
+        load_batch: returns the inputs and targets for such indices and batch sizes.
         optimizer: the update rule and its settings, not a `torch.optim.Optimizer`.
         rates: the learning rate of each trained parameter, by name.
         correct: modifies the gradients at each step, as in FedProx.
         loss: replaces the task's loss.
-        chunk: the number of samples per forward pass.
-        in_step: whether all clients take each step together, because a custom `correct` may expect
-            the rows of all of them. Otherwise each client finishes before the next one starts.
+        max_samples_per_pass: limits a forward pass.
+        in_lockstep: whether all clients take each step together, because a custom `correct` may
+            expect the rows of all of them. Otherwise each finishes before the next one starts.
     """
 
     path: PlainPath
     schedule: BatchSchedule
-    load: BatchLoader
+    load_batch: BatchLoader
     optimizer: Optimizer
     rates: Mapping[str, float]
     correct: Callable[..., Mapping[str, Tensor]] | None
     loss: CustomLoss | None
-    chunk: int | None
-    in_step: bool
+    max_samples_per_pass: int | None
+    in_lockstep: bool
 
     def run(
         self,
         state: Payload,
-        moments: Payload,
-        aligned: Mapping[str, Payload | Tensor],
+        optimizer_state: Payload,
+        correction_args: Mapping[str, Payload | Tensor],
         previous_steps: Tensor,
     ) -> Tensor:
-        """Update `state` and `moments` in place, and return the sum of each client's losses.
+        """Update `state` and `optimizer_state` in place; return the sum of each client's losses.
 
         Every tensor in the arguments has one row per client. The rows are sorted by decreasing
         number of steps in this round, as in the schedule.
 
         Args:
             state: the parameters, the buffers and any other state of the clients.
-            moments: the optimizer state. For a parameter NAME, `b.NAME` is SGD's momentum buffer,
-                and `m.NAME` and `v.NAME` are Adam's first and second moments.
-            aligned: the keyword arguments of `correct`.
+            optimizer_state: for a parameter NAME, `b.NAME` is SGD's momentum buffer, and `m.NAME`
+                and `v.NAME` are Adam's first and second moments.
+            correction_args: the keyword arguments of `correct`.
             previous_steps: the number of optimizer steps before this round.
         """
         # `batches[step][row]` has the sample indices of one client's mini-batch. A step lists only
         # the clients that have not finished. If three clients take 2, 1 and 0 steps, for example,
         # `batches[0]` has rows 0 and 1, and `batches[1]` has only row 0.
-        batches = [np.split(samples, np.cumsum(counts[:-1])) for samples, counts in self.schedule]
+        batches = [
+            np.split(indices, np.cumsum(batch_sizes[:-1])) for indices, batch_sizes in self.schedule
+        ]
         num_clients = len(previous_steps)
         num_with_steps = len(batches[0]) if batches else 0
-        losses = torch.zeros(num_clients, device=self.path.learner.device)
-        if type(self.optimizer) in (Adam, AdamW) and SKIPPED not in moments:
-            moments[SKIPPED] = torch.zeros(num_clients, len(self.rates), dtype=torch.int64)
+        loss_sums = torch.zeros(num_clients, device=self.path.learner.device)
+        if type(self.optimizer) in (Adam, AdamW) and SKIPPED not in optimizer_state:
+            optimizer_state[SKIPPED] = torch.zeros(num_clients, len(self.rates), dtype=torch.int64)
         trained_and_buffers = {
             name: value
             for name, value in state.items()
@@ -100,7 +102,7 @@ class PlainTraining:
         client_seeds = dropout_seeds(state)
 
         # A group takes its steps together. It has either all clients that train, or a single one.
-        group_size = max(1, num_with_steps) if self.in_step else 1
+        group_size = max(1, num_with_steps) if self.in_lockstep else 1
         # Training seeds the global random generators, and this context restores them afterwards.
         with self.path.keeping_generators():
             for first_row in range(0, num_with_steps, group_size):
@@ -112,29 +114,34 @@ class PlainTraining:
                             # `open` lends a module that has the weights of this row of `state`.
                             module=stack.enter_context(self.path.open(state, row)),
                             state=state.at(slice(row, row + 1)),
-                            moments=moments.at(slice(row, row + 1)),
-                            steps=int(previous_steps[row]),
+                            optimizer_state=optimizer_state.at(slice(row, row + 1)),
+                            previous_steps=int(previous_steps[row]),
                         )
                         for row in range(first_row, first_row + group_size)
                     ]
                     self._train_group(
-                        group, batches, client_seeds, aligned, losses, trained_and_buffers
+                        group,
+                        batches,
+                        client_seeds,
+                        correction_args,
+                        loss_sums,
+                        trained_and_buffers,
                     )
-        return losses
+        return loss_sums
 
     def _train_group(
         self,
         group: list[_Client],
         batches: list[list[np.ndarray]],
         client_seeds: list[int],
-        aligned: Mapping[str, Payload | Tensor],
-        losses: Tensor,
-        results: Mapping[str, Tensor],
+        correction_args: Mapping[str, Payload | Tensor],
+        loss_sums: Tensor,
+        trained_and_buffers: Mapping[str, Tensor],
     ) -> None:
         """Take all steps of a group of clients whose rows are consecutive.
 
-        Each client adds its losses to its row of `losses`, and finally copies its module's tensors
-        to its row of `results`.
+        Each client adds its losses to its row of `loss_sums`, and finally copies its module's
+        tensors to its row of `trained_and_buffers`.
         """
         first_row = group[0].row
         for step, batch_by_row in enumerate(batches):
@@ -145,29 +152,29 @@ class PlainTraining:
             unfinished = group[: first_finished_row - first_row]
             for client in unfinished:
                 row = client.row
-                batch = batch_by_row[row]
-                # `load` augments each row's samples with that row's random generator. The earlier
-                # rows therefore get a batch size of 0, as in [0, 0, 32] for row 2.
-                batch_sizes = [0] * row + [len(batch)]
-                x, y = self.load(batch, batch_sizes)
-                losses[row] += client.backward(x, y, seed=client_seeds[row] + step)
+                sample_indices = batch_by_row[row]
+                # `load_batch` augments each row's samples with that row's random generator. The
+                # earlier rows therefore get a batch size of 0, as in [0, 0, 32] for row 2.
+                batch_sizes = [0] * row + [len(sample_indices)]
+                x, y = self.load_batch(sample_indices, batch_sizes)
+                loss_sums[row] += client.backward(x, y, seed=client_seeds[row] + step)
             if self.correct:
                 rows = slice(first_row, first_row + len(unfinished))
-                self._correct(unfinished, aligned, rows)
+                self._correct(unfinished, correction_args, rows)
             for client in unfinished:
                 client.step()
         for client in group:
-            client.module.store(results, client.row)
+            client.module.store(trained_and_buffers, client.row)
 
     @torch.no_grad()
     def _correct(
-        self, clients: list[_Client], aligned: Mapping[str, Payload | Tensor], rows: slice
+        self, clients: list[_Client], correction_args: Mapping[str, Payload | Tensor], rows: slice
     ) -> None:
-        """Apply `correct` to the gradients of `clients`, whose rows in `aligned` are `rows`."""
+        """Apply `correct` to the gradients of `clients`, with their `rows` of its arguments."""
         assert self.correct is not None
         arguments = {
             name: value.at(rows) if isinstance(value, Payload) else value[rows]
-            for name, value in aligned.items()
+            for name, value in correction_args.items()
         }
         grads = _concatenated([client.grads() for client in clients])
         params = _concatenated([client.params() for client in clients])
@@ -184,11 +191,14 @@ class PlainTraining:
 class _Client:
     """The module and the optimizer of one client.
 
+    Each step calls `backward`, which sets the gradients, and then `step`, which applies them. In
+    between, a gradient correction may read `params` and `grads`, and replace the gradients.
+
     Attributes:
         row: the client's row in the arguments of `PlainTraining.run`.
-        state, moments: views of that row of these arguments, with a leading dimension of size 1.
-        steps: the number of optimizer steps so far, including those of earlier rounds.
-        optimizer: fedscale's `Optimizer`, which has the update rule and its hyperparameters.
+        state, optimizer_state: views of that row, with a leading dimension of size 1.
+        step_count: the number of optimizer steps so far, including those of earlier rounds.
+        update_rule: fedscale's `Optimizer`, with its hyperparameters.
         torch_optimizer: the equivalent `torch.optim.Optimizer`, or None if there is none.
     """
 
@@ -198,55 +208,55 @@ class _Client:
         row: int,
         module: ClientModule,
         state: Payload,
-        moments: Payload,
-        steps: int,
+        optimizer_state: Payload,
+        previous_steps: int,
     ) -> None:
         self.training = training
         self.row = row
         self.module = module
         self.state = state
-        self.moments = moments
-        self.steps = steps
-        self.optimizer = training.optimizer
+        self.optimizer_state = optimizer_state
+        self.step_count = previous_steps
+        self.update_rule = training.optimizer
         self.parameters = {name: module.parameters[name] for name in training.rates}
         self.torch_optimizer = self._build_torch_optimizer()
 
     def _build_torch_optimizer(self) -> torch.optim.Optimizer | None:
-        """Return PyTorch's version of the optimizer, if any. It updates `moments` in place."""
+        """Return the equivalent in `torch.optim`, if any. It updates `optimizer_state` in place."""
         # The types must match exactly, because a subclass may have another update rule.
-        settings = self.optimizer
-        if type(settings) is SGD:
-            return self._torch_sgd(settings)
-        if type(settings) is Adam:
-            return self._torch_adam(torch.optim.Adam, settings)
-        if type(settings) is AdamW:
-            return self._torch_adam(torch.optim.AdamW, settings)
+        rule = self.update_rule
+        if type(rule) is SGD:
+            return self._torch_sgd(rule)
+        if type(rule) is Adam:
+            return self._torch_adam(torch.optim.Adam, rule)
+        if type(rule) is AdamW:
+            return self._torch_adam(torch.optim.AdamW, rule)
         return None
 
-    def _torch_sgd(self, settings: SGD) -> torch.optim.Optimizer:
+    def _torch_sgd(self, rule: SGD) -> torch.optim.Optimizer:
         optimizer = torch.optim.SGD(
-            self._parameter_groups(), momentum=settings.momentum, weight_decay=settings.weight_decay
+            self._parameter_groups(), momentum=rule.momentum, weight_decay=rule.weight_decay
         )
-        if settings.momentum:
+        if rule.momentum:
             for name, parameter in self.parameters.items():
-                optimizer.state[parameter]["momentum_buffer"] = self.moments[f"b.{name}"][0]
+                optimizer.state[parameter]["momentum_buffer"] = self.optimizer_state[f"b.{name}"][0]
         return optimizer
 
     def _torch_adam(
-        self, variant: type[torch.optim.Adam | torch.optim.AdamW], settings: Adam
+        self, variant: type[torch.optim.Adam | torch.optim.AdamW], rule: Adam
     ) -> torch.optim.Optimizer:
         optimizer = variant(
             self._parameter_groups(),
-            betas=(settings.beta1, settings.beta2),
-            weight_decay=settings.weight_decay,
+            betas=(rule.beta1, rule.beta2),
+            weight_decay=rule.weight_decay,
         )
         # PyTorch counts only the steps in which a parameter had a gradient.
-        counts = (self.steps - self.moments[SKIPPED][0].cpu()).tolist()
-        for (name, parameter), count in zip(self.parameters.items(), counts, strict=True):
+        step_counts = (self.step_count - self.optimizer_state[SKIPPED][0].cpu()).tolist()
+        for (name, parameter), count in zip(self.parameters.items(), step_counts, strict=True):
             optimizer.state[parameter] = {
                 "step": torch.tensor(float(count)),
-                "exp_avg": self.moments[f"m.{name}"][0],
-                "exp_avg_sq": self.moments[f"v.{name}"][0],
+                "exp_avg": self.optimizer_state[f"m.{name}"][0],
+                "exp_avg_sq": self.optimizer_state[f"v.{name}"][0],
             }
         return optimizer
 
@@ -283,7 +293,9 @@ class _Client:
         loss = None  # Without a custom loss, `path.backward` uses the task's loss.
         if training.loss:
             loss = partial(self._custom_loss, training.loss, x)
-        backward = partial(path.backward, self.module, x, y, seed, loss=loss, chunk=training.chunk)
+        backward = partial(
+            path.backward, self.module, x, y, seed, loss=loss, chunk=training.max_samples_per_pass
+        )
 
         def compute_gradients() -> Tensor:
             """Set each parameter's `grad`, and return the mean loss."""
@@ -291,17 +303,17 @@ class _Client:
             # second result of `part_size` says whether the model allows that.
             can_split = False
             if device.type != "cpu":
-                _, can_split = path.part_size(training.chunk)
+                _, can_split = path.part_size(training.max_samples_per_pass)
             mean_loss = retry_with_smaller_passes(backward, device) if can_split else backward()
             self.module.gradients()  # This makes sparse gradients dense.
             return mean_loss
 
         # An optimizer such as SAM overrides `perturb`, which returns perturbed parameters, or None.
         # The step then uses the gradients at those parameters, which need a second pass.
-        perturbs = overrides_hook(self.optimizer, "perturb")
+        perturbs = overrides_hook(self.update_rule, "perturb")
         buffers_before = _copied(self._buffers()) if perturbs else {}
         mean_loss = compute_gradients()
-        perturbed = self.optimizer.perturb(self.params(), self.grads()) if perturbs else None
+        perturbed = self.update_rule.perturb(self.params(), self.grads()) if perturbs else None
         if perturbed:
             # The second pass starts from the same buffers as the first. Afterwards, the parameters
             # and buffers are restored, so that only its gradients remain.
@@ -309,7 +321,7 @@ class _Client:
             self.module.load(buffers_before | perturbed, row=0)
             compute_gradients()
             self.module.load(after_first_pass, row=0)
-        if limit := self.optimizer.max_grad_norm:
+        if limit := self.update_rule.max_grad_norm:
             torch.nn.utils.clip_grad_norm_(self.parameters.values(), limit)
         return mean_loss
 
@@ -331,34 +343,36 @@ class _Client:
     @torch.no_grad()
     def step(self) -> None:
         """Take an optimizer step, which leaves out the parameters without a gradient."""
-        self.steps += 1
-        unused = [name for name, value in self.parameters.items() if value.grad is None]
+        self.step_count += 1
+        unused_names = [name for name, value in self.parameters.items() if value.grad is None]
         if self.torch_optimizer is None:
-            self._custom_step(unused)
+            self._custom_step(unused_names)
             return
         self.torch_optimizer.step()
-        if unused and SKIPPED in self.moments:
+        if unused_names and SKIPPED in self.optimizer_state:
             names = list(self.parameters)
-            columns = [names.index(name) for name in unused]
-            self.moments[SKIPPED][0, columns] += 1
+            columns = [names.index(name) for name in unused_names]
+            self.optimizer_state[SKIPPED][0, columns] += 1
 
-    def _custom_step(self, unused: list[str]) -> None:
+    def _custom_step(self, unused_names: list[str]) -> None:
         """Take a step with an update rule that has no equivalent in `torch.optim`.
 
-        The rule updates all parameters, so the `unused` ones and their optimizer state are saved
+        The rule updates all parameters, so the unused ones and their optimizer state are saved
         before the step and restored after it.
         """
         params = self.params()
         # A parameter's optimizer state is stored under names such as `m.NAME`.
-        suffixes = tuple(f".{name}" for name in unused)
-        idle = [params[name] for name in unused]
-        idle += [value for name, value in self.moments.items() if name.endswith(suffixes)]
-        backups = [value.clone() for value in idle]
-        grads = self.optimizer.decayed(params, self.grads())  # This adds the weight decay term.
-        self.optimizer._update_in_place(
-            params, grads, self.moments, self.training.rates, self.steps
+        suffixes = tuple(f".{name}" for name in unused_names)
+        unused_tensors = [params[name] for name in unused_names]
+        unused_tensors += [
+            value for name, value in self.optimizer_state.items() if name.endswith(suffixes)
+        ]
+        backups = [value.clone() for value in unused_tensors]
+        grads = self.update_rule.decayed(params, self.grads())  # adds the weight decay term
+        self.update_rule._update_in_place(
+            params, grads, self.optimizer_state, self.training.rates, self.step_count
         )
-        for value, backup in zip(idle, backups, strict=True):
+        for value, backup in zip(unused_tensors, backups, strict=True):
             value.copy_(backup)
 
 
@@ -367,8 +381,10 @@ def _copied(tensors: Mapping[str, Tensor]) -> Payload:
     return Payload({name: value.clone()[None] for name, value in tensors.items()})
 
 
-def _concatenated(rows: list[Payload]) -> Payload:
+def _concatenated(payloads: list[Payload]) -> Payload:
     """Join the payloads of single clients along the client dimension."""
-    if len(rows) == 1:
-        return rows[0]
-    return Payload({name: torch.cat([row[name] for row in rows]) for name in rows[0]})
+    if len(payloads) == 1:
+        return payloads[0]
+    return Payload(
+        {name: torch.cat([payload[name] for payload in payloads]) for name in payloads[0]}
+    )

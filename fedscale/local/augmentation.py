@@ -3,6 +3,9 @@
 There are two ways to apply them. If preprocessing leaves every pixel in its place, the cached,
 preprocessed inputs are cropped on the device. If it resizes or embeds the images, the dataset's raw
 images are cropped on the host and then preprocessed again.
+
+`Augmenter` chooses the way and draws the random shifts and flips. The functions before it apply
+them: `crop_and_flip` to raw images, and `_crop_and_flip_tensor` to cached inputs and masks.
 """
 
 from __future__ import annotations
@@ -139,10 +142,10 @@ class Augmenter:
         """
         local = self.clients.run.local  # the settings of local training
         # Clients that have finished are missing from the end of `counts`.
-        batches = zip(self.generators, counts, strict=False)
+        generators_and_counts = zip(self.generators, counts, strict=False)
         # Each image gets three numbers in [0, 1). They decide its vertical shift, its horizontal
         # shift and whether it is flipped.
-        draws = np.concatenate([rng.random((count, 3)) for rng, count in batches])
+        draws = np.concatenate([rng.random((count, 3)) for rng, count in generators_and_counts])
         num_shifts = 2 * local.random_crop + 1  # from −random_crop to +random_crop pixels
         shifts = (draws[:, :2] * num_shifts).astype(np.int64) - local.random_crop
         flips = (draws[:, 2] < _FLIP_PROBABILITY) & local.random_flip
@@ -158,22 +161,23 @@ class Augmenter:
     ) -> Tensor:
         """Crop and flip the dataset's images on the host, and then preprocess them."""
         inputs: Tensor | None = None
-        train = self.clients._unrestricted.dataset.train
+        training_set = self.clients._unrestricted.dataset.train
         # Each group comes from one source dataset, because these may differ in image size.
-        # `in_batch` has the indices of the group's images in the batch.
-        for in_batch, images in train.groups(self.samples[positions]):
-            augment = partial(crop_and_flip, shifts=shifts[in_batch], flips=flips[in_batch])
+        for batch_indices, images in training_set.groups(self.samples[positions]):
+            augment = partial(
+                crop_and_flip, shifts=shifts[batch_indices], flips=flips[batch_indices]
+            )
             if images.dtype == np.uint8:
                 augmented = augment(images)
             else:
                 # `transform` applies `augment` to a channels-last view, and restores the layout.
                 augmented = _float_images.transform(images, augment)
-            part = self.clients.model.inputs(augmented)  # the model's preprocessing
-            if len(part) == len(positions):  # The group is the whole batch.
-                return part.contiguous()
+            preprocessed = self.clients.model.inputs(augmented)
+            if len(preprocessed) == len(positions):  # The group is the whole batch.
+                return preprocessed.contiguous()
             if inputs is None:
-                inputs = part.new_empty((len(positions), *part.shape[1:]))
-            inputs[in_batch.tolist()] = part
+                inputs = preprocessed.new_empty((len(positions), *preprocessed.shape[1:]))
+            inputs[batch_indices.tolist()] = preprocessed
         assert inputs is not None
         return inputs
 

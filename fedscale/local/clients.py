@@ -170,8 +170,10 @@ class Clients(protocols.Clients):
         # to the model of client j. In the example, 100 receivers each give a sampled client the
         # weight 1/10, so its column sums to 10. The factor is the reciprocal of this sum, or 0 for
         # a client whose model is not used.
-        sums = self.step.mixing.column_sums.at(self.ids)
-        reciprocals = np.divide(1, sums, out=np.zeros(len(sums)), where=sums > 0)
+        column_sums = self.step.mixing.column_sums.at(self.ids)
+        reciprocals = np.divide(
+            1, column_sums, out=np.zeros(len(column_sums)), where=column_sums > 0
+        )
         return torch.from_numpy(reciprocals)
 
     def fit(
@@ -306,21 +308,23 @@ class Clients(protocols.Clients):
                     "custom loss function that uses these models' outputs"
                 )
             return None
-        for model, params in models.items():
+        for model_name, params in models.items():
             for name in params.keys() & self.trained.keys():
                 if params[name].shape != self.trained[name].shape:
                     raise ValueError(
-                        f"clients.fit(): the parameter {name} of the model {model} has the wrong "
-                        "shape; give each tensor in models= the shape that it has in "
+                        f"clients.fit(): the parameter {name} of the model {model_name} has the "
+                        "wrong shape; give each tensor in models= the shape that it has in "
                         "clients.trained"
                     )
-        complete = {name: self.trained | untrained | params for name, params in models.items()}
-        return CustomLoss(loss, complete)
+        complete_models = {
+            name: self.trained | untrained | params for name, params in models.items()
+        }
+        return CustomLoss(loss, complete_models)
 
     def features(self, place: int) -> Iterator[tuple[Tensor, Tensor]]:
         """Yield batches of (features, labels) of client `ids[place]`, from its current model."""
-        index = torch.from_numpy(self.data.rows[place])
-        if len(index) == 0:
+        client_rows = torch.from_numpy(self.data.rows[place])
+        if len(client_rows) == 0:
             return
         inputs = self.data.stored.inputs
         labels = self.data.labels
@@ -328,13 +332,13 @@ class Clients(protocols.Clients):
         payload = Payload({name: value.to(device) for name, value in self.payload.items()})
         # `OnDemand` inputs are too large to cache and are loaded when they are indexed, so they are
         # read in batches. Cached inputs are read all at once.
-        batch_size = ON_DEMAND_BATCH if isinstance(inputs, OnDemand) else len(index)
-        for rows in index.split(batch_size):
-            targets = labels[rows.to(labels.device)]
+        batch_size = ON_DEMAND_BATCH if isinstance(inputs, OnDemand) else len(client_rows)
+        for batch_rows in client_rows.split(batch_size):
+            targets = labels[batch_rows.to(labels.device)]
             # The learner may split the batch further. It yields each slice with its features.
-            batches = self.model.features(payload, inputs[rows.to(inputs.device)], place)
-            for chunk, features in batches:
-                yield features, targets[chunk].to(features.device)
+            batches = self.model.features(payload, inputs[batch_rows.to(inputs.device)], place)
+            for sample_slice, features in batches:
+                yield features, targets[sample_slice].to(features.device)
 
     @torch.no_grad()
     def losses(self, payload: Payload | None = None) -> Tensor:
@@ -357,24 +361,24 @@ class Clients(protocols.Clients):
         }
         all_params = Payload({name: value.to(labels.device) for name, value in state.items()})
 
-        totals = torch.zeros(len(self.ids), dtype=torch.float64)
-        counts = torch.zeros_like(totals)
-        for place, samples in enumerate(self.data.rows):
-            if len(samples) == 0:
+        loss_sums = torch.zeros(len(self.ids), dtype=torch.float64)
+        weight_sums = torch.zeros_like(loss_sums)
+        for place, client_rows in enumerate(self.data.rows):
+            if len(client_rows) == 0:
                 continue
             params = all_params.at(slice(place, place + 1))
-            for rows in torch.from_numpy(samples).split(ON_DEMAND_BATCH):
-                x = inputs[rows.to(inputs.device)]
-                y = labels[rows.to(labels.device)]
+            for batch_rows in torch.from_numpy(client_rows).split(ON_DEMAND_BATCH):
+                x = inputs[batch_rows.to(inputs.device)]
+                y = labels[batch_rows.to(labels.device)]
                 # A batch is weighted by its number of target tokens in next-token prediction. For
                 # other tasks, `token_counts` is None, and the weight is the number of samples.
                 token_counts = self.run.task.targets_per_sample(y)
-                count = len(y) if token_counts is None else int(token_counts.sum())
-                if count:
+                batch_weight = len(y) if token_counts is None else int(token_counts.sum())
+                if batch_weight:
                     _, mean_loss = self.model.evaluate(params, x.to(y.device), y)
-                    totals[place] += count * float(mean_loss)
-                    counts[place] += count
-        return totals / counts.clamp(min=1)
+                    loss_sums[place] += batch_weight * float(mean_loss)
+                    weight_sums[place] += batch_weight
+        return loss_sums / weight_sums.clamp(min=1)
 
     def _check_replacements(self, replacements: Payload) -> None:
         """Reject a tensor passed to `losses` that has an unknown name or the wrong shape."""
@@ -526,9 +530,9 @@ class Near(Clients, protocols.Near):
         """
         # Ignore the factors of senders without weight, because 0 · inf is NaN.
         weights = torch.where(self.weights != 0, self.weights * by, 0.0)
-        wrong = ~(weights.isfinite() & (weights >= 0))
-        if wrong.any():
-            place, sender_index = wrong.nonzero()[0].tolist()
+        is_invalid = ~(weights.isfinite() & (weights >= 0))
+        if is_invalid.any():
+            place, sender_index = is_invalid.nonzero()[0].tolist()
             self.busy = self.ids[place]
             sender = int(self.senders[sender_index])
             raise ValueError(
@@ -548,17 +552,20 @@ class Near(Clients, protocols.Near):
         merged: dict[str, list[Tensor]] = {name: [] for name in trained}
         for client, indices in self._neighbourhoods():
             # In gossip, a client that has received only its own model keeps it, without `merge`.
-            alone = not self.on_server and self.senders[indices].tolist() == [client]
-            for name, values in trained.items():
-                value = values[indices[0]] if alone else merge(values[indices])
-                if not isinstance(value, Tensor):
+            is_alone = not self.on_server and self.senders[indices].tolist() == [client]
+            for name, sender_tensors in trained.items():
+                if is_alone:
+                    aggregate = sender_tensors[indices[0]]
+                else:
+                    aggregate = merge(sender_tensors[indices])
+                if not isinstance(aggregate, Tensor):
                     function_name = getattr(merge, "__name__", "merge")
                     raise TypeError(
-                        f"{function_name} returned {type(value).__name__}, not a tensor; the "
+                        f"{function_name} returned {type(aggregate).__name__}, not a tensor; the "
                         "function passed to neighbourhood.each() must return the aggregated tensor"
                     )
-                merged[name].append(value)
-        return Payload({name: torch.stack(rows) for name, rows in merged.items()})
+                merged[name].append(aggregate)
+        return Payload({name: torch.stack(aggregates) for name, aggregates in merged.items()})
 
     def choose(self, pick: Callable[[Tensor], int | Tensor]) -> Payload:
         """Select for each client one of the models that it received, as Krum does.

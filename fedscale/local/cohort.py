@@ -28,7 +28,7 @@ from fedscale.local._batched import BatchedTraining, select_clients
 from fedscale.local._plain import PlainTraining
 from fedscale.local._sgd import learning_rates
 from fedscale.local.base import Local
-from fedscale.local.batching import client_streams
+from fedscale.local.batching import BatchSchedule, client_streams
 from fedscale.local.custom_loss import CustomLoss
 from fedscale.local.optimizers import Optimizer
 from fedscale.models.learner import Learner
@@ -126,29 +126,16 @@ def train(
     start = Payload({name: payload[name] for name in names})
     rates = learning_rates(local, names, round, context)
 
-    # The batches and dropout masks are normally seeded with the round number. However, a client can
-    # train several times in one round, for example in asynchronous updates. `step.wave` counts
-    # these parts of the round from 0, and `step.seed_round` is a different number for each part.
-    seed_round = round
-    if context and context.step.wave:
-        seed_round = context.step.seed_round
-    streams = client_streams(seed, "batches", seed_round, clients)  # One generator per client
-    # `schedule` has the sample indices of every step, and `load` returns their inputs and labels.
-    schedule, load = plan_batches(data, active, local, streams, context)
-
-    # The learner may pad every mini-batch to `width` samples. That is the batch size, unless even
-    # the largest client has fewer samples. Padding affects rounding, so the largest client of the
-    # whole run counts, and not only that of this group. Differential privacy hides its size from
-    # the method's own code, which is why it is read through `_unrestricted`.
-    largest_in_run = context._unrestricted.max_samples if context else 0
-    largest_client = max(schedule.largest, largest_in_run)
-    width = min(local.batch_size, largest_client)
+    seed_round = _seed_round(round, context)
+    shuffle_generators = client_streams(seed, "batches", seed_round, clients)
+    schedule, load_batch = plan_batches(data, active, local, shuffle_generators, context)
+    padded_batch_size = _padded_batch_size(local, schedule, context)
 
     # A custom loss may use frozen reference models, such as a teacher. `beside` returns their
     # tensors, which are stored beside the trained ones so that they are sorted with the clients.
     if loss:
         payload |= loss.beside()
-    moments = Payload(memory or optimizer.init(start, context))  # This is the optimizer state.
+    optimizer_state = Payload(memory or optimizer.init(start, context))
     if getattr(learner, "random", False):  # The model draws random numbers, as dropout does.
         payload[DRAWS] = _dropout_seeds(seed, seed_round, clients)
 
@@ -158,33 +145,54 @@ def train(
     if plain_path:
         # This loop normally trains one client after the other, and calls `correct` with one row.
         # A built-in correction allows that, but one that the user wrote may expect the rows of all
-        # clients. In that case, `in_step` makes the clients take each step together.
+        # clients. In that case, the clients take each step together.
         is_built_in_method = context is not None and not context._is_custom
         has_custom_correction = correct is not None and not is_built_in_method
         training = PlainTraining(
             path=plain_path,
             schedule=schedule,
-            load=load,
+            load_batch=load_batch,
             optimizer=optimizer,
             rates=rates,
             correct=correct,
             loss=loss,
-            chunk=chunk,
-            in_step=has_custom_correction,
+            max_samples_per_pass=chunk,
+            in_lockstep=has_custom_correction,
         )
     else:
         training = BatchedTraining(
             learner=learner,
             schedule=schedule,
-            load=load,
+            load_batch=load_batch,
             optimizer=optimizer,
             rates=rates,
             correct=correct,
             loss=loss,
-            chunk=chunk,
-            width=width,
+            max_samples_per_pass=chunk,
+            padded_batch_size=padded_batch_size,
         )
-    return _train_sorted(training, payload, start, moments, aligned or {})
+    return _train_sorted(training, payload, start, optimizer_state, aligned or {})
+
+
+def _seed_round(round: int, context: Clients | None) -> int:
+    """Return the number that seeds the batches and dropout masks, which is normally `round`."""
+    # A client can train several times in one round, for example in asynchronous updates.
+    # `step.wave` counts these times from 0, and `step.seed_round` differs for each of them.
+    if context and context.step.wave:
+        return context.step.seed_round
+    return round
+
+
+def _padded_batch_size(local: Local, schedule: BatchSchedule, context: Clients | None) -> int:
+    """Return the size to which the learner may pad every mini-batch.
+
+    This is the batch size, unless even the largest client has fewer samples. Padding affects
+    rounding, so the largest client of the whole run counts, and not only that of this group.
+    """
+    # Differential privacy hides that size from the method's own code, but not from `_unrestricted`.
+    max_samples_in_run = context._unrestricted.max_samples if context else 0
+    max_client_samples = max(schedule.largest, max_samples_in_run)
+    return min(local.batch_size, max_client_samples)
 
 
 def _dropout_seeds(seed: int, round: int, clients: Sequence[int]) -> Tensor:
@@ -198,16 +206,16 @@ def _train_sorted(
     training: PlainTraining | BatchedTraining,
     payload: Payload,
     start: Payload,
-    moments: Payload,
-    aligned: Mapping[str, Payload | Tensor],
+    optimizer_state: Payload,
+    correction_args: Mapping[str, Payload | Tensor],
 ) -> Fit:
     """Copy the clients' state in the order of the schedule, train it, and restore their order.
 
     The arguments and the result are in the clients' original order, whereas the variables named
-    `sorted_*` are in the order of the schedule. The dict `moments` is reused for its sorted copy.
+    `sorted_*` are in the order of the schedule. The dict `optimizer_state` is overwritten.
     """
     schedule = training.schedule
-    steps = torch.from_numpy(schedule.steps)  # This is each client's step count in this round.
+    steps = torch.from_numpy(schedule.steps)
     # `order` lists the clients' positions by decreasing step count, and indexing with `unsort`
     # undoes it. For example, the steps [2, 5, 3] give order = [1, 2, 0] and unsort = [2, 0, 1].
     sorted_copy: Callable[[Any], Any]
@@ -223,32 +231,32 @@ def _train_sorted(
 
     sorted_state = sorted_copy(payload)
     # The optimizer's tensors are replaced one by one, so that each original can be freed at once.
-    sorted_moments = moments
-    for name in moments:
-        sorted_moments[name] = sorted_copy(moments[name])
-    sorted_aligned = {name: sorted_copy(value) for name, value in aligned.items()}
+    sorted_optimizer_state = optimizer_state
+    for name in optimizer_state:
+        sorted_optimizer_state[name] = sorted_copy(optimizer_state[name])
+    sorted_correction_args = {name: sorted_copy(value) for name, value in correction_args.items()}
     # A continued optimizer state has the entry "steps", each client's step count so far.
-    sorted_previous_steps = sorted_moments.pop("steps", torch.zeros_like(steps)).cpu()
+    sorted_previous_steps = sorted_optimizer_state.pop("steps", torch.zeros_like(steps)).cpu()
 
-    # This updates the state and the moments in place.
+    # This updates the state and the optimizer state in place.
     sorted_loss_sums = training.run(
-        sorted_state, sorted_moments, sorted_aligned, sorted_previous_steps
+        sorted_state, sorted_optimizer_state, sorted_correction_args, sorted_previous_steps
     )
 
     trained_names = training.rates.keys()  # Only the trained parameters have a learning rate.
     buffer_names = [name for name in sorted_state if name.startswith(BUFFERS)]
-    # This is the optimizer's method that converts step counts to `Fit.effective_steps`.
-    effective_steps = get_hook(training.optimizer, "effective_steps")
+    total_steps = sorted_previous_steps[unsort] + steps
+    to_effective_steps = get_hook(training.optimizer, "effective_steps")
     return Fit(
         params=Payload({name: sorted_state[name][unsort] for name in trained_names}),
         loss=sorted_loss_sums.cpu()[unsort] / steps,
         steps=steps,
         # `at` indexes the client axis of every tensor.
-        moments=sorted_moments.at(unsort) | {"steps": sorted_previous_steps[unsort] + steps},
+        moments=sorted_optimizer_state.at(unsort) | {"steps": total_steps},
         buffers=Payload({name: sorted_state[name][unsort] for name in buffer_names}),
         start=start,
         rates=training.rates,
-        effective_steps=effective_steps(steps.clamp(min=1)),  # `mean_gradient` divides by it.
+        effective_steps=to_effective_steps(steps.clamp(min=1)),  # `mean_gradient` divides by it.
         _samples=schedule.samples,
     )
 

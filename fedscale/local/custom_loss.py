@@ -66,7 +66,7 @@ def gradients(
     """
     trained = payload.trained  # These are the trainable parameters, without any other state.
     # `inside` selects the tensors with a prefix and removes it, which reverses `CustomLoss.beside`.
-    references = {name: payload.inside(f"{MODELS}.{name}") for name in loss.models}
+    reference_models = {name: payload.inside(f"{MODELS}.{name}") for name in loss.models}
     grads = Payload({name: torch.zeros_like(value) for name, value in trained.items()})
     losses = torch.zeros(len(counts), device=labels.device)
     # A `Learner` chooses how many clients share a forward pass, given their number and an example
@@ -78,37 +78,38 @@ def gradients(
     def forward_passes() -> Iterator[tuple[slice, Payload, Tensor]]:
         """Yield groups of clients with equal batch sizes, their parameters and mean losses."""
         max_samples_per_pass = clients_per_pass * max(counts)
-        # `group` is a slice of G consecutive clients, `rows` is the slice of their samples in
-        # `inputs`, and `size` is the number of samples per client.
-        for group, rows, size in group_adjacent_batches(counts, max_samples_per_pass):
-            x = inputs[rows].unflatten(0, (-1, size))  # (G, size, …)
-            targets = labels[rows].split(size)  # This has one tensor per client.
+        # Each `group` is a slice of G consecutive clients, whose samples are a slice of `inputs`.
+        for group, sample_slice, batch_size in group_adjacent_batches(counts, max_samples_per_pass):
+            x = inputs[sample_slice].unflatten(0, (-1, batch_size))  # (G, batch_size, …)
+            targets = labels[sample_slice].split(batch_size)  # This has one tensor per client.
             params = Payload(
                 {name: value[group].detach().requires_grad_() for name, value in trained.items()}
             )
             # `at` selects the group's rows of all tensors, and `params` replaces the trainable
-            # ones. The outputs are logits and features, both with the leading axes (G, size).
+            # ones. The outputs are logits and features, both with the leading axes (G, batch_size).
             outputs = learner.outputs(payload.at(group) | params, x, training=True)
             with torch.no_grad():
                 reference_outputs = {
                     name: _unbind(learner.outputs(model.at(group), x))
-                    for name, model in references.items()
+                    for name, model in reference_models.items()
                 }
             sample_losses = []
             outputs_and_targets = zip(_unbind(outputs), targets, strict=True)
-            for client, (client_outputs, y) in enumerate(outputs_and_targets):
+            for index_in_group, (client_outputs, y) in enumerate(outputs_and_targets):
                 client_references = {
-                    name: values[client] for name, values in reference_outputs.items()
+                    name: outputs_by_client[index_in_group]
+                    for name, outputs_by_client in reference_outputs.items()
                 }
                 result = loss.function(client_outputs, y, **client_references)
-                sample_losses.append(_checked(result, samples=size))
-            yield group, params, torch.stack(sample_losses).mean(1)  # (G, size) → (G,)
+                sample_losses.append(_checked(result, samples=batch_size))
+            yield group, params, torch.stack(sample_losses).mean(1)  # (G, batch_size) → (G,)
 
     # `run_backward_passes` differentiates each group's losses with respect to its parameters.
-    for group, group_grads, mean in passes.run_backward_passes(forward_passes(), labels.device):
+    group_results = passes.run_backward_passes(forward_passes(), labels.device)
+    for group, group_grads, mean_losses in group_results:
         for name, grad in group_grads.items():
             grads[name][group] = grad
-        losses[group] = mean
+        losses[group] = mean_losses
     # The entry `DRAWS` holds each client's seed for dropout. Advancing it gives the next step new
     # dropout masks.
     if DRAWS in payload:

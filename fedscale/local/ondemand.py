@@ -87,16 +87,16 @@ def preprocess_rows(
     inputs: Tensor | None = None
     # A split may combine several source datasets. For each one, `groups` yields the positions in
     # `rows` that belong to it, and a copy of those samples.
-    for positions, images in split.groups(rows):
-        part = prepare(images)
+    for positions, raw_samples in split.groups(rows):
+        preprocessed = prepare(raw_samples)
         # A uint8 result shares no memory with the dataset, so it can be returned directly if it
         # already covers all rows.
         has_all_rows = len(positions) == len(rows)
-        if has_all_rows and part.dtype == torch.uint8:
-            return part.contiguous()
+        if has_all_rows and preprocessed.dtype == torch.uint8:
+            return preprocessed.contiguous()
         if inputs is None:
-            inputs = part.new_empty((len(rows), *part.shape[1:]))
-        inputs[torch.as_tensor(positions)] = part
+            inputs = preprocessed.new_empty((len(rows), *preprocessed.shape[1:]))
+        inputs[torch.as_tensor(positions)] = preprocessed
     assert inputs is not None
     return inputs
 
@@ -120,23 +120,23 @@ def load_inputs(
     """
     inputs = OnDemand(split, rows, prepare)
     # One preprocessed sample shows the size, dtype and device of all inputs.
-    first = inputs[:1]
-    if not first.is_cuda:
-        return _load_on_cpu(inputs, first)
+    example = inputs[:1]
+    if not example.is_cuda:
+        return _load_on_cpu(inputs, example)
 
-    cache_bytes = first.nbytes * len(rows)
-    _, total_gpu_bytes = torch.cuda.mem_get_info(first.device)
+    cache_bytes = example.nbytes * len(rows)
+    _, total_gpu_bytes = torch.cuda.mem_get_info(example.device)
     fits_on_gpu = cache_bytes <= gpu_share * total_gpu_bytes / 4
     if fits_on_gpu:
-        return _fill_cache(inputs, like=first)
+        return _fill_cache(inputs, like=example)
 
     # The workers of one GPU may together use a third of the host's memory. Their caches are also
     # limited to half the size of that GPU, which leaves host memory for the workers of other GPUs.
     host_bytes_per_gpu = min(machine.total_memory() / 3, total_gpu_bytes / 2)
     fits_on_host = cache_bytes <= gpu_share * host_bytes_per_gpu
     if fits_on_host:
-        cache = _fill_cache(inputs, like=first.cpu())
-        return HostCache(split, np.arange(len(rows)), prepare, cache=cache, gpu=first.device)
+        cache = _fill_cache(inputs, like=example.cpu())
+        return HostCache(split, np.arange(len(rows)), prepare, cache=cache, gpu=example.device)
 
     warn(
         "the preprocessed inputs do not fit in a worker's share of GPU or host memory, so they are "
@@ -145,33 +145,33 @@ def load_inputs(
     return inputs
 
 
-def _load_on_cpu(inputs: OnDemand, first: Tensor) -> Tensor | OnDemand:
+def _load_on_cpu(inputs: OnDemand, example: Tensor) -> Tensor | OnDemand:
     """Return the inputs as one tensor if their split is small, and otherwise unchanged.
 
     A split is small if its raw samples or its preprocessed samples fit in `MAX_CACHE_BYTES`. The
-    whole split counts, even if `inputs` selects only some rows. `first` is one preprocessed sample.
+    whole split counts, even if `inputs` selects only some rows. `example` is one of the inputs.
     """
     split = inputs.split
     raw_bytes = sum(images.nbytes for images in split.images)  # one array per source dataset
     if raw_bytes <= MAX_CACHE_BYTES:
         # Inputs that stay uint8 need only be copied, and copying is faster in small batches. All
         # other inputs are preprocessed in a single call.
-        if first.dtype == torch.uint8:
-            return _fill_cache(inputs, like=first)
+        if example.dtype == torch.uint8:
+            return _fill_cache(inputs, like=example)
         return preprocess_rows(split, inputs.rows, inputs.prepare)
 
     # Large raw samples may become small inputs, for example when images are scaled down.
-    preprocessed_bytes = first.nbytes * len(split)
+    preprocessed_bytes = example.nbytes * len(split)
     if preprocessed_bytes <= MAX_CACHE_BYTES:
-        return _fill_cache(inputs, like=first)
+        return _fill_cache(inputs, like=example)
     return inputs
 
 
 def _fill_cache(inputs: OnDemand, like: Tensor) -> Tensor:
     """Preprocess all inputs, batch by batch, into one tensor on the device of `like`."""
     cache = like.new_empty((len(inputs), *like.shape[1:]))
-    for part in iter_slices(inputs):
-        cache[part].copy_(inputs[part])
+    for batch in iter_slices(inputs):
+        cache[batch].copy_(inputs[batch])
     return cache
 
 
@@ -187,9 +187,9 @@ def iter_slices(inputs: Tensor | OnDemand) -> Iterator[slice]:
 
     Inputs that are already stored as a tensor are covered by a single slice.
     """
-    step = ON_DEMAND_BATCH if isinstance(inputs, OnDemand) else max(1, len(inputs))
-    for start in range(0, len(inputs), step):
-        yield slice(start, min(start + step, len(inputs)))
+    batch_size = ON_DEMAND_BATCH if isinstance(inputs, OnDemand) else max(1, len(inputs))
+    for start in range(0, len(inputs), batch_size):
+        yield slice(start, min(start + batch_size, len(inputs)))
 
 
 def evaluate(
@@ -207,18 +207,18 @@ def evaluate(
     if isinstance(inputs, Tensor):
         return learner.evaluate(payload, inputs, labels, **_keep_argument(keep))
     # `payload` maps parameter names to tensors with one row per client.
-    clients = len(next(iter(payload.values())))
+    num_clients = len(next(iter(payload.values())))
     all_clients = slice(None)
 
     def batch_results() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
-        for part in iter_slices(inputs):
-            options = _keep_argument(None if keep is None else keep[:, part])
-            scores, mean_loss = learner.evaluate(payload, inputs[part], labels[part], **options)
-            yield part, all_clients, scores, mean_loss * len(labels[part])
+        for batch in iter_slices(inputs):
+            options = _keep_argument(None if keep is None else keep[:, batch])
+            scores, mean_loss = learner.evaluate(payload, inputs[batch], labels[batch], **options)
+            yield batch, all_clients, scores, mean_loss * len(labels[batch])
 
     # `collect_scores` takes (sample slice, client slice, scores, summed losses) for each batch. It
     # joins the scores into one (clients, samples) tensor, and averages the losses over all samples.
-    return collect_scores(batch_results(), clients, len(labels), inputs.device)
+    return collect_scores(batch_results(), num_clients, len(labels), inputs.device)
 
 
 def _keep_argument(keep: Tensor | None) -> dict[str, Any]:
