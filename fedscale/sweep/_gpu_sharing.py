@@ -43,20 +43,20 @@ def plan_gpus(
 
     Without a memory estimate (`budget`), workers share a GPU only as far as one run requires.
     """
-    run = plan.widest  # Of all runs in the sweep's plan, this one has the most workers.
-    workers_per_run = len(run.blocks())  # `blocks` has one range of clients per worker.
+    widest_run = plan.widest  # the run with the most workers
+    workers_per_run = len(widest_run.blocks())  # `blocks` has one range of clients per worker.
     # `check_fit` returns the requested share or, for "auto", the largest with which the run fits.
-    default_share = capacity.check_fit(run, nodes)
-    run_limit = _run_limit(plan, budget)
+    default_share = capacity.check_fit(widest_run, nodes)
+    runs_in_memory = _runs_in_memory(plan, budget)
 
     uses_gpus = default_share != 0
-    if uses_gpus and run.gpus_per_worker == "auto":
-        share, advice = _automatic_share(plan, nodes, budget, default_share, run_limit)
+    if uses_gpus and widest_run.gpus_per_worker == "auto":
+        share, advice = _automatic_share(plan, nodes, budget, default_share, runs_in_memory)
     else:
         share, advice = default_share, ""
 
-    fitting_workers = capacity.count_fitting_workers(nodes, run.cpus, share)
-    parallel_runs = int(min(run_limit, fitting_workers // workers_per_run))
+    fitting_workers = capacity.count_fitting_workers(nodes, widest_run.cpus, share)
+    parallel_runs = int(min(runs_in_memory, fitting_workers // workers_per_run))
     if not uses_gpus:
         return GpuPlan(share, parallel_runs, description="")
     if 0 < share < 1:
@@ -69,7 +69,7 @@ def plan_gpus(
     return GpuPlan(share, parallel_runs, description)
 
 
-def _run_limit(plan: Plan, budget: MemoryBudget | None) -> float:
+def _runs_in_memory(plan: Plan, budget: MemoryBudget | None) -> float:
     """Return how many runs fit into this machine's free memory at once.
 
     The result is infinite if the sweep runs on a cluster, or if there is no memory estimate.
@@ -84,7 +84,7 @@ def _automatic_share(
     nodes: Sequence[capacity.Machine],
     budget: MemoryBudget | None,
     default_share: float,
-    run_limit: float,
+    runs_in_memory: float,
 ) -> tuple[float, str]:
     """Return the share for "auto", and the advice that is appended to the plan's description.
 
@@ -94,7 +94,7 @@ def _automatic_share(
     if not is_small_model:
         advice = "; if several runs fit into a GPU's memory, set gpus_per_worker=0.5 or less"
         return default_share, advice
-    workers_per_gpu = _workers_per_gpu(plan, nodes, run_limit)
+    workers_per_gpu = _workers_per_gpu(plan, nodes, runs_in_memory)
     # `gpu_share` takes the text of a fraction, and rounds it down to Ray's resolution of 0.0001.
     small_model_share = gpu_share(str(1 / workers_per_gpu))
     if small_model_share < default_share:
@@ -102,12 +102,12 @@ def _automatic_share(
     return default_share, ""
 
 
-def _workers_per_gpu(plan: Plan, nodes: Sequence[capacity.Machine], run_limit: float) -> int:
-    """Return how many workers of a small model share a GPU, with at most `run_limit` runs at once.
+def _workers_per_gpu(plan: Plan, nodes: Sequence[capacity.Machine], runs_in_memory: float) -> int:
+    """Return how many workers of a small model share a GPU.
 
     The number is limited by the GPU's memory, the CPUs beside it, and the sweep's remaining work.
     """
-    run = plan.widest
+    widest_run = plan.widest
     gpu_bytes = UNKNOWN_GPU_BYTES
     if plan.address == "local":
         gpu_bytes = machine.gpu_memory() or UNKNOWN_GPU_BYTES
@@ -115,13 +115,14 @@ def _workers_per_gpu(plan: Plan, nodes: Sequence[capacity.Machine], run_limit: f
 
     # Ray fills one GPU before the next. If a GPU had room for more workers than the CPUs can run or
     # the sweep needs, the workers would gather on the first GPUs and leave the others idle.
-    # `run.cpus` is the number of CPUs that one worker reserves.
-    by_cpus = min(node.cpus // run.cpus // node.gpus for node in nodes if node.gpus)
-    num_runs = run_limit
+    # `cpus` is the number of CPUs that one worker reserves.
+    by_cpus = min(node.cpus // widest_run.cpus // node.gpus for node in nodes if node.gpus)
     if plan.request.until is None:  # Without `--until`, the number of runs is known in advance.
         completed_runs = len(plan.done & plan.run_ids)
-        num_runs = min(run_limit, plan.count - completed_runs)
-    num_workers = num_runs * len(run.blocks())
+        num_runs: float = min(runs_in_memory, plan.count - completed_runs)
+    else:
+        num_runs = runs_in_memory
+    num_workers = num_runs * len(widest_run.blocks())
     by_demand = num_workers / _count_gpus(nodes)
 
     # Demand is rounded up: five workers on two GPUs need room for three workers on each.

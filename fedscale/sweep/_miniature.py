@@ -36,11 +36,11 @@ EVALUATED_CLIENTS = 4
 
 @dataclass(frozen=True)
 class Size:
-    """The clients per round, the training samples per client, and the test samples."""
+    """The three dimensions in which a miniature is smaller than the real run."""
 
-    clients: int
-    samples: int
-    tests: int
+    clients_per_round: int
+    samples_per_client: int
+    test_samples: int
 
 
 @dataclass(frozen=True)
@@ -69,18 +69,16 @@ class _RoundSeconds(NamedTuple):
     evaluation: float
 
 
-def _equal_parts(parts: Partition, size: int) -> Partition:
-    """Return a partition that gives every client `size` of the samples in `parts`.
-
-    A partition has one part per client, and `indices` concatenates the samples of all parts.
-    """
-    shuffled = np.random.default_rng(0).permutation(parts.indices)
-    indices = np.resize(shuffled, len(parts) * size)  # Samples repeat if there are too few.
-    return Partition.from_sizes(indices, np.full(len(parts), size))
+def _with_equal_clients(partition: Partition, samples_per_client: int) -> Partition:
+    """Return a partition that gives every client equally many of the samples in `partition`."""
+    num_clients = len(partition)
+    shuffled = np.random.default_rng(0).permutation(partition.indices)
+    indices = np.resize(shuffled, num_clients * samples_per_client)  # Samples may repeat.
+    return Partition.from_sizes(indices, np.full(num_clients, samples_per_client))
 
 
 class _Resized(RoundOrchestrator):
-    """Executes a run round by round, with `samples` training samples for every client.
+    """Executes a run round by round, with equally many training samples for every client.
 
     A round then takes the same time whichever clients train in it. `test_fraction` is the factor
     by which the test set has shrunk.
@@ -91,35 +89,35 @@ class _Resized(RoundOrchestrator):
         run: RunConfig,
         problem: problems.Problem,
         pool: pools.Pool,
-        samples: int,
+        samples_per_client: int,
         test_fraction: float,
     ) -> None:
-        self.samples = samples
+        self.samples_per_client = samples_per_client
         self.test_fraction = test_fraction
         super().__init__(run, problem, problem.dataset, pool)  # This calls `_partition`.
 
     def _partition(self, dataset: Dataset) -> None:
-        """Partition the data as the real run does, and then resize every client's part."""
+        """Partition the data as the real run does, and then give all clients the same size."""
         super()._partition(dataset)
         run = self.config
-        parts = self.parts
-        if isinstance(parts, ClientPartition):  # The clients also hold samples for evaluation.
-            training = _equal_parts(parts.training, self.samples)
-            held_out = self._shrunk(parts.held_out)
-            validation = self._shrunk(parts.validation)
+        partition = self.parts
+        if isinstance(partition, ClientPartition):  # The clients also hold samples for evaluation.
+            training = _with_equal_clients(partition.training, self.samples_per_client)
+            held_out = self._shrunk(partition.held_out)
+            validation = self._shrunk(partition.validation)
             self.parts = ClientPartition(training, held_out, validation, run.data, run.seed)
         else:
-            self.parts = _equal_parts(parts, self.samples)
+            self.parts = _with_equal_clients(partition, self.samples_per_client)
         # The base class has counted the samples and labels of the original partition, so the counts
         # are replaced. `shares` is the copy of them that the workers receive.
-        labels = count_labels(dataset.train.labels, self.parts, dataset.num_classes)
-        self.client_stats = {"samples": self.parts.sizes.copy(), "labels": labels}
+        label_counts = count_labels(dataset.train.labels, self.parts, dataset.num_classes)
+        self.client_stats = {"samples": self.parts.sizes.copy(), "labels": label_counts}
         self.shares = dict(self.client_stats)
 
     def _shrunk(self, held_out: Partition) -> Partition:
         """Shrink the clients' evaluation samples by the same factor as the test set."""
         mean_size = len(held_out.indices) / max(1, len(held_out))
-        return _equal_parts(held_out, math.ceil(self.test_fraction * mean_size))
+        return _with_equal_clients(held_out, math.ceil(self.test_fraction * mean_size))
 
 
 def _num_evaluated_clients(run: RunConfig, real_count: int) -> int:
@@ -145,8 +143,8 @@ class Miniature:
 
     Attributes:
         problem: The loaded dataset, with any pretrained weights.
-        sizes: The number of training samples of each client in the real run.
-        full: The size of the real run, with the mean of `sizes`.
+        client_sizes: The number of training samples of each client in the real run.
+        real_size: The size of the real run, with the mean of `client_sizes`.
         evaluation_factor: The number of models that the real run evaluates, divided by the number
             that the miniature evaluates.
     """
@@ -170,23 +168,20 @@ class Miniature:
         inapplicable: list[str] = []
         self.run = run.replace(layout | evaluation, inapplicable)
         partition, _ = problems.partition_data(self.run, problem.dataset)
-        self.sizes = partition.sizes
-        self.full = Size(
-            clients=cohort_size(run),  # The cohort is the set of clients that train in a round.
-            samples=math.ceil(self.sizes.mean()),
-            tests=len(problem.dataset.test),
+        self.client_sizes = partition.sizes
+        self.real_size = Size(
+            clients_per_round=cohort_size(run),
+            samples_per_client=math.ceil(self.client_sizes.mean()),
+            test_samples=len(problem.dataset.test),
         )
-        # `preflight` returns the number of GPUs that the run would use in this process.
-        self.device = "cuda" if sessions.preflight(self.run, "local") else "cpu"
+        num_gpus = sessions.preflight(self.run, "local")
+        self.device = "cuda" if num_gpus else "cpu"
         self.learner: Any = None
         """The object that holds and trains the model. Each measurement reuses the last one's."""
 
-    def mini_batches(self, largest: int) -> int:
-        """Return the number of mini-batches per round under `regime.mix_after=batch`, or else 0.
-
-        `largest` is the number of samples of the largest client.
-        """
-        return self.run.regime._batches_per_round(self.run, largest)
+    def batches_per_round(self, max_client_size: int) -> int:
+        """Return the number of mini-batches per round under `regime.mix_after=batch`, or 0."""
+        return self.run.regime._batches_per_round(self.run, max_client_size)
 
     @with_float32_default
     def measure(self, size: Size) -> Timing:
@@ -194,9 +189,10 @@ class Miniature:
 
         If the run cannot have fewer clients per round, the result's `size` has the real number.
         """
-        run = self._with_cohort(size.clients)
+        run = self._with_clients_per_round(size.clients_per_round)
         dataset = self.problem.dataset
-        test_rows = np.linspace(0, self.full.tests - 1, size.tests).round().astype(np.int64)
+        last_test_row = self.real_size.test_samples - 1
+        test_rows = np.linspace(0, last_test_row, size.test_samples).round().astype(np.int64)
         dataset = replace(dataset, test=dataset.test.at(test_rows))
         problem = replace(self.problem, dataset=dataset)
 
@@ -206,21 +202,25 @@ class Miniature:
         try:
             pool.workers[0].reuse_learner(run, self.learner)
             orchestrator = _Resized(
-                run, problem, pool, samples=size.samples, test_fraction=size.tests / self.full.tests
+                run,
+                problem,
+                pool,
+                samples_per_client=size.samples_per_client,
+                test_fraction=size.test_samples / self.real_size.test_samples,
             )
             self.learner = pool.workers[0].learner
             setup = time.perf_counter() - started
-            rounds = self._time_rounds(orchestrator)
+            round_seconds = self._time_rounds(orchestrator)
         finally:
             pool.close()
 
-        if len(rounds) > 1:
-            rounds = rounds[1:]  # The first round includes one-time costs.
-        elif not rounds:
-            rounds = [_RoundSeconds(0, 0, 0)]
-        training, aggregation, evaluation = np.mean(rounds, axis=0).tolist()
+        if len(round_seconds) > 1:
+            round_seconds = round_seconds[1:]  # The first round includes one-time costs.
+        elif not round_seconds:
+            round_seconds = [_RoundSeconds(0, 0, 0)]
+        training, aggregation, evaluation = np.mean(round_seconds, axis=0).tolist()
         return Timing(
-            size=replace(size, clients=cohort_size(run)),
+            size=replace(size, clients_per_round=cohort_size(run)),
             setup=setup,
             training=training,
             aggregation=aggregation,
@@ -228,19 +228,19 @@ class Miniature:
             elapsed=time.perf_counter() - started,
         )
 
-    def _with_cohort(self, clients: int) -> RunConfig:
+    def _with_clients_per_round(self, clients_per_round: int) -> RunConfig:
         """Return the run with this many clients per round, if its protocol allows that."""
-        # The protocol must be the plain central server, and not one of its subclasses.
-        if type(self.run.regime) is Server and clients < self.full.clients:
+        has_plain_server = type(self.run.regime) is Server  # A subclass does not count.
+        if has_plain_server and clients_per_round < self.real_size.clients_per_round:
             with suppress(ConfigError):  # Some methods need all clients, or a minimum number.
-                return self.run.replace({"regime.clients_per_round": clients})
+                return self.run.replace({"regime.clients_per_round": clients_per_round})
         return self.run
 
     def _time_rounds(self, orchestrator: RoundOrchestrator) -> list[_RoundSeconds]:
         """Return the seconds of training, aggregation and evaluation in each of a few rounds."""
-        rounds: list[_RoundSeconds] = []
+        round_seconds: list[_RoundSeconds] = []
         end = time.perf_counter() + REPEAT_SECONDS
-        while not orchestrator.done and (not rounds or time.perf_counter() < end):
+        while not orchestrator.done and (not round_seconds or time.perf_counter() < end):
             started = time.perf_counter()
             rounds_before = orchestrator.committed  # the number of rounds recorded so far
             # `advance` trains until the next evaluation, and returns that round's metrics.
@@ -252,8 +252,8 @@ class Miniature:
             rows = orchestrator.tables["rounds"][rounds_before:]
             training = min(sum(row["train_seconds"] for row in rows), total)
             # Only whether the result is 0 matters here, so any client size will do.
-            mixes_every_batch = bool(self.mini_batches(largest=1))
+            mixes_every_batch = bool(self.batches_per_round(max_client_size=1))
             if mixes_every_batch:
                 training = total  # Mixing after every mini-batch also grows with the samples.
-            rounds.append(_RoundSeconds(training, total - training, evaluation))
-        return rounds
+            round_seconds.append(_RoundSeconds(training, total - training, evaluation))
+        return round_seconds

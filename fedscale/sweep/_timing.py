@@ -1,7 +1,7 @@
 """Estimate the duration of a run from a few of its training steps.
 
-A miniature is a scaled-down copy of the run. Its `Size` has three dimensions: the clients per round
-(`clients`), the training samples per client (`samples`) and the test samples (`tests`).
+A miniature is a scaled-down copy of the run. Its `Size` has three dimensions: `clients_per_round`,
+`samples_per_client` and `test_samples`.
 
 `_measure_lines` times a small miniature, and then enlarges one dimension at a time. The timings
 before and after an enlargement define a straight line. Its slope is the cost per client or sample
@@ -32,7 +32,7 @@ FIRST_TESTS = 32
 """The test samples of the first miniature."""
 _FIRST_SAMPLES_WITHOUT_TRAINING = FIRST_TESTS
 """The samples per client of the first miniature, if the run has no local training."""
-WARM_UP = Size(clients=1, samples=2, tests=2)
+WARM_UP = Size(clients_per_round=1, samples_per_client=2, test_samples=2)
 """The size of a first, tiny run that imports libraries and builds the model."""
 _MIN_SECONDS = 1e-6
 """A lower bound on durations that are divisors, because a measurement can be 0."""
@@ -110,45 +110,48 @@ def estimate(run: RunConfig, problem: Problem, deadline: float) -> tuple[float, 
     """
     miniature = Miniature(run, problem)
     lines = _measure_lines(miniature, deadline)
-    # `full` is the size of the real run, and `sizes` has the number of samples of each real client.
-    full = miniature.full
-    full_samples = _samples_per_round(miniature, miniature.sizes)
+    real_size = miniature.real_size
+    real_samples_per_round = _samples_per_round(miniature, miniature.client_sizes)
 
-    training = _training_seconds(run, lines.by_samples, full.clients, full_samples)
-    aggregation = lines.by_clients.extrapolate("aggregation", full.clients)
+    training_seconds = _training_seconds(
+        run, lines.by_samples, real_size.clients_per_round, real_samples_per_round
+    )
+    aggregation_seconds = lines.by_clients.extrapolate("aggregation", real_size.clients_per_round)
     # `training_rounds` is less than `run.rounds` if the protocol trains only in its first rounds.
-    rounds_seconds = training_rounds(run) * training + run.rounds * aggregation
+    rounds_seconds = training_rounds(run) * training_seconds + run.rounds * aggregation_seconds
 
-    def evaluation_seconds(num_tests: int) -> float:
-        """Return the seconds of one evaluation of the real run on `num_tests` test samples."""
+    def evaluation_seconds(test_samples: int) -> float:
+        """Return the seconds of one evaluation of the real run on this many test samples."""
         # `scoring` includes the evaluation's fixed cost, so fine-tuning adds only its increase.
-        scoring = lines.by_tests.extrapolate("evaluation", num_tests, is_proportional=True)
-        fine_tuning = lines.by_fine_tuning.increase("evaluation", full_samples)
+        scoring = lines.by_tests.extrapolate("evaluation", test_samples, is_proportional=True)
+        fine_tuning = lines.by_fine_tuning.increase("evaluation", real_samples_per_round)
         # The real run evaluates `evaluation_factor` times as many models as the miniature.
         return (scoring + fine_tuning) * miniature.evaluation_factor
 
     # The last evaluation uses the whole test set, and `data.eval_size` may limit the earlier ones.
     earlier_evaluations = max(0, math.ceil(run.rounds / run.eval_every) - 1)
-    earlier_tests = min(run.data.eval_size or full.tests, full.tests)
-    rounds_seconds += earlier_evaluations * evaluation_seconds(earlier_tests)
-    rounds_seconds += evaluation_seconds(full.tests)
+    earlier_test_samples = min(run.data.eval_size or real_size.test_samples, real_size.test_samples)
+    rounds_seconds += earlier_evaluations * evaluation_seconds(earlier_test_samples)
+    rounds_seconds += evaluation_seconds(real_size.test_samples)
 
     # The set-up grows with both the training and the test samples. Its fixed cost is part of the
     # first term, so the test samples add only their increase.
-    setup_seconds = lines.by_samples.extrapolate("setup", full_samples)
-    setup_seconds += lines.by_tests.increase("setup", full.tests)
+    setup_seconds = lines.by_samples.extrapolate("setup", real_samples_per_round)
+    setup_seconds += lines.by_tests.increase("setup", real_size.test_samples)
     return setup_seconds, rounds_seconds
 
 
-def _training_seconds(run: RunConfig, by_samples: _Line, clients: int, samples: float) -> float:
-    """Return the training time of a round in which `clients` clients each process `samples`."""
+def _training_seconds(
+    run: RunConfig, by_samples: _Line, clients_per_round: int, samples_per_round: float
+) -> float:
+    """Return the training time of a real round, in which each client has `samples_per_round`."""
     # The line gives the time that one process needs for the miniature's `measured_clients`.
-    seconds = by_samples.extrapolate("training", samples, is_proportional=True)
-    measured_clients = by_samples.first.size.clients
+    seconds = by_samples.extrapolate("training", samples_per_round, is_proportional=True)
+    measured_clients = by_samples.first.size.clients_per_round
     # The real run divides its clients among workers, which train in parallel.
     num_workers = len(run.blocks())  # Each worker has one block of clients.
-    busy_workers = min(num_workers, clients)
-    return seconds * (clients / measured_clients / busy_workers)
+    busy_workers = min(num_workers, clients_per_round)
+    return seconds * (clients_per_round / measured_clients / busy_workers)
 
 
 def _measure_lines(miniature: Miniature, deadline: float) -> _Lines:
@@ -164,20 +167,26 @@ def _measure_lines(miniature: Miniature, deadline: float) -> _Lines:
         more_samples          8       512      32
     """
     smallest = _measure_smallest(miniature, deadline)
-    more_clients = _enlarge_cohort(miniature, smallest, deadline)
+    more_clients = _add_clients(miniature, smallest, deadline)
     by_clients = _Line(
-        smallest, more_clients, start=smallest.size.clients, end=more_clients.size.clients
+        smallest,
+        more_clients,
+        start=smallest.size.clients_per_round,
+        end=more_clients.size.clients_per_round,
     )
 
     few_samples = _measure_with_few_samples(miniature, more_clients)
     # The test samples get half of the remaining time, and the training samples the other half.
     halfway = (time.perf_counter() + deadline) / 2
-    more_tests = _enlarge(miniature, few_samples, "tests", halfway)
+    more_tests = _enlarge(miniature, few_samples, "test_samples", halfway)
     by_tests = _Line(
-        few_samples, more_tests, start=few_samples.size.tests, end=more_tests.size.tests
+        few_samples,
+        more_tests,
+        start=few_samples.size.test_samples,
+        end=more_tests.size.test_samples,
     )
 
-    more_samples = _enlarge(miniature, more_clients, "samples", deadline)
+    more_samples = _enlarge(miniature, more_clients, "samples_per_client", deadline)
     by_samples = _line_by_samples(miniature, more_clients, more_samples)
     by_fine_tuning = _line_by_samples(miniature, few_samples, more_samples)
     return _Lines(by_clients, by_tests, by_samples, by_fine_tuning)
@@ -185,61 +194,67 @@ def _measure_lines(miniature: Miniature, deadline: float) -> _Lines:
 
 def _measure_with_few_samples(miniature: Miniature, timing: Timing) -> Timing:
     """Repeat a timing with hardly any training samples, or return it if the method then fails."""
-    samples = min(WARM_UP.samples, miniature.full.samples)
+    samples = min(WARM_UP.samples_per_client, miniature.real_size.samples_per_client)
     try:
-        return miniature.measure(replace(timing.size, samples=samples))
+        return miniature.measure(replace(timing.size, samples_per_client=samples))
     except (ClientFailedError, DivergedError):
         return timing
 
 
 def _line_by_samples(miniature: Miniature, first: Timing, last: Timing) -> _Line:
     """Return the line through two timings, over the samples that a client trains on per round."""
-    start = _samples_per_round(miniature, np.array([first.size.samples]))
-    end = _samples_per_round(miniature, np.array([last.size.samples]))
+    start = _samples_per_round(miniature, np.array([first.size.samples_per_client]))
+    end = _samples_per_round(miniature, np.array([last.size.samples_per_client]))
     return _Line(first, last, start, end)
 
 
 def _measure_smallest(miniature: Miniature, deadline: float) -> Timing:
     """Time the first miniature, with as few clients as the method allows."""
-    full = miniature.full
+    real_size = miniature.real_size
     size = _first_size(miniature, deadline)
     # A method may fail with too few clients or samples. The attempts are one client, then all the
     # clients of a real round, and finally the real size.
     attempts = [size]
-    if full.clients != size.clients:
-        attempts.append(replace(size, clients=full.clients))
+    if real_size.clients_per_round != size.clients_per_round:
+        attempts.append(replace(size, clients_per_round=real_size.clients_per_round))
     for attempt in attempts:
         with suppress(ClientFailedError, DivergedError):
             return miniature.measure(attempt)
-    return miniature.measure(full)
+    return miniature.measure(real_size)
 
 
 def _first_size(miniature: Miniature, deadline: float) -> Size:
     """Return the size of one client with one mini-batch, or less if a warm-up run is slow."""
-    full = miniature.full
+    real_size = miniature.real_size
     local = miniature.run.local  # These training settings are None if the clients do not train.
-    samples = local.batch_size if local else _FIRST_SAMPLES_WITHOUT_TRAINING
-    tests = FIRST_TESTS
+    samples_per_client = local.batch_size if local else _FIRST_SAMPLES_WITHOUT_TRAINING
+    test_samples = FIRST_TESTS
     # The warm-up may be too small for a method, so its errors are ignored. A real error occurs
     # again in the later measurements.
     with suppress(Exception):
-        warm_up = miniature.measure(replace(WARM_UP, tests=min(WARM_UP.tests, full.tests)))
+        warm_up = miniature.measure(
+            replace(WARM_UP, test_samples=min(WARM_UP.test_samples, real_size.test_samples))
+        )
         # The first miniature may take a quarter of the time, because larger ones must follow. That
         # limits the factor by which it may be larger than the warm-up.
         allowed_seconds = (deadline - time.perf_counter()) / 4
         warm_up_seconds = max(warm_up.training + warm_up.evaluation, _MIN_SECONDS)
         growth = max(2, int(allowed_seconds / warm_up_seconds))
-        samples = min(samples, growth * WARM_UP.samples)
-        tests = min(tests, growth * WARM_UP.tests)
-    return Size(clients=1, samples=min(samples, full.samples), tests=min(tests, full.tests))
+        samples_per_client = min(samples_per_client, growth * WARM_UP.samples_per_client)
+        test_samples = min(test_samples, growth * WARM_UP.test_samples)
+    return Size(
+        clients_per_round=1,
+        samples_per_client=min(samples_per_client, real_size.samples_per_client),
+        test_samples=min(test_samples, real_size.test_samples),
+    )
 
 
-def _enlarge_cohort(miniature: Miniature, timing: Timing, deadline: float) -> Timing:
+def _add_clients(miniature: Miniature, timing: Timing, deadline: float) -> Timing:
     """Add clients per round while training is short, and return the last timing.
 
     Small clients train faster in large groups, so timing a single one would overestimate the run.
     """
-    while timing.size.clients < miniature.full.clients:
+    while timing.size.clients_per_round < miniature.real_size.clients_per_round:
         target_seconds = MEASURABLE_SECONDS / 2  # The samples per client still have to grow.
         factor = min(MAX_GROWTH, int(target_seconds / max(timing.training, _MIN_SECONDS)))
         if factor < 2:
@@ -247,21 +262,22 @@ def _enlarge_cohort(miniature: Miniature, timing: Timing, deadline: float) -> Ti
         # `elapsed` is the duration of the whole last measurement, and the next one takes longer.
         if time.perf_counter() + timing.elapsed + MEASURABLE_SECONDS > deadline:
             break
-        clients = min(factor * timing.size.clients, miniature.full.clients)
-        timing = miniature.measure(replace(timing.size, clients=clients))
+        clients = min(factor * timing.size.clients_per_round, miniature.real_size.clients_per_round)
+        timing = miniature.measure(replace(timing.size, clients_per_round=clients))
     return timing
 
 
 def _enlarge(miniature: Miniature, first: Timing, dimension: str, deadline: float) -> Timing:
     """Enlarge one dimension until that has added measurable time, and return the last timing.
 
-    `dimension` is "samples" or "tests". The result is `first` if no enlargement was possible.
+    `dimension` is "samples_per_client" or "test_samples". The result is `first` if no enlargement
+    was possible.
     """
 
     def seconds(timing: Timing) -> float:
         """Return the seconds of the phases that depend on the dimension."""
         # An evaluation also depends on the training samples if it fine-tunes the models.
-        if dimension == "samples":
+        if dimension == "samples_per_client":
             return timing.evaluation + timing.training
         return timing.evaluation
 
@@ -272,9 +288,9 @@ def _enlarge(miniature: Miniature, first: Timing, dimension: str, deadline: floa
         return seconds(timing) - seconds(first)  # The fixed cost cancels out.
 
     last = first
-    limit = getattr(miniature.full, dimension)
+    real_value = getattr(miniature.real_size, dimension)
     target_seconds = 1.5 * MEASURABLE_SECONDS  # The margin usually saves another enlargement.
-    while (value := getattr(last.size, dimension)) < limit:
+    while (value := getattr(last.size, dimension)) < real_value:
         # Suppose that 0.3 s of the last timing are proportional to the dimension. The factor 5 then
         # turns them into the target of 1.5 s, and the measurement takes (5 − 1) · 0.3 s longer.
         wanted_factor = math.ceil(target_seconds / max(growing_seconds(last), _MIN_SECONDS))
@@ -282,22 +298,22 @@ def _enlarge(miniature: Miniature, first: Timing, dimension: str, deadline: floa
         expected_end = time.perf_counter() + last.elapsed + (factor - 1) * growing_seconds(last)
         if expected_end > deadline:
             break
-        larger_size = replace(last.size, **{dimension: min(factor * value, limit)})
+        larger_size = replace(last.size, **{dimension: min(factor * value, real_value)})
         last = miniature.measure(larger_size)
         if growing_seconds(last) >= MEASURABLE_SECONDS:
             break
     return last
 
 
-def _samples_per_round(miniature: Miniature, sizes: np.ndarray) -> float:
+def _samples_per_round(miniature: Miniature, client_sizes: np.ndarray) -> float:
     """Return the mean number of samples that clients of these sizes train on in one round."""
     local = miniature.run.local
     if local is None:
-        return float(sizes.mean())
+        return float(client_sizes.mean())
     # If the clients mix their models after every mini-batch, all of them train on the same number
-    # of batches, which depends on the largest client. Otherwise, `mini_batches` returns 0.
-    if batches := miniature.mini_batches(int(sizes.max())):
+    # of batches, which depends on the largest client. Otherwise, `batches_per_round` is 0.
+    if batches := miniature.batches_per_round(int(client_sizes.max())):
         return batches * local.batch_size
     # A client makes `local.epochs` passes over its samples, unless `local.steps` stops it earlier.
-    limit = local.steps * local.batch_size if local.steps else math.inf
-    return float(np.minimum(local.epochs * sizes, limit).mean())
+    max_samples = local.steps * local.batch_size if local.steps else math.inf
+    return float(np.minimum(local.epochs * client_sizes, max_samples).mean())

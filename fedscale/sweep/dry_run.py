@@ -1,7 +1,7 @@
 """The output of `--dry-run`: estimated duration and memory, number of runs, and settings.
 
-`describe` prints these parts for a `Plan`, which lists a sweep's runs. The estimates load the data,
-build the models and time a few training steps. Time limits keep these measurements short.
+`describe` prints these sections for a `Plan`, which lists a sweep's runs. The estimates load the
+data, build the models and time a few training steps. Time limits keep these measurements short.
 """
 
 from __future__ import annotations
@@ -173,10 +173,12 @@ def _estimate_memory(
                 budget = MemoryBudget.estimate(runs, load)
     except Exception as error:  # a real run reports the error in full
         return None, [f"memory could not be estimated: {files.one_line(error)}"]
-    return budget, [budget.describe(), *_describe_paths(runs, load)]
+    return budget, [budget.describe(), *_describe_training_paths(runs, load)]
 
 
-def _describe_paths(runs: Sequence[RunConfig], load: Callable[[RunConfig], Problem]) -> list[str]:
+def _describe_training_paths(
+    runs: Sequence[RunConfig], load: Callable[[RunConfig], Problem]
+) -> list[str]:
     """Say whether each of the runs' models takes the plain path or a fast one, and why.
 
     The plain path trains the PyTorch module as it is, and the fast ones are optimized equivalents.
@@ -185,21 +187,22 @@ def _describe_paths(runs: Sequence[RunConfig], load: Callable[[RunConfig], Probl
 
     # One run per model is enough. Runs with the same `learner_key` train the same model in the same
     # way. All keys get the same seed and precision, so that these two do not tell runs apart.
-    distinct: dict[tuple[Any, ...], RunConfig] = {}
+    run_by_model: dict[tuple[Any, ...], RunConfig] = {}
     for run in runs:
         with_fixed_seed = run.model_copy(update={"seed": 0})
-        distinct[learner_key(with_fixed_seed, precision="")] = run
+        run_by_model[learner_key(with_fixed_seed, precision="")] = run
     lines = []
     try:
         with downloads.hub_offline(), _measurement_time_limit():
-            for run in distinct.values():
-                lines.append(f"{run.backbone.as_setting}: {_describe_path(run, load(run))}")
+            for run in run_by_model.values():
+                model = run.backbone.as_setting
+                lines.append(f"{model}: {_describe_training_path(run, load(run))}")
     except Exception as error:  # a real run reports the error in full
         lines.append(f"the training path could not be determined: {files.one_line(error)}")
     return list(dict.fromkeys(lines))  # Equal lines are shown once.
 
 
-def _describe_path(run: RunConfig, problem: Problem) -> str:
+def _describe_training_path(run: RunConfig, problem: Problem) -> str:
     """Name the code that trains a run's model, which may require building the model on the CPU."""
     from fedscale.engine.problems import precision_of
     from fedscale.lazy import with_float32_default
@@ -261,7 +264,7 @@ def _describe_axis(axis: Axis, is_search: bool) -> str:
 def _resources(plan: Plan) -> Iterator[str]:
     """Yield `--dry-run` lines with the run count, the CPU and GPU needs, and any warnings."""
     yield _describe_run_count(plan)
-    yield _describe_request(plan)
+    yield _describe_requested_resources(plan)
     yield from plan.notes  # These are the warnings and hints that arose during planning.
     yield from plan.split_notes  # This warns if a search selects on the test set.
 
@@ -271,18 +274,18 @@ def _describe_run_count(plan: Plan) -> str:
     # A search space has one base configuration per method.
     bases = plan.space.bases.values() if plan.space else [plan.base]
     runs = [*bases, *(run for run, _label in plan.grid)]
-    rounds = {run.total_steps for run in runs}  # A step is one communication round.
-    span = f"{min(rounds)}"
-    if len(rounds) > 1:
-        span += f" to {max(rounds)}"
+    round_counts = {run.total_steps for run in runs}  # A step is one communication round.
+    rounds_text = f"{min(round_counts)}"
+    if len(round_counts) > 1:
+        rounds_text += f" to {max(round_counts)}"
     # `plan.searched` is the number of runs that a search adds, and `plan.count` is the total.
     return (
         f"runs: {plan.count} ({len(plan.grid)} from the grid and references, "
-        f"{plan.searched} searched), {span} rounds each"
+        f"{plan.searched} searched), {rounds_text} rounds each"
     )
 
 
-def _describe_request(plan: Plan) -> str:
+def _describe_requested_resources(plan: Plan) -> str:
     """Return the line with the workers, CPUs and GPUs that a run requests."""
     share = gpu_share(plan.base.gpus_per_worker)  # This is −1 for the setting "auto".
     gpus = "up to 1 GPU, if available" if share < 0 else f"{share:g} GPU"

@@ -2,7 +2,8 @@
 
 `preview` gives the estimate of a dry run, and `expected` that of a sweep that is about to start.
 Runs that differ only in their seed take about equally long, so one example run stands for all runs
-of its configuration. Its duration comes from the first of these sources that applies:
+of its configuration. The dicts in this module identify a configuration by its `_cost_key`. An
+example's duration comes from the first of these sources that applies:
 
 1. `_saved_durations` reads how long the sweep's completed runs took.
 2. `_from_image_timings` uses constants that were measured for one pretrained model.
@@ -82,16 +83,17 @@ def preview(
         done = reading.completed_run_ids(plan.request.results, plan.sweep.name)
     # `plan.grid` has a (configuration, label) pair for each run that is known in advance.
     pending = [config for config, _ in plan.grid if config.run_id not in done]
-    lines = [f"{len(plan.grid) - len(pending)} of the runs are already complete"]
     if plan.request.tune:
-        lines = ["the estimate covers all trials and test runs; completed ones will be reused"]
+        status = "the estimate covers all trials and test runs; completed ones will be reused"
+    else:
+        status = f"{len(plan.grid) - len(pending)} of the runs are already complete"
     # `downloads.pending` returns a message for each dataset or model that the given runs still have
     # to download. No training step can be timed without these files.
-    if missing := downloads.pending(pending or plan.every):
-        return [*lines, *missing, *_from_image_timings(plan, pending, max_parallel)]
+    if download_lines := downloads.pending(pending or plan.every):
+        return [status, *download_lines, *_from_image_timings(plan, pending, max_parallel)]
     if not pending and not plan.space:
-        return [*lines, "nothing is left to run"]
-    return [*lines, *_estimate_for_dry_run(plan, pending, max_parallel, load)]
+        return [status, "nothing is left to run"]
+    return [status, *_estimate_for_dry_run(plan, pending, max_parallel, load)]
 
 
 def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
@@ -101,12 +103,14 @@ def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     """
     pending = [config for config, _ in plan.grid]
     runs = _runs_to_estimate(plan, pending)
-    seconds = {}
+    run_seconds = {}
     # --until adds seeds until the results are precise enough, so the number of runs is unknown.
     if runs and plan.request.until is None:
-        seconds = _saved_durations(plan)
-    if seconds and all(_cost_key(run) in seconds for run in counted(runs, "estimating time")):
-        return [_format_saved_estimate(plan, pending, seconds, max_parallel)]
+        run_seconds = _saved_durations(plan)
+    if run_seconds and all(
+        _cost_key(run) in run_seconds for run in counted(runs, "estimating time")
+    ):
+        return [_format_saved_estimate(plan, pending, run_seconds, max_parallel)]
     return _from_image_timings(plan, pending, max_parallel)
 
 
@@ -118,10 +122,12 @@ def _estimate_for_dry_run(
 ) -> list[str]:
     """Estimate the duration from saved runs, the timings per image, or a few training steps."""
     examples = _examples(plan, pending)
-    saved = {key: seconds for key, seconds in _saved_durations(plan).items() if key in examples}
-    unknown = {key: run for key, run in examples.items() if key not in saved}
-    if not unknown:
-        return [_format_saved_estimate(plan, pending, saved, max_parallel)]
+    saved_seconds = {
+        key: seconds for key, seconds in _saved_durations(plan).items() if key in examples
+    }
+    unsaved_examples = {key: run for key, run in examples.items() if key not in saved_seconds}
+    if not unsaved_examples:
+        return [_format_saved_estimate(plan, pending, saved_seconds, max_parallel)]
     if estimate := _from_image_timings(plan, pending, max_parallel):
         return estimate
 
@@ -130,15 +136,15 @@ def _estimate_for_dry_run(
     if plan.address == "local" and BUDGET:
         from fedscale.engine.problems import load_problem
 
-        timed = _time_examples(unknown, load or load_problem)
+        timed = _time_examples(unsaved_examples, load or load_problem)
         if timed.seconds:
-            seconds = saved | timed.seconds
-            return [_format_estimate(plan, pending, seconds, timed.source, max_parallel)]
+            run_seconds = saved_seconds | timed.seconds
+            return [_format_estimate(plan, pending, run_seconds, timed.source, max_parallel)]
         failure = timed.failure
 
-    if saved:
+    if saved_seconds:
         source = "from earlier runs of other settings"
-        return [_format_estimate(plan, pending, saved, source, max_parallel)]
+        return [_format_estimate(plan, pending, saved_seconds, source, max_parallel)]
     if failure:
         return [f"the duration could not be estimated: {failure}"]
     return ["the duration could not be estimated"]
@@ -191,19 +197,20 @@ def _from_image_timings(
     if any(run.scale != "pretrained" for run in pending):
         return []
     examples = _examples(plan, pending)
-    seconds = {}
+    run_seconds = {}
     for key, run in examples.items():
         if not _has_image_timings(run):
             continue
         prompts_per_client = run.prompts.held  # Soft prompts are trained through the backbone.
         if prompts_per_client:
-            seconds[key] = TRAIN_SECONDS * _gradient_count(run)
+            run_seconds[key] = TRAIN_SECONDS * _gradient_count(run)
         else:  # Without prompts, each image passes through the frozen backbone only once.
-            seconds[key] = FORWARD_SECONDS * _training_size(run)
-    covers_all_examples = bool(seconds) and len(seconds) == len(examples)
+            run_seconds[key] = FORWARD_SECONDS * _training_size(run)
+    covers_all_examples = bool(run_seconds) and len(run_seconds) == len(examples)
     if not covers_all_examples or plan.request.until is not None:
         return []
-    return [_format_estimate(plan, pending, seconds, "as measured on an AMD EPYC", max_parallel)]
+    source = "as measured on an AMD EPYC"
+    return [_format_estimate(plan, pending, run_seconds, source, max_parallel)]
 
 
 def _has_image_timings(run: RunConfig) -> bool:
@@ -268,16 +275,16 @@ def _time_examples(examples: dict[str, RunConfig], load: Callable[[RunConfig], P
     first_keys = _first_key_of_each_method(examples)
     other_keys = [key for key in examples if key not in first_keys]
 
-    timed: dict[str, _Timing] = {}
+    timings: dict[str, _Timing] = {}
     latest_failure = ""
-    spent = 0.0  # the seconds that all timings have taken so far
+    spent_seconds = 0.0
     for key in [*first_keys, *other_keys]:
         # A timing is needed if it is the first of its method, or if none has succeeded yet. It may
         # start during the first half of the hard limit, that is, within 20 seconds. Any other
         # timing is optional, and may start only within the 8 seconds of `BUDGET`.
-        is_needed = key in first_keys or not timed
+        is_needed = key in first_keys or not timings
         latest_start = FIRST_BUDGET / 2 if is_needed else BUDGET
-        if spent > latest_start:
+        if spent_seconds > latest_start:
             break
         started = None  # It stays None if loading the data fails.
         try:
@@ -285,21 +292,21 @@ def _time_examples(examples: dict[str, RunConfig], load: Callable[[RunConfig], P
             with downloads.hub_offline(), no_breakpoints():
                 problem = load(examples[key])
                 started = time.perf_counter()
-                timed[key] = _time_run(examples[key], problem, FIRST_BUDGET - spent)
+                timings[key] = _time_run(examples[key], problem, FIRST_BUDGET - spent_seconds)
         except TimeoutError:
             latest_failure = f"a few training steps take longer than {FIRST_BUDGET:g} seconds"
         except Exception as error:  # One line suffices, since the real sweep reports it in full.
             latest_failure = " ".join(str(error).split())
         if started:  # Loading the data does not count.
-            spent += time.perf_counter() - started
-    if not timed:
+            spent_seconds += time.perf_counter() - started
+    if not timings:
         return _Timed({}, failure=latest_failure)
 
-    timed_methods = dict.fromkeys(examples[key].method for key in timed)
+    timed_methods = dict.fromkeys(examples[key].method for key in timings)
     source = FROM_TIMING
     if len(timed_methods) < len(first_keys):
         source += f" of only {', '.join(timed_methods)}"
-    return _Timed(_extrapolate(examples, timed), source)
+    return _Timed(_extrapolate(examples, timings), source)
 
 
 def _first_key_of_each_method(examples: dict[str, RunConfig]) -> list[str]:
@@ -320,55 +327,58 @@ def _time_run(run: RunConfig, problem: Problem, limit: float) -> _Timing:
         return _timing.estimate(run, problem, deadline=time.perf_counter() + limit * 2 / 3)
 
 
-def _extrapolate(examples: dict[str, RunConfig], timed: dict[str, _Timing]) -> dict[str, float]:
-    """Return the seconds of the `timed` examples, and extrapolate those of the other examples.
+def _extrapolate(examples: dict[str, RunConfig], timings: dict[str, _Timing]) -> dict[str, float]:
+    """Return the seconds of the examples with `timings`, and extrapolate those of the others.
 
     A run takes its set-up time plus a fixed time per gradient. Both come from the first timed run
     of its method or, if there is none, are averages over the timed methods.
     """
-    seconds = {key: setup + training for key, (setup, training) in timed.items()}
+    run_seconds = {
+        key: setup_seconds + rounds_seconds
+        for key, (setup_seconds, rounds_seconds) in timings.items()
+    }
     costs: dict[str, tuple[float, float]] = {}  # (set-up seconds, seconds per gradient) by method
-    for key, (setup, training) in timed.items():
-        if gradients := _gradient_count(examples[key]):
-            costs.setdefault(examples[key].method, (setup, training / gradients))
+    for key, (setup_seconds, rounds_seconds) in timings.items():
+        if num_gradients := _gradient_count(examples[key]):
+            costs.setdefault(examples[key].method, (setup_seconds, rounds_seconds / num_gradients))
     if not costs:  # No timed run computes gradients, so there is nothing to extrapolate from.
-        return seconds
-    mean_setup = statistics.mean(setup for setup, _ in costs.values())
+        return run_seconds
+    mean_setup = statistics.mean(setup_seconds for setup_seconds, _ in costs.values())
     mean_per_gradient = statistics.mean(per_gradient for _, per_gradient in costs.values())
     for key, run in examples.items():
-        setup, per_gradient = costs.get(run.method, (mean_setup, mean_per_gradient))
-        seconds.setdefault(key, setup + per_gradient * _gradient_count(run))
-    return seconds
+        setup_seconds, per_gradient = costs.get(run.method, (mean_setup, mean_per_gradient))
+        run_seconds.setdefault(key, setup_seconds + per_gradient * _gradient_count(run))
+    return run_seconds
 
 
 def _format_saved_estimate(
-    plan: Plan, pending: Sequence[RunConfig], seconds: dict[str, float], max_parallel: float
+    plan: Plan, pending: Sequence[RunConfig], run_seconds: dict[str, float], max_parallel: float
 ) -> str:
     """Return the message for a sweep all of whose configurations have saved durations."""
     return _format_estimate(
-        plan, pending, seconds, FROM_SAVED_RUNS, max_parallel, slowdown=_SAVED_RUNS_SLOWDOWN
+        plan, pending, run_seconds, FROM_SAVED_RUNS, max_parallel, slowdown=_SAVED_RUNS_SLOWDOWN
     )
 
 
 def _format_estimate(
     plan: Plan,
     pending: Sequence[RunConfig],
-    seconds: dict[str, float],
+    run_seconds: dict[str, float],
     source: str,
     max_parallel: float = math.inf,
     slowdown: float = PARALLEL_SLOWDOWN,
 ) -> str:
     """Return a message with the sweep's estimated duration and number of parallel runs.
 
-    `seconds` maps a configuration's `_cost_key` to the duration of one run, and `source` says where
-    these durations are from. The message gives a range from the best case to `slowdown` times that.
+    `run_seconds` maps a configuration's `_cost_key` to the duration of one run, and `source` says
+    where these durations are from. The range extends from the best case to `slowdown` times that.
     """
     run_counts = _run_counts(plan, pending)
-    # A configuration that `seconds` lacks is assumed to take the average time.
-    average = sum(seconds.values()) / len(seconds)
+    # A configuration that `run_seconds` lacks is assumed to take the average time.
+    average = sum(run_seconds.values()) / len(run_seconds)
     durations: list[float] = []  # one element per run
     for key, count in run_counts.items():
-        durations += [seconds.get(key, average)] * count
+        durations += [run_seconds.get(key, average)] * count
 
     parallel = _parallel_runs(plan, max_parallel)
     simultaneous = min(parallel, max(1, len(durations)))
