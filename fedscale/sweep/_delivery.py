@@ -31,16 +31,23 @@ MAX_ERRORS = 3
 
 
 class Delivery(threading.Thread):
-    """Sends what a tracker lacks of the runs that it is told about, and retries after errors."""
+    """Sends what a tracker lacks of the runs that it is told about, and retries after errors.
+
+    The sweep's thread calls `add` and `close`. This thread's `run` regularly calls `_update`,
+    which connects if necessary and then sends each waiting run with `_send`.
+    """
 
     def __init__(
-        self, connect: Callable[[], Tracker], history: History, failed: Callable[[Exception], None]
+        self,
+        connect: Callable[[], Tracker],
+        history: History,
+        on_failure: Callable[[Exception], None],
     ) -> None:
-        """Prepare the thread. When errors start, `failed` is called once, with the first one."""
+        """Prepare the thread. `on_failure` is called with the first of consecutive errors."""
         super().__init__(daemon=True)
         self.connect = connect
         self.history = history
-        self.failed = failed
+        self.on_failure = on_failure
         self.tracker: Tracker | None = None
         self.waiting: dict[str, object] = {}
         """The IDs of the runs to update, each with a marker object.
@@ -48,10 +55,10 @@ class Delivery(threading.Thread):
         Every call of `add` gives its runs a new marker. If a run gets a new marker while it is
         being sent, its results have changed and it must be sent again.
         """
-        self.open: dict[str, Receipt] = {}
+        self.open_receipts: dict[str, Receipt] = {}
         """What has been sent of each run that has begun and not ended."""
-        self.ended: set[str] = set()
-        self.errors = Counter[str]()
+        self.ended_ids: set[str] = set()
+        self.error_counts = Counter[str]()
         """The number of failed attempts to send each run."""
         self.lock = threading.Lock()
         """Guards `waiting`, which the sweep's thread also changes."""
@@ -76,7 +83,7 @@ class Delivery(threading.Thread):
 
     def close(self, run_ids: Iterable[str]) -> None:
         """Make the thread end after it has sent these runs; unfinished ones end as stopped."""
-        self.add(run_id for run_id in run_ids if run_id not in self.ended)
+        self.add(run_id for run_id in run_ids if run_id not in self.ended_ids)
         self.last_success = time.monotonic()  # The sweep's timeout counts from now.
         self.closing.set()
 
@@ -87,7 +94,7 @@ class Delivery(threading.Thread):
             self._update(is_last=False)
             pause = min(2 * pause, MAX_INTERVAL_S) if self.is_failing else INTERVAL_S
         # Runs that are still open must be sent once more, to end them as stopped.
-        self.add(self.open)
+        self.add(self.open_receipts)
         for _ in range(2):  # The second attempt keeps a single error from leaving a run incomplete.
             self._update(is_last=True)
 
@@ -101,15 +108,15 @@ class Delivery(threading.Thread):
         if self.is_abandoned or not has_work:
             return
         try:
-            with_results = self.history.stored(markers)  # a list of run IDs
-            without_results = markers.keys() - set(with_results)
-            self._remove(markers, without_results)
+            stored_ids = self.history.stored(markers)
+            ids_without_results = markers.keys() - set(stored_ids)
+            self._remove(markers, ids_without_results)
             if self.tracker is None:
                 self.tracker = self.connect()
         except Exception as error:
             self._report(error)
             return
-        self._send_runs(self.tracker, with_results, markers, is_last)
+        self._send_runs(self.tracker, stored_ids, markers, is_last)
 
     def _send_runs(
         self, tracker: Tracker, run_ids: list[str], markers: dict[str, object], is_last: bool
@@ -118,7 +125,7 @@ class Delivery(threading.Thread):
         has_failed = False
         consecutive_errors = 0
         # Runs with fewer errors go first, so that one that always fails cannot block the others.
-        for run_id in sorted(run_ids, key=lambda run_id: self.errors[run_id]):
+        for run_id in sorted(run_ids, key=lambda run_id: self.error_counts[run_id]):
             if self.is_abandoned or consecutive_errors == MAX_ERRORS:
                 break
             if self.closing.is_set() and not is_last:  # The last update sends the other runs.
@@ -126,8 +133,9 @@ class Delivery(threading.Thread):
             try:
                 self._send(tracker, run_id, is_last)
             except Exception as error:
-                self.open.pop(run_id, None)  # The next attempt asks the tracker what it holds.
-                self.errors[run_id] += 1
+                # The next attempt asks the tracker what it holds.
+                self.open_receipts.pop(run_id, None)
+                self.error_counts[run_id] += 1
                 has_failed = True
                 consecutive_errors += 1
                 self._report(error)
@@ -139,30 +147,29 @@ class Delivery(threading.Thread):
 
     def _send(self, tracker: Tracker, run_id: str, is_last: bool) -> None:
         """Send one run's new evaluations, and its status if it has ended."""
-        is_open = run_id in self.open
+        is_open = run_id in self.open_receipts
         # The empty `Receipt()` has round -1, so all evaluations of a run that is not open are read.
-        previous_receipt = self.open.get(run_id, Receipt())
+        previous_receipt = self.open_receipts.get(run_id, Receipt())
         run = self.history.read(run_id, after=previous_receipt.round)
         if is_last and run.status == "running":
             run = replace(run, status=STOPPED)
-        # `receipt` describes what the tracker will hold after this call.
-        receipt = _receipt(run, max(run.evaluations)) if run.evaluations else previous_receipt
+        new_receipt = _receipt(run, max(run.evaluations)) if run.evaluations else previous_receipt
 
         if not is_open:
-            held = tracker.receipt(run_id)  # what the tracker has from earlier attempts or sweeps
-            if _has_nothing_to_send(run, receipt, held):
+            held_receipt = tracker.receipt(run_id)  # from earlier attempts or sweeps
+            if _has_nothing_to_send(run, new_receipt, held_receipt):
                 return
             # If the hashes differ at the tracker's last round, the tracked run is replaced.
             # Otherwise, it is created or continued.
-            has_other_results = _receipt(run, held.round).digest != held.digest
+            has_other_results = _receipt(run, held_receipt.round).digest != held_receipt.digest
             tracker.begin(run, has_other_results)
         if run.evaluations or not is_open:
-            tracker.log(run_id, run.evaluations, receipt)
-        self.open[run_id] = receipt
+            tracker.log(run_id, run.evaluations, new_receipt)
+        self.open_receipts[run_id] = new_receipt
         if run.status != "running":
-            tracker.end(run, receipt._replace(status=run.status))
-            del self.open[run_id]
-            self.ended.add(run_id)
+            tracker.end(run, new_receipt._replace(status=run.status))
+            del self.open_receipts[run_id]
+            self.ended_ids.add(run_id)
 
     def _remove(self, markers: dict[str, object], run_ids: Iterable[str]) -> None:
         """Take runs out of `waiting`, unless `add` has replaced their `markers` in the meantime."""
@@ -173,17 +180,17 @@ class Delivery(threading.Thread):
 
     def _report(self, error: Exception) -> None:
         if not (self.is_failing or self.is_abandoned):
-            self.failed(error)
+            self.on_failure(error)
         self.is_failing = True
 
 
-def _has_nothing_to_send(run: StoredRun, receipt: Receipt, held: Receipt) -> bool:
-    """Return whether a run that is stored up to `receipt` adds nothing to what a tracker `held`."""
+def _has_nothing_to_send(run: StoredRun, new_receipt: Receipt, held_receipt: Receipt) -> bool:
+    """Return whether a run's stored results add nothing to what the tracker holds of it."""
     has_ended = run.status != "running"
-    is_up_to_date = has_ended and held == receipt._replace(status=run.status)
+    is_up_to_date = has_ended and held_receipt == new_receipt._replace(status=run.status)
     # A restarted run may be behind its tracked copy. The two can be compared only once the run has
     # reached the tracker's last round again.
-    is_catching_up = run.status in ("running", STOPPED) and receipt.round < held.round
+    is_catching_up = run.status in ("running", STOPPED) and new_receipt.round < held_receipt.round
     return is_up_to_date or is_catching_up
 
 

@@ -2,8 +2,10 @@
 
 A tracked run is a tracker's copy of a `StoredRun`, which is read from the sweep's results.
 `Evaluations` maps each evaluated round to its metrics. A receipt is saved with each tracked run, so
-that a later process can send only what is missing. Each class's `needs` names the package that it
-imports.
+that a later process can send only what is missing.
+
+`TensorBoard`, `MLflow` and `Wandb` are independent implementations of the protocol `Tracker`. In
+each, `needs` names the package that it imports, and `run_id` is always fedscale's ID of a run.
 """
 
 from __future__ import annotations
@@ -111,10 +113,10 @@ class TensorBoard:
         files.write_bytes(self.folder / run.run_id, self.RECEIPT, json.dumps(receipt).encode())
 
 
-class _MLflowRun(NamedTuple):
+class _KnownRun(NamedTuple):
     """MLflow's own ID of a tracked run, and the run's receipt."""
 
-    id: str
+    mlflow_id: str
     receipt: Receipt
 
 
@@ -143,24 +145,24 @@ class MLflow:
                 self.client.restore_experiment(self.experiment)
         else:
             self.experiment = self.client.create_experiment(sweep)
-        self.known: dict[str, _MLflowRun] = {}
+        self.known: dict[str, _KnownRun] = {}
         """The tracked runs, by run ID."""
         self.changed: set[str] = set()
         """IDs of the runs whose entries in `known` may be outdated."""
         self.held: dict[str, set[tuple[str, int]]] = {}
         """The metrics and steps that each open run had when it was opened."""
-        self._search()
+        self._read_known_runs()
 
-    def _search(self, condition: str = "") -> None:
+    def _read_known_runs(self, condition: str = "") -> None:
         """Add the experiment's runs that meet `condition` to `known`."""
         token = None
         while True:
             page = self.client.search_runs([self.experiment], condition, page_token=token)
-            for run in page:  # Runs come newest first, so the oldest with a run ID wins.
-                tags = run.data.tags
-                run_id = tags.get(self.RUN_ID, run.info.run_name)
+            for mlflow_run in page:  # The newest come first, so the oldest with a run ID wins.
+                tags = mlflow_run.data.tags
+                run_id = tags.get(self.RUN_ID, mlflow_run.info.run_name)
                 receipt = _parse_receipt(tags.get(self.RECEIPT))
-                self.known[run_id] = _MLflowRun(run.info.run_id, receipt)
+                self.known[run_id] = _KnownRun(mlflow_run.info.run_id, receipt)
             token = page.token
             if not token:
                 return
@@ -169,7 +171,7 @@ class MLflow:
         """Return the receipt in the tracked run's tags."""
         if run_id in self.changed:  # Read the run from MLflow again.
             self.known.pop(run_id, None)
-            self._search(f"tags.`{self.RUN_ID}` = '{run_id}'")
+            self._read_known_runs(f"tags.`{self.RUN_ID}` = '{run_id}'")
             self.changed.remove(run_id)
         if run_id not in self.known:
             return Receipt()
@@ -179,44 +181,46 @@ class MLflow:
         """Create or reopen an MLflow run, with the settings as parameters."""
         run_id = run.run_id
         if run_id in self.known:  # The run may be from an earlier release, which set no such tag.
-            self.client.set_tag(self.known[run_id].id, self.RUN_ID, run_id)
+            self.client.set_tag(self.known[run_id].mlflow_id, self.RUN_ID, run_id)
         self.changed.add(run_id)
         if replace:
             self._set_aside(run_id)
-        tracked = self._reopen_or_create(run)
-        self._log_new_settings(run, tracked)
+        mlflow_run = self._reopen_or_create(run)
+        self._log_new_settings(run, mlflow_run)
         # A request that failed may have stored some metrics, and MLflow would append them again.
         self.held[run_id] = {
             (key, metric.step)
-            for key in tracked.data.metrics
-            for metric in self.client.get_metric_history(tracked.info.run_id, key)
+            for key in mlflow_run.data.metrics
+            for metric in self.client.get_metric_history(mlflow_run.info.run_id, key)
         }
 
     def _reopen_or_create(self, run: StoredRun) -> Any:
         """Return the `mlflow.entities.Run` that tracks `run`. Its `info.run_id` is MLflow's ID."""
         run_id = run.run_id
         if run_id in self.known:
-            self.client.update_run(self.known[run_id].id, status="RUNNING")
-            return self.client.get_run(self.known[run_id].id)
+            self.client.update_run(self.known[run_id].mlflow_id, status="RUNNING")
+            return self.client.get_run(self.known[run_id].mlflow_id)
         tags = {
             self.RUN_ID: run_id,
             "method": str(run.settings["method"]),
             "seed": str(run.settings["seed"]),
         }
-        tracked = self.client.create_run(self.experiment, _milliseconds(run.start), tags, run_id)
-        self.known[run_id] = _MLflowRun(tracked.info.run_id, Receipt())
-        return tracked
+        mlflow_run = self.client.create_run(self.experiment, _milliseconds(run.start), tags, run_id)
+        self.known[run_id] = _KnownRun(mlflow_run.info.run_id, Receipt())
+        return mlflow_run
 
-    def _log_new_settings(self, run: StoredRun, tracked: Any) -> None:
-        """Log the settings that the MLflow run `tracked` does not have as parameters yet."""
+    def _log_new_settings(self, run: StoredRun, mlflow_run: Any) -> None:
+        """Log the settings that `mlflow_run` does not have as parameters yet."""
         from mlflow.entities import Param
 
         # MLflow refuses to change a parameter, but a run may resume with another `workers` setting.
         settings = {_mlflow_name(key): str(value) for key, value in run.settings.items()}
         params = [
-            Param(key, value) for key, value in settings.items() if key not in tracked.data.params
+            Param(key, value)
+            for key, value in settings.items()
+            if key not in mlflow_run.data.params
         ]
-        self.client.log_batch(tracked.info.run_id, params=params, synchronous=True)
+        self.client.log_batch(mlflow_run.info.run_id, params=params, synchronous=True)
 
     def _set_aside(self, run_id: str) -> None:
         """Rename a tracked run whose results were replaced, so that a new one can take its ID."""
@@ -224,9 +228,9 @@ class MLflow:
         new_name = f"{run_id} (replaced)"
         # A state of None leaves the status of a run that has ended as it is.
         state = "KILLED" if replaced.receipt.status == "running" else None
-        self.client.update_run(replaced.id, state, new_name)
+        self.client.update_run(replaced.mlflow_id, state, new_name)
         del self.known[run_id]
-        self.client.set_tag(replaced.id, self.RUN_ID, new_name)
+        self.client.set_tag(replaced.mlflow_id, self.RUN_ID, new_name)
 
     def log(self, run_id: str, evaluations: Evaluations, receipt: Receipt) -> None:
         """Send the metrics in batches, with the communication round as the step."""
@@ -240,7 +244,7 @@ class MLflow:
                 key = _mlflow_name(name)
                 if (key, step) not in held:
                     metrics.append(Metric(key, value, now_ms, step))
-        self.client.log_batch(self.known[run_id].id, metrics, synchronous=True)
+        self.client.log_batch(self.known[run_id].mlflow_id, metrics, synchronous=True)
         self._tag(run_id, self.RECEIPT, json.dumps(receipt))
 
     def end(self, run: StoredRun, receipt: Receipt) -> None:
@@ -248,12 +252,14 @@ class MLflow:
         states = {"completed": "FINISHED", "pruned": "FINISHED", STOPPED: "KILLED"}
         self._tag(run.run_id, "status", run.status)
         self._tag(run.run_id, "reason", run.reason[: self._MAX_REASON_LENGTH] or "-")
-        self.client.set_terminated(self.known[run.run_id].id, states.get(run.status, "FAILED"))
+        self.client.set_terminated(
+            self.known[run.run_id].mlflow_id, states.get(run.status, "FAILED")
+        )
         self._tag(run.run_id, self.RECEIPT, json.dumps(receipt))
         del self.held[run.run_id]
 
     def _tag(self, run_id: str, key: str, value: str) -> None:
-        self.client.set_tag(self.known[run_id].id, key, value, synchronous=True)
+        self.client.set_tag(self.known[run_id].mlflow_id, key, value, synchronous=True)
 
 
 @contextmanager
@@ -310,8 +316,8 @@ class Wandb:
         """Return the W&B ID, mode and receipt that `_save` stored for a run, or {}."""
         return dict(json.loads(files.read_bytes(self.folder, f"{run_id}.json") or b"{}"))
 
-    def _save(self, run_id: str, tracked_id: str, receipt: Receipt) -> None:
-        saved = {"id": tracked_id, "mode": self.mode, "receipt": receipt}
+    def _save(self, run_id: str, wandb_id: str, receipt: Receipt) -> None:
+        saved = {"id": wandb_id, "mode": self.mode, "receipt": receipt}
         files.write_bytes(self.folder, f"{run_id}.json", json.dumps(saved).encode())
 
     def receipt(self, run_id: str) -> Receipt:
@@ -327,12 +333,12 @@ class Wandb:
         run_id = run.run_id
         if run_id in self.runs:  # It is still open after an error.
             return
-        tracked_id = None if replace else self._saved(run_id).get("id")
-        if not tracked_id:
-            tracked_id = uuid.uuid4().hex[:16]
-            self._save(run_id, tracked_id, Receipt())
-        tracked = self.library.init(
-            id=tracked_id,
+        wandb_id = None if replace else self._saved(run_id).get("id")
+        if not wandb_id:
+            wandb_id = uuid.uuid4().hex[:16]
+            self._save(run_id, wandb_id, Receipt())
+        wandb_run = self.library.init(
+            id=wandb_id,
             resume=None if self.mode in OFFLINE_MODES else "allow",
             project=self.project,
             group=self.sweep,
@@ -343,10 +349,10 @@ class Wandb:
             reinit="create_new",
             settings=self.library.Settings(silent=True),
         )
-        self.runs[run_id] = tracked
+        self.runs[run_id] = wandb_run
         self.next_steps[run_id] = 0
-        if tracked.resumed:
-            self.next_steps[run_id] = tracked.step
+        if wandb_run.resumed:
+            self.next_steps[run_id] = wandb_run.step
 
     def log(self, run_id: str, evaluations: Evaluations, receipt: Receipt) -> None:
         """Send each evaluation's metrics, with the communication round as the step."""
@@ -358,16 +364,16 @@ class Wandb:
 
     def end(self, run: StoredRun, receipt: Receipt) -> None:
         """Finish a completed or pruned run, mark a stopped one preempted, and fail any other."""
-        tracked = self.runs[run.run_id]
-        tracked.summary.update({"status": run.status, "reason": run.reason})
+        wandb_run = self.runs[run.run_id]
+        wandb_run.summary.update({"status": run.status, "reason": run.reason})
         if run.status == STOPPED:
-            tracked.mark_preempting()
-        tracked_id = tracked.id
+            wandb_run.mark_preempting()
+        wandb_id = wandb_run.id
         del self.runs[run.run_id]
         del self.next_steps[run.run_id]
         exit_code = 0 if run.status in ("completed", "pruned") else 1
-        tracked.finish(exit_code=exit_code)
-        self._save(run.run_id, tracked_id, receipt)
+        wandb_run.finish(exit_code=exit_code)
+        self._save(run.run_id, wandb_id, receipt)
 
 
 def has_login() -> bool:

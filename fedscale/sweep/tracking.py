@@ -88,7 +88,7 @@ class Tracking:
             name: Delivery(
                 connect=partial(TRACKERS[name], results, sweep),
                 history=History(results, sweep),
-                failed=partial(self._report_failure, name),
+                on_failure=partial(self._report_failure, name),
             )
             for name in names
         }
@@ -115,16 +115,16 @@ class Tracking:
         deadline = time.monotonic() + FLUSH_TIMEOUT_S if is_interrupted else math.inf
         for name in self.deliveries:
             self._wait_for(name, deadline)
-        behind = [
+        incomplete_trackers = [
             name
             for name, delivery in self.deliveries.items()
             if delivery.waiting or delivery.is_alive()
         ]
-        for name in behind:
+        for name in incomplete_trackers:
             words = ["track", name, files.display_path(self.results), "--sweep", self.sweep]
             command = qualify_commands(shlex.join(["fedscale", *words]))
             self.tell(f"--track {name}: some results were not sent; send them with: {command}")
-        return not behind
+        return not incomplete_trackers
 
     def _wait_for(self, name: str, deadline: float) -> None:
         """Wait until a tracker's thread has ended or stalled, or until `deadline`."""
