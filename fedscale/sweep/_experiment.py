@@ -39,10 +39,10 @@ class Stage:
 
     Attributes:
         searcher: The source of the trials' configurations.
-        shared: The settings and data that all trials read.
+        context: The settings and data that all trials read.
         resources: The placement group of one trial.
-        options: Further arguments of `tune.TuneConfig`.
-        parallel: The number of trials that fit on the cluster now.
+        tune_options: Further arguments of `tune.TuneConfig`.
+        parallel_trials: The number of trials that fit on the cluster now.
         on_abort: Receives the reason if the experiment fails as a whole.
         is_followed: Whether the next stage may join this one's experiment. It may be set only
             if the searcher returns FINISHED after its last trial has ended, and if Ray stays
@@ -50,34 +50,34 @@ class Stage:
     """
 
     searcher: Searcher
-    shared: TrialContext
+    context: TrialContext
     resources: tune.PlacementGroupFactory
-    options: dict[str, Any]
-    parallel: int
+    tune_options: dict[str, Any]
+    parallel_trials: int
     on_abort: Callable[[str], None]
     is_followed: bool = False
 
     def can_join(self, first: Stage) -> bool:
         """Return whether this stage's trials fit the experiment that was started for `first`."""
         limit = "max_concurrent_trials"
-        return self.resources == first.resources and self.options[limit] == first.options[limit]
+        has_same_resources = self.resources == first.resources
+        return has_same_resources and self.tune_options[limit] == first.tune_options[limit]
 
 
 Stages = Generator[Stage, None, None]
 
 
-def run_stages(first: Stage, following: Stages, stop: StopHandler) -> None:
-    """Run the trials of the stage `first`, and then those of each stage that `following` yields."""
+def run_stages(first: Stage, later_stages: Stages, stop: StopHandler) -> None:
+    """Run the trials of the stage `first`, and then those of each of the `later_stages`."""
     stage: Stage | None = first
     while stage is not None:
-        relay = _Relay(stage, following, stop)
+        relay = _Relay(stage, later_stages, stop)
         if not stop.requested:  # Neither Ctrl-C nor a termination signal has arrived.
-            _fit(relay, stop)  # This runs `stage` and every later stage that joins its experiment.
-        if relay.error is not None:
-            raise relay.error
-        # The relay may have taken a stage from `following` that could not join. That stage comes
-        # next. Otherwise, the generator prepares the next stage now, if any is left.
-        stage = relay.postponed or next(following, None)
+            _run_experiment(relay, stop)  # This runs `stage` and every stage that joins it.
+        if relay.preparation_error is not None:
+            raise relay.preparation_error
+        # A stage that could not join comes next. Otherwise, the generator prepares another now.
+        stage = relay.postponed_stage or next(later_stages, None)
 
 
 class _Relay(Searcher):
@@ -85,18 +85,18 @@ class _Relay(Searcher):
 
     Attributes:
         stage: The stage whose trials are running.
-        postponed: The next stage, if it is prepared but needs an experiment of its own.
-        error: What the preparation of the next stage raised.
+        postponed_stage: The next stage, if it is prepared but needs an experiment of its own.
+        preparation_error: What the preparation of the next stage raised.
     """
 
-    def __init__(self, stage: Stage, following: Stages, stop: StopHandler) -> None:
+    def __init__(self, stage: Stage, later_stages: Stages, stop: StopHandler) -> None:
         super().__init__()
         self.stage = stage
-        self.following = following
+        self.later_stages = later_stages
         self.stop = stop
-        self.postponed: Stage | None = None
-        self.error: BaseException | None = None
-        self.context: dict[str, Any] = {}
+        self.postponed_stage: Stage | None = None
+        self.preparation_error: BaseException | None = None
+        self.extra_config: dict[str, Any] = {}
         """The items that are added to each trial's configuration; see `_join_next_stage`."""
 
     def __getstate__(self) -> dict[str, Any]:
@@ -113,7 +113,7 @@ class _Relay(Searcher):
         if config == self.FINISHED and self._join_next_stage():
             return self.suggest(trial_id)  # `self.stage` is now the next stage.
         if isinstance(config, dict):
-            return config | self.context
+            return config | self.extra_config
         return config
 
     def _join_next_stage(self) -> bool:
@@ -123,19 +123,19 @@ class _Relay(Searcher):
         try:
             # No trial is running, so Ctrl-C may raise KeyboardInterrupt at once.
             with self.stop.immediate():
-                stage = next(self.following, None)
+                stage = next(self.later_stages, None)
         except BaseException as error:
             # If the error reached Tune, Tune would skip its clean-up or report a failure of its
             # own. `run_stages` raises it instead, after the experiment has ended.
-            self.error = error
+            self.preparation_error = error
             return False
         if stage is None or not stage.can_join(self.stage):
-            self.postponed = stage  # Unless it is None, `run_stages` starts an experiment for it.
+            self.postponed_stage = stage  # `run_stages` starts an experiment for it, if any.
             return False
         self.stage = stage
-        # `_fit` has bound the first stage's `shared` to all trials of the experiment. A `Trial`
+        # All trials of the experiment are bound to the context of its first stage. A `Trial`
         # uses this Ray reference instead if it finds one in its configuration.
-        self.context = {"shared": ray.put(stage.shared)}
+        self.extra_config = {"shared": ray.put(stage.context)}
         return True
 
     def on_trial_result(self, trial_id: str, result: dict[str, Any]) -> None:
@@ -155,24 +155,24 @@ class _Relay(Searcher):
         """Ignore Tune's checkpoint; sweeps resume from their saved results."""
 
 
-def _fit(relay: _Relay, stop: StopHandler) -> None:
+def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
     """Run one Ray Tune experiment; if it aborts, keep the error for the final report."""
     first = relay.stage  # `relay.stage` changes when a later stage joins.
     with (
         stop.graceful(),  # A signal lets Tune shut its trials down instead of raising at once.
         # Tune may queue enough trials to fill the cluster; by default, it queues only one.
-        _backlog.pending_trials(first.parallel),
+        _backlog.pending_trials(first.parallel_trials),
         # Nothing reads Tune's own files, and only this process writes them.
         tempfile.TemporaryDirectory(prefix="fedscale-tune-") as scratch,
     ):
-        trainable = tune.with_parameters(Trial, shared=first.shared)
+        trainable = tune.with_parameters(Trial, shared=first.context)
         tuner = tune.Tuner(
             tune.with_resources(trainable, first.resources),
             tune_config=tune.TuneConfig(
                 search_alg=relay,
                 reuse_actors=True,
                 trial_dirname_creator=_folder_name,
-                **first.options,
+                **first.tune_options,
             ),
             run_config=tune.RunConfig(
                 name="sweep",

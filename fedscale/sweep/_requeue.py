@@ -37,23 +37,23 @@ class Attempt:
 
     Attributes:
         folder: The sweep's folder.
-        name: The path of the record within that folder; "" if the sweep needs no record.
-        runs: A hash of the planned run IDs.
-        changes: The number of consecutive attempts whose run IDs differed from the previous one's.
+        record_name: The path of the record within that folder; "" if the sweep needs no record.
+        run_ids_hash: A hash of the planned run IDs.
+        id_changes: The number of consecutive attempts that have each had new run IDs.
         fresh_since: The time at which an attempt applied `--fresh`, or "".
         has_progress: Whether this attempt has reported a new checkpoint.
     """
 
     folder: str = ""
-    name: str = ""
-    runs: str = ""
-    changes: int = 0
+    record_name: str = ""
+    run_ids_hash: str = ""
+    id_changes: int = 0
     fresh_since: str = ""
     has_progress: bool = False
 
     @property
     def _is_recorded(self) -> bool:
-        return self.name != ""
+        return self.record_name != ""
 
     @classmethod
     def of(cls, folder: str, request: Request, run_ids: Iterable[str]) -> Attempt:
@@ -65,21 +65,23 @@ class Attempt:
         if not (job and is_training and needs_record):
             return cls()
 
-        attempt = cls(folder, name=_record_name(job, folder), runs=_digest(sorted(run_ids)))
+        attempt = cls(
+            folder, record_name=_record_name(job, folder), run_ids_hash=_digest(sorted(run_ids))
+        )
         is_requeued = os.environ.get("SLURM_RESTART_COUNT", "0") not in ("", "0")
         if is_requeued:
             attempt._read_previous()
         return attempt
 
     def _read_previous(self) -> None:
-        """Update `changes` and `fresh_since` from the previous attempt's record, if it exists."""
-        content = files.read_bytes(self.folder, self.name)
+        """Update `id_changes` and `fresh_since` from the previous attempt's record, if any."""
+        content = files.read_bytes(self.folder, self.record_name)
         if not content:
             return
         with suppress(ValueError, KeyError, TypeError):  # A damaged file counts as missing.
             previous = json.loads(content)
-            if previous["runs"] != self.runs:  # With the same run IDs, `changes` restarts at 0.
-                self.changes = previous["changes"] + 1
+            if previous["runs"] != self.run_ids_hash:  # Otherwise, the count restarts at 0.
+                self.id_changes = previous["changes"] + 1
             self.fresh_since = previous["fresh_since"]
 
     def adjust(self, request: Request) -> Request:
@@ -94,7 +96,7 @@ class Attempt:
         notes = []
         if self.fresh_since:
             notes.append("the job was requeued, so it resumes and does not apply --fresh again")
-        if self.changes >= MAX_ID_CHANGES:
+        if self.id_changes >= MAX_ID_CHANGES:
             notes.append(
                 "warning: the run IDs change in every attempt, so the job cannot resume and will "
                 "not be requeued; seed your models' initial weights, and create open files and "
@@ -115,7 +117,7 @@ class Attempt:
 
     def observe(self, result: Mapping[str, Any]) -> None:
         """Report progress if a trial's result follows a checkpoint that did not exist before."""
-        cannot_resume = self.changes >= MAX_ID_CHANGES
+        cannot_resume = self.id_changes >= MAX_ID_CHANGES
         if self.has_progress or cannot_resume:
             return
         # In a Ray Tune trial's result, `rounds_done` counts the rounds since its previous result,
@@ -130,8 +132,12 @@ class Attempt:
     def _save(self) -> None:
         """Write the record that the job's next attempt reads in `_read_previous`."""
         if self._is_recorded:
-            record = {"runs": self.runs, "changes": self.changes, "fresh_since": self.fresh_since}
-            files.write_bytes(self.folder, self.name, json.dumps(record).encode())
+            record = {
+                "runs": self.run_ids_hash,
+                "changes": self.id_changes,
+                "fresh_since": self.fresh_since,
+            }
+            files.write_bytes(self.folder, self.record_name, json.dumps(record).encode())
 
     def _write_progress(self, text: str) -> None:
         """Append `text` to the file that slurm.sh checks, and create the file if necessary."""

@@ -96,24 +96,23 @@ class AdaptiveSeeds:
         runs = self._load_planned("runs")
         # Runs are compared by the metric that is saved with the sweep.
         with _objective.use(folder=self.plan.folder):
-            # `compared` has one row per run, and `keys` names the settings that vary among them.
-            compared, keys = compared_runs(rounds, (), runs)
+            compared_table, varying_keys = compared_runs(rounds, (), runs)
         # A standing is the statistical test of one configuration against its baseline. Its verdict
         # is "open" if it needs more seeds.
         half_width = self.within / 100  # `within` is in percentage points.
-        standings = sequential.standings(compared, setting_keys(keys), half_width)
-        undecided = [standing for standing in standings if standing.verdict.word == "open"]
-        if not undecided:
+        standings = sequential.standings(compared_table, setting_keys(varying_keys), half_width)
+        undecided_tests = [standing for standing in standings if standing.verdict.word == "open"]
+        if not undecided_tests:
             return []
 
         # A seed costs two runs per comparison: the configuration's and its baseline's.
-        added_seeds = max(1, at_once // (2 * len(undecided)))
+        num_added_seeds = max(1, at_once // (2 * len(undecided_tests)))
         chosen: dict[str, tuple[RunConfig, str]] = {}
-        for standing in undecided:
+        for standing in undecided_tests:
             configuration_runs = standing.runs
             baseline_runs = standing.others
-            used_seeds = configuration_runs["seed"].nunique()
-            wanted_seeds = self.seeds[: used_seeds + added_seeds]
+            num_used_seeds = configuration_runs["seed"].nunique()
+            wanted_seeds = self.seeds[: num_used_seeds + num_added_seeds]
             for side in (configuration_runs, baseline_runs):
                 chosen |= self._unplanned_runs(list(side["run_id"]), wanted_seeds)
         return list(chosen.values())
@@ -129,18 +128,18 @@ class AdaptiveSeeds:
         return rows[rows["run_id"].isin(self.plan.run_ids)]
 
     def _unplanned_runs(
-        self, run_ids: Sequence[str], wanted: Sequence[int]
+        self, run_ids: Sequence[str], wanted_seeds: Sequence[int]
     ) -> dict[str, tuple[RunConfig, str]]:
-        """Create one configuration's runs for the seeds in `wanted` that are not yet planned.
+        """Create one configuration's runs for the `wanted_seeds` that are not yet planned.
 
         `run_ids` identifies the configuration's existing runs. The result maps each new run ID to a
         (configuration, baseline label) pair.
         """
         config, label = self.runs[run_ids[0]]
-        missing = {}
-        for seed in wanted:
+        new_runs = {}
+        for seed in wanted_seeds:
             run = config.replace({"seed": seed})
             if run.run_id not in self.plan.run_ids:
                 self.runs[run.run_id] = (run, label)
-                missing[run.run_id] = (run, label)
-        return missing
+                new_runs[run.run_id] = (run, label)
+        return new_runs

@@ -62,10 +62,10 @@ class Ledger:
 
     def _completed(self) -> frozenset[str]:
         """Return the IDs of the sweep's completed runs, which its plan need not run again."""
-        return reading.completed_run_ids(*self.place) - self._outdated
+        return reading.completed_run_ids(*self.place) - self._outdated_ids
 
     @cached_property
-    def _outdated(self) -> set[str]:
+    def _outdated_ids(self) -> set[str]:
         """IDs of the stored runs that began before `_fresh_since`, and so must start over."""
         if not self._fresh_since or not reading.is_sweep(files.join(*self.place)):
             return set()
@@ -87,11 +87,11 @@ class Ledger:
             StoreError: A file cannot be written.
         """
         root, sweep = self.place
-        sources, configs = self._find_elsewhere(runs, with_started=replace)
-        if not configs:
+        source_sweeps, json_by_id = self._find_elsewhere(runs, with_started=replace)
+        if not json_by_id:
             return set()
         # `reuse.copy` copies the results, and returns the source sweep of each copied run.
-        copied = reuse.copy(root, sources, sweep, configs, labels)
+        copied = reuse.copy(root, source_sweeps, sweep, json_by_id, labels)
         for run_id, source in counted(copied.items(), "copying", "checkpoints"):
             checkpoint.copy(root, source, sweep, run_id)
         return set(copied)
@@ -106,12 +106,12 @@ class Ledger:
         are copied, and they keep that status. `runs` and `labels` are as in `copy`.
         """
         root, sweep = self.place
-        sources, configs = self._find_elsewhere(runs)
+        source_sweeps, json_by_id = self._find_elsewhere(runs)
         if ended:
-            copied = copy_stopped(root, sources, sweep, configs, labels, ended)
+            copied = copy_stopped(root, source_sweeps, sweep, json_by_id, labels, ended)
         else:
-            copied = copy_checkpoints(root, sources, sweep, configs, labels)
-        self._existing.update(copied)  # `ready` then treats them like this sweep's stored runs.
+            copied = copy_checkpoints(root, source_sweeps, sweep, json_by_id, labels)
+        self._existing_ids.update(copied)  # `ready` then treats them as stored runs.
         return len(copied)
 
     def _find_elsewhere(
@@ -122,18 +122,18 @@ class Ledger:
         The runs that this sweep has already started are left out, unless `with_started` is true.
         """
         wanted = {
-            run.run_id: run for run in runs if run.run_id not in self._existing or with_started
+            run.run_id: run for run in runs if run.run_id not in self._existing_ids or with_started
         }
         if not wanted:  # The other sweeps need not be listed.
             return [], {}
         found = {sweep: run_ids & wanted.keys() for sweep, run_ids in self._other_sweeps.items()}
         found_ids = set[str]().union(*found.values())
-        configs = {
+        json_by_id = {
             run_id: wanted[run_id].json_text()
             for run_id in counted(found_ids, "searching other sweeps")
         }
-        sources = [sweep for sweep, run_ids in found.items() if run_ids]
-        return sources, configs
+        source_sweeps = [sweep for sweep, run_ids in found.items() if run_ids]
+        return source_sweeps, json_by_id
 
     @cached_property
     def _other_sweeps(self) -> dict[str, set[str]]:
@@ -161,21 +161,21 @@ class Ledger:
             StoreError: A file cannot be read, written or removed.
         """
         # Stored runs resume if they have a usable checkpoint, and are deleted otherwise.
-        existing = {run.run_id for run in runs} & self._existing
-        if existing:
+        stored_ids = {run.run_id for run in runs} & self._existing_ids
+        if stored_ids:
             self._packer = None  # Both steps below may change the packs.
-        if existing and not self.fresh:
-            self._prepare_to_resume(existing)
-        self._delete(existing - self.begun.keys())
+        if stored_ids and not self.fresh:
+            self._prepare_to_resume(stored_ids)
+        self._delete(stored_ids - self.begun.keys())
 
         # The runs that would start from round 1 may instead continue a shorter run in `done`.
-        starting = [run for run in runs if run.run_id not in self.begun and run.rounds]
-        if not (done and starting):
+        new_runs = [run for run in runs if run.run_id not in self.begun and run.rounds]
+        if not (done and new_runs):
             return 0
-        return self._extend_shorter_runs(starting, done)
+        return self._extend_shorter_runs(new_runs, done)
 
     @cached_property
-    def _existing(self) -> set[str]:
+    def _existing_ids(self) -> set[str]:
         """IDs of runs that had results or a checkpoint before this command started any run."""
         # `clean_up` deletes incomplete writes, and returns the IDs of the runs that have results.
         return packs.clean_up(*self.place) | checkpoint.saved_runs(*self.place)
@@ -185,7 +185,7 @@ class Ledger:
         checkpointed = run_ids & checkpoint.saved_runs(*self.place)
         packs.remove_or_unpack(*self.place, reopen=checkpointed)
         # `counted` yields the items of a collection, and prints the progress if that is slow.
-        for run_id in counted(run_ids - self._outdated, "reading checkpoints"):
+        for run_id in counted(run_ids - self._outdated_ids, "reading checkpoints"):
             if saved := checkpoint.resumable(*self.place, run_id):
                 self.begun[run_id] = saved.round
 
@@ -202,31 +202,33 @@ class Ledger:
         For example, a 100-round run continues from a completed 50-round run. Return the number of
         runs that are continued in this way.
         """
-        lengths = self._lengths
-        if not lengths or min(lengths) >= max(run.rounds for run in runs):
+        round_counts = self._stored_round_counts
+        if not round_counts or min(round_counts) >= max(run.rounds for run in runs):
             return 0
         shorter_ids: dict[str, str] = {}  # new run's ID → ID of the run that it continues
         resume_rounds: dict[str, int] = {}  # new run's ID → last round of the shorter run
         for run in counted(runs, "looking for shorter runs"):
-            shorter = self._shorter_runs(run, done)
+            rounds_by_id = self._shorter_runs(run, done)
             # An obstacle is the reason why a shorter run cannot be continued, or "" if it can.
-            obstacles = {run_id: why_restart(run, length) for run_id, length in shorter.items()}
-            usable = [run_id for run_id, obstacle in obstacles.items() if not obstacle]
-            if usable:
-                longest = usable[0]
+            obstacles = {
+                run_id: why_restart(run, num_rounds) for run_id, num_rounds in rounds_by_id.items()
+            }
+            usable_ids = [run_id for run_id, obstacle in obstacles.items() if not obstacle]
+            if usable_ids:
+                longest_id = usable_ids[0]
                 # In some protocols, `rounds` counts cycles of several communication rounds.
                 steps_per_round = run.total_steps // run.rounds
-                shorter_ids[run.run_id] = longest
-                resume_rounds[run.run_id] = shorter[longest] * steps_per_round
+                shorter_ids[run.run_id] = longest_id
+                resume_rounds[run.run_id] = rounds_by_id[longest_id] * steps_per_round
             elif obstacles:
                 first_obstacle = next(iter(obstacles.values()))
                 self.restarts[first_obstacle] += 1
         if not shorter_ids:
             return 0
 
-        configs = {run.run_id: run.json_text() for run in runs if run.run_id in shorter_ids}
+        json_by_id = {run.run_id: run.json_text() for run in runs if run.run_id in shorter_ids}
         # Each `branch` function copies the shorter run's results or checkpoint to the new run's ID.
-        branched = reuse.branch(*self.place, shorter_ids, configs)
+        branched = reuse.branch(*self.place, shorter_ids, json_by_id)
         for run_id in branched:
             checkpoint.branch(*self.place, shorter_ids[run_id], run_id)
             self.begun[run_id] = resume_rounds[run_id]
@@ -237,22 +239,22 @@ class Ledger:
 
         Return their numbers of rounds by run ID, with the longest run first.
         """
-        shorter = {}
-        for length in self._lengths:
-            if 0 < length < run.rounds:
-                run_id = _run_id_with_rounds(run, length)
-                if run_id in done and run_id in self._checkpointed:
-                    shorter[run_id] = length
-        return shorter
+        rounds_by_id = {}
+        for num_rounds in self._stored_round_counts:
+            if 0 < num_rounds < run.rounds:
+                run_id = _run_id_with_rounds(run, num_rounds)
+                if run_id in done and run_id in self._checkpointed_ids:
+                    rounds_by_id[run_id] = num_rounds
+        return rounds_by_id
 
     @cached_property
-    def _lengths(self) -> list[int]:
+    def _stored_round_counts(self) -> list[int]:
         """The numbers of rounds of the runs that earlier commands stored, in descending order."""
         recorded = reading.load(files.join(*self.place), "runs")["rounds"].dropna()
         return sorted({int(rounds) for rounds in recorded}, reverse=True)
 
     @cached_property
-    def _checkpointed(self) -> set[str]:
+    def _checkpointed_ids(self) -> set[str]:
         """IDs of the runs that had a checkpoint when a shorter run was first looked for."""
         return checkpoint.saved_runs(*self.place)
 

@@ -2,6 +2,9 @@
 
 A Ray Tune trial trains the runs of one configuration in turn, and returns a `result` dict after
 each evaluation. Tune passes every result to `ShowProgress`, which hands it to the `Display`.
+
+The display has three forms of output: a Rich progress bar in a terminal, one updated line in a
+notebook, and separate log lines anywhere else. `_show` draws the first two, and `_log` the third.
 """
 
 from __future__ import annotations
@@ -128,8 +131,8 @@ class Display:
             self.task, completed=self.done, total=self.total, description=self._title(), best=note
         )
         if self.notebook is not None:
-            parts = (self._title(), self._format_progress(), note)
-            self.notebook(" · ".join(part for part in parts if part))
+            segments = (self._title(), self._format_progress(), note)
+            self.notebook(" · ".join(segment for segment in segments if segment))
 
     def __enter__(self) -> Display:
         Display.active = self
@@ -165,7 +168,7 @@ class Display:
 
     def measured(self, result: dict[str, Any]) -> None:
         """Update the sweep's progress bar and best score with a trial's latest evaluation."""
-        value = float(result["latest"])  # The current run's latest score
+        latest_score = float(result["latest"])
         status = result["status"]  # "running", "completed", "diverged" or "failed"
         # This is the name of that score: `self.metric`, or else the main metric of the run's task.
         run_metric = result["metric"]
@@ -176,17 +179,19 @@ class Display:
             self._count_ended_run(result)
 
         scores_are_comparable = bool(self.metric)
-        if status == "completed" and scores_are_comparable and self._is_new_best(value):
-            self.best = value
-        best = "" if self.best is None else f"best {scores.format_named(run_metric, self.best)}"
+        if status == "completed" and scores_are_comparable and self._is_new_best(latest_score):
+            self.best = latest_score
+        best_text = ""
+        if self.best is not None:
+            best_text = f"best {scores.format_named(run_metric, self.best)}"
         self.done += result["rounds_done"]  # The rounds since the trial's previous result
-        self._show(best)
+        self._show(best_text)
 
         if has_ended:
-            has_score = status == "completed" and not math.isnan(value)
-            outcome = scores.format_named(run_metric, value) if has_score else status
-            if best:
-                outcome += f", {best}"
+            has_score = status == "completed" and not math.isnan(latest_score)
+            outcome = scores.format_named(run_metric, latest_score) if has_score else status
+            if best_text:
+                outcome += f", {best_text}"
             self._log(f"{result['title']}: {outcome}")
         elif time.monotonic() - self.last_line > LOG_INTERVAL_S:
             self._log(self._format_progress())
@@ -201,12 +206,12 @@ class Display:
         elif result["status"] == "failed":
             self.reasons[run_id] = result["reason"]
 
-    def _is_new_best(self, value: float) -> bool:
-        if not math.isfinite(value):
+    def _is_new_best(self, score: float) -> bool:
+        if not math.isfinite(score):
             return False
         if self.best is None:
             return True
-        return value > self.best if self.mode == "max" else value < self.best
+        return score > self.best if self.mode == "max" else score < self.best
 
     def stopped_at_breakpoint(self, config: RunConfig) -> None:
         """Tell the user how to debug a run that failed at `breakpoint()` or `input()`.

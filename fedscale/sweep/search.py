@@ -6,7 +6,8 @@ exactly. Trials without a score then run again.
 
 `Study` wraps the Optuna study and keeps the journal, and `StudySearcher` connects it to Ray Tune.
 As in Optuna, "ask" requests the hyperparameters of a new trial, and "tell" passes the trial's final
-score back to the study.
+score back to the study. Within `Study`, `_apply` passes an event to Optuna, `_write` appends it to
+the journal, and `_replay` repeats the saved events.
 """
 
 from __future__ import annotations
@@ -169,7 +170,6 @@ class Study:
         """Pass trial `number`'s score at round `step` to Optuna; return True to stop it early."""
         if number in self.told or (number, step) in self.reported or not math.isfinite(value):
             return False
-        # `_apply` passes an event to Optuna, and `_write` appends it to the journal.
         should_prune = self._apply("report", number, [step, value])
         if not should_prune:
             self._write("report", number, [step, value])
@@ -182,7 +182,7 @@ class Study:
 
     def reached(self, number: int) -> int:
         """Return the last round for which trial `number` has reported a score."""
-        return max(step for trial, step in self.reported if trial == number)
+        return max(step for reported_number, step in self.reported if reported_number == number)
 
     def pruning_reason(self, number: int) -> str:
         """Return a message that explains why trial `number` was stopped early."""
@@ -202,16 +202,16 @@ class Study:
         metric = self.about["metric"]
         unscored = [number for number, score in self.told.items() if not math.isfinite(score)]
         all_failed = {*failed, *unscored}
-        completed = sorted(self.told.keys() - self.pruned - all_failed)
-        if not completed:
+        completed_numbers = sorted(self.told.keys() - self.pruned - all_failed)
+        if not completed_numbers:
             return [f"the search found nothing: no trial completed with a finite {metric}"]
         sign = 1 if self.about["mode"] == "max" else -1
-        best = max(completed, key=lambda number: sign * self.told[number])
-        point = ", ".join(
+        best_number = max(completed_numbers, key=lambda number: sign * self.told[number])
+        best_values = ", ".join(
             f"{key}={value:.4g}" if isinstance(value, float) else f"{key}={value}"
-            for key, value in self.points[best].items()
+            for key, value in self.points[best_number].items()
         )
-        lines = [f"best of the search: {point} ({metric} {self.told[best]:.4f})"]
+        lines = [f"best of the search: {best_values} ({metric} {self.told[best_number]:.4f})"]
         if all_failed:
             lines.append(f"failed and ranked last: {len(all_failed)} of {len(self.told)}")
         if self.is_exhausted:
@@ -369,15 +369,15 @@ def _search_settings(
 ) -> dict[str, Any]:
     """Return the settings that identify a search, in the form in which the journal stores them."""
     to_json = optuna.distributions.distribution_to_json
-    axes = {key: json.loads(to_json(axis)) for key, axis in space.items()}
-    settings = {**other_settings, "mode": mode, "seed": seed, "space": axes}
+    distributions = {key: json.loads(to_json(distribution)) for key, distribution in space.items()}
+    settings = {**other_settings, "mode": mode, "seed": seed, "space": distributions}
     # The round trip gives the same types as a saved search has, such as lists for tuples.
-    stored: dict[str, Any] = json.loads(json.dumps(settings))
+    stored_settings: dict[str, Any] = json.loads(json.dumps(settings))
     if prune == "median":
-        stored["prune"] = _STORED_MEDIAN_RULE
+        stored_settings["prune"] = _STORED_MEDIAN_RULE
     elif prune:
-        stored["prune"] = prune
-    return stored
+        stored_settings["prune"] = prune
+    return stored_settings
 
 
 def startup_trials(samples: int) -> int:

@@ -5,7 +5,9 @@ its next evaluation. Checkpoints are saved with the sweep's results, so a trial 
 resumes from its last saved round.
 
 A `Trial` lives in a Ray actor. It coordinates the run, while a pool of workers trains the clients.
-Both the actor and its workers are reused between trials.
+Both the actor and its workers are reused between trials, so the state has three lifetimes: `setup`
+initializes that of the actor, `_begin_trial` that of a trial, and `_start_run` creates the
+orchestrator of one run.
 """
 
 from __future__ import annotations
@@ -103,7 +105,7 @@ class Trial(tune.Trainable):
         self.failed = False
         """Whether a run has failed on the current workers."""
         self.capture = OutputCapture()  # collects what this process prints, for the run's log
-        self._begin(config)
+        self._begin_trial(config)
 
     def reset(self, *args: Any, **kwargs: Any) -> Any:
         """Switch to another trial, and remove the empty folder that Tune made for the last one."""
@@ -115,23 +117,23 @@ class Trial(tune.Trainable):
 
     def reset_config(self, new_config: dict[str, Any]) -> bool:
         """Let Ray Tune reuse this process for another trial; return True to signal success."""
-        self._begin(new_config)
+        self._begin_trial(new_config)
         return True
 
     def _use_context(self, shared: TrialContext) -> None:
         self.shared = shared
         loading.held.update(shared.arrays)  # The data loader looks for in-memory datasets there.
 
-    def _begin(self, tune_config: dict[str, Any]) -> None:
+    def _begin_trial(self, tune_config: dict[str, Any]) -> None:
         """Forget the previous trial, and take the runs of the trial that Tune has assigned."""
         import ray
 
         # A sweep can have several stages, each with its own `TrialContext`. `setup` receives that
         # of the first stage. A trial of a later stage has a reference to its context in "shared".
-        reference: Any = tune_config.get("shared")
-        if reference != self.shared_reference:
-            self.shared_reference = reference
-            context: Any = ray.get(reference)
+        context_ref: Any = tune_config.get("shared")
+        if context_ref != self.shared_reference:
+            self.shared_reference = context_ref
+            context: Any = ray.get(context_ref)
             self._use_context(context)
         self.waiting: list[RunConfig] = list(tune_config["runs"])
         """The trial's unfinished runs. The first is the current one."""
@@ -149,7 +151,7 @@ class Trial(tune.Trainable):
         import ray
 
         if self.failed and self.shared.gpus:  # some errors leave a GPU unusable to the process
-            self._discard_workers(config.uses_ray)
+            self._discard_workers_or_exit(config.uses_ray)
         # A single CPU worker runs inside this actor, which saves a process and the data transfers.
         # After a restart it gets an actor of its own, so that code that crashes its process fails
         # only its run. With `workers=0` (not `uses_ray`), the worker always stays in this actor.
@@ -157,20 +159,22 @@ class Trial(tune.Trainable):
         has_actors = config.uses_ray and needs_actors
         pool = self._pool_for(config, has_actors)
 
-        reference = self.shared.problems.get(problem_key(config))
-        problem: Problem = self._load(config) if reference is None else ray.get(reference)
+        problem_ref = self.shared.problems.get(problem_key(config))
+        problem: Problem = (
+            self._load_problem(config) if problem_ref is None else ray.get(problem_ref)
+        )
         # Workers in other processes fetch the data from Ray's object store themselves.
-        problem_or_ref = reference if has_actors and reference is not None else problem
+        problem_or_ref = problem_ref if has_actors and problem_ref is not None else problem
         label = self.shared.labels.get(config.run_id, "")
         sink = Sink(self.shared.root, self.shared.sweep, label)  # where the results are saved
         return RoundOrchestrator(config, problem_or_ref, problem.dataset, pool, sink, resume=True)
 
     def _pool_for(self, config: RunConfig, has_actors: bool) -> pools.Pool:
         """Return the previous run's workers if they suit this run, and otherwise replace them."""
-        key = (has_actors, len(config.blocks()), config.cpus)
+        worker_layout = (has_actors, len(config.blocks()), config.cpus)
         if self.pool is not None:
             # `workers` is empty if they did not start.
-            if key == self.pool_key and self.pool.workers:
+            if worker_layout == self.pool_key and self.pool.workers:
                 return self.pool
             self.pool.close()
         gpus = self.shared.gpus
@@ -178,10 +182,10 @@ class Trial(tune.Trainable):
             self.pool = pools.make_pool(config, gpus)
         else:  # The only worker runs in this process.
             self.pool = pools.InlinePool(config.cpus, "cuda" if gpus else "cpu")
-        self.pool_key = key
+        self.pool_key = worker_layout
         return self.pool
 
-    def _load(self, config: RunConfig) -> Problem:
+    def _load_problem(self, config: RunConfig) -> Problem:
         """Load a run's data and weights in this process.
 
         The driver, which is the process that started the sweep, normally shares them. It cannot do
@@ -191,13 +195,13 @@ class Trial(tune.Trainable):
 
         # The weights file of a warm start may exist only on the driver. Take the weights from any
         # shared problem whose `problem_key` contains their checksum.
-        for key, reference in self.shared.problems.items():
+        for key, problem_ref in self.shared.problems.items():
             if config.warm_start and config.warm_start.sha256 in key:
-                shared_problem: Problem = ray.get(reference)
+                shared_problem: Problem = ray.get(problem_ref)
                 return load_problem(config, shared_problem.saved_weights)
         return load_problem(config)
 
-    def _discard_workers(self, uses_ray: bool) -> None:
+    def _discard_workers_or_exit(self, uses_ray: bool) -> None:
         """Shut down the workers after a failed run, and exit the process if its GPU is unusable.
 
         Tune then restarts the trial in a new process.
@@ -240,21 +244,21 @@ class Trial(tune.Trainable):
     def _advance(self, config: RunConfig) -> dict[str, Any]:
         """Train a run up to its next evaluation. An error in the run ends it, but not the trial."""
         metric = self.shared.metric or config.task.main_measure.mean  # such as "accuracy_mean"
-        # Two round numbers tell the progress bar how far this call has come. After an error,
-        # `reached` keeps the run's total, so that the bar skips the remaining rounds.
+        # After an error, `rounds_after` keeps the run's total, so that the progress bar skips the
+        # remaining rounds.
         rounds_before = 0
-        reached = config.total_steps
+        rounds_after = config.total_steps
         try:
             if self.current is None:
                 self.current = self._start_run(config)
                 self.latest = math.nan  # the current run's most recent score
-            run = self.current
-            rounds_before = run.committed  # `committed` is the last round that has been saved.
-            if not run.done:
-                run.advance()
-            self._update_latest(run, metric)
-            reached = run.committed
-            status = "completed" if run.done else "running"
+            orchestrator = self.current
+            rounds_before = orchestrator.committed  # the last round that has been saved
+            if not orchestrator.done:
+                orchestrator.advance()
+            self._update_latest(orchestrator, metric)
+            rounds_after = orchestrator.committed
+            status = "completed" if orchestrator.done else "running"
             reason = ""
         except (RayError, pools.WorkerStartError):  # A node was lost; Tune reschedules the trial.
             raise
@@ -279,8 +283,8 @@ class Trial(tune.Trainable):
             "status": status,
             "reason": reason,
             "conclusive": self.conclusive,
-            "rounds_done": reached - rounds_before,
-            "reached": reached,
+            "rounds_done": rounds_after - rounds_before,
+            "reached": rounds_after,
             "seed_index": seed_index,
             "done": has_ended and not self.waiting,  # True makes Tune end the trial.
         }
@@ -307,17 +311,17 @@ class Trial(tune.Trainable):
             self.conclusive = False
         return "failed", files.describe_error(error)
 
-    def _update_latest(self, run: RoundOrchestrator, metric: str) -> None:
+    def _update_latest(self, orchestrator: RoundOrchestrator, metric: str) -> None:
         """Set `latest` to the run's current score, if it has one.
 
         NaN counts only at the end of the run, so that an undefined final score ranks last.
         """
-        score = run.last().get(metric)  # `last` returns the latest row of results.
+        score = orchestrator.last().get(metric)  # `last` returns the latest results.
         if score is None:
             return
         if not math.isnan(score):
             self.latest = float(score)
-        elif run.done:
+        elif orchestrator.done:
             self.latest = math.nan
 
     def cleanup(self) -> None:

@@ -9,6 +9,9 @@ seeds of one point, that is, of one combination of hyperparameter values.
 `Stages` are generators, in which `yield stage` can be read as "run this stage's trials, and then
 continue". This design lets `--tune` chain the stages of two runners and reuse their workers.
 
+These generators are nested: `_stages` keeps the experiment trackers running, `_training_stages`
+loads the data and stays connected to Ray, and `_grid_and_search_stages` shows the progress.
+
 `--tune` uses the subclass `tuning_stage.ValidationRunner`, which runs several searches at once.
 """
 
@@ -114,11 +117,11 @@ class TuneRunner:
     def _stages(self) -> Stages:
         """Prepare the unfinished runs, yield the stages that train them, and record the end."""
         with self.tracking:
-            yield from self._train()
+            yield from self._training_stages()
             # This waits until the trackers have all results, but only briefly after a Ctrl-C.
             self.tracking.finish(self.plan.run_ids, self.stop.requested)
 
-    def _train(self) -> Stages:
+    def _training_stages(self) -> Stages:
         """Load the data, connect to Ray and yield the stages, unless nothing is left to train."""
         plan = self.plan
         if self.adaptive_seeds:
@@ -132,7 +135,7 @@ class TuneRunner:
                 self.stop.check()  # This raises KeyboardInterrupt after a Ctrl-C.
                 self._delete_replaced_results()
                 self.shared = self._broadcast(problems)
-                yield from self._run_trials()
+                yield from self._grid_and_search_stages()
         has_search_results = plan.space and plan.study.told
         if has_search_results:
             # The report prints these lines. The study's `findings` name the best values, and the
@@ -198,25 +201,27 @@ class TuneRunner:
         memory for each worker through Ray.
         """
         # No memory limit is set yet, so this number depends only on the CPUs and GPUs.
-        unlimited = self.parallel_runs()
+        unlimited_runs = self.parallel_runs()
         if self.plan.address == "local":
-            self._set_local_memory_limit(budget, unlimited)
+            self._set_local_memory_limit(budget, unlimited_runs)
         else:
             self._set_memory_per_worker(budget)
         # `parallel_runs` respects `memory_limit` and `memory_per_worker`, which may now be set.
-        limited = self.parallel_runs()
-        if limited < unlimited:
+        num_runs = self.parallel_runs()
+        if num_runs < unlimited_runs:
             self.console.print(budget.describe())
-            self.console.print(f"memory limits the sweep to {limited} of {unlimited} parallel runs")
+            self.console.print(
+                f"memory limits the sweep to {num_runs} of {unlimited_runs} parallel runs"
+            )
 
-    def _set_local_memory_limit(self, budget: MemoryBudget, unlimited: int) -> None:
-        """Set `memory_limit` if this machine's free memory holds fewer runs than `unlimited`."""
+    def _set_local_memory_limit(self, budget: MemoryBudget, unlimited_runs: int) -> None:
+        """Set `memory_limit` if free memory holds fewer runs than the CPUs and GPUs allow."""
         # An earlier measurement is kept, because workers that have started since then occupy memory
         # that the coming runs will reuse.
         if not self.free_memory:
             self.free_memory = machine.free_memory()
         limit = budget.local_limit(self.free_memory)
-        if limit < unlimited:
+        if limit < unlimited_runs:
             self.memory_limit = limit
 
     def _set_memory_per_worker(self, budget: MemoryBudget) -> None:
@@ -235,13 +240,15 @@ class TuneRunner:
         """Return how many runs the connected cluster can execute at the same time."""
         return self._fitting_runs(capacity.live_nodes(), self.memory_per_worker)
 
-    def _fitting_runs(self, nodes: list[capacity.Machine], memory: int = 0) -> int:
-        """Return how many runs fit on `nodes` at once if each worker reserves `memory` bytes."""
+    def _fitting_runs(self, nodes: list[capacity.Machine], worker_bytes: int = 0) -> int:
+        """Return how many runs fit on `nodes` at once if each worker reserves `worker_bytes`."""
         run = self.plan.widest  # Every run reserves as much as the one with the most workers.
-        workers = capacity.count_fitting_workers(nodes, run.cpus, self.gpus_per_worker, memory)
+        fitting_workers = capacity.count_fitting_workers(
+            nodes, run.cpus, self.gpus_per_worker, worker_bytes
+        )
         workers_per_run = len(run.blocks())  # Each worker has one block of clients.
         # `memory_limit` is set only if it is lower than the number that the CPUs and GPUs allow.
-        return self.memory_limit or max(1, workers // workers_per_run)
+        return self.memory_limit or max(1, fitting_workers // workers_per_run)
 
     # The next methods prepare the trials, and build the stages.
 
@@ -265,7 +272,7 @@ class TuneRunner:
         from fedscale.sweep.trial import TrialContext
 
         plan = self.plan
-        nodes = capacity.max_node_count(plan.address)
+        max_num_nodes = capacity.max_node_count(plan.address)
         searches_data = plan.space and any(key.startswith("data.") for key in plan.space.axes)
         # If the search varies data settings, each trial loads its own data. A dataset that the user
         # has passed as a Python object cannot be loaded from a file, so it is sent to the trials.
@@ -283,13 +290,15 @@ class TuneRunner:
             labels=plan.labels,
             # Other nodes cannot read this machine's files, so `sent` includes their contents if
             # there are several nodes.
-            problems={key: ray.put(problem.sent(nodes)) for key, problem in problems.items()},
+            problems={
+                key: ray.put(problem.sent(max_num_nodes)) for key, problem in problems.items()
+            },
         )
 
-    def _run_trials(self) -> Stages:
-        """Execute all grid runs and search trials, while showing progress and logging metrics."""
+    def _grid_and_search_stages(self) -> Stages:
+        """Yield the grid's stage and then the search's, while showing and tracking progress."""
         plan = self.plan
-        self._create_progress_display()
+        self._save_totals_and_create_display()
         # Runs that were already complete produce no results, so they are sent to the trackers now.
         reused_ids = plan.done & plan.run_ids
         self.tracking.changed(reused_ids)
@@ -302,7 +311,7 @@ class TuneRunner:
         # The display has collected the reasons why runs failed, which the final report prints.
         plan.reasons |= self.progress.reasons
 
-    def _create_progress_display(self) -> None:
+    def _save_totals_and_create_display(self) -> None:
         """Count the remaining work, save the totals for `fedscale watch`, and set `progress`."""
         from fedscale.sweep.progress import Display
 
@@ -312,10 +321,10 @@ class TuneRunner:
         # each resumed run has saved, by run ID. These rounds need not be trained again.
         saved_rounds = plan.ledger.begun
         grid_rounds = sum(config.total_steps for config, _ in plan.grid)
-        rounds = search_rounds + grid_rounds - sum(saved_rounds.values())
+        remaining_rounds = search_rounds + grid_rounds - sum(saved_rounds.values())
         totals = {
             "runs": plan.count,  # This counts all runs of the sweep, including the reused ones.
-            "rounds": rounds,
+            "rounds": remaining_rounds,
             "begun": saved_rounds,
             "since": provenance.now(),
         }
@@ -323,7 +332,7 @@ class TuneRunner:
 
         self.progress = Display(
             self.console,
-            rounds=rounds,
+            rounds=remaining_rounds,
             runs=len(plan.grid) + search_runs,
             metric=plan.metric,
             mode=plan.mode,
@@ -398,17 +407,18 @@ class TuneRunner:
         if not options.get("scheduler"):
             options["scheduler"] = Recovery()  # It runs the trials in order and handles crashes.
         # Every trial reserves a Ray placement group that fits the run with the most workers.
-        group = resources(plan.widest, self.gpus_per_worker, self.memory_per_worker)
-        parallel = self.parallel_runs()
+        placement_group = resources(plan.widest, self.gpus_per_worker, self.memory_per_worker)
+        parallel_trials = self.parallel_runs()
         # On a cluster, trials that wait for resources let the autoscaler add nodes. A single
         # machine cannot grow, so it gets only as many trials as can run.
-        options.setdefault("max_concurrent_trials", parallel if plan.address == "local" else None)
+        max_concurrent_trials = parallel_trials if plan.address == "local" else None
+        options.setdefault("max_concurrent_trials", max_concurrent_trials)
         return Stage(
             searcher=searcher,
-            shared=self.shared,
-            resources=group,
-            options=options,
-            parallel=parallel,
+            context=self.shared,
+            resources=placement_group,
+            tune_options=options,
+            parallel_trials=parallel_trials,
             on_abort=self._on_abort,
         )
 

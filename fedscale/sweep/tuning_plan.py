@@ -3,6 +3,10 @@
 `TuningPlan.of` gives each method a separate `Search` at each point of the sweep's grid. A search
 tries hyperparameter values in validation runs, and `Search.select` then picks the best values for
 the final runs on the test set.
+
+A tuned sweep thus has two plans: the `TuningPlan` of the validation runs, and the plan `final` of
+the test runs. A `Point` is a point of the sweep's grid, and a trial's hyperparameter values are a
+dict such as {"local.lr": 0.1}.
 """
 
 from __future__ import annotations
@@ -61,18 +65,18 @@ class TuningPlan(Plan):
         """
         request = final.request
         # An axis has either listed values, which form the grid, or a range, which is tuned.
-        ranges = {key: axis for key, axis in final.sweep.axes.items() if not axis.values}
-        ranges |= request.ranges  # These are the ranges given on the command line.
+        user_ranges = {key: axis for key, axis in final.sweep.axes.items() if not axis.values}
+        user_ranges |= request.ranges  # These are the ranges given on the command line.
         # Each search combines the user's ranges with the default ranges of its method.
-        searches = _plan_searches(final, ranges)
-        axes = {key: axis for search in searches for key, axis in search.space.axes.items()}
-        _check_axes(final, axes, ranges)
+        searches = _plan_searches(final, user_ranges)
+        tuned_axes = {key: axis for search in searches for key, axis in search.space.axes.items()}
+        _check_axes(final, tuned_axes, user_ranges)
 
         # The validation runs get a copy of the sweep, whose new name is their results folder.
         sweep = copy.copy(final.sweep)
         sweep.name = validation_name(final)
         sweep.penalty = None  # A failed trial gets no substitute score, so that it cannot win.
-        sweep.axes = {**sweep.axes, **axes}
+        sweep.axes = {**sweep.axes, **tuned_axes}
         # Each search has its own space and runs, so the fields `space` and `grid` stay empty.
         return TuningPlan(
             sweep=sweep,
@@ -155,8 +159,8 @@ def validation_name(final: Plan) -> str:
     return f"{final.sweep.name}-validation"
 
 
-def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
-    """Return one search for each distinct baseline and grid point, given the user's `ranges`.
+def _plan_searches(final: Plan, user_ranges: Mapping[str, Axis]) -> list[Search]:
+    """Return one search for each distinct baseline and grid point, given the `user_ranges`.
 
     Raises:
         ConfigError: No method has one of the settings in `tune_overrides`.
@@ -181,8 +185,8 @@ def _plan_searches(final: Plan, ranges: Mapping[str, Axis]) -> list[Search]:
             with_tune_overrides = test_run.replace(sweep.tune_overrides, spare=unused_keys)
             validation_run = hold_out(with_tune_overrides, overrides)
             # `around` takes the default ranges of the run's components or benchmark, drops those of
-            # the settings in `overrides`, and adds the user's `ranges`.
-            space = TuningSpace.around(validation_run, overrides, ranges, request.benchmark)
+            # the settings in `overrides`, and adds the `user_ranges`.
+            space = TuningSpace.around(validation_run, overrides, user_ranges, request.benchmark)
             by_run_id[test_run.run_id] = Search(final, point, base=test_run, space=space)
     _check_tune_overrides(sweep.tune_overrides, unused_keys, num_searches=len(by_run_id))
     return list(by_run_id.values())
@@ -205,18 +209,17 @@ def _check_tune_overrides(
             )
 
 
-def _check_axes(final: Plan, axes: Mapping[str, Axis], ranges: Mapping[str, Axis]) -> None:
-    """Raise ConfigError if no method has a setting that the user wants tuned, or nothing is tuned.
-
-    `ranges` holds the user's search ranges, and `axes` those that the methods will actually use.
-    """
-    if unused_keys := ranges.keys() - axes.keys():
+def _check_axes(
+    final: Plan, tuned_axes: Mapping[str, Axis], user_ranges: Mapping[str, Axis]
+) -> None:
+    """Raise ConfigError if no method uses one of the `user_ranges`, or if nothing is tuned."""
+    if unused_keys := user_ranges.keys() - tuned_axes.keys():
         key = min(unused_keys)
         raise ConfigError(
-            f"{key}={ranges[key].text(search=True)}: no method in this sweep has this setting; "
-            "check its spelling or remove it"
+            f"{key}={user_ranges[key].text(search=True)}: no method in this sweep has this "
+            "setting; check its spelling or remove it"
         )
-    if not axes:
+    if not tuned_axes:
         raise ConfigError(
             f"tune={final.request.tune}: there is nothing to tune, because every hyperparameter of "
             f"{', '.join(final.sweep.methods)} is fixed or has no default search range; give a "
@@ -245,11 +248,11 @@ def _describe_ranges(space: TuningSpace) -> str:
     """Describe a search's ranges, and note each default value that lies outside its range."""
     # `default_point` returns the values of the first trial: the defaults, clipped to their ranges.
     texts = []
-    for key, first in space.default_point().items():
+    for key, first_value in space.default_point().items():
         text = f"{key} = {space.ranges[key]}"
         default = untuned_value(space.base, key)
-        if first != default:
-            text += f" (starts at {first}; the default {default} is outside)"
+        if first_value != default:
+            text += f" (starts at {first_value}; the default {default} is outside)"
         texts.append(text)
     return "; ".join(texts) or "nothing to tune, so it gets one trial"
 
@@ -293,12 +296,12 @@ class Search:
         """Text naming the grid point at which the method is tuned, such as "data.alpha=0.1"."""
         # A case is a named group of settings that the sweep compares.
         case = self._untuned_test_run.case
-        parts = [case] if case else []
+        phrases = [case] if case else []
         if not self.point.label:  # The overrides of a named baseline are not grid values.
             for key, value in self.point.overrides.items():
                 if key in self.final.sweep.axes:
-                    parts.append(f"{key}={label(value)}")
-        return ", ".join(parts)
+                    phrases.append(f"{key}={label(value)}")
+        return ", ".join(phrases)
 
     @property
     def title(self) -> str:
@@ -402,11 +405,11 @@ class Search:
         choice, or None if every trial failed. The earliest trial wins a tie, so the default is kept
         unless another trial beats it.
         """
-        winner, best_scores = self._best_trial()
-        if winner is None:
+        best_number, best_scores = self._best_trial()
+        if best_number is None:
             return None
 
-        winning_values = self.study.points[winner]
+        winning_values = self.study.points[best_number]
         tuned_run = self.test_space.run(winning_values)
         defaults = self._replaced_defaults(tuned_run)
         chosen = dict(winning_values)
@@ -437,16 +440,17 @@ class Search:
         """
         study = self.study
         sign = 1 if self.final.mode == "max" else -1
-        winner: int | None = None
+        best_number: int | None = None
         best_scores: list[float | None] = []
         for number in range(min(self.trials, len(study.points))):
             score = study.told[number]
             # A failed trial has an infinite score, and a pruned trial was stopped early.
             is_complete = math.isfinite(score) and number not in study.pruned
-            if is_complete and (winner is None or sign * score > sign * study.told[winner]):
-                winner = number
-            best_scores.append(None if winner is None else study.told[winner])
-        return winner, best_scores
+            is_better = best_number is None or sign * score > sign * study.told[best_number]
+            if is_complete and is_better:
+                best_number = number
+            best_scores.append(None if best_number is None else study.told[best_number])
+        return best_number, best_scores
 
     def _replaced_defaults(self, tuned_run: RunConfig) -> dict[str, Any]:
         """Return the untuned value of each setting that has another value in `tuned_run`."""

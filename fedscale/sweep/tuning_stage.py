@@ -2,7 +2,7 @@
 
 `_tune_and_test` is the entry point. `_validate` runs one hyperparameter search per method and grid
 point, `_plan_tests` schedules the best hyperparameters of each search for testing, and `_test`
-trains those runs. Throughout the file, `plan` holds the searches and `final` holds the test runs.
+trains those runs. A `TuningPlan` holds the searches, and a second `Plan` the test runs.
 
 A trial tries one combination of hyperparameters, with one run per seed. A `Stage` is a group of
 trials that Ray Tune runs together. `_validate` and `_test` are generators: each yields its stage,
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 
 
 def _tune_and_test(
-    plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
+    tuning_plan: TuningPlan, test_plan: Plan, console: Console, stop: StopHandler, stack: ExitStack
 ) -> None:
     """Run the remaining tuning trials, and then train the test runs of their winners."""
-    tune(plan, final, console, stop, stack, _test)
+    tune(tuning_plan, test_plan, console, stop, stack, _test)
 
 
 # The decorator first prints a warning if the sweep may reuse stored validation runs whose results a
@@ -87,85 +87,87 @@ def tune(
 
 
 def _validate(
-    plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
+    tuning_plan: TuningPlan, test_plan: Plan, console: Console, stop: StopHandler, stack: ExitStack
 ) -> Generator[Stage, None, ValidationRunner]:
     """Yield the stage of the remaining trials, if there are any, and return their runner."""
-    _print_searches(plan, console)
+    _print_searches(tuning_plan, console)
     import_tune()
     # `only_writer` locks the results folder. The lock stays held while this generator is paused.
-    with plan.only_writer():
+    with tuning_plan.only_writer():
         # The ledger manages the saved results; `pack` combines their many small files.
-        plan.ledger.pack(console)
-        _resume_searches(plan, console)
-        runner = ValidationRunner(plan, console, stop, stack)
-        _check_test_data(plan, final, runner.remaining_samples, stop)
-        total_trials = plan.samples
+        tuning_plan.ledger.pack(console)
+        _resume_searches(tuning_plan, console)
+        runner = ValidationRunner(tuning_plan, console, stop, stack)
+        _check_test_data(tuning_plan, test_plan, runner.remaining_samples, stop)
+        total_trials = tuning_plan.samples
         if reused_trials := total_trials - runner.remaining_samples:
             console.print(f"{reused_trials} of {total_trials} trials are complete and are reused")
         try:
             # `_stages` yields nothing if no trial remains, or if the user has passed `--no-train`.
             yield from runner._stages()
         finally:
-            plan.ledger.pack(console)
+            tuning_plan.ledger.pack(console)
     return runner
 
 
-def _print_searches(plan: TuningPlan, console: Console) -> None:
+def _print_searches(tuning_plan: TuningPlan, console: Console) -> None:
     """Print the searches, and the datasets and weights that must be downloaded for them."""
     # `every` lists runs that represent a plan's remaining work. The trials are not known yet, so
     # these are the searches' runs with untuned hyperparameters.
-    for line in (*plan.describe(), *downloads.pending(plan.every)):
+    for line in (*tuning_plan.describe(), *downloads.pending(tuning_plan.every)):
         console.print(line, highlight=False)
 
 
-def _resume_searches(plan: TuningPlan, console: Console) -> None:
-    """Add the results of earlier invocations to `plan`, unless `--fresh` discards them."""
-    if not plan.request.fresh:
-        plan.done = plan.ledger._completed()  # the IDs of the completed runs
+def _resume_searches(tuning_plan: TuningPlan, console: Console) -> None:
+    """Add the results of earlier invocations to the plan, unless `--fresh` discards them."""
+    if not tuning_plan.request.fresh:
+        tuning_plan.done = tuning_plan.ledger._completed()  # the IDs of the completed runs
         # Another sweep in the results folder may have finished more trials of the same search.
-        copy_searches(plan, console)
+        copy_searches(tuning_plan, console)
     # `recorded` reads the table of saved runs. `restore_search_runs` finds the runs of a search's
-    # finished trials in it, and adds their IDs to `plan.run_ids`, the runs that the sweep covers.
-    saved_runs = plan.recorded()
-    for search in plan.searches:
-        plan.restore_search_runs(search.study, search.runs, saved_runs)
+    # finished trials in it, and adds their IDs to those of the runs that the sweep covers.
+    saved_runs = tuning_plan.recorded()
+    for search in tuning_plan.searches:
+        tuning_plan.restore_search_runs(search.study, search.runs, saved_runs)
 
 
 def _check_test_data(
-    plan: TuningPlan, final: Plan, remaining_trials: int, stop: StopHandler
+    tuning_plan: TuningPlan, test_plan: Plan, remaining_trials: int, stop: StopHandler
 ) -> None:
     """Raise an error for unusable test data now, rather than after hours of trials."""
-    will_train = remaining_trials and plan.request.train  # `--no-train` only reports results.
+    will_train = remaining_trials and tuning_plan.request.train  # False with `--no-train`
     if will_train:
         # The test runs are still untuned here. `load_problems` loads and checks their data.
-        untuned_test_runs = final.every
+        untuned_test_runs = test_plan.every
         load_problems(untuned_test_runs, stop)
 
 
-def _plan_tests(plan: TuningPlan, final: Plan, console: Console, stop: StopHandler) -> bool:
-    """Give `final` the test runs of the finished searches; return whether there are any."""
-    if not _is_finished(plan, console, stop):
+def _plan_tests(
+    tuning_plan: TuningPlan, test_plan: Plan, console: Console, stop: StopHandler
+) -> bool:
+    """Plan the test runs of the finished searches; return whether there are any."""
+    if not _is_finished(tuning_plan, console, stop):
         return False
-    adopt_winners(plan, final)
+    adopt_winners(tuning_plan, test_plan)
     # `findings` holds lines for the sweep's final summary. These warnings name the settings whose
     # values made no difference to the trials.
-    final.findings += _no_effect.warnings(plan.folder, plan.run_ids)
-    has_test_runs = bool(final.grid)  # `adopt_winners` has stored the test runs in this list.
+    test_plan.findings += _no_effect.warnings(tuning_plan.folder, tuning_plan.run_ids)
+    has_test_runs = bool(test_plan.grid)  # `adopt_winners` has filled this list.
     if has_test_runs:
-        seeds = ", ".join(map(str, final.request.seeds))
+        seeds = ", ".join(map(str, test_plan.request.seeds))
         console.print(f"testing the best values with seeds {seeds}")
     return has_test_runs
 
 
-def _is_finished(plan: TuningPlan, console: Console, stop: StopHandler) -> bool:
+def _is_finished(tuning_plan: TuningPlan, console: Console, stop: StopHandler) -> bool:
     """Print the failures of the searches, and return whether all of their trials have ended."""
-    # `plan.reasons` maps the IDs of failed runs to their errors. It has an error that ended the
+    # `reasons` maps the IDs of failed runs to their errors. It has an error that ended the
     # whole sweep under the key `ABORTED`.
-    for name, reason in plan.reasons.items():
+    for name, reason in tuning_plan.reasons.items():
         console.print(f"{name}: {reason}")
-    if stop.requested or ABORTED in plan.reasons:
+    if stop.requested or ABORTED in tuning_plan.reasons:
         return False
-    return not any(search.remaining for search in plan.searches)
+    return not any(search.remaining for search in tuning_plan.searches)
 
 
 def adopt_winners(plan: TuningPlan, final: Plan) -> None:
@@ -201,9 +203,9 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
     final.set_grid(list(test_runs.values()))
 
 
-def _test_runner(final: Plan, validation_runner: ValidationRunner) -> TuneRunner:
-    """Return the runner of the test runs in `final`, which reuse the workers of the trials."""
-    runner = TuneRunner(final, validation_runner.console, validation_runner.stop)
+def _test_runner(test_plan: Plan, validation_runner: ValidationRunner) -> TuneRunner:
+    """Return the runner of the test runs in `test_plan`, which reuse the workers of the trials."""
+    runner = TuneRunner(test_plan, validation_runner.console, validation_runner.stop)
     # The free memory was measured before the trials. A new measurement would be too low, because
     # the workers that the test runs will reuse already occupy memory.
     runner.free_memory = validation_runner.free_memory
@@ -212,12 +214,12 @@ def _test_runner(final: Plan, validation_runner: ValidationRunner) -> TuneRunner
 
 def _test(runner: TuneRunner) -> Stages:
     """Yield the stage of the unfinished test runs, if there are any."""
-    final = runner.plan
-    _unfinished.select(final, runner.console)
+    test_plan = runner.plan
+    _unfinished.select(test_plan, runner.console)
     try:
         yield from runner._stages()
     finally:
-        final.ledger.pack(runner.console)
+        test_plan.ledger.pack(runner.console)
 
 
 class ValidationRunner(TuneRunner):
