@@ -124,13 +124,13 @@ def _store(
 
     listed_methods = _parse_methods("--methods", methods)
     only_methods = _parse_methods("--only", only)
-    chosen = list(dict.fromkeys(listed_methods)) or benchmark.baselines
-    if not chosen:
+    baseline_methods = list(dict.fromkeys(listed_methods)) or benchmark.baselines
+    if not baseline_methods:
         raise ConfigError(
             f"--store: the benchmark {benchmark.name} lists no baselines; add --methods "
             "fedavg,scaffold, for example, or pass baselines=[…] to fs.Benchmark"
         )
-    for method in chosen:
+    for method in baseline_methods:
         check_method(method)
 
     # This command is stored with the results. It omits options that do not affect them.
@@ -140,7 +140,7 @@ def _store(
     words += ["--tune", str(flags["tune"])]
     words += ["--seeds", ",".join(map(str, flags["seeds"]))]
     return _leaderboard.store(
-        benchmark, chosen, Request(**flags), command=shlex.join(words), only=only_methods
+        benchmark, baseline_methods, Request(**flags), command=shlex.join(words), only=only_methods
     )
 
 
@@ -173,7 +173,7 @@ def _with_plural(count: int, noun: str) -> str:
     return f"{count} {noun}s" if count > 1 else f"{count} {noun}"
 
 
-def _successor(benchmark: Benchmark) -> str:
+def _describe_successor(benchmark: Benchmark) -> str:
     """Return the name and the state of a built-in benchmark's next version, or ""."""
     successor = _benchmarks.successor(benchmark)
     if successor is None:
@@ -194,14 +194,14 @@ def _print_list() -> None:
     console.print("run:     fedscale sweep fedavg,scaffold --benchmark NAME")
 
 
-def _print_benchmark(reference: str, benchmark: Benchmark) -> None:
-    """Print a benchmark's details, settings and results. `reference` is what the user typed."""
+def _print_benchmark(typed_name: str, benchmark: Benchmark) -> None:
+    """Print a benchmark's details, settings and results."""
     console = _console()
     stored = benchmark._stored(with_runs=True)
     dataset = layouts.SOURCES.get(str(benchmark.settings.get("data.name")))
     details = {
         benchmark.name: benchmark.about or "a custom benchmark",
-        "successor": _successor(benchmark),
+        "successor": _describe_successor(benchmark),
         "source": benchmark.source,
         "differences": benchmark.differences,
         "objective": benchmark.objective,
@@ -213,17 +213,17 @@ def _print_benchmark(reference: str, benchmark: Benchmark) -> None:
     for key, value in benchmark.settings.items():
         console.print(f"  {key}={_format_setting(value)}")
 
-    names: dict[str, str] = {}
+    display_names: dict[str, str] = {}
     notes: list[str] = []
     if stored:
         # The names carry the marks of the footnotes in `notes`.
-        names, notes = _board_text.names_and_notes(benchmark, stored)
+        display_names, notes = _board_text.names_and_notes(benchmark, stored)
     if stored or benchmark.published:
-        console.print("", _results_table(benchmark, stored, names))
+        console.print("", _results_table(benchmark, stored, display_names))
     for note in notes:
         console.print(note)
 
-    command = f"fedscale sweep METHODS --benchmark {shlex.quote(reference)}"
+    command = f"fedscale sweep METHODS --benchmark {shlex.quote(typed_name)}"
     if stored:
         console.print(f"stored in {benchmark.file} by fedscale {stored.version}: {stored.command}")
         if stored.trials:
@@ -240,7 +240,7 @@ def _format_setting(value: object) -> str:
 
 
 def _results_table(
-    benchmark: Benchmark, stored: Baselines | None, names: Mapping[str, str]
+    benchmark: Benchmark, stored: Baselines | None, display_names: Mapping[str, str]
 ) -> Table:
     """Return each method's stored score and tuned values beside its published result."""
     columns: dict[str, dict[str, str]] = {}
@@ -262,6 +262,9 @@ def _results_table(
     controls = stored.controls if stored else {}
     methods = dict.fromkeys(name for cells in columns.values() for name in cells)
     for name in methods:
-        label = f"control: {names[name]}" if name in controls else names.get(name, name)
+        if name in controls:
+            label = f"control: {display_names[name]}"
+        else:
+            label = display_names.get(name, name)
         table.add_row(label, *(cells.get(name, "") for cells in columns.values()))
     return table

@@ -3,6 +3,9 @@
 A benchmark's leaderboard is stored as `Baselines`, which the functions here take as `stored`. It
 has one row per method, and further rows for controls, such as centralized training, that serve as
 points of comparison. A row is normally tuned on validation data and then run with several seeds.
+
+The functions whose names end in `_notes` yield the sentences below the table. Their argument
+`title` returns the name under which a method is shown.
 """
 
 from __future__ import annotations
@@ -28,8 +31,7 @@ def names_and_notes(
 ) -> tuple[dict[str, str], list[str]]:
     """Return the displayed name of each row, and the sentences that follow the table.
 
-    `title` returns the name under which a method is shown. The mark of a footnote is appended to
-    that name if the row has one.
+    If a row has a footnote, its name ends with that footnote's mark.
     """
     from fedscale.report import _footnotes  # It imports pandas and Matplotlib.
 
@@ -78,14 +80,14 @@ def format_scores(stored: Baselines, scores: Sequence[float | None]) -> str:
     `scores` has one value per seed, which is None if that run has diverged.
     """
     measure = measure_of(stored)  # Its `factor` is 100 for a percentage, and otherwise 1.
-    values = [measure.factor * score for score in scores if score is not None]
+    scaled_scores = [measure.factor * score for score in scores if score is not None]
     digits = _decimal_places(measure)
-    num_diverged = len(scores) - len(values)
+    num_diverged = len(scores) - len(scaled_scores)
     words = []
-    if values:
-        words.append(f"{fmean(values):.{digits}f}")
-    if len(values) > 1:
-        words.append(f"± {stdev(values):.{digits}f}")
+    if scaled_scores:
+        words.append(f"{fmean(scaled_scores):.{digits}f}")
+    if len(scaled_scores) > 1:
+        words.append(f"± {stdev(scaled_scores):.{digits}f}")
     if num_diverged:
         words.append(f"({num_diverged} diverged)")
     return " ".join(words)
@@ -97,11 +99,11 @@ def _budget_notes(stored: Baselines, title: Callable[[str], str]) -> Iterator[st
     if not stored.doubled:
         return
     rounds = stored.conditions["rounds"]
-    results = [
+    score_phrases = [
         f"{title(name)} scores {format_scores(stored, scores)}"
         for name, scores in stored.doubled.items()
     ]
-    yield f"The budget is {rounds} rounds. With twice the rounds, {' and '.join(results)}."
+    yield f"The budget is {rounds} rounds. With twice the rounds, {' and '.join(score_phrases)}."
     scores_at_budget = {name: stored.scores[name] for name in stored.doubled}
     best_before = _baselines.best_method(scores_at_budget, stored.mode)
     best_after = _baselines.best_method(stored.doubled, stored.mode)
@@ -117,14 +119,14 @@ def _tuning_notes(stored: Baselines, title: Callable[[str], str]) -> Iterator[st
     if not stored.trials:  # The rows were not tuned.
         return
     at_edge = []
-    unimproved = []
+    unimproved_names = []
     for name, selection in stored.selections.items():
         # A selection's "at_edge" lists the settings whose chosen value is at the edge of its range.
         at_edge += [f"{title(name)} {key}" for key in selection["at_edge"]]
-        if tuning.Selection(**selection).is_unimproved:  # No trial has beaten the starting values.
-            unimproved.append(title(name))
+        if tuning.Selection(**selection).is_unimproved:  # No trial beat the starting values.
+            unimproved_names.append(title(name))
     yield f"Tuned values at the edge of their range: {', '.join(at_edge) or 'none'}."
-    yield from tuning.unimproved_note(unimproved)
+    yield from tuning.unimproved_note(unimproved_names)
     if stored.second_gains:
         yield "Second search: the gain in validation score from tuning again with another seed."
     yield from undertuned_notes(stored, title)
@@ -163,10 +165,10 @@ def unstable_notes(stored: Baselines, title: Callable[[str], str] = str) -> Iter
     A learning rate at the limit of stability can win the search with one seed and fail with the
     others. Such runs often complete with a poor score, which any rival would seem to beat.
     """
-    exploded = Counter(
+    exploded_counts = Counter(
         run["method"] for run in stored.runs if _caveats.EXPLODED_LOSS in (run["warnings"] or "")
     )
-    for name, count in exploded.items():
+    for name, count in exploded_counts.items():
         yield (
             f"The training loss of {title(name)} exploded with {count} of {len(stored.seeds)} "
             "seeds, so its row understates the method."
@@ -180,12 +182,12 @@ def reference_notes(
 
     Such a control, for example one with IID clients, is not a fair rival of the methods.
     """
-    results = []
+    score_phrases = []
     # `controls` maps each control to whether it runs the benchmark's unchanged experiment.
     for name, is_comparable in stored.controls.items():
         if not is_comparable:
             # A row has one score for each of `stored.seeds`, in that order.
             scores = [stored.scores[name][stored.seeds.index(seed)] for seed in seeds]
-            results.append(f"{title(name)} scores {format_scores(stored, scores)}")
-    if results:
-        yield f"For reference, {' and '.join(results)}."
+            score_phrases.append(f"{title(name)} scores {format_scores(stored, scores)}")
+    if score_phrases:
+        yield f"For reference, {' and '.join(score_phrases)}."

@@ -2,7 +2,8 @@
 
 Each tuned setting, such as `local.lr`, has an `Axis`. This is a range from `low` to `high` if
 `axis.searched` is true, and otherwise a list of choices. The run's components declare these axes,
-and a benchmark may replace them.
+and a benchmark may replace them: `default_axes` starts from `_declared_axes` or `_benchmark_axes`,
+and drops the settings that the user has fixed or that have no effect in the run.
 
 A slot is the role of a component in a run, and is the part of a setting's key before the dot.
 """
@@ -33,21 +34,20 @@ def default_axes(
     base: RunConfig, overrides: Mapping[str, Any], benchmark: Benchmark | None
 ) -> dict[str, Axis]:
     """Return the default ranges of the settings that the user's `overrides` leave open."""
-    # `ignored_settings` has the keys of the settings that have no effect in this run.
-    fixed = {*overrides, *base.ignored_settings}
+    fixed_keys = {*overrides, *base.ignored_settings}
     # An override can be a whole component (`Part`). It fixes the settings that were passed to it.
-    for part in overrides.values():
-        if isinstance(part, Part):
-            fixed |= {f"{part.slot}.{name}" for name in part.model_fields_set}
+    for component in overrides.values():
+        if isinstance(component, Part):
+            fixed_keys |= {f"{component.slot}.{name}" for name in component.model_fields_set}
     # If the user has overridden a slot and the run has no component in it, the user has switched
     # that component off. A range must not switch it on again.
     overridden_slots = {key.partition(".")[0] for key in overrides}
-    removed_slots = overridden_slots - {part.slot for part in base.parts}
+    removed_slots = overridden_slots - {component.slot for component in base.parts}
 
     candidates = _benchmark_axes(base, benchmark) if benchmark else _declared_axes(base)
     axes = {}
     for key, axis in candidates:
-        if key in fixed or key.partition(".")[0] in removed_slots:
+        if key in fixed_keys or key.partition(".")[0] in removed_slots:
             continue
         if not _is_set_by_alias(base, overrides, key, axis):
             axes[key] = axis
@@ -59,51 +59,51 @@ def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:
 
     Each range is widened, where possible, to include the value that `run` currently uses.
     """
-    for part in run.parts:
-        for name, values in _declared_ranges(part, run).items():
+    for component in run.parts:
+        for name, declared_range in _declared_ranges(component, run).items():
             # A plain name, such as "lr", is a setting of the component itself. A dotted name, such
             # as "optimizer.momentum", refers to a setting of another component.
-            key = name if "." in name else f"{part.slot}.{name}"
+            key = name if "." in name else f"{component.slot}.{name}"
             is_setting_of_other = "." in name and untuned_value(run, key) is not None
             if not is_setting_of_other:
-                _check_own_setting(part, name)
-            axis = _as_axis(key, values)
-            value = untuned_value(run, key)
+                _check_own_setting(component, name)
+            axis = _as_axis(key, declared_range)
+            untuned = untuned_value(run, key)
             # Tuning a setting of another component may add that component to the run. If this is
             # invalid even with the untuned value, the run cannot have it, and the range is skipped.
-            if is_setting_of_other and not _accepts_value(run, key, value):
+            if is_setting_of_other and not _accepts_value(run, key, untuned):
                 continue
-            yield key, _widen(axis, run, key, value)
+            yield key, _widen(axis, run, key, untuned)
 
 
-def _declared_ranges(part: Part, run: RunConfig) -> Mapping[str, Any]:
+def _declared_ranges(component: Part, run: RunConfig) -> Mapping[str, Any]:
     """Return a component's `search_space`, which is either a dict or a method that returns one."""
-    declared = part.search_space
+    declared = component.search_space
     # `call_config_hook` calls the method, and turns an exception in custom code into a ConfigError.
     ranges = call_config_hook(declared, run) if callable(declared) else declared
     if not isinstance(ranges, Mapping):
         raise ConfigError(
-            f"{part.as_setting}: search_space() must return a dict that maps each setting to "
-            f"its tuning range, such as {{'lr': '0.001..1:log'}}"
+            f"{component.as_setting}: search_space() must return a dict that maps each setting "
+            f"to its tuning range, such as {{'lr': '0.001..1:log'}}"
         )
     return ranges
 
 
-def _check_own_setting(part: Part, name: str) -> None:
+def _check_own_setting(component: Part, name: str) -> None:
     """Raise ConfigError if a component declares a range for a setting that it does not have."""
-    if name not in type(part).model_fields:
+    if name not in type(component).model_fields:
         raise ConfigError(
-            f"{part.as_setting}: search_space() returned a tuning range for {name!r}, "
+            f"{component.as_setting}: search_space() returned a tuning range for {name!r}, "
             "which is not a setting of this component; choose from "
-            f"{', '.join(type(part).model_fields)}"
+            f"{', '.join(type(component).model_fields)}"
         )
 
 
-def _as_axis(key: str, values: Any) -> Axis:
+def _as_axis(key: str, declared_range: Any) -> Axis:
     """Return the checked axis of a declared range: text such as "0.1..1:log", or any values."""
     # `parse_axis` returns None if the text is a single value.
-    parsed = parse_axis(key, values) if isinstance(values, str) else None
-    axis = parsed or Axis.of(values)
+    parsed = parse_axis(key, declared_range) if isinstance(declared_range, str) else None
+    axis = parsed or Axis.of(declared_range)
     axis.check(key, search=True)
     return axis
 
@@ -114,18 +114,18 @@ def _accepts_value(run: RunConfig, key: str, value: Any) -> bool:
     return not space.error({key: value})
 
 
-def _widen(axis: Axis, run: RunConfig, key: str, value: Any) -> Axis:
-    """Return the axis of the setting `key`, extended to include `value` if that is possible."""
+def _widen(axis: Axis, run: RunConfig, key: str, untuned: Any) -> Axis:
+    """Return the axis of the setting `key`, extended to its `untuned` value if possible."""
     if not axis.searched:
         # Assigning a choice and reading it back converts it to the setting's type, such as "10" to
-        # 10. The list then starts with `value` and has no duplicates.
+        # 10. The list then starts with `untuned` and has no duplicates.
         choices = [
             setting_value(_replace_if_used(run, {key: choice}), key) for choice in axis.values
         ]
-        return Axis(tuple(dict.fromkeys((value, *choices))))
+        return Axis(tuple(dict.fromkeys((untuned, *choices))))
     # A logarithmic range can include only positive numbers.
-    if type(value) in (int, float) and (value > 0 or not axis.log):
-        return replace(axis, low=min(axis.low, value), high=max(axis.high, value))
+    if type(untuned) in (int, float) and (untuned > 0 or not axis.log):
+        return replace(axis, low=min(axis.low, untuned), high=max(axis.high, untuned))
     return axis
 
 
@@ -141,10 +141,10 @@ def _benchmark_axes(run: RunConfig, benchmark: Benchmark) -> Iterator[tuple[str,
     if _MOMENTUM in shared_ranges and not _admits_momentum(run):
         del shared_ranges[_MOMENTUM]
     ranges = {**shared_ranges, **benchmark._method_ranges.get(run.method, {})}
-    for key, values in ranges.items():
-        check_key(key, values)  # raises an error if the key is unknown
+    for key, declared_range in ranges.items():
+        check_key(key, declared_range)  # raises an error if the key is unknown
         if key in axes or has_setting(run, key):
-            axes[key] = _as_axis(key, values)
+            axes[key] = _as_axis(key, declared_range)
     yield from axes.items()
 
 
@@ -185,19 +185,19 @@ def untuned_value(run: RunConfig, key: str) -> Any:
     """Return the value that the setting `key` has in effect, even if `run` lacks its component."""
     slot, _, name = key.partition(".")
     value = setting_value(run, key)
-    part = getattr(run, slot, None)
+    component = getattr(run, slot, None)
     # If the slot is empty, the default comes from `BASES[slot]`, the base class of its components.
-    if part is None and slot in BASES and name in BASES[slot].model_fields:
+    if component is None and slot in BASES and name in BASES[slot].model_fields:
         return BASES[slot].model_fields[name].default
-    if value == 0 and _has_computed_default(part, name):
-        return getattr(part, f"default_{name}")
+    if value == 0 and _has_computed_default(component, name):
+        return getattr(component, f"default_{name}")
     return value
 
 
-def _has_computed_default(part: Part | None, name: str) -> bool:
+def _has_computed_default(component: Part | None, name: str) -> bool:
     """Return whether 0 in the setting `name` stands for a value that the component computes.
 
     The component then has a property named `default_<name>`. For example, a compressor with
     `gamma=0` uses the value of its property `default_gamma`.
     """
-    return isinstance(getattr(type(part), f"default_{name}", None), property)
+    return isinstance(getattr(type(component), f"default_{name}", None), property)

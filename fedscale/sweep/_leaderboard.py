@@ -61,19 +61,20 @@ def store(
     _check_storable(benchmark, full_plan)
     # A plan has the methods' names in `sweep.methods`, and the first one's configuration in `base`.
     methods_by_name = dict(zip(full_plan.sweep.methods, methods, strict=True))
-    checks = _Checks(benchmark, methods_by_name, request, simplest=full_plan.base)
+    checks = _Checks(benchmark, methods_by_name, request, simplest_config=full_plan.base)
 
     plan = full_plan
     earlier_results = None
     if only:
-        trained = _select_methods(methods_by_name, only)
+        methods_to_train = _select_methods(methods_by_name, only)
         # `load` raises ConfigError if the stored results of the other methods are out of date.
-        earlier_results = _kept_baselines.load(benchmark, full_plan, trained)
+        earlier_results = _kept_baselines.load(benchmark, full_plan, methods_to_train)
         plan = _plan(
-            benchmark._without_stored(), list(trained.values()), request, stage="baselines"
+            benchmark._without_stored(), list(methods_to_train.values()), request, stage="baselines"
         )
-        if others := ", ".join(name for name in methods_by_name if name not in trained):
-            print(f"keeping the stored results of {others}")
+        kept_names = ", ".join(name for name in methods_by_name if name not in methods_to_train)
+        if kept_names:
+            print(f"keeping the stored results of {kept_names}")
 
     # The exit status is 0 on success. In a dry run, `run` only prints the plan and its cost.
     if status := running.run(plan):
@@ -113,48 +114,53 @@ class _Checks:
     trains only what is missing, because `--only` may have kept the checks of an earlier command.
 
     Attributes:
-        sources: Each baseline as the user gave it, such as "fedavg" or a class, by its name.
+        methods_by_name: Each baseline as the user gave it, such as "fedavg" or a class.
         request: The number of trials (`tune`), the seeds, and where to run the sweeps.
-        simplest: The untuned configuration of the first baseline, by convention the simplest one.
+        simplest_config: The untuned configuration of the first baseline, by convention the
+            simplest one.
     """
 
     benchmark: Benchmark
-    sources: Mapping[str, Any]
+    methods_by_name: Mapping[str, Any]
     request: Request
-    simplest: RunConfig
+    simplest_config: RunConfig
 
-    def describe(self, baselines: Plan) -> str:
-        """Say how much these sweeps add to a dry run's cost estimate for the plan `baselines`."""
-        names = [control.name for control in _controls.controls(self.simplest, baselines.metric)]
-        trials = self.request.tune
-        seeds = len(self.request.seeds)
+    def describe(self, baselines_plan: Plan) -> str:
+        """Say how much these sweeps add to a dry run's cost estimate for the baselines."""
+        control_names = [
+            control.name
+            for control in _controls.controls(self.simplest_config, baselines_plan.metric)
+        ]
+        num_trials = self.request.tune
+        num_seeds = len(self.request.seeds)
         # The unit of cost is one run with the benchmark's number of rounds. A baseline or a control
         # needs one run per tuning trial, and then one test run per seed.
-        row_cost = trials + seeds
-        estimated = len(baselines.sweep.methods) * row_cost
-        controls_cost = len(names) * row_cost
+        row_cost = num_trials + num_seeds
+        baselines_cost = len(baselines_plan.sweep.methods) * row_cost
+        controls_cost = len(control_names) * row_cost
         # The simplest and the best method repeat their test runs, each at twice the cost.
-        doubled_methods = min(2, len(self.sources))
-        doubled_cost = doubled_methods * 2 * seeds
+        doubled_methods = min(2, len(self.methods_by_name))
+        doubled_cost = doubled_methods * 2 * num_seeds
         # Up to `ROWS` methods repeat their trials, without test runs.
-        second_search_cost = min(_second_search.ROWS, len(self.sources)) * trials
-        added = controls_cost + doubled_cost + second_search_cost
+        second_search_cost = min(_second_search.ROWS, len(self.methods_by_name)) * num_trials
+        added_cost = controls_cost + doubled_cost + second_search_cost
         return (
-            f"the estimate covers the baselines; the controls ({', '.join(names)}), the doubled "
-            f"budget and the second searches add up to {100 * added / estimated:.0f} % more rounds"
+            f"the estimate covers the baselines; the controls ({', '.join(control_names)}), the "
+            "doubled budget and the second searches add up to "
+            f"{100 * added_cost / baselines_cost:.0f} % more rounds"
         )
 
-    def add_controls(self, stored: Baselines) -> Baselines:
-        """Add a row for each control to the results `stored`, or a note on why it has none."""
-        if stored.controls:
-            return stored
+    def add_controls(self, results: Baselines) -> Baselines:
+        """Add a row for each control to `results`, or a note on why it has none."""
+        if results.controls:
+            return results
         notes = []
         # With this many steps per round, centralized training sees as many samples as all clients
         # of the simplest baseline together.
-        centralized_steps = _controls.equal_steps(stored, self.simplest)
-        for control in _controls.controls(self.simplest, stored.metric, centralized_steps):
+        centralized_steps = _controls.equal_steps(results, self.simplest_config)
+        for control in _controls.controls(self.simplest_config, results.metric, centralized_steps):
             # FedAvg with label counts is the only control that is also a method of its own.
-            if control.method == "fedavg_prior" and control.method in self.sources:
+            if control.method == "fedavg_prior" and control.method in self.methods_by_name:
                 continue  # It already has a row as a baseline.
             print(f"control: {control.name}")
             try:
@@ -172,9 +178,9 @@ class _Checks:
             else:
                 # The results have one row, which is named after the control's method. `row` gives
                 # it the control's own name, and `joined` appends it to the table.
-                control_results = _collect(plan, self.benchmark, stored.command)
-                stored = stored.joined(control.row(control_results))
-        return replace(stored, notes=notes)
+                control_results = _collect(plan, self.benchmark, results.command)
+                results = results.joined(control.row(control_results))
+        return replace(results, notes=notes)
 
     def _plan_control(self, control: _controls.Control) -> Plan:
         """Return a control's sweep; raise ConfigError if it does not suit the benchmark."""
@@ -185,51 +191,54 @@ class _Checks:
         benchmark = self.benchmark._without_stored({control.method: control.start})
         benchmark = benchmark._with_ranges(control.method, control.ranges)
         # A method that is not among the baselines is a built-in one, so its name is enough.
-        source = self.sources.get(control.method, control.method)
+        method = self.methods_by_name.get(control.method, control.method)
         request = replace(self.request, overrides=control.changes)
-        plan = _plan(benchmark, [source], request, stage=control.key)
+        plan = _plan(benchmark, [method], request, stage=control.key)
         # Loading the data checks that the partition and the model accept the control's settings.
         # The check uses the configuration of the tuning trials, which hold out validation data.
         trial_config = TuningPlan.of(plan).base
         load_problems([trial_config], StopHandler(Console()))
         return plan
 
-    def add_doubled_budget(self, stored: Baselines) -> Baselines:
+    def add_doubled_budget(self, results: Baselines) -> Baselines:
         """Add the scores of the simplest and the best method after twice as many rounds."""
-        scores_without_controls = stored.rows(stored.methods).scores
-        best = _baselines.best_method(scores_without_controls, stored.mode)
-        checked = dict.fromkeys([self.simplest.method, best])  # These may be the same method.
-        doubled = dict(stored.doubled)  # It maps a method's name to its score for each seed.
-        if names := [name for name in checked if name not in doubled]:
-            rounds = 2 * self.simplest.rounds
-            print(f"doubling the budget: {' and '.join(names)} with {rounds} rounds")
+        scores_without_controls = results.rows(results.methods).scores
+        best_name = _baselines.best_method(scores_without_controls, results.mode)
+        # The simplest method may also be the best one.
+        checked_names = dict.fromkeys([self.simplest_config.method, best_name])
+        doubled_scores = dict(results.doubled)  # one score per seed, by method name
+        if missing_names := [name for name in checked_names if name not in doubled_scores]:
+            rounds = 2 * self.simplest_config.rounds
+            print(f"doubling the budget: {' and '.join(missing_names)} with {rounds} rounds")
             # The methods keep the hyperparameters that tuning has just found.
-            tuned = self.benchmark._without_stored({name: stored.tuned(name) for name in names})
+            tuned_benchmark = self.benchmark._without_stored(
+                {name: results.tuned(name) for name in missing_names}
+            )
             request = replace(self.request, tune=0, overrides={"rounds": rounds})
-            methods = [self.sources[name] for name in names]
-            plan = _plan(tuned, methods, request, stage="doubled")
+            methods = [self.methods_by_name[name] for name in missing_names]
+            plan = _plan(tuned_benchmark, methods, request, stage="doubled")
             if status := running.run(plan):
                 raise _IncompleteError(status)
-            doubled |= _collect(plan, self.benchmark, stored.command).scores
-        return replace(stored, doubled={name: doubled[name] for name in checked})
+            doubled_scores |= _collect(plan, self.benchmark, results.command).scores
+        return replace(results, doubled={name: doubled_scores[name] for name in checked_names})
 
-    def add_second_searches(self, stored: Baselines) -> Baselines:
-        """Tune up to three methods again, and add their gains to the results `stored`.
+    def add_second_searches(self, results: Baselines) -> Baselines:
+        """Tune up to three methods again, and add their gains to `results`.
 
         A gain is the amount by which the second search's best validation score beats the first's.
         """
         # These are the simplest method, and the best and the worst of the others.
-        checked = _second_search.checked_methods(stored)
-        gains = dict(stored.second_gains)
-        if names := [name for name in checked if name not in gains]:
-            print(f"searching again with another seed: {', '.join(names)}")
-            methods = [self.sources[name] for name in names]
+        checked_names = _second_search.checked_methods(results)
+        gains = dict(results.second_gains)
+        if missing_names := [name for name in checked_names if name not in gains]:
+            print(f"searching again with another seed: {', '.join(missing_names)}")
+            methods = [self.methods_by_name[name] for name in missing_names]
             plan = _plan(self.benchmark._without_stored(), methods, self.request, stage="second")
-            status, new_gains = _second_search.run(plan, stored)
+            status, new_gains = _second_search.run(plan, results)
             if status:
                 raise _IncompleteError(status)
             gains |= new_gains
-        return replace(stored, second_gains={name: gains[name] for name in checked})
+        return replace(results, second_gains={name: gains[name] for name in checked_names})
 
 
 def _check_storable(benchmark: Benchmark, plan: Plan) -> None:
@@ -250,15 +259,18 @@ def _check_storable(benchmark: Benchmark, plan: Plan) -> None:
         ) from None
 
 
-def _select_methods(sources: Mapping[str, Any], only: Sequence[str]) -> dict[str, Any]:
-    """Return the entries of `sources` that `only` lists, by name or as FILE.py:CLASS."""
-    for typed in only:
-        if typed not in (*sources, *sources.values()):
+def _select_methods(methods_by_name: Mapping[str, Any], only: Sequence[str]) -> dict[str, Any]:
+    """Return the methods that `only` lists, by name or as FILE.py:CLASS."""
+    for selected in only:
+        if selected not in (*methods_by_name, *methods_by_name.values()):
             raise ConfigError(
-                f"--only {typed:.70}: this method is not one of the baselines "
-                f"({', '.join(sources)}); add it to the benchmark's baselines or to --methods"
+                f"--only {selected:.70}: this method is not one of the baselines "
+                f"({', '.join(methods_by_name)}); add it to the benchmark's baselines or to "
+                "--methods"
             )
-    return {name: source for name, source in sources.items() if name in only or source in only}
+    return {
+        name: method for name, method in methods_by_name.items() if name in only or method in only
+    }
 
 
 def _plan(benchmark: Benchmark, methods: Sequence[Any], request: Request, stage: str) -> Plan:

@@ -141,8 +141,8 @@ class MetricChoice:
             return "min"
         # `measures.direction` returns a column's mode, or None if it is unknown. It needs a run's
         # components, because a custom metric declares its own mode.
-        components = dict.fromkeys(run.parts for run in self._plan.every)
-        modes = {measures.direction(self._plan.metric, parts) for parts in components}
+        component_sets = dict.fromkeys(run.parts for run in self._plan.every)
+        modes = {measures.direction(self._plan.metric, components) for components in component_sets}
         return modes.pop() if len(modes) == 1 else None
 
     def check(self) -> None:
@@ -174,21 +174,21 @@ class MetricChoice:
                 f"{self._metric_setting}: its direction is unknown, so it is maximized; use the "
                 f"objective {self._plan.metric}:min or :max, or set greater_is_better on the metric"
             )
-        score = self._plan.base.task.main_measure.mean
+        score_column = self._plan.base.task.main_measure.mean
         # Without `--objective`, only a personalized method gives the plan an objective.
         uses_local_score = self._plan.objective and not self._request.objective
         if uses_local_score:
             yield (
                 f"a method is personalized, so runs are tuned and ranked by their local score, "
-                f"{self._plan.objective}; for the global one, add --objective {score} (in Python: "
-                f"objective={score!r})"
+                f"{self._plan.objective}; for the global one, add --objective {score_column} "
+                f"(in Python: objective={score_column!r})"
             )
         # `--until` adds seeds until the table's results are conclusive. The table ranks by the
         # objective or the task's score, even if the sweep defines another metric.
-        differs_from_table = self._plan.metric not in ("", self._plan.objective, score)
+        differs_from_table = self._plan.metric not in ("", self._plan.objective, score_column)
         if self._request.until is not None and differs_from_table:
             yield (
-                f"--until adds seeds according to the table's score, {score}, "
+                f"--until adds seeds according to the table's score, {score_column}, "
                 f"not {self._plan.metric}"
             )
 
@@ -222,7 +222,7 @@ class _ColumnSources(NamedTuple):
 def _column_sources(run: RunConfig) -> _ColumnSources:
     # A run without rounds only clusters its clients.
     table = "rounds" if run.total_steps else "clusters"
-    custom_columns = tuple(name for part in run.parts for name in part.columns)
+    custom_columns = tuple(name for component in run.parts for name in component.columns)
     return _ColumnSources(table, custom_columns, run.task.measures)
 
 

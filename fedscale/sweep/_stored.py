@@ -4,6 +4,9 @@ A benchmark can ship the results of its tuned baselines, so that a sweep can sho
 training them again. `comparable` returns these results after two checks. First, the benchmark and
 the baseline methods must be unchanged since the results were stored. Second, the sweep must use the
 same conditions: the settings that define the experiment, such as the data and the model.
+
+In this module, `shown` holds the stored results that appear beside the sweep's own methods. `notes`
+describes them, and `save` copies them to the sweep's folder.
 """
 
 from __future__ import annotations
@@ -63,20 +66,22 @@ def outdated(benchmark: Benchmark, stored: Baselines) -> list[str]:
     A custom method can be checked only if the benchmark lists it among its baselines.
     """
     # `preset` configures a built-in method from its name, and a custom one from its `Algorithm`.
-    sources: dict[str, Any] = {name: name for name in METHODS}
+    methods_by_name: dict[str, Any] = {name: name for name in METHODS}
     for baseline in benchmark.baselines:
         # `custom_method` returns (name, settings) for a custom method, and None for a built-in one.
         if custom := custom_method(baseline):
             name, _ = custom
-            sources[name] = baseline
+            methods_by_name[name] = baseline
 
     # Only each method's first run is checked. A dict keeps the last value that is written for a
     # key, so the runs are visited in reverse order.
-    first_runs = {run["method"]: run for run in reversed(stored.runs) if run["method"] in sources}
+    first_runs = {
+        run["method"]: run for run in reversed(stored.runs) if run["method"] in methods_by_name
+    }
     outdated_methods = []
     for name, run in first_runs.items():
-        current = preset(sources[name], benchmark=benchmark, seed=run["seed"])
-        if run["run_id"] not in _run_ids(current):
+        current_config = preset(methods_by_name[name], benchmark=benchmark, seed=run["seed"])
+        if run["run_id"] not in _run_ids(current_config):
             outdated_methods.append(name)
     return sorted(outdated_methods)
 
@@ -95,7 +100,7 @@ def comparable(plan: Plan) -> Baselines | None:
     Raises:
         ConfigError: The sweep asks for stored baselines that are not comparable with its runs.
     """
-    request = plan.request  # This holds the user's options.
+    request = plan.request
     if not request.baselines:
         return None
     from fedscale.report._export.citations import method_title
@@ -103,10 +108,11 @@ def comparable(plan: Plan) -> Baselines | None:
     stored = load(request.benchmark)
     assert request.benchmark is not None
     shown = _baselines_to_show(plan, stored)
-    if stale := outdated(request.benchmark, shown):
+    if outdated_names := outdated(request.benchmark, shown):
         raise ConfigError(
-            f"{_OPTION}: {_describe_change(plan, stored)} since the results of {', '.join(stale)} "
-            f"were stored; restore it, or store them again with: {stored.command}"
+            f"{_OPTION}: {_describe_change(plan, stored)} since the results of "
+            f"{', '.join(outdated_names)} were stored; restore it, or store them again with: "
+            f"{stored.command}"
         )
     if conflict := next(_conflicts(plan, stored), None):
         raise ConfigError(f"{_OPTION}: {conflict}")
@@ -150,11 +156,11 @@ def _with_sweep_conditions(plan: Plan, runs: list[dict[str, Any]]) -> list[dict[
     """
     # `plan.base` is the configuration of the sweep's first method, without any swept values.
     base_config = json.loads(plan.base.json_text())
-    shared = {field: value for field, value in base_config.items() if is_condition(field)}
+    shared_fields = {field: value for field, value in base_config.items() if is_condition(field)}
     # "overridden" lists the settings in which a run departs from its benchmark. A stored baseline
     # has none, because its tuned hyperparameters count as part of the benchmark.
-    shared["overridden"] = ""
-    return [{**run, "config": run["config"] | shared} for run in runs]
+    shared_fields["overridden"] = ""
+    return [{**run, "config": run["config"] | shared_fields} for run in runs]
 
 
 def _differing_keys(current: Mapping[str, object], stored: Mapping[str, object]) -> list[str]:
@@ -195,8 +201,8 @@ def _conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
         objective = f"{stored.metric}:{stored.mode}"
         yield f"the baselines were tuned for {stored.metric}; use --objective {objective}"
     # Each axis holds the values of one swept setting. It is `searched` if it has a range to tune.
-    ranges = {**plan.sweep.axes, **request.ranges}
-    for key, axis in ranges.items():
+    axes = {**plan.sweep.axes, **request.ranges}
+    for key, axis in axes.items():
         if axis.searched and is_condition(key):
             yield f"{key} is the same for all baselines, so it cannot be tuned; remove its range"
     yield from _setting_conflicts(plan, stored)
@@ -209,13 +215,13 @@ def _setting_conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
     stored_conditions = with_current_hashes(stored.conditions)
     # `plan.every` has the sweep's unfinished grid runs, and samples from its search space.
     for run in plan.every:
-        differing = _differing_keys(conditions(run), stored_conditions)
+        differing_keys = _differing_keys(conditions(run), stored_conditions)
         settings = run.flat()
         # One override can change several settings. The message names the settings that the user
         # has typed, if any of them differ, and otherwise all differing settings.
-        overridden = (run.overridden or "").split()
-        typed = [key for key in differing if key in overridden]
-        for key in typed or differing:
+        overridden_keys = (run.overridden or "").split()
+        typed_keys = [key for key in differing_keys if key in overridden_keys]
+        for key in typed_keys or differing_keys:
             yield (
                 f"{run.method} has {_format_setting(key, settings)}, but the baselines have "
                 f"{_format_setting(key, stored_settings)}; remove that setting, or name the "
@@ -264,16 +270,17 @@ def notes(plan: Plan, shown: Baselines | None) -> Iterator[str]:
 def _starting_point_notes(plan: Plan, stored: Baselines, shows_baselines: bool) -> Iterator[str]:
     """Yield lines that say which of a sweep's methods start from tuned hyperparameters."""
     # `stored.selections` has the outcome of tuning, by method name.
-    tuned = [name for name in plan.sweep.methods if name in stored.selections]
-    if tuned:
-        yield f"starting from the benchmark's tuned hyperparameters: {', '.join(tuned)}"
+    tuned_names = [name for name in plan.sweep.methods if name in stored.selections]
+    if tuned_names:
+        yield f"starting from the benchmark's tuned hyperparameters: {', '.join(tuned_names)}"
     if plan.request.tune:  # With `--tune`, the sweep tunes the other methods itself.
         return
-    untuned = [name for name in plan.sweep.methods if name not in tuned]
+    untuned_names = [name for name in plan.sweep.methods if name not in tuned_names]
     # An untuned method is at a disadvantage if the sweep trains or shows a tuned one.
-    has_tuned_rivals = stored.trials > 0 and (bool(tuned) or shows_baselines)
-    if untuned and has_tuned_rivals:
-        yield f"not tuned, unlike the others: {', '.join(untuned)}; add --tune {stored.trials}"
+    has_tuned_rivals = stored.trials > 0 and (bool(tuned_names) or shows_baselines)
+    if untuned_names and has_tuned_rivals:
+        listed = ", ".join(untuned_names)
+        yield f"not tuned, unlike the others: {listed}; add --tune {stored.trials}"
 
 
 def save(folder: str, stored: Baselines | None) -> None:

@@ -98,22 +98,22 @@ class Winners:
         """Return the scale or benchmark of the winners; the `requested` one must not differ."""
         # A scale, such as "paper", is a choice of dataset and model. For a run on a benchmark, the
         # setting "scale" holds the benchmark's name.
-        stored = str(self.winners[0].settings["scale"])
-        if requested == stored:
-            return stored
+        tuned_scale = str(self.winners[0].settings["scale"])
+        if requested == tuned_scale:
+            return tuned_scale
         if requested != _DEFAULT_SCALE:  # The user has asked for another scale or benchmark.
             raise ConfigError(
-                f"{self.option}: it was tuned on {stored}, not on {requested}; remove --scale or "
-                "--benchmark, and change single settings instead"
+                f"{self.option}: it was tuned on {tuned_scale}, not on {requested}; remove --scale "
+                "or --benchmark, and change single settings instead"
             )
         # Without a request, the stored name is adopted. That works only for a built-in name.
-        is_built_in = stored in (*scales(), *benchmark_names())
+        is_built_in = tuned_scale in (*scales(), *benchmark_names())
         if not is_built_in:
             raise ConfigError(
-                f"{self.option}: results do not store the code of its benchmark {stored}; pass it "
-                "again as --benchmark FILE.py:NAME"
+                f"{self.option}: results do not store the code of its benchmark {tuned_scale}; "
+                "pass it again as --benchmark FILE.py:NAME"
             )
-        return stored
+        return tuned_scale
 
     def describe(self, names: Collection[str]) -> tuple[str, ...]:
         """Return a line with the tuned values of each winner of the methods `names`."""
@@ -132,8 +132,8 @@ class Winners:
         method: Any,
         label: str,
         changes: Mapping[str, Any],
-        swept: Collection[str],
-        build: Callable[[], RunConfig],
+        swept_keys: Collection[str],
+        build_preset: Callable[[], RunConfig],
     ) -> dict[str, Any]:
         """Return the overrides that turn a method's preset into its winner.
 
@@ -142,23 +142,23 @@ class Winners:
                 gets its parent's winner.
             label: The label under which the sweep lists the method as a baseline, or "".
             changes: The user's overrides, which select a grid point and are applied afterwards.
-            swept: The keys that the new sweep varies. If `changes` has no value for one of them,
-                the winner at any value is accepted.
-            build: Returns the method's preset without overrides.
+            swept_keys: The keys that the new sweep varies. If `changes` has no value for one of
+                them, the winner at any value is accepted.
+            build_preset: Returns the method's preset without overrides.
 
         Raises:
             ConfigError: No winner or several match, or a custom component is missing.
         """
-        winner = self._winner_at(self.candidates(method, label), changes, swept)
-        preset = _preset_settings(winner, build)
+        winner = self._winner_at(self.candidates(method, label), changes, swept_keys)
+        preset_settings = _preset_settings(winner, build_preset)
         differences = _inheritance.differences(
-            winner.settings, preset, tuned_keys=winner.selection.chosen, changes=changes
+            winner.settings, preset_settings, tuned_keys=winner.selection.chosen, changes=changes
         )
-        excluded = {
-            *self._excluded_component_keys(winner, method, changes, preset, differences),
+        excluded_keys = {
+            *self._excluded_component_keys(winner, method, changes, preset_settings, differences),
             *_inheritance.ablated_keys(method, tuned_method=winner.settings["method"]),
         }
-        return {key: value for key, value in differences.items() if key not in excluded}
+        return {key: value for key, value in differences.items() if key not in excluded_keys}
 
     def candidates(self, method: Any, label: str) -> list[Winner]:
         """Return a method's winners, one for each tuned condition, or raise ConfigError.
@@ -182,7 +182,7 @@ class Winners:
         )
 
     def _winner_at(
-        self, candidates: Sequence[Winner], changes: Mapping[str, Any], swept: Collection[str]
+        self, candidates: Sequence[Winner], changes: Mapping[str, Any], swept_keys: Collection[str]
     ) -> Winner:
         """Return the one of a method's winners that was tuned at the point `changes`.
 
@@ -190,12 +190,12 @@ class Winners:
         `changes` = {"data.alpha": 0.1} selects one of them.
         """
         grid_keys = _grid_keys(candidates)
-        given = _as_settings(changes)
+        requested_settings = _as_settings(changes)
         matching = []
         for winner in candidates:
-            compared_keys = grid_keys & set(given) & set(winner.settings)
+            compared_keys = grid_keys & set(requested_settings) & set(winner.settings)
             # `matches` also accepts a value as it is typed, such as "1e-1" for 0.1.
-            if all(matches(winner.settings[key], given[key]) for key in compared_keys):
+            if all(matches(winner.settings[key], requested_settings[key]) for key in compared_keys):
                 matching.append(winner)
 
         if len(matching) == 1:
@@ -204,7 +204,7 @@ class Winners:
         # If the old and the new sweep both vary `data.alpha`, that configuration matches the
         # winners at all values of it. Any of them will do, because each actual run has its own
         # value of `data.alpha`, and so gets its own winner.
-        if matching and _sweeps_open_key(grid_keys, changes, swept):
+        if matching and _sweeps_open_key(grid_keys, changes, swept_keys):
             return matching[0]
         listed = candidates[:_LISTED_CONDITIONS]
         conditions = "; ".join(winner.selection.condition for winner in listed)
@@ -218,7 +218,7 @@ class Winners:
         winner: Winner,
         method: Any,
         changes: Mapping[str, Any],
-        preset: Mapping[str, Any],
+        preset_settings: Mapping[str, Any],
         differences: Mapping[str, Any],
     ) -> list[str]:
         """Return the keys of the components that the user has replaced, or that are custom code.
@@ -238,7 +238,7 @@ class Winners:
                 keys += chosen_keys
             elif selector in differences and _inheritance.is_custom(base_class, winner.settings):
                 name = differences[selector]
-                if name != preset.get(selector):
+                if name != preset_settings.get(selector):
                     raise ConfigError(
                         f"{self.option}: results do not store the code of {selector}={name}; "
                         f"pass it again as {selector}=FILE.py:NAME"
@@ -249,9 +249,11 @@ class Winners:
 
 def _grid_keys(winners: Sequence[Winner]) -> set[str]:
     """Return the settings in which a method's winners differ, other than the tuned ones."""
-    tuned = {key for winner in winners for key in winner.selection.chosen}
-    untuned = {key for winner in winners for key in winner.settings} - tuned
-    return {key for key in untuned if len({winner.settings.get(key) for winner in winners}) > 1}
+    tuned_keys = {key for winner in winners for key in winner.selection.chosen}
+    untuned_keys = {key for winner in winners for key in winner.settings} - tuned_keys
+    return {
+        key for key in untuned_keys if len({winner.settings.get(key) for winner in winners}) > 1
+    }
 
 
 def _as_settings(changes: Mapping[str, Any]) -> dict[str, Any]:
@@ -259,28 +261,30 @@ def _as_settings(changes: Mapping[str, Any]) -> dict[str, Any]:
 
     For example, merge=Trimmed(trim=0.2) adds the keys "merge.name" and "merge.trim".
     """
-    parts = {slot: part for slot, part in changes.items() if isinstance(part, Part)}
-    settings: dict[str, Any] = {
-        selector_key(slot): part.display_name for slot, part in parts.items()
+    components = {
+        slot: component for slot, component in changes.items() if isinstance(component, Part)
     }
-    for slot, part in parts.items():
-        for field in part.model_fields_set:
-            settings[f"{slot}.{field}"] = getattr(part, field)
+    settings: dict[str, Any] = {
+        selector_key(slot): component.display_name for slot, component in components.items()
+    }
+    for slot, component in components.items():
+        for field in component.model_fields_set:
+            settings[f"{slot}.{field}"] = getattr(component, field)
     return {**settings, **changes}
 
 
 def _sweeps_open_key(
-    grid_keys: set[str], changes: Mapping[str, Any], swept: Collection[str]
+    grid_keys: set[str], changes: Mapping[str, Any], swept_keys: Collection[str]
 ) -> bool:
     """Return whether the new sweep varies one of the `grid_keys` that is not in `changes`."""
-    open_keys = {key for key in swept if key not in changes}
+    open_keys = {key for key in swept_keys if key not in changes}
     # A swept key may be a slot, such as "merge", which is stored as "merge.name".
     open_selectors = {selector_key(key) for key in open_keys}
     return bool((open_keys | open_selectors) & grid_keys)
 
 
-def _preset_settings(winner: Winner, build: Callable[[], RunConfig]) -> Mapping[str, Any]:
-    """Return the settings of the preset that `build` returns, or {} if it cannot be built.
+def _preset_settings(winner: Winner, build_preset: Callable[[], RunConfig]) -> Mapping[str, Any]:
+    """Return the settings of the preset that `build_preset` returns, or {} if that fails.
 
     A setting in which the winner equals the preset needs no override. With {}, no setting is equal,
     so the new sweep gets overrides for all settings that can be inherited.
@@ -290,6 +294,6 @@ def _preset_settings(winner: Winner, build: Callable[[], RunConfig]) -> Mapping[
     if "data.name" in overridden:  # The preset would download a dataset that the winner replaced.
         return {}
     try:
-        return build().flat()
+        return build_preset().flat()
     except ConfigError:  # The preset may be valid only with the overrides.
         return {}

@@ -5,7 +5,8 @@ turns the values that were sampled for one trial into the configuration of a run
 
 A run consists of components (`Part`), each of which fills a slot. For example, the aggregation rule
 fills the slot `merge`. The key `merge.name` selects the component, and `merge.epsilon` is one of
-its settings. Which settings exist therefore depends on the components that a trial selects.
+its settings. Which settings exist therefore depends on the components that a trial selects. The
+keys that select a method or a component are called selectors, and a search samples them first.
 """
 
 from __future__ import annotations
@@ -287,17 +288,8 @@ class Space:
             if not axis.searched:
                 by_key[key] = distributions.CategoricalDistribution(list(axis.choices))
             elif self._is_integer(key):
-                if not isinstance(axis.low, int) or not isinstance(axis.high, int):
-                    raise ConfigError(
-                        f"{key}={axis.text(search=True)}: the bounds must be whole numbers because "
-                        "this setting is an integer; use a range such as 1..10"
-                    )
-                if axis.high > 2**53:  # Optuna represents integers as floats
-                    raise ConfigError(
-                        f"{key}={axis.text(search=True)}: the range is too large for Optuna; use "
-                        "an upper bound of at most 2^53"
-                    )
-                by_key[key] = distributions.IntDistribution(axis.low, axis.high, log=axis.log)
+                low, high = _integer_bounds(key, axis)
+                by_key[key] = distributions.IntDistribution(low, high, log=axis.log)
             else:
                 by_key[key] = distributions.FloatDistribution(axis.low, axis.high, log=axis.log)
         return by_key
@@ -343,8 +335,8 @@ class Space:
         # `BASES` maps each slot to the base class of its components.
         runs = [run for slot in BASES for run in self._candidate_runs(slot)]
         if axis := self.axes.get("data.clients"):
-            most = axis.high if axis.searched else max(axis.values, key=int)
-            runs = [run.replace({"data.clients": most}) for run in runs]
+            max_clients = axis.high if axis.searched else max(axis.values, key=int)
+            runs = [run.replace({"data.clients": max_clients}) for run in runs]
         distinct_runs = {run.run_id: run for run in runs}
         return list(distinct_runs.values())
 
@@ -421,13 +413,13 @@ def setting_value(run: RunConfig, key: str) -> Any:
     For an argument of a custom function that the user did not set, return the argument's default.
     """
     slot, _, name = key.partition(".")
-    part = getattr(run, slot, None)
+    component = getattr(run, slot, None)
     # If a component wraps a user's function, the function's arguments are its settings. `loose`
     # names those that reach the function through `**kwargs`. `run.flat()` omits them unless the
     # user has set them, so they are read from the component.
-    keyword_settings = getattr(part, "loose", ())
+    keyword_settings = getattr(component, "loose", ())
     if name in keyword_settings:
-        return getattr(part, name)
+        return getattr(component, name)
     return run.flat().get(key)  # `flat` returns the run's settings by dotted key.
 
 
@@ -478,6 +470,21 @@ def _is_selector(key: str) -> bool:
     # A base class's `selector` is the setting that chooses the component, and is usually "name".
     # A slot alone, such as "optimizer", also chooses the component.
     return key == "method" or (slot in BASES and name in ("", BASES[slot].selector))
+
+
+def _integer_bounds(key: str, axis: Axis) -> tuple[int, int]:
+    """Return the bounds of an integer setting's range, or raise ConfigError if they are invalid."""
+    if not isinstance(axis.low, int) or not isinstance(axis.high, int):
+        raise ConfigError(
+            f"{key}={axis.text(search=True)}: the bounds must be whole numbers because "
+            "this setting is an integer; use a range such as 1..10"
+        )
+    if axis.high > 2**53:  # Optuna represents integers as floats
+        raise ConfigError(
+            f"{key}={axis.text(search=True)}: the range is too large for Optuna; use "
+            "an upper bound of at most 2^53"
+        )
+    return axis.low, axis.high
 
 
 def _first_value(axis: Axis) -> Any:

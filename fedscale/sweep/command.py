@@ -79,8 +79,6 @@ def sweep_(
     **flags: Any,
 ) -> int:
     """Run the sweep given on the command line, or save it as a script."""
-    from fedscale.sweep.plan import Plan
-
     # `words` are the KEY=VALUES arguments, and `flags` holds the values of the `shared_options`.
     if not methods:
         print("give methods (fedscale sweep dfrost,dpsgd_pt rounds=6) or one of these sweeps:")
@@ -90,20 +88,41 @@ def sweep_(
     # The first argument is either the name of a built-in sweep or a list of methods. `find` returns
     # the path of the sweep's script in the first case, and None in the second.
     if builtin_script := shipped.find(methods):
-        if name:
-            raise ConfigError(
-                f"--name {name}: the built-in sweep {methods} cannot be renamed; remove --name, "
-                "and use --results if you want its results in another folder"
-            )
-        sweep = shipped.load(builtin_script)
-        # The script's seeds and kind of search apply unless the user has typed these options.
-        defaults = {"seeds": sweep.seeds, "search": "optuna" if sweep.search else "grid"}
-        flags |= {option: value for option, value in defaults.items() if not _is_typed(option)}
-        if save is None:
-            return sweep.from_flags(list(words), **flags)  # This runs it and gives the exit status.
-        _copy_script(builtin_script, save, words)
-        _print_next_command(save, options_to_repeat=_UNSAVED_OPTIONS + _SAVED_OPTIONS)
-        return 0
+        return _run_or_copy_builtin(builtin_script, methods, words, flags, name=name, save=save)
+    return _run_or_save_new(methods, words, flags, name=name, save=save)
+
+
+def _run_or_copy_builtin(
+    builtin_script: Path,
+    sweep_name: str,
+    words: Sequence[str],
+    flags: dict[str, Any],
+    *,
+    name: str,
+    save: str | None,
+) -> int:
+    """Run a built-in sweep, or copy its script to `save`; return the exit status."""
+    if name:
+        raise ConfigError(
+            f"--name {name}: the built-in sweep {sweep_name} cannot be renamed; remove --name, "
+            "and use --results if you want its results in another folder"
+        )
+    sweep = shipped.load(builtin_script)
+    # The script's seeds and kind of search apply unless the user has typed these options.
+    defaults = {"seeds": sweep.seeds, "search": "optuna" if sweep.search else "grid"}
+    flags |= {option: value for option, value in defaults.items() if not _is_typed(option)}
+    if save is None:
+        return sweep.from_flags(list(words), **flags)
+    _copy_script(builtin_script, save, words)
+    _print_next_command(save, options_to_repeat=_UNSAVED_OPTIONS + _SAVED_OPTIONS)
+    return 0
+
+
+def _run_or_save_new(
+    methods: str, words: Sequence[str], flags: dict[str, Any], *, name: str, save: str | None
+) -> int:
+    """Run a sweep of `methods`, or write it to the script `save`; return the exit status."""
+    from fedscale.sweep.plan import Plan
 
     # Words with several values or a range become the sweep's axes. The words with a single value
     # are returned as `fixed_settings`, which apply to all runs.

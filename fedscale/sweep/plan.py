@@ -123,13 +123,13 @@ class Plan:
             sweep.name += "-tuned" if request.tune else "-untuned"
 
         with fingerprint.cache_fingerprints():  # Custom code is hashed only once for all run IDs.
-            # A variant is a method together with the values of its swept settings.
-            variants = sweep.reference_points()
+            # A `Point` is a method together with the values of its swept settings.
+            points = sweep.reference_points()
             if request.search == "grid":
-                variants += sweep.points(request.scale)
-            # `resolve_runs` builds a configuration for each variant and seed. Its four results
+                points += sweep.points(request.scale)
+            # `resolve_runs` builds a configuration for each point and seed. Its four results
             # become the plan's fields of the same names.
-            base, grid, notes, space = resolve_runs(sweep, request, variants)
+            base, grid, notes, space = resolve_runs(sweep, request, points)
             address = sessions.resolve(request.address)
             plan = Plan(sweep, request, base=base, space=space, address=address, grid=grid)
             plan._metric_choice.check()
@@ -170,9 +170,9 @@ class Plan:
     def _check_serializable(self) -> None:
         """Raise ConfigError if a custom component cannot be serialized for the workers."""
         may_use_other_machines = self.address != "local"
-        # A run's `parts` are its components. Runs with equal components are checked only once.
-        for parts in dict.fromkeys(config.parts for config in self.every):
-            serialization.check_serializable(parts, far=may_use_other_machines)
+        # Runs with equal components are checked only once.
+        for components in dict.fromkeys(config.parts for config in self.every):
+            serialization.check_serializable(components, far=may_use_other_machines)
 
     @property
     def every(self) -> list[RunConfig]:
@@ -286,14 +286,14 @@ class Plan:
         Raises:
             ConfigError: Another sweep holds the lock.
         """
-        parts = [part for config in self.every for part in config.parts]
+        components = [component for config in self.every for component in config.parts]
         # Pinning keeps the hashes of custom code, and so the run IDs, fixed while the sweep runs.
-        with fingerprint.pin_fingerprints(parts), ExitStack() as stack:
+        with fingerprint.pin_fingerprints(components), ExitStack() as stack:
             try:
                 stack.enter_context(lock.hold_lock(self.folder, self._on_lock_lost))
             except lock.SweepLockedError as error:
-                place = files.display_path(self.request.results)
-                raise ConfigError(f"results={place}: {error}") from None
+                results_path = files.display_path(self.request.results)
+                raise ConfigError(f"results={results_path}: {error}") from None
             yield
 
     def _on_lock_lost(self) -> None:
@@ -338,29 +338,31 @@ class Plan:
                 self.ledger, missing, self.labels, self.request, console
             )
         planned_runs = self.every  # The completed runs are removed from `grid` only below.
-        recorded = self.recorded()
-        _earlier_results.prefer_planned_versions(self.folder, planned_runs, recorded)
+        saved_runs = self.recorded()
+        _earlier_results.prefer_planned_versions(self.folder, planned_runs, saved_runs)
         reused_ids = self.done & self.run_ids
         _earlier_results.report_reused(
-            reused_ids, len(self.run_ids), self.folder, self.request, recorded, console
+            reused_ids, len(self.run_ids), self.folder, self.request, saved_runs, console
         )
-
-        # A reused run may have been saved with another label or case (the name of its scenario).
-        complete = [(config, label) for config, label in self.grid if config.run_id in self.done]
-        if new_names := reuse.find_relabelled_runs(complete, recorded):
-            rename(self.request.results, self.sweep.name, new_names)
-            console.print(f"{len(new_names)} of them were updated with their new case or label")
+        self._relabel_reused(saved_runs, console)
 
         self.grid = [
             (config, label) for config, label in self.grid if config.run_id not in self.done
         ]
-        for line in reuse.describe_code_changes(self.grid, recorded):
+        for line in reuse.describe_code_changes(self.grid, saved_runs):
             console.print(line)
         # Warn if the report will also show earlier runs with other settings. The report of a tuned
         # sweep does not, because it shows only the configurations that tuning selected.
         if self._reports_other_runs and not self.request.tune:
-            for line in reuse.describe_other_settings(planned_runs, self.sweep.axes, recorded):
+            for line in reuse.describe_other_settings(planned_runs, self.sweep.axes, saved_runs):
                 console.print(line)
+
+    def _relabel_reused(self, saved_runs: pd.DataFrame, console: Console) -> None:
+        """Give reused runs this sweep's label and case (scenario name), if they had others."""
+        complete = [(config, label) for config, label in self.grid if config.run_id in self.done]
+        if new_names := reuse.find_relabelled_runs(complete, saved_runs):
+            rename(self.request.results, self.sweep.name, new_names)
+            console.print(f"{len(new_names)} of them were updated with their new case or label")
 
     def clear(self, console: Console) -> None:
         """Delete the saved results that the planned runs will replace, before those runs start.
@@ -387,8 +389,8 @@ class Plan:
         self.study.forget()  # This deletes the log.
         return runs
 
-    # The remaining methods serve a search. In them, a point is a dict with the hyperparameter
-    # values of one trial, such as {"local.lr": 0.03}.
+    # The remaining methods serve a search. Their argument `point` is not a `Point` of the grid, but
+    # a dict with the hyperparameter values of one trial, such as {"local.lr": 0.03}.
 
     def prepare(self, point: Mapping[str, Any]) -> list[RunConfig]:
         """Return one run per seed for the hyperparameters in `point`, ready to start or resume.
@@ -461,14 +463,14 @@ class Plan:
             identity |= {f"{method}: {key}": value for key, value in base.content().items()}
         # A search can also choose among custom components or datasets, which the space knows only
         # by name. Their content hashes go under "chosen", so that editing one starts a new search.
-        hashes = {
+        content_hashes = {
             str(value)
             for run in space.examples()
             for key, value in run.flat().items()
             if key.endswith((".code", ".sha256")) and value
         }
         already_included = {str(value) for value in identity.values()}
-        if new_hashes := sorted(hashes - already_included):
+        if new_hashes := sorted(content_hashes - already_included):
             identity["chosen"] = new_hashes
         return identity
 

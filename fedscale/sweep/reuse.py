@@ -52,11 +52,11 @@ def find_relabelled_runs(grid: Grid, runs: pd.DataFrame) -> dict[str, tuple[str,
 def describe_code_changes(grid: Grid, runs: pd.DataFrame) -> list[str]:
     """Return a message for each custom component whose code changed since its runs were saved."""
     # `own_parts` holds a configuration's custom components, whose code the user has written.
-    custom = [config for config, _ in grid if config.own_parts]
-    if not custom or runs.empty:
+    custom_configs = [config for config, _ in grid if config.own_parts]
+    if not custom_configs or runs.empty:
         return []
     messages = []
-    for (name, has_old_hash), count in _count_reruns(custom, runs).items():
+    for (name, has_old_hash), count in _count_reruns(custom_configs, runs).items():
         if has_old_hash:
             cause = (
                 f"{count} of these runs were saved by a fedscale version that hashed only part of "
@@ -68,7 +68,7 @@ def describe_code_changes(grid: Grid, runs: pd.DataFrame) -> list[str]:
     return messages
 
 
-def _saved_codes(
+def _saved_code_hashes(
     runs: pd.DataFrame, excluded_ids: set[str]
 ) -> dict[tuple[str, int], list[dict[str, str]]]:
     """Group the saved runs by (settings, seed), and return the code hashes of each of them.
@@ -76,47 +76,52 @@ def _saved_codes(
     One run's hashes are a dict by slot, which is the place of a component in the configuration. An
     example is {"merge": "3fa9…", "local": ""}, where only the `merge` component is custom.
     """
-    codes: dict[tuple[str, int], list[dict[str, str]]] = {}
+    versions: dict[tuple[str, int], list[dict[str, str]]] = {}
     for config_text in runs.loc[~runs["run_id"].isin(excluded_ids), "config"]:
         # `RerunKey.of` splits a configuration into its seed and two JSON texts, which hold the
         # settings and the code hashes.
         saved = RerunKey.of(config_text)
-        codes.setdefault((saved.settings, saved.seed), []).append(json.loads(saved.code))
-    return codes
+        versions.setdefault((saved.settings, saved.seed), []).append(json.loads(saved.code))
+    return versions
 
 
-def _count_reruns(custom: Sequence[RunConfig], runs: pd.DataFrame) -> Counter[tuple[str, bool]]:
+def _count_reruns(
+    custom_configs: Sequence[RunConfig], runs: pd.DataFrame
+) -> Counter[tuple[str, bool]]:
     """Count the planned runs that were saved with the same settings and seed, but other code.
 
     Each key is a pair: the name of a changed component, and whether its saved hashes have the
     format of an older release. In that case, the code itself need not have changed.
     """
-    saved_codes = _saved_codes(runs, excluded_ids={config.run_id for config in custom})
+    saved_versions = _saved_code_hashes(
+        runs, excluded_ids={config.run_id for config in custom_configs}
+    )
     reruns = Counter[tuple[str, bool]]()
-    for config in counted(custom, "comparing custom code"):  # `counted` shows the loop's progress.
+    for config in counted(custom_configs, "comparing custom code"):
         planned = RerunKey.of(config.json_text())
-        code = json.loads(planned.code)
-        earlier_codes = saved_codes.get((planned.settings, planned.seed), [])
-        if not earlier_codes or code in earlier_codes:  # The run is new, or its code is unchanged.
+        hash_by_slot = json.loads(planned.code)
+        earlier_versions = saved_versions.get((planned.settings, planned.seed), [])
+        is_new_or_unchanged = not earlier_versions or hash_by_slot in earlier_versions
+        if is_new_or_unchanged:
             continue
-        for part in config.own_parts:
-            saved_hashes = {earlier.get(part.slot, "") for earlier in earlier_codes}
-            if code[part.slot] not in saved_hashes:
+        for component in config.own_parts:
+            saved_hashes = {version.get(component.slot, "") for version in earlier_versions}
+            if hash_by_slot[component.slot] not in saved_hashes:
                 # A hash in the older format is recognized by its length.
                 has_old_hash = all(len(digest) == SOURCE_HASH_LENGTH for digest in saved_hashes)
-                reruns[_describe_component(part), has_old_hash] += 1
+                reruns[_describe_component(component), has_old_hash] += 1
     return reruns
 
 
-def _describe_component(part: Part) -> str:
+def _describe_component(component: Part) -> str:
     """Return a changed component's name, with a hint if it is a model object."""
     # A component that wraps the user's function, class or model holds it as the first item of the
     # tuple `source`. Other components lack that attribute, or leave it empty.
-    wrapped = next(iter(getattr(part, "source", ())), None)
+    wrapped = next(iter(getattr(component, "source", ())), None)
     if hasattr(wrapped, "state_dict"):
         # A model's hash covers its initial weights, which differ on every start without a seed.
-        return f"{part.display_name} (or its weights: see torch.manual_seed)"
-    return part.display_name
+        return f"{component.display_name} (or its weights: see torch.manual_seed)"
+    return component.display_name
 
 
 def describe_other_settings(
@@ -133,18 +138,18 @@ def describe_other_settings(
     """
     if runs.empty:
         return []
-    planned: dict[str, set[object]] = {}  # the planned values of each setting, such as "local.lr"
+    planned_values: dict[str, set[object]] = {}  # by key, such as "local.lr"
     for config in counted(configs, "comparing with saved runs"):
         for key, value in config.flat().items():
-            planned.setdefault(key, set()).add(value)
-    has_planned_method = runs["method"].isin(planned["method"])
+            planned_values.setdefault(key, set()).add(value)
+    has_planned_method = runs["method"].isin(planned_values["method"])
     # Two kinds of columns are not compared. Repetitions of a configuration may differ in the
     # `REPETITION_KEYS`, such as the seed. The table's built-in columns record what happened rather
     # than what was requested; for example, `precision` is the dtype that a run actually used.
     skipped_columns = [*REPETITION_KEYS, *SCHEMAS["runs"].names]
     other_settings = []
-    for key in runs.columns.intersection(list(planned)).difference(skipped_columns):
-        is_varied = len(planned[key]) > 1 or key in axes or key.partition(".")[0] in axes
+    for key in runs.columns.intersection(list(planned_values)).difference(skipped_columns):
+        is_varied = len(planned_values[key]) > 1 or key in axes or key.partition(".")[0] in axes
         is_hash = key.endswith((".code", ".sha256"))
         if is_varied or is_hash:
             continue
@@ -153,7 +158,7 @@ def describe_other_settings(
         must_agree_across_methods = key.startswith("data.") and key != "data.eval_size"
         is_compared_row = has_planned_method | must_agree_across_methods
         saved_values = runs.loc[is_compared_row, key].dropna()
-        other_values = saved_values[~saved_values.isin(planned[key])].unique()
+        other_values = saved_values[~saved_values.isin(planned_values[key])].unique()
         other_settings += [f"{key}={value}" for value in other_values]
     if not other_settings:
         return []

@@ -310,9 +310,9 @@ class Sweep:
         with summary_options(last, target), _objective.use(objective, default=self._plan.ranking):
             table = comparison_table(self._plan.folder, rounds, runs)
         # The columns of baseline labels and of run counts by status are dropped if they are empty.
-        optional = [name for name in ("reference", *schemas.STATUSES) if name in table]
-        empty = [name for name in optional if not table[name].any()]
-        return table.drop(columns=empty)
+        optional_columns = [name for name in ("reference", *schemas.STATUSES) if name in table]
+        empty_columns = [name for name in optional_columns if not table[name].any()]
+        return table.drop(columns=empty_columns)
 
     def figure(self, key: str = "", *, y: str = "") -> Figure:
         """Plot the sweep's scores and consensus errors (disagreement between client models).
@@ -337,11 +337,11 @@ class Sweep:
         # the columns of the tuned settings, so that they do not appear to be swept.
         runs = tuning.as_grid(self._plan.folder, runs)
         rounds = tuning.as_grid(self._plan.folder, rounds)
-        varying = varying_keys(runs)  # These are the settings that differ between the runs.
+        varying_settings = varying_keys(runs)
         if not key and not y:
-            swept = self._swept_among(varying)
+            swept_settings = self._swept_among(varying_settings)
             # `axis_of` chooses the default x-axis, and returns "" if nothing varies.
-            key = axis_of(runs, swept or varying)
+            key = axis_of(runs, swept_settings or varying_settings)
         key = key or "round"
         # Inside this block, the plotting functions use the sweep's labels, colours and objective.
         with (
@@ -351,13 +351,16 @@ class Sweep:
             if key == "trials" and self.tune:
                 return tuning.budget_curve(read_selections(self._plan.folder))
             if key == "round":
-                return rounds_curve(rounds, varying, runs=runs, y=y)
+                return rounds_curve(rounds, varying_settings, runs=runs, y=y)
             return sweep_curve(rounds, key, runs=runs, y=y)
 
     def _swept_among(self, keys: Sequence[str]) -> list[str]:
         """Return those of `keys` that an axis varies, as the axis "merge" does "merge.name"."""
         return [
-            key for axis in self.axes for key in keys if key == axis or key.startswith(f"{axis}.")
+            key
+            for axis_key in self.axes
+            for key in keys
+            if key == axis_key or key.startswith(f"{axis_key}.")
         ]
 
     def _rounds_with(self, column: str) -> pd.DataFrame:
@@ -368,17 +371,17 @@ class Sweep:
         rounds = self.rounds
         skipped = {*self.runs.columns, "round", "client"}  # These are settings and indices.
 
-        def recorded(table: pd.DataFrame) -> list[str]:
+        def recorded_columns(table: pd.DataFrame) -> list[str]:
             """Return the numeric result columns in which a completed run has a value."""
             numbers = table[table["status"] == "completed"].select_dtypes("number")
             has_values = numbers.notna().any()
             return [name for name in numbers.columns[has_values] if name not in skipped]
 
-        if column in recorded(rounds):
+        if column in recorded_columns(rounds):
             return rounds
         clients = self.clients
-        if column not in recorded(clients):
-            names = ", ".join(dict.fromkeys(recorded(rounds) + recorded(clients)))
+        if column not in recorded_columns(clients):
+            names = ", ".join(dict.fromkeys(recorded_columns(rounds) + recorded_columns(clients)))
             remedy = f"choose from {names}" if names else "no run has completed"
             raise ConfigError(f"y={column!r}: no completed run recorded this column; {remedy}")
         keys = ["run_id", "round"]
@@ -547,15 +550,18 @@ class Sweep:
         """
         # Besides its runs, a `Plan` builds a base configuration from a point without any values,
         # to read the settings that all runs share. That point cannot select a winner. Listing the
-        # grid's keys in `swept` lets it take the first one instead of failing as ambiguous.
+        # grid's keys as swept lets it take the first one instead of failing as ambiguous.
         is_base_point = not point.overrides and not point.label
         is_grid = request.search == "grid"
-        swept = self._varied_keys(request.scale) if is_base_point and is_grid else []
+        swept_keys = self._varied_keys(request.scale) if is_base_point and is_grid else []
         method = self._algorithms.get(point.method, point.method)
-        # `inherited` calls this function to compare the winner with the method's defaults.
-        build_default = partial(preset, method, request.scale, benchmark=request.benchmark)
+        build_preset = partial(preset, method, request.scale, benchmark=request.benchmark)
         return winners.inherited(
-            method, label=point.label, changes=changes, swept=swept, build=build_default
+            method,
+            label=point.label,
+            changes=changes,
+            swept_keys=swept_keys,
+            build_preset=build_preset,
         )
 
     def _varied_keys(self, scale: str) -> list[str]:

@@ -87,8 +87,8 @@ class Reproduction:
             return 0
         # `--download` is used on a login node without GPUs, so the time limit does not apply to it.
         if self.request.download:
-            unavailable = self._download(pending)
-            return FAILED if unavailable else 0
+            unavailable_ids = self._download(pending)
+            return FAILED if unavailable_ids else 0
 
         hardware = self.show()
         if refusal := self._refusal(hardware):
@@ -151,15 +151,15 @@ class Reproduction:
         plan = self._checked_plan(runs)
         # `results.values` holds the results of the completed runs by run ID.
         pending = [run for run in runs if run.run_id not in self.results.values]
-        skipped = self._download(pending)
+        skipped_ids = self._download(pending)
         # The plan was checked with all runs, before any download. `set_grid` now replaces its
         # (run, label) pairs with those of the runs that can start.
-        plan.set_grid([(run, "") for run in runs if run.run_id not in skipped])
+        plan.set_grid([(run, "") for run in runs if run.run_id not in skipped_ids])
         status = running.run(plan)  # 0 on success
-        if skipped:
+        if skipped_ids:
             self._say(
-                f"{len(skipped)} runs were skipped, because their data or weights are unavailable "
-                "(see above); the same command runs them once these are in place"
+                f"{len(skipped_ids)} runs were skipped, because their data or weights are "
+                "unavailable (see above); the same command runs them once these are in place"
             )
             return status or FAILED
         return status
@@ -200,13 +200,17 @@ class Reproduction:
         experiments = self.experiments
         # A run's `case` is a label in the results. It names the paper's first item that uses the
         # run, so the items are visited in reverse and earlier ones overwrite later ones.
-        cases = {}
+        case_by_run_id = {}
         for item in reversed(experiments.paper.items):
             for run_id in experiments.runs([item]):
-                cases[run_id] = item.name
+                case_by_run_id[run_id] = item.name
         # `counted` yields its items unchanged, and shows the progress.
         for run_id, (config, seed) in counted(experiments.runs(self.items).items(), "planning"):
-            changes = {"seed": seed, "case": cases[run_id], "workers": self.request.workers}
+            changes = {
+                "seed": seed,
+                "case": case_by_run_id[run_id],
+                "workers": self.request.workers,
+            }
             yield config.replace(changes)
 
     def _overview_command(self) -> str:
@@ -234,8 +238,8 @@ class Reproduction:
     def _print_table(self, results: Results, item: Item) -> None:
         columns = list(item.columns.items())
         for first in range(0, len(columns), TERMINAL_COLUMNS):
-            part = replace(item, columns=dict(columns[first : first + TERMINAL_COLUMNS]))
-            self.console.print(item.title, for_terminal(tables.item_table(results, part)))
+            narrow_item = replace(item, columns=dict(columns[first : first + TERMINAL_COLUMNS]))
+            self.console.print(item.title, for_terminal(tables.item_table(results, narrow_item)))
 
     def _say(self, line: str) -> None:
         self.console.print(line, soft_wrap=True, markup=False, emoji=False)
