@@ -44,24 +44,24 @@ def send_updates(
     # 1. Select the model tensors that the clients upload, and transform them. An algorithm's
     # other uploads have names that start with `UPLOADS`, and `result.extra_bytes` counts them.
     model_names = [name for name in result.sent if not name.startswith(UPLOADS)]
-    uploaded = [name for name in model_names if name not in result.withheld]
+    uploaded_names = [name for name in model_names if name not in result.withheld]
     outgoing = None
     if transforms(config):
-        outgoing = _transform(context, step, ids, block, result, uploaded)
+        outgoing = _apply_transforms(context, step, ids, block, result, uploaded_names)
 
     # 2. Count the bytes in both directions. `broadcast` gives every tensor one row per client.
     after = broadcast(block | result.changed, len(ids))
     bytes_from_server = result.download
     if bytes_from_server is None:  # Each client has received the global model.
-        downloaded = [name for name in model_names if name not in result.not_downloaded]
-        bytes_from_server = download_bytes(config, step, after, downloaded)
+        downloaded_names = [name for name in model_names if name not in result.not_downloaded]
+        bytes_from_server = download_bytes(config, step, after, downloaded_names)
     # `Traffic.of` computes the size of each client's message, and the totals of the group.
     traffic = Traffic.of(
         config,
         step,
         ids=ids,
         block=after,
-        sent=uploaded,
+        sent=uploaded_names,
         outgoing=outgoing,  # It has the encoded size if the updates were compressed.
         extra=result.extra_bytes,
         model=bytes_from_server,
@@ -69,9 +69,9 @@ def send_updates(
     )
     report.add_traffic(traffic)
     if result.counted:
-        declared_sent, declared_received = result.counted
-        report.bytes_sent += declared_sent
-        report.bytes_downloaded += declared_received
+        declared_sent_bytes, declared_received_bytes = result.counted
+        report.bytes_sent += declared_sent_bytes
+        report.bytes_downloaded += declared_received_bytes
 
     # 3. Record the optimizer steps, the losses and the logged metrics.
     report.gradient_steps += result.steps
@@ -88,21 +88,21 @@ def send_updates(
         report.links.append((sender, sender, 0))
         # The individual messages are needed only to simulate how long they take.
         if simulates_time and traffic.by_link is not None:
-            for receiver, size in zip(result.links.receivers, traffic.by_link, strict=True):
-                report.links.append((sender, receiver, size))
+            for receiver, num_bytes in zip(result.links.receivers, traffic.by_link, strict=True):
+                report.links.append((sender, receiver, num_bytes))
     if simulates_time:
         _record_workload(config, step, ids, result, traffic, report)
 
 
-def _transform(
+def _apply_transforms(
     context: RunContext,
     step: Step,
     ids: np.ndarray,
     block: Block,
     result: LocalResult,
-    sent: list[str],
+    uploaded_names: list[str],
 ) -> Outgoing:
-    """Pass the tensors named in `sent` through the run's transforms, and update `result`.
+    """Pass the tensors `uploaded_names` through the run's transforms, and update `result`.
 
     The returned `Outgoing` is the object on which the transforms have worked. It records the
     tensors that they changed, and the size of any encoding.
@@ -116,7 +116,7 @@ def _transform(
         clients=context.view(ids, after, step),
         before=before,
         after=after,
-        sent=sent,
+        sent=uploaded_names,
         # A transform may call `sent_in(other_step)` to learn which tensors another round sends.
         sent_in=partial(context.sent_entries, entries=after),
         # Transforms call a user's code through the module `engine.hooks`. They belong to a
@@ -151,20 +151,20 @@ def _record_workload(
     report: StageReport,
 ) -> None:
     """Record the clients' computation and traffic, from which their times are simulated."""
-    upload = traffic.message  # The bytes that each client sends to one receiver
-    download = traffic.model  # The bytes that a server sends to each client
+    upload_bytes = traffic.message  # from each client to one receiver
+    server_bytes = traffic.model  # from a server to each client
     if result.counted:  # Such a result belongs to a single client, which is `ids[0]`.
-        declared_sent, declared_received = result.counted
+        declared_sent_bytes, declared_received_bytes = result.counted
         if config.regime.server:
-            upload = upload + declared_sent
-            download = download + declared_received
+            upload_bytes = upload_bytes + declared_sent_bytes
+            server_bytes = server_bytes + declared_received_bytes
         else:
-            # Without a server, `upload` is counted once per neighbour, but the declared bytes
+            # Without a server, `upload_bytes` is counted once per neighbour, but the declared bytes
             # are sent only once. They are therefore recorded in `delays`, the list of further
             # work that takes time after the exchange of messages.
             flops = 0
-            report.delays.append((ids[0], declared_sent, declared_received, flops))
+            report.delays.append((ids[0], declared_sent_bytes, declared_received_bytes, flops))
     training_loops = np.full(len(ids), result.fits)
-    work = np.stack([ids, training_loops, upload, download])  # The shape is (4, clients).
+    work = np.stack([ids, training_loops, upload_bytes, server_bytes])  # The shape is (4, clients).
     is_sampled = step.cohort.at(ids)  # `cohort` is the sparse mask of the sampled clients.
     report.work.append(work[:, is_sampled])

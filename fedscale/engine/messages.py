@@ -36,32 +36,32 @@ def sent_entries(run: RunConfig, learner: Learner, step: Step, entries: Iterable
     """
     names = list(entries)
     paths = _module_paths(learner, names)
-    personal: set[str] = set()
-    for part in run.parts:
-        with attribute_errors(part, "not_sent"):  # An exception then names a custom component.
-            patterns = part.not_sent(step)
+    personal_names: set[str] = set()
+    for component in run.parts:
+        with attribute_errors(component, "not_sent"):  # An exception then names a custom component.
+            patterns = component.not_sent(step)
         if isinstance(patterns, str):
             patterns = (patterns,)
         for pattern in patterns:
             if pattern == BATCH_NORM:  # This special pattern stands for all BatchNorm layers.
-                personal.update(_batch_norm_entries(part, learner))
+                personal_names.update(_batch_norm_entries(component, learner))
             elif matches := [name for name in names if name.startswith(pattern)]:
-                personal.update(matches)
-            elif _must_name_layer(run, part, step, pattern):  # such as a user's "fc1"
-                personal.update(_layer_entries(part, pattern, paths))
+                personal_names.update(matches)
+            elif _must_name_layer(run, component, step, pattern):  # such as a user's "fc1"
+                personal_names.update(_layer_entries(component, pattern, paths))
             # Any other pattern has no effect.
-    personal.update(_entries_of_personal_layers(paths, personal))
+    personal_names.update(_entries_of_personal_layers(paths, personal_names))
     # The prefix `KEPT` ("kept.") marks algorithm state that never leaves its client.
-    return [name for name in names if name not in personal and not name.startswith(KEPT)]
+    return [name for name in names if name not in personal_names and not name.startswith(KEPT)]
 
 
-def _entries_of_personal_layers(paths: dict[str, str], personal: set[str]) -> list[str]:
-    """Return the parameters and buffers of the layers whose parameters are all `personal`."""
+def _entries_of_personal_layers(paths: dict[str, str], personal_names: set[str]) -> list[str]:
+    """Return the parameters and buffers of the layers whose parameters are all personal."""
     layer_of = {name: path.rpartition(".")[0] for name, path in paths.items()}
     # The names of buffers start with `BUFFERS`.
-    parameters = {name for name in layer_of if not name.startswith(BUFFERS)}
-    with_personal = {layer_of[name] for name in parameters & personal}
-    with_shared = {layer_of[name] for name in parameters - personal}
+    parameter_names = {name for name in layer_of if not name.startswith(BUFFERS)}
+    with_personal = {layer_of[name] for name in parameter_names & personal_names}
+    with_shared = {layer_of[name] for name in parameter_names - personal_names}
     personal_layers = with_personal - with_shared
     return [name for name, layer in layer_of.items() if layer in personal_layers]
 
@@ -82,13 +82,13 @@ def _module_paths(learner: Learner, names: Sequence[str]) -> dict[str, str]:
     return paths
 
 
-def _must_name_layer(run: RunConfig, part: Part, step: Step, pattern: str) -> bool:
+def _must_name_layer(run: RunConfig, component: Part, step: Step, pattern: str) -> bool:
     """Return whether a pattern that matches no tensor's name must match a layer's path instead.
 
     This is required of the patterns that a user has written, so that a typo causes an error. A
     built-in component's patterns may match nothing, and so may those for an algorithm's state.
     """
-    if not has_custom_hook(part, "not_sent"):  # The method is built in.
+    if not has_custom_hook(component, "not_sent"):  # The method is built in.
         return False
     if pattern.startswith(KEPT):  # Such state stays on the client in any case.
         return False
@@ -97,13 +97,13 @@ def _must_name_layer(run: RunConfig, part: Part, step: Step, pattern: str) -> bo
     if run.head.from_statistics and pattern.startswith(SENT):
         return False
     # A user's method may pass on the patterns of its built-in base class through `super()`.
-    bases = type(part).__mro__
+    bases = type(component).__mro__
     built_in: Any = next(base for base in bases if base.__module__.startswith("fedscale."))
-    inherited_patterns = built_in.not_sent(part, step)
+    inherited_patterns = built_in.not_sent(component, step)
     return pattern not in inherited_patterns
 
 
-def _layer_entries(part: Part, pattern: str, paths: dict[str, str]) -> list[str]:
+def _layer_entries(component: Part, pattern: str, paths: dict[str, str]) -> list[str]:
     """Return the names of the parameters and buffers in the layers that match `pattern`.
 
     `paths` maps tensor names to paths. In a model with the layers bn1, layer1.0.bn1 and
@@ -119,7 +119,7 @@ def _layer_entries(part: Part, pattern: str, paths: dict[str, str]) -> list[str]
     # The added dots make the pattern match only at the start of a part of the path.
     at_any_depth = [name for name, path in paths.items() if f".{pattern}" in f".{path}"]
     if not at_any_depth:
-        raise _no_match_error(part, pattern, list(paths))
+        raise _no_match_error(component, pattern, list(paths))
     if pattern.isalpha():
         return at_any_depth
     # The final dots keep "layer1" from matching "layer10".
@@ -128,23 +128,23 @@ def _layer_entries(part: Part, pattern: str, paths: dict[str, str]) -> list[str]
     return by_full_path or at_any_depth
 
 
-def _no_match_error(part: Part, pattern: str, names: Sequence[str]) -> ConfigError:
+def _no_match_error(component: Part, pattern: str, names: Sequence[str]) -> ConfigError:
     examples = ", ".join(names[:_MAX_EXAMPLES])
     if len(names) > _MAX_EXAMPLES:
         examples += ", …"
     return ConfigError(
-        f"{part.as_setting}: not_sent returned {pattern!r}, which matches no parameter or "
+        f"{component.as_setting}: not_sent returned {pattern!r}, which matches no parameter or "
         "buffer; to keep a layer on the clients, return its name or a prefix of its tensor "
         f"names ({examples})"
     )
 
 
-def _batch_norm_entries(part: Part, learner: Learner) -> tuple[str, ...]:
+def _batch_norm_entries(component: Part, learner: Learner) -> tuple[str, ...]:
     entries: tuple[str, ...] = learner.normalization_entries()
     if not entries:
         raise ConfigError(
-            f"{part.as_setting}: this method keeps BatchNorm layers on the clients, but the model "
-            "trains no BatchNorm layer; choose a model that does, such as backbone.name=mlp "
+            f"{component.as_setting}: this method keeps BatchNorm layers on the clients, but the "
+            "model trains no BatchNorm layer; choose a model that does, such as backbone.name=mlp "
             "backbone.batch_norm=true"
         )
     return entries

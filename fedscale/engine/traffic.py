@@ -76,41 +76,22 @@ class Traffic:
             model: for each client, the bytes that a server sends it.
             links: the receivers, if there is only one client and it sends them different things.
         """
-        # `blocks.message_bytes` returns the size of the named tensors for each client. It gets the
-        # run's components, because a component may declare another size for a tensor.
-        components = run.parts
-        sent_names = sent  # In the result, the field `sent` is a number of bytes instead.
-        message_bytes = blocks.message_bytes(block, sent_names, components) + extra
-        # The soft prompts are the tensor named "prompts". Their size is 0 if it is not sent.
-        prompt_bytes = blocks.message_bytes(block, {"prompts"} & set(sent_names), components)
+        sent_names = sent
+        server_message_bytes = model
+        components = run.parts  # A component may declare another size for a tensor.
+        message_counts = step.message_counts.at(ids)  # per client, such as one per neighbour
 
-        # This array says how many messages each client sends, such as one per neighbour.
-        message_counts = step.message_counts.at(ids)
-        # Each message normally has one copy of the trainable parameters, including the prompts.
-        parameter_copies = message_counts
-
-        # With compression, the trainable parameters count at their compressed size, which is the
-        # same for all clients. The other tensors, such as buffers, keep their size.
-        if outgoing is not None and outgoing.parameter_bytes is not None:
-            compressed_bytes = outgoing.parameter_bytes
-            # `parameters` selects the names of the trainable parameters.
-            numel = {name: math.prod(block[name].shape[1:]) for name in parameters(sent_names)}
-            uncompressed_bytes = blocks.message_bytes(block, numel.keys(), components)
-            message_bytes = message_bytes - uncompressed_bytes + compressed_bytes
-            # The prompts' share of the compressed bytes is their share of the parameters' elements.
-            prompt_bytes = np.full(
-                len(ids), compressed_bytes * numel.get("prompts", 0) / sum(numel.values())
+        # The size of one message of each client, and of the soft prompts in that message
+        plain_message_bytes = blocks.message_bytes(block, sent_names, components) + extra
+        plain_prompt_bytes = blocks.message_bytes(block, {"prompts"} & set(sent_names), components)
+        if outgoing is None or outgoing.parameter_bytes is None:  # Nothing was compressed.
+            message_bytes = plain_message_bytes
+            prompt_bytes = plain_prompt_bytes
+            prompt_copies = message_counts
+        else:
+            message_bytes, prompt_bytes, prompt_copies = _compressed_sizes(
+                run, block, sent_names, outgoing, plain_message_bytes, message_counts
             )
-            # Compressed gossip sends only the changes of the parameters, so a peer needs them even
-            # in a round in which it does not mix with the client. `audience` then says how many
-            # peers get each client's compressed parameters. In other runs, it is None.
-            if outgoing.audience is not None:
-                parameter_copies = outgoing.audience
-                # The total below is the number of messages times their size, so the additional
-                # copies are added to that size. For example, 5 peers and 2 messages leave 3
-                # additional copies, and each message grows by the size of 1.5 copies.
-                additional_bytes = compressed_bytes * (parameter_copies - message_counts)
-                message_bytes = message_bytes + additional_bytes / np.maximum(message_counts, 1)
 
         if links is not None:
             # There is only one client, so `message_bytes` and `prompt_bytes` have a single value.
@@ -118,32 +99,66 @@ class Traffic:
             # them get the `extra` bytes, and each also gets the items that are meant for it alone.
             tensor_bytes = message_bytes - extra
             bytes_per_receiver = links.has_model * tensor_bytes + extra + links.extra_bytes
-            uploaded = float(bytes_per_receiver.sum())
+            uploaded_bytes = float(bytes_per_receiver.sum())
             return cls(
                 message=message_bytes,
-                model=model,
-                sent=uploaded,
+                model=server_message_bytes,
+                sent=uploaded_bytes,
                 prompts=float(links.has_model.sum() * prompt_bytes[0]),
-                downloaded=uploaded,
+                downloaded=uploaded_bytes,
                 by_link=bytes_per_receiver,
             )
 
-        uploaded = float(message_counts @ message_bytes)
-        # `step.mixing` holds the aggregation weights. It has a single `row` of them if all clients
-        # get the same average, which is then the global model.
-        downloads_global_model = has_server(run, step) and step.mixing.row is not None
-        if downloads_global_model:
+        uploaded_bytes = float(message_counts @ message_bytes)
+        all_get_same_average = step.mixing.row is not None  # They share one row of weights.
+        if has_server(run, step) and all_get_same_average:
             is_sampled = step.cohort.at(ids)  # Only the clients of this round get the model.
-            downloaded = float(is_sampled @ model)
-        else:
-            downloaded = uploaded  # Every byte that one client sends is received by another.
+            downloaded_bytes = float(is_sampled @ server_message_bytes)
+        else:  # Every byte that one client sends is received by another.
+            downloaded_bytes = uploaded_bytes
         return cls(
             message=message_bytes,
-            model=model,
-            sent=uploaded,
-            prompts=float(parameter_copies @ prompt_bytes),
-            downloaded=downloaded,
+            model=server_message_bytes,
+            sent=uploaded_bytes,
+            prompts=float(prompt_copies @ prompt_bytes),
+            downloaded=downloaded_bytes,
         )
+
+
+def _compressed_sizes(
+    run: RunConfig,
+    block: Entries,
+    sent_names: Sequence[str],
+    outgoing: Outgoing,
+    plain_message_bytes: np.ndarray,
+    message_counts: np.ndarray,
+) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Return each client's message size, prompt size and number of sent copies of its prompts.
+
+    The trainable parameters, which include the prompts, count at their compressed size. The other
+    tensors, such as buffers, keep the size that they have in `plain_message_bytes`.
+    """
+    compressed_bytes = outgoing.parameter_bytes  # It is the same for all clients.
+    assert compressed_bytes is not None
+    parameter_names = parameters(sent_names)
+    numel = {name: math.prod(block[name].shape[1:]) for name in parameter_names}
+    uncompressed_bytes = blocks.message_bytes(block, numel.keys(), run.parts)
+    message_bytes = plain_message_bytes - uncompressed_bytes + compressed_bytes
+    # The prompts' share of the compressed bytes is their share of the parameters' elements.
+    prompt_bytes = np.full(
+        len(message_counts), compressed_bytes * numel.get("prompts", 0) / sum(numel.values())
+    )
+    if outgoing.audience is None:  # Each message has one copy of the parameters.
+        return message_bytes, prompt_bytes, message_counts
+
+    # Compressed gossip sends only the changes of the parameters, so a peer needs them even in a
+    # round in which it does not mix with the client. Traffic is the number of messages times their
+    # size, so the additional copies are spread over the messages. For example, 5 peers and 2
+    # messages leave 3 additional copies, and each message grows by the size of 1.5 copies.
+    peer_counts = outgoing.audience
+    additional_bytes = compressed_bytes * (peer_counts - message_counts)
+    additional_bytes_per_message = additional_bytes / np.maximum(message_counts, 1)
+    return message_bytes + additional_bytes_per_message, prompt_bytes, peer_counts
 
 
 def download_bytes(run: RunConfig, step: Step, block: Entries, sent: Sequence[str]) -> np.ndarray:
@@ -153,13 +168,13 @@ def download_bytes(run: RunConfig, step: Step, block: Entries, sent: Sequence[st
     `sent`. The aggregation rule and the classifier head can override this. For example, a
     closed-form head has clients upload feature statistics and download a classifier instead.
     """
-    uploaded = set(sent)
-    names = []
+    uploaded_names = set(sent)
+    downloaded_names = []
     for name in block:
         # `_downloads` returns True to add a tensor, False to drop it, or None to keep the default.
         overrides = [part._downloads(step, name) for part in (run.merge, run.head)]
         is_added = True in overrides
         is_dropped = False in overrides
-        if is_added or (name in uploaded and not is_dropped):
-            names.append(name)
-    return blocks.message_bytes(block, names, run.parts)
+        if is_added or (name in uploaded_names and not is_dropped):
+            downloaded_names.append(name)
+    return blocks.message_bytes(block, downloaded_names, run.parts)
