@@ -4,9 +4,9 @@ A hook is a method of a component (`Part`). The hook receives a group of clients
 returns a dict of tensors with one row per client. The items of such a dict are called entries.
 
 `call_hook` is the entry point. It runs the hook once for the whole group (`_call_once`) or once per
-client (`_call_per_client`), and passes the result to `_validate`. Custom code gets further checks
-under differential privacy, and if it may need more clients than the group has. The functions at the
-end of the module seed the random generators for a call.
+client (`_call_per_client`), and has `validate_result` check what it returns. Custom code gets
+further checks under differential privacy (`_call_isolated`), and if it may need more clients than
+the group has (`_call_undeclared`). The functions at the end seed the random generators for a call.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import torch
 from fedscale import seeds
 from fedscale.compat._member_names import lookup_name
 from fedscale.compat.decorators import backward_compatible
+from fedscale.engine._hook_results import describe_hook, validate_result
 from fedscale.engine.errors import ComponentError, DenseLayoutError, describe_exception
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import Fit
@@ -31,9 +32,8 @@ from fedscale.local.personal import personal_buffers
 from fedscale.models._seeding import seed_rng
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.part import Part, get_hook
-from fedscale.payload import KEPT, ROWS, SENT, Payload
+from fedscale.payload import Payload
 from fedscale.updates import _isolation
-from fedscale.updates._transform import is_faulty
 
 NewEntries = Literal["nothing", "beside", "any"]
 """Which entries a hook may return besides those that the clients already have.
@@ -120,7 +120,7 @@ def _call(
     call = _call_once if part.batched else _call_per_client
     with attribute_errors(part, method, clients):
         entries = call(part, method, clients, invoke, arguments)
-    return _validate(part, method, clients, entries, adds)
+    return validate_result(part, method, clients, entries, adds)
 
 
 # `_call_undeclared` takes the same arguments as `_call`, and runs it under additional checks. If
@@ -150,7 +150,7 @@ def _call_isolated(
     except ComponentError as error:
         note = "under privacy, this method gets one client at a time"
         raise ComponentError(f"{error} ({note})") from error.__cause__
-    return _validate(part, method, clients, entries, adds)
+    return validate_result(part, method, clients, entries, adds)
 
 
 def _call_once(
@@ -186,12 +186,11 @@ def _call_per_client(
     Under differential privacy, `restrict` returns a copy of a client that hides the others' data.
     """
     results: list[Any] = []
-    # Each of the `singles` is a group with only one client.
-    singles = [restrict(clients.one(position)) for position in range(len(clients.ids))]
-    for position, client in enumerate(singles):
+    single_clients = [restrict(clients.one(position)) for position in range(len(clients.ids))]
+    for position, client in enumerate(single_clients):
         clients.busy = clients.ids[position]  # An error message names this client.
-        rows = tuple(argument.at(slice(position, position + 1)) for argument in arguments)
-        entries = _call_once(part, method, client, invoke, rows)
+        own_arguments = tuple(argument.at(slice(position, position + 1)) for argument in arguments)
+        entries = _call_once(part, method, client, invoke, own_arguments)
         if not isinstance(entries, Mapping):
             raise TypeError(
                 f"the method returned {type(entries).__name__}, not a dict; return a dict that "
@@ -202,11 +201,11 @@ def _call_per_client(
 
     # The hook has left fits, buffers and logged values (`notes`) on each single client. They are
     # joined too: the first fits of all clients become the group's first fit, and so on.
-    for fits in zip(*(client.fits for client in singles), strict=True):
+    for fits in zip(*(client.fits for client in single_clients), strict=True):
         clients.fits.append(_concatenate_fits(fits))
-    clients.buffers = _concatenate([client.buffers for client in singles])
-    for column in singles[0].notes:
-        clients.notes[column] = np.concatenate([client.notes[column] for client in singles])
+    clients.buffers = _concatenate([client.buffers for client in single_clients])
+    for column in single_clients[0].notes:
+        clients.notes[column] = np.concatenate([client.notes[column] for client in single_clients])
     return _concatenate(results)
 
 
@@ -230,77 +229,6 @@ def _concatenate_fits(fits: tuple[Fit, ...]) -> Fit:
     )
 
 
-def _validate(part: Part, method: str, clients: Clients, entries: Any, adds: NewEntries) -> Payload:
-    """Check what a hook has returned, and give existing entries their former dtype and device."""
-    hook_name = _hook_name(part, method)
-    payload = clients.payload  # the entries that the clients had before the call
-    if not isinstance(entries, Mapping):
-        raise ComponentError(
-            f"{hook_name}: the method returned {type(entries).__name__}, not a dict; return a dict "
-            "that maps parameter or state names to tensors"
-        )
-    # Only custom code is checked for non-finite values. Those that result from training are
-    # reported separately, as divergence.
-    must_be_finite = part.origin is not None and method != "train"
-    for key, value in entries.items():
-        if not isinstance(value, torch.Tensor):
-            raise ComponentError(
-                f"{hook_name}: the returned value for {key} is {type(value).__name__}, not a "
-                "tensor; convert the value to a torch.Tensor with one row per client"
-            )
-        is_new = key not in payload
-        if is_new and adds == "nothing":
-            known = ", ".join(payload) or "none"
-            raise ComponentError(
-                f"{hook_name}: the method returned the unknown tensor {key}; return only existing "
-                f"tensors ({known}), or create the new one in the component's initial() method"
-            )
-
-        # A new entry only needs one row per client; an existing one also keeps its other axes.
-        template = value if is_new else payload[key]
-        shape = (len(clients.ids), *template.shape[1:])
-        # An entry whose length differs between clients is padded with zeros and may change its
-        # size. Only such an entry has a second entry, `sent.rows.KEY`, with the true lengths.
-        may_change_size = ROWS + key in payload
-        if value.shape != shape and not may_change_size:
-            raise ComponentError(
-                f"{hook_name}: the returned tensor {key} has the shape {tuple(value.shape)}, not "
-                f"{shape}; return one row per client and keep the other dimensions unchanged"
-            )
-
-        if must_be_finite and value.is_floating_point():
-            _check_finite(hook_name, clients, key, value)
-        if not is_new and value.is_floating_point() and not payload[key].is_floating_point():
-            raise ComponentError(
-                f"{hook_name}: {key} was initialized as {payload[key].dtype} but is now a float; "
-                "make it a floating-point tensor in the component's initial() method (1.0, not 1)"
-            )
-        if adds == "beside" and not key.startswith((SENT, KEPT)):
-            raise ComponentError(
-                f"{hook_name}: {key} must be named kept.* or sent.* because it is not a model "
-                f"parameter; use 'kept.{key}' for state that stays on the client, or 'sent.{key}' "
-                "for state that is aggregated"
-            )
-    converted = Payload()
-    for key, value in entries.items():
-        converted[key] = value.to(payload[key]) if key in payload else value
-    return converted
-
-
-def _check_finite(hook_name: str, clients: Clients, key: str, value: torch.Tensor) -> None:
-    """Raise a ComponentError for the first honest client whose row of `value` is not finite."""
-    is_finite = value.isfinite().reshape(len(value), -1).all(dim=1).cpu()
-    # A Byzantine (faulty) client may send anything.
-    is_honest = torch.from_numpy(~is_faulty(clients.run, np.asarray(clients.ids)))
-    is_broken = ~is_finite & is_honest
-    if is_broken.any():
-        client = clients.ids[int(is_broken.nonzero()[0])]
-        raise ComponentError(
-            f"client {client}, {hook_name}: {key} is not finite; check this method for "
-            "division by zero or overflow"
-        )
-
-
 @contextmanager
 def attribute_errors(part: Part, method: str, clients: Clients | None = None) -> Iterator[None]:
     """Add a custom component's name and method to any exception raised in the `with` block.
@@ -319,13 +247,8 @@ def attribute_errors(part: Part, method: str, clients: Clients | None = None) ->
         # While a hook runs for a single client, `_call_per_client` stores that client's ID in
         # `clients.busy`. At other times the attribute is -1.
         client = f"client {clients.busy}, " if clients and clients.busy >= 0 else ""
-        text = f"{client}{_hook_name(part, method)}: {describe_exception(error)}"
+        text = f"{client}{describe_hook(part, method)}: {describe_exception(error)}"
         raise ComponentError(text) from error
-
-
-def _hook_name(part: Part, method: str) -> str:
-    """Return a hook's name for error messages, such as "merge.name=ot, merge"."""
-    return f"{part.as_setting}, {method}"
 
 
 @contextmanager
