@@ -358,7 +358,6 @@ class _Session:
             payload={} if config.total_steps else orchestrator.payload(),
             summary=record | orchestrator.last(),  # `last` returns the final round's metrics.
             config=config,
-            client_stats=orchestrator.shares,  # each client's sample and label counts
-            # `machine` is the first worker's setup report, which also describes the dataset.
-            samples=orchestrator.machine["samples"],
+            client_stats=orchestrator._sample_counts,
+            samples=orchestrator._dataset_description,
         )

@@ -5,7 +5,7 @@ evaluated round, it writes the metrics first and then the checkpoint.
 
 The constructor calls `_partition`, `_set_up_workers` and `_start`. Each call of `advance` then
 trains up to an evaluation (`_advance`) and saves its results (`_commit`). If a worker is lost,
-`_restore` returns to the last saved round.
+`_restore` returns to the last saved round. A round is committed once its results are saved.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from fedscale.algorithms._runtime.effort import Effort, condition_warnings, ignored_conditions
+from fedscale.algorithms._runtime.effort import Effort, condition_warnings
 from fedscale.config import RunConfig
 from fedscale.config._early_stopping import Best
 from fedscale.data import partitioning, show
@@ -30,6 +30,12 @@ from fedscale.data._client_names import MAX_SAVED_NAMES, with_names
 from fedscale.data._client_splits import client_names
 from fedscale.data.catalogue import Dataset
 from fedscale.engine import blocks, problems, rows, scheduling
+from fedscale.engine._history import (
+    list_ignored_conditions,
+    new_history,
+    record_effort,
+    recorded_effort,
+)
 from fedscale.engine.checkpointing import Checkpointer
 from fedscale.engine.errors import ClientFailedError, DenseLayoutError, DivergedError
 from fedscale.engine.execution import PendingStep, StepExecutor
@@ -87,27 +93,6 @@ class Sink:
     scratch: str = ""
 
 
-def _new_history(run: RunConfig) -> dict[str, Any]:
-    """Return the history of a run that has not yet trained, which becomes the attribute `past`.
-
-    The orchestrator later adds these entries:
-
-    - "last_round", if the run ends before its planned end;
-    - "best", the best round so far, if the run uses early stopping;
-    - "applied", "violated" and "has_trained", which record whether local training has followed the
-      run's training settings (`_note_conditions`);
-    - "precision" and "versions", which describe the environment that has saved a checkpoint.
-    """
-    return {
-        "start": provenance.now(),
-        "seconds": 0.0,
-        "notes": [],  # warnings that are repeated whenever the run resumes
-        # A worker usually processes its clients in small groups. A run is called dense if a custom
-        # component needs all of them at once. This text says why, or is "" otherwise.
-        "dense": dense_reason(run),
-    }
-
-
 class RoundOrchestrator:
     """Coordinates the workers through one run's training, evaluation and checkpointing.
 
@@ -144,8 +129,8 @@ class RoundOrchestrator:
         # This describes the first worker's hardware for the `runs` table. The values stay None
         # until `_set_up_workers` replaces the dict.
         self.machine: dict[str, Any] = dict.fromkeys(("device", "threads", "precision"))
-        self.past = _new_history(run)  # Every checkpoint stores it, and a resumed run restores it.
-        self.since = time.perf_counter()  # `past["seconds"]` counts the time up to this moment.
+        self.past = new_history(dense_reason(run))
+        self.since = time.perf_counter()  # The history counts the seconds up to this moment.
         # For each result table, the rows that have been recorded since the run started or resumed.
         self.tables: dict[str, list[dict[str, Any]]] = {
             table: [] for table in schemas.SCHEMAS if table != "runs"
@@ -173,16 +158,28 @@ class RoundOrchestrator:
         if self.done:  # The run has no rounds, or has resumed after its last one.
             self._record("completed")
 
+    @property
+    def _history(self) -> dict[str, Any]:
+        """The facts about the run so far that a checkpoint stores; `new_history` lists them."""
+        return self.past
+
+    @property
+    def _client_partition(self) -> partitioning.Partition:
+        """The indices of each client's training samples."""
+        return self.parts
+
+    @property
+    def _sample_counts(self) -> dict[str, np.ndarray]:
+        """Each client's number of "samples", and its count of each of the "labels"."""
+        return self.shares
+
     def _partition(self, dataset: Dataset) -> None:
         """Partition the training data and choose the clients to evaluate."""
         run = self.config
-        # The partition has the indices of each client's training samples. `counts` is a dict with
-        # each client's number of "samples", and its count of each of the "labels".
         partition, counts = problems.partition_data(run, dataset)
         self.parts = partition
-        # The counts are kept twice. `shares` never changes, and goes to the workers and into the
-        # checkpoints. The communication protocol plans with `client_stats`, to which
-        # `_form_clusters` may add further measurements.
+        # The counts are kept twice, because `_form_clusters` may add further measurements to
+        # `client_stats`, with which the communication protocol plans.
         self.client_stats = counts
         self.shares = dict(counts)
         self.client_names = client_names(run.data, dataset, partition)
@@ -197,7 +194,9 @@ class RoundOrchestrator:
     def _describe_clients(self, dataset: Dataset) -> list[dict[str, Any]]:
         """Return the columns of each evaluated client that are the same in every round."""
         # A domain is a source dataset. A client without samples gets the domain index -1.
-        domains = partitioning.majority_domains(self.parts[self.evaluated], dataset.train.domains)
+        domains = partitioning.majority_domains(
+            self._client_partition[self.evaluated], dataset.train.domains
+        )
         descriptions = []
         for client, domain in zip(self.evaluated.tolist(), domains, strict=True):
             name = self.client_names[client] if self.client_names else ""
@@ -214,7 +213,7 @@ class RoundOrchestrator:
     def _add_initial_warnings(self, dataset: Dataset) -> None:
         """Add the warnings that follow from the configuration and the partition."""
         run = self.config
-        components = run.parts  # These are the model, the optimizer and so on, not the partition.
+        components = run.parts
         self.warnings += [
             f"{component.as_setting}: batched=False processes one client at a time, which is slower"
             for component in components
@@ -228,7 +227,10 @@ class RoundOrchestrator:
 
     def _set_up_workers(self, problem: Any) -> None:
         """Have each worker build the model, and collect the workers' descriptions and warnings."""
-        setups = [(self.config, problem, owned, self.parts, self.shares) for owned in self.layout]
+        setups = [
+            (self.config, problem, owned, self._client_partition, self._sample_counts)
+            for owned in self.layout
+        ]
         self.workers = WorkerGroup(self.pool, setups)
         # `all` calls the named method of every worker, each with its own arguments. `guarded`
         # replaces any worker that dies meanwhile, and then retries.
@@ -261,7 +263,7 @@ class RoundOrchestrator:
             # The second recoverable error comes from a custom hook that got a group of clients, but
             # needs all of them at once. `retry` calls `_create_executor`, which reads the reason
             # that is stored here and makes the run dense.
-            self.past["dense"] = str(error)
+            self._history["dense"] = str(error)
         return self.workers.guarded(retry)
 
     def _start(self, resume: bool) -> None:
@@ -270,7 +272,7 @@ class RoundOrchestrator:
         if resume:
             saved = checkpoint.resumable(self.sink.root, self.sink.sweep, self.config.run_id)
         if saved and saved.past.get("dense"):
-            self.past["dense"] = saved.past["dense"]
+            self._history["dense"] = saved.past["dense"]
         self._create_executor()
         if saved:
             saved = self._accept_checkpoint(saved)  # None if the run must restart instead
@@ -280,13 +282,13 @@ class RoundOrchestrator:
     def _create_executor(self) -> None:
         """Check that the run fits in memory, and create the executor, which submits its rounds."""
         run = self.config
-        reason = self.past["dense"]
-        is_dense = bool(reason)
+        why_dense = self._history["dense"]
+        is_dense = bool(why_dense)
         # Every worker prepares the initial model and returns the sizes of one client's state.
         self.sizes = self.workers.all("probe", [(is_dense,)] * len(self.layout))[0]
         memory_estimate = footprint(run, self.sizes, is_dense)
         if is_dense:
-            text = f"{reason}, so every round processes all {run.data.clients:,} clients at once"
+            text = f"{why_dense}, so every round processes all {run.data.clients:,} clients at once"
             memory_estimate = replace(memory_estimate, advice=f"{text}; {memory_estimate.advice}")
             mixing_row_bytes = 8 * run.data.clients  # One float64 weight per sender
             if run.data.clients * (self.sizes.total + mixing_row_bytes) > DENSE_WARNING_BYTES:
@@ -298,7 +300,7 @@ class RoundOrchestrator:
         self.executor = executor_class(
             run,
             self.pool,
-            samples=self.shares["samples"],
+            samples=self._sample_counts["samples"],
             chunk=scheduling.chunk_size(self.sizes.total),  # the number of clients in a group
             dense=is_dense,
         )
@@ -323,12 +325,12 @@ class RoundOrchestrator:
 
         self.committed = saved.round
         # Adopt the saved history, except for "dense", for which the executor is already set up.
-        self.past |= {**saved.past, "dense": self.past["dense"]}
+        self._history.update({**saved.past, "dense": self._history["dense"]})
         saved_versions = saved.past.get("versions", provenance.versions())
         if changed := provenance.changed_versions(saved_versions):
             note = f"{provenance.OTHER_VERSIONS}: {changed}"
-            self.past["notes"] = [*self.past["notes"], note]
-        self._warn(*self.past["notes"])
+            self._history["notes"] = [*self._history["notes"], note]
+        self._warn(*self._history["notes"])
         return saved
 
     def _checkpoint_conflict(self, saved_precision: str, payload: PopulationPayload) -> str:
@@ -352,22 +354,22 @@ class RoundOrchestrator:
         first.
         """
         run = self.config
-        regime = run.regime  # the communication protocol
-        client_stats = dict(self.shares)
-        if regime.needs_survey(run):  # The protocol wants measurements from every client.
+        protocol = run.regime
+        client_stats = dict(self._sample_counts)
+        if protocol.needs_survey(run):  # The protocol wants measurements from every client.
             self.checkpoints.restore(None)  # None gives the workers their initial state.
             client_stats |= self.executor.collect_client_stats()
         with protocol_error_context(run, "before round 1"):
-            groups = regime.groups(run, client_stats)  # None if it does not use clusters
-            if groups is not None:
+            clusters = protocol.groups(run, client_stats)  # None if it does not use clusters
+            if clusters is not None:
                 # `places` gives the index of each client's cluster.
-                client_stats["cluster"] = groups.places(run.data.clients)
-        if groups is not None:
-            self.tables["clusters"] = groups.rows
-            self._warn(*groups.warnings)
+                client_stats["cluster"] = clusters.places(run.data.clients)
+        if clusters is not None:
+            self.tables["clusters"] = clusters.rows
+            self._warn(*clusters.warnings)
         self.client_stats = client_stats
         # The observer computes the protocol's convergence diagnostics.
-        self.observer = regime.observer(run, client_stats, groups) if run.diagnostics else None
+        self.observer = protocol.observer(run, client_stats, clusters) if run.diagnostics else None
 
     def _restore(self, saved: checkpoint.Checkpoint | None) -> None:
         """Restore the workers' state to the last round whose results were recorded.
@@ -411,7 +413,7 @@ class RoundOrchestrator:
     @property
     def last_round(self) -> int:
         """The run's final round: the planned one, unless its time or patience has run out."""
-        return int(self.past.get("last_round", self.config.total_steps))
+        return int(self._history.get("last_round", self.config.total_steps))
 
     @property
     def done(self) -> bool:
@@ -475,7 +477,7 @@ class RoundOrchestrator:
         last_row = round_rows[-1]
         is_out_of_time = bool(self.clock and self.clock.out_of_time)
 
-        # 1. Decide whether the run ends here. `history_update` is added to `self.past` in step 4.
+        # 1. Decide whether the run ends here. `history_update` is added to the history in step 4.
         history_update: dict[str, Any] = {"last_round": step.round} if is_out_of_time else {}
         history_update |= self._validate(last_row)  # Early stopping may add further entries.
         best_round = history_update["best"].round if "best" in history_update else None
@@ -486,9 +488,9 @@ class RoundOrchestrator:
         # it in the planned last round. A run that is out of simulated time needs that full
         # evaluation now, so it passes the number of that round in place of the current one.
         round_for_workers = self.config.total_steps if is_out_of_time else step.round
-        reports, overall = self._evaluate(round_for_workers, round_rows)
+        reports, overall_metrics = self._evaluate(round_for_workers, round_rows)
         self._note_conditions(round_rows, is_last)
-        metric_name = overall["measure"]  # such as "accuracy"
+        metric_name = overall_metrics["measure"]  # such as "accuracy"
         client_rows = rows.client_rows(step.round, reports, metric_name, self.client_columns)
         if best_round:
             client_rows = [row | {BEST_ROUND: best_round} for row in client_rows]
@@ -506,10 +508,9 @@ class RoundOrchestrator:
         # worker dies while the checkpoint is saved.
         for table, new_rows in new_tables.items():
             self.tables[table] += new_rows
-        self.past |= history_update
+        self._history.update(history_update)
         self.committed = step.round
-        # A run fails if too many workers are lost between two checkpoints. `workers.losses` is the
-        # number of lost workers, so it starts again from 0.
+        # A run fails if it loses too many workers between two checkpoints, so their count restarts.
         self.workers.losses = 0
         return last_row
 
@@ -522,24 +523,24 @@ class RoundOrchestrator:
         such as the averaged model's score.
         """
         last_row = round_rows[-1]
-        reports, overall = self.executor.evaluate(round, self.evaluated)
+        reports, overall_metrics = self.executor.evaluate(round, self.evaluated)
         # `new_warnings` returns the workers' warnings, plus one if the training loss has exploded.
-        self.warnings += rows.new_warnings([*reports, overall], self.warnings, round_rows)
+        self.warnings += rows.new_warnings([*reports, overall_metrics], self.warnings, round_rows)
         last_row |= rows.finetuning_columns(reports, last_row)  # the cost of any fine-tuning
-        last_row |= rows.evaluation_columns(reports, overall)  # the mean score and other summaries
-        return reports, overall
+        last_row |= rows.evaluation_columns(reports, overall_metrics)
+        return reports, overall_metrics
 
     def _save_checkpoint(self, round: int, history_update: dict[str, Any], is_best: bool) -> None:
-        """Save the workers' state, together with the history `self.past` plus `history_update`."""
+        """Save the workers' state, together with the history plus `history_update`."""
         self._count_seconds()
         # A resumed run compares these two entries with its own, in `_accept_checkpoint`.
         environment = {"precision": self.machine["precision"], "versions": provenance.versions()}
         simulation = self.executor.state() if isinstance(self.executor, TimedExecutor) else {}
         self.checkpoints.save(
             round,
-            past=self.past | environment | history_update,
+            past=self._history | environment | history_update,
             samples=self._dataset_description,
-            client_stats=self.shares,
+            client_stats=self._sample_counts,
             simulation=simulation,
             is_best=is_best,
         )
@@ -547,7 +548,7 @@ class RoundOrchestrator:
     def _validate(self, last_row: dict[str, Any]) -> dict[str, Any]:
         """Validate the models for early stopping, and add the result to the round's row `last_row`.
 
-        Return the new entries of `self.past`: "best", and also "last_round" if the run stops now.
+        Return the new entries of the history: "best", and also "last_round" if the run stops now.
         """
         stopping = self.config.early_stopping
         if stopping is None:
@@ -556,7 +557,7 @@ class RoundOrchestrator:
         value = self.executor._validate(round, self.evaluated)  # the monitored metric's mean
         if math.isnan(value):
             self._warn(f"early_stopping.monitor={stopping.monitor} was undefined in some rounds")
-        earlier_best = Best(*self.past.get("best", ()))  # `Best()` is the state before any round.
+        earlier_best = Best(*self._history.get("best", ()))  # `Best()` precedes any round.
         best = stopping._updated(self.config, earlier_best, round, value)
         last_row |= {VALIDATION_VALUE: value, BEST_ROUND: best.round}
         stops = stopping._stops(best)  # True once the patience has run out
@@ -568,47 +569,23 @@ class RoundOrchestrator:
         return {"best": best}
 
     def _note_conditions(self, round_rows: list[dict[str, Any]], is_last: bool) -> None:
-        """Record in `self.past` whether local training has followed the run's training settings.
+        """Record in the history whether local training has followed the run's training settings.
 
-        For example, a run may set a weight decay, while the algorithm's own code builds an
-        optimizer without one. Settings that an algorithm can overlook in this way are called
-        conditions. The last round (`is_last`) warns about those that were not followed.
+        The last round (`is_last`) warns about the settings that were not followed.
         """
         # This column is None in rounds whose local training is absent or was not observed.
         if all(row["gradient_samples"] is None for row in round_rows):
             return
         # The executor has what the workers have observed since the run was started or resumed.
-        effort = Effort.total([self._recorded_effort(), self.executor.effort])
-        has_trained = self.past.get("has_trained", False) or effort.samples > 0
-        self.past |= {
-            "applied": sorted(effort.applied),
-            "violated": sorted(effort.violated),
-            "used_rates": effort.used_rates,
-            "scheduled_rates": effort.scheduled_rates,
-            "has_trained": has_trained,
-        }
-        if is_last and has_trained and self.config.algorithm is not None:
+        effort = Effort.total([recorded_effort(self._history), self.executor.effort])
+        record_effort(self._history, effort)
+        if is_last and self._history["has_trained"] and self.config.algorithm is not None:
             self._warn(*condition_warnings(self.config, effort))
-
-    def _recorded_effort(self) -> Effort:
-        """Return what `_note_conditions` has recorded, also before the run was resumed."""
-        return Effort(
-            applied=set(self.past.get("applied", ())),
-            violated=set(self.past.get("violated", ())),
-            used_rates=tuple(self.past.get("used_rates", ())),
-            scheduled_rates=tuple(self.past.get("scheduled_rates", ())),
-        )
-
-    def _ignored_conditions(self) -> str | None:
-        """Return the conditions that training has not applied so far, or None if unknown."""
-        if "applied" not in self.past:
-            return None
-        return ",".join(ignored_conditions(self.config, self._recorded_effort()))
 
     def _count_seconds(self) -> None:
         """Add the time since the last call to the run's total duration."""
         now = time.perf_counter()
-        self.past["seconds"] += now - self.since
+        self._history["seconds"] += now - self.since
         self.since = now
 
     @contextmanager
@@ -645,8 +622,8 @@ class RoundOrchestrator:
             # The table has a row for each clustering that was tried, one of which was chosen.
             return next(row for row in self.tables["clusters"] if row["chosen"])
         round = self.committed
-        if self.done and "best" in self.past:
-            round = Best(*self.past["best"]).round
+        if self.done and "best" in self._history:
+            round = Best(*self._history["best"]).round
         for row in reversed(self.tables["rounds"]):
             if row["round"] == round:
                 return row
@@ -670,7 +647,7 @@ class RoundOrchestrator:
             "status": status,
             "reason": reason,
             "warnings": "; ".join(self.warnings),
-            "ignored_conditions": self._ignored_conditions(),
+            "ignored_conditions": list_ignored_conditions(self.config, self._history),
             "data_layout": self.data_layout,
             "steps": self.last_round,
             "versions": provenance.versions(),
@@ -678,8 +655,8 @@ class RoundOrchestrator:
             "device": self.machine["device"],
             "threads": self.machine["threads"],
             "precision": self.machine["precision"],
-            "start": self.past["start"],
-            "seconds": self.past["seconds"],
+            "start": self._history["start"],
+            "seconds": self._history["seconds"],
         }
         if self.sink.root:
             store.write_run(self.sink.root, self.sink.sweep, self.run_record)
