@@ -80,8 +80,8 @@ class GlobalTestEvaluator:
 
     Attributes:
         all_labels: the targets of the whole test set, on which metrics such as R² depend.
-        weights: in next-token prediction, each text's token count relative to the mean. In other
-            tasks, all samples count equally, and it is None.
+        sample_weights: in next-token prediction, each text's token count relative to the mean. In
+            other tasks, all samples count equally, and it is None.
     """
 
     def __init__(self, context: RunContext, tests: EvaluationSet, all_labels: Tensor) -> None:
@@ -90,10 +90,10 @@ class GlobalTestEvaluator:
         self.dataset = context.problem.dataset
         self.tests = tests
         self.all_labels = all_labels
-        self.weights = None
+        self.sample_weights = None
         token_counts = self.run.task.targets_per_sample(tests.labels)
         if token_counts is not None:
-            self.weights = (token_counts.double() / token_counts.double().mean()).numpy()
+            self.sample_weights = (token_counts.double() / token_counts.double().mean()).numpy()
 
     def score(self, model: Models) -> float:
         """Return the task's main metric for a single model."""
@@ -101,40 +101,45 @@ class GlobalTestEvaluator:
         scores = self.run.task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
         return float(self._mean_score(scores)[0])
 
-    def report(self, ids: np.ndarray, models: Models, which: np.ndarray) -> dict[str, Any]:
+    def report(self, ids: np.ndarray, models: Models, model_indices: np.ndarray) -> dict[str, Any]:
         """Return the scores and losses of clients `ids`, as arrays with one value per client.
 
-        `models` has their distinct models, and `which` has each client's index among these. In the
-        result, "score" is the task's main metric, "score_own" is that metric on data like the
-        client's own, and "notes" is a dict of the further metrics.
+        `models` has their distinct models, and `model_indices` has each client's index among these.
+        In the result, "score" is the task's main metric, "score_own" is that metric on data like
+        the client's own, and "notes" is a dict of the further metrics.
         """
-        # `sample_scores` has the shape (models, samples). `score`, `losses` and the notes have one
-        # value per model, and indexing them with `which` gives one value per client.
         task = self.run.task
-        raw_scores, loss, notes = self._score_with_metric(models)
+        raw_scores, loss, model_metrics = self._score_with_metric(models)
         sample_scores = task.final_scores(raw_scores.numpy(), self.all_labels.numpy())
-        score = self._mean_score(sample_scores)
-        losses = loss.double().numpy()
-        notes |= task.extra_measures(score, losses, self.dataset)  # For example, RMSE
-        notes |= task.pooled_measures(raw_scores.numpy())  # For example, mean IoU
+        model_scores = self._mean_score(sample_scores)  # from (models, samples) to (models,)
+        model_losses = loss.double().numpy()
+        model_metrics |= task.extra_measures(model_scores, model_losses, self.dataset)  # e.g. RMSE
+        model_metrics |= task.pooled_measures(raw_scores.numpy())  # e.g. mean IoU
 
-        if self.weights is None:
-            local_score = self._local_scores(ids, sample_scores, which)
+        if self.sample_weights is None:
+            local_scores = self._local_scores(ids, sample_scores, model_indices)
+            scores_for_interval = sample_scores
         else:
-            local_score = self._weighted_local_scores(ids, sample_scores, which, self.weights)
-            sample_scores = _linearize_weighted_mean(sample_scores, score, self.weights)
-        clients_per_model = np.bincount(which)
+            local_scores = self._weighted_local_scores(
+                ids, sample_scores, model_indices, self.sample_weights
+            )
+            scores_for_interval = _linearize_weighted_mean(
+                sample_scores, model_scores, self.sample_weights
+            )
+        clients_per_model = np.bincount(model_indices)
         report = {
-            "score": score[which],
-            "score_own": local_score,
+            "score": model_scores[model_indices],
+            "score_own": local_scores,
             # The confidence interval is computed from each sample's score, summed over the clients.
-            "score_sum_per_sample": clients_per_model @ sample_scores,
-            "loss": losses[which],
-            "notes": {name: values[which] for name, values in notes.items()},
+            "score_sum_per_sample": clients_per_model @ scores_for_interval,
+            "loss": model_losses[model_indices],
+            "notes": {name: values[model_indices] for name, values in model_metrics.items()},
         }
         # If clients have their own test samples, their numbers weight the mean of "score_own".
-        if self.tests.clients is not None and (natural := self._natural_ids(ids)) is not None:
-            report["weight_own"] = count_local_samples(self.tests.clients, natural, self.weights)
+        if self.tests.clients is not None and (natural_ids := self._natural_ids(ids)) is not None:
+            report["weight_own"] = count_local_samples(
+                self.tests.clients, natural_ids, self.sample_weights
+            )
         return report
 
     def _score_with_metric(self, models: Models) -> tuple[Tensor, Tensor, dict[str, np.ndarray]]:
@@ -173,41 +178,43 @@ class GlobalTestEvaluator:
 
     def _mean_score(self, scores: np.ndarray) -> np.ndarray:
         """Average per-sample test scores for each model, weighting texts by their token counts."""
-        weighted = scores if self.weights is None else scores * self.weights
+        weighted = scores if self.sample_weights is None else scores * self.sample_weights
         return weighted.sum(1, dtype=np.float64) / len(self.tests.labels)
 
-    def _local_scores(self, ids: np.ndarray, scores: np.ndarray, which: np.ndarray) -> np.ndarray:
+    def _local_scores(
+        self, ids: np.ndarray, scores: np.ndarray, model_indices: np.ndarray
+    ) -> np.ndarray:
         """Return each client's score on test data that resembles its own training data.
 
         The client's own test samples are used if the dataset defines them. Otherwise, per-class
         scores are weighted by the client's training label distribution. `scores` has the shape
-        (models, samples), and `which` has each client's row in it.
+        (models, samples), and `model_indices` has each client's row in it.
         """
         data = self.run.data
         # With `data.test_client`, all test samples come from clients that never train. Every client
         # then gets its mean score on all of them, unless validation data replaces the test set.
         if data.client_splits.test_client and not data.validation:
-            return np.asarray(scores.mean(axis=1, dtype=np.float64)[which])
-        if self.tests.clients is None or (natural := self._natural_ids(ids)) is None:
+            return np.asarray(scores.mean(axis=1, dtype=np.float64)[model_indices])
+        if self.tests.clients is None or (natural_ids := self._natural_ids(ids)) is None:
             label_counts = self.context.client_stats["labels"][ids]  # (clients, classes)
             num_classes = label_counts.shape[1]
             one_hot = np.eye(num_classes, dtype=np.float32)[self.tests.classes]
             # (models, samples) @ (samples, classes) sums each model's scores within each class.
             sums_by_class = scores @ one_hot
-            return score_on_local_labels(sums_by_class[which], one_hot.sum(0), label_counts)
-        return score_on_local_samples(scores, which, self.tests.clients, natural)
+            return score_on_local_labels(sums_by_class[model_indices], one_hot.sum(0), label_counts)
+        return score_on_local_samples(scores, model_indices, self.tests.clients, natural_ids)
 
     def _weighted_local_scores(
-        self, ids: np.ndarray, scores: np.ndarray, which: np.ndarray, weights: np.ndarray
+        self, ids: np.ndarray, scores: np.ndarray, model_indices: np.ndarray, weights: np.ndarray
     ) -> np.ndarray:
         """Return `_local_scores` for test samples that have the given `weights`.
 
         For weights w and sample scores s, a client's weighted mean is mean(w · s) / mean(w).
         `_local_scores` computes both means over the test data that resembles the client's own.
         """
-        local_score = self._local_scores(ids, scores * weights, which)
+        local_score = self._local_scores(ids, scores * weights, model_indices)
         # For the denominator, w is passed as the scores of a single model that every client uses.
-        local_score /= self._local_scores(ids, weights[None], np.zeros_like(which))
+        local_score /= self._local_scores(ids, weights[None], np.zeros_like(model_indices))
         return local_score
 
     def _natural_ids(self, ids: np.ndarray) -> np.ndarray | None:
@@ -215,13 +222,14 @@ class GlobalTestEvaluator:
 
         Return None if the dataset defines no clients.
         """
-        if (origins := self.dataset.train.clients) is None:
+        if (client_of_sample := self.dataset.train.clients) is None:
             return None
         # The partition lists each client's training samples. These all come from the same natural
         # client, so the first one identifies it.
-        client_samples = self.context.partition[ids]
+        indices_by_client = self.context.partition[ids]
         return np.array(
-            [origins[rows[0]] if len(rows) else -1 for rows in client_samples], np.int64
+            [client_of_sample[indices[0]] if len(indices) else -1 for indices in indices_by_client],
+            np.int64,
         )
 
 

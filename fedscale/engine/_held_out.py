@@ -35,14 +35,14 @@ class HeldOutEvaluator:
         self.context = context
         self.run = context.run
         self.dataset = context.problem.dataset
-        # `parts.held_out[client]` indexes a client's held-out samples in the training set.
-        self.parts = cast(ClientPartition, context.partition)
+        # `partition.held_out[client]` indexes a client's held-out samples in the training set.
+        self.partition = cast(ClientPartition, context.partition)
         self.test_labels = test_labels.numpy()
 
-    def report(self, ids: np.ndarray, model_of: Callable[[int], Models]) -> dict[str, Any]:
+    def report(self, ids: np.ndarray, model_at: Callable[[int], Models]) -> dict[str, Any]:
         """Return the metrics of clients `ids`, which are NaN for those without held-out samples.
 
-        `model_of` maps a position in `ids` to that client's model. It returns a stack of models
+        `model_at` maps a position in `ids` to that client's model. It returns a stack of models
         (`Models`) of size 1, so index 0 of each of its results belongs to that model.
 
         Returns:
@@ -51,66 +51,76 @@ class HeldOutEvaluator:
         """
         task = self.run.task
         metric = self.run.metric
-        sizes = self.parts.held_out.sizes[ids]
-        if not sizes.all():
-            self.context.warnings.add(unscored_warning(self.run.data, self.parts))
+        sample_counts = self.partition.held_out.sizes[ids]
+        if not sample_counts.all():
+            self.context.warnings.add(unscored_warning(self.run.data, self.partition))
 
-        score = np.full(len(ids), np.nan)
-        loss = np.full(len(ids), np.nan)
-        weight = sizes.astype(float)
+        scores = np.full(len(ids), np.nan)
+        losses = np.full(len(ids), np.nan)
+        client_weights = sample_counts.astype(float)
         # `task.measures` is a string such as "dice miou", whose first word names the score.
-        extra_names = task.measures.split()[1:]
+        further_names = task.measures.split()[1:]
         if metric:  # the user's custom metric, or None
-            extra_names.extend(metric.columns)
-        extra = {name: np.full(len(ids), np.nan) for name in extra_names}
+            further_names.extend(metric.columns)
+        further_metrics = {name: np.full(len(ids), np.nan) for name in further_names}
 
-        for position in np.flatnonzero(sizes).tolist():
-            inputs, labels = self._samples(int(ids[position]))
+        for position in np.flatnonzero(sample_counts).tolist():
+            inputs, labels = self.samples_of(int(ids[position]))
             # Only a custom metric needs the logits, which `Models.score` writes into this buffer.
             logits = torch.empty(1, len(labels), task.outputs(self.dataset)) if metric else None
             # `raw_scores` is (1, samples, …). It has the task's statistics of each sample, such as
             # the negative squared error in regression, or pixel counts in segmentation.
-            raw_scores, mean_loss = model_of(position).score(inputs, labels, logits)
+            raw_scores, mean_loss = model_at(position).score(inputs, labels, logits)
 
             # A sample counts once, or once per target token in next-token prediction.
             token_counts = task.targets_per_sample(labels)  # None for the other tasks
             sample_weights = np.ones(len(labels)) if token_counts is None else token_counts.numpy()
-            weight[position] = sample_weights.sum()
-            loss[position] = float(mean_loss[0])
+            client_weights[position] = sample_weights.sum()
+            losses[position] = float(mean_loss[0])
             # `final_scores` turns the statistics into one number per sample, whose weighted mean is
             # the client's score, such as R² or Dice.
             sample_scores = task.final_scores(raw_scores.numpy(), self.test_labels)[0]
-            if weight[position]:
-                score[position] = sample_scores @ sample_weights / weight[position]
+            if client_weights[position]:
+                scores[position] = sample_scores @ sample_weights / client_weights[position]
 
             if logits is not None:
                 for name, value in self._custom_metric(labels, logits[0]).items():
-                    extra[name][position] = value
+                    further_metrics[name][position] = value
             # Pooled measures, such as the mean IoU, are computed from all samples at once.
             for name, values in task.pooled_measures(raw_scores.numpy()).items():
-                extra[name][position] = values[0]
+                further_metrics[name][position] = values[0]
 
         # The remaining measures follow from the score or the loss, as RMSE and perplexity do.
-        notes = extra | task.extra_measures(score, loss, self.dataset)
+        notes = further_metrics | task.extra_measures(scores, losses, self.dataset)
         # An evaluation reports a general "score" and a "score_own" on the client's own test
         # samples. Here, both come from the held-out samples.
-        return {"score": score, "score_own": score, "loss": loss, "weight": weight, "notes": notes}
+        return {
+            "score": scores,
+            "score_own": scores,
+            "loss": losses,
+            "weight": client_weights,
+            "notes": notes,
+        }
 
-    def unseen_score(self, model_of: Callable[[int], Models]) -> float | None:
+    def unseen_score(self, model_of_client: Callable[[int], Models]) -> float | None:
         """Return the sample-weighted mean score of the unseen clients, which never train.
 
-        Here, `model_of` takes a client ID, whereas in `report` it takes a position.
+        `model_of_client` returns a client's model, given its ID.
         """
         ids = unseen_clients(self.run)  # `data.eval_clients` limits their number.
-        report = self.report(ids, lambda position: model_of(int(ids[position])))
+        report = self.report(ids, lambda position: model_of_client(int(ids[position])))
         return weighted_mean(report["score"], report["weight"])
 
-    def _samples(self, client: int) -> tuple[Tensor | OnDemand, Tensor]:
+    def has_samples(self, client: int) -> bool:
+        """Return whether a client has held out any sample."""
+        return bool(self.partition.held_out.sizes[client] > 0)
+
+    def samples_of(self, client: int) -> tuple[Tensor | OnDemand, Tensor]:
         """Return the preprocessed inputs and the targets of a client's held-out samples."""
         cache = self.context.held_out_samples
         train = self.dataset.train
         if client not in cache:
-            rows = self.parts.held_out[client]
+            rows = self.partition.held_out[client]
             labels = torch.as_tensor(self.run.task.targets(train.at(rows), self.dataset))
             cache[client] = self.context.inputs(train, rows), labels
         return cache[client]

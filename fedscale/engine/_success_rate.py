@@ -24,7 +24,7 @@ def add_success_rate(
     context: RunContext,
     ids: np.ndarray,
     models: Models,
-    which: np.ndarray,
+    model_indices: np.ndarray,
     test_rows: np.ndarray | None,
 ) -> None:
     """Add the success rate of the run's attack, if it has one, to the `report` of clients `ids`.
@@ -37,7 +37,7 @@ def add_success_rate(
         context: the run's configuration and data.
         ids: the evaluated clients.
         models: their distinct models, which several clients may share.
-        which: each client's index in `models`.
+        model_indices: each client's index in `models`.
         test_rows: the round's sample of the test set, or None for all of it. Under
             `data.local_test`, each client's held-out samples are used instead.
     """
@@ -46,18 +46,18 @@ def add_success_rate(
         return
     if context.run.data.client_splits.local_test:  # Each client has its own held-out samples.
         rates = np.empty(len(ids))
-        counts = np.empty(len(ids))
+        sample_counts = np.empty(len(ids))
         for position, client in enumerate(ids.tolist()):
             inputs, labels = _attacked_held_out_samples(context, client)
-            model_index = int(which[position])
+            model_index = int(model_indices[position])
             own_model = models.at(slice(model_index, model_index + 1))  # a group of one model
             rates[position] = _success_rates(own_model, inputs, labels)[0]
-            counts[position] = len(labels)
+            sample_counts[position] = len(labels)
         # The clients have different numbers of samples, so their mean rate must be weighted.
-        report.setdefault("note_weights", {})[ATTACK_SUCCESS_RATE] = counts
+        report.setdefault("note_weights", {})[ATTACK_SUCCESS_RATE] = sample_counts
     else:  # All clients share the test set, so each distinct model is evaluated only once.
         inputs, labels = _attacked_test_samples(context, test_rows)
-        rates = _success_rates(models, inputs, labels)[which]
+        rates = _success_rates(models, inputs, labels)[model_indices]
     report["notes"][ATTACK_SUCCESS_RATE] = rates
 
 
@@ -105,13 +105,13 @@ def _attacked_held_out_samples(
     return inputs, labels
 
 
-def _attacked_split(context: RunContext, clean: Any) -> tuple[Any, np.ndarray]:
-    """Return the attacked copy of the split `clean`, and a mask of the samples that it changes."""
+def _attacked_split(context: RunContext, clean_split: Any) -> tuple[Any, np.ndarray]:
+    """Return the attacked copy of `clean_split`, and a mask of the samples that it changes."""
     cache = _cache(context)
     # One cache entry suffices, because a run always evaluates on the same split.
     if "split" not in cache:
         assert context.run.attack is not None
-        cache["split"] = context.run.attack._targeted_samples(context.problem.dataset, clean)
+        cache["split"] = context.run.attack._targeted_samples(context.problem.dataset, clean_split)
     split, is_changed = cache["split"]
     return split, is_changed
 

@@ -115,16 +115,18 @@ class ModelReader:
         """
         store = self.store
         # A client is stateful if it has its own value of one of the arrays.
-        all_stateful = store.stateful_clients(self.names)
-        stateful = all_stateful[~is_faulty(self.context.run, all_stateful)]  # not Byzantine
+        stateful_ids = store.stateful_clients(self.names)
+        honest_stateful_ids = stateful_ids[~is_faulty(self.context.run, stateful_ids)]
         # The stateful clients are read lazily, in chunks that fit in memory.
-        chunks = self.context.chunks(stateful, store.row_bytes)
+        chunks = self.context.chunks(honest_stateful_ids, store.row_bytes)
         chunk_moments = (Moments.of(store.read(ids, self.names), len(ids)) for ids in chunks)
         # All other honest clients have the shared model, which counts once for each of them.
-        stateless_count = count_honest(self.context.run, store.clients) - len(stateful)
+        stateless_count = count_honest(self.context.run, store.clients) - len(honest_stateful_ids)
         if stateless_count:
-            shared = Moments.of({name: store.shared[name] for name in self.names}, stateless_count)
-            return reduce(Moments.combine, chunk_moments, shared)
+            shared_moments = Moments.of(
+                {name: store.shared[name] for name in self.names}, stateless_count
+            )
+            return reduce(Moments.combine, chunk_moments, shared_moments)
         return reduce(Moments.combine, chunk_moments)
 
     def distinct_models(self) -> tuple[Block, np.ndarray]:

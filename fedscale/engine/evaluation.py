@@ -14,6 +14,11 @@ The clients' models are evaluated in one of two ways:
 Both ways lead to `Evaluator.report`. It has `GlobalTestEvaluator` score the models on the global
 test set. With `data.local_test`, `HeldOutEvaluator` instead scores them on samples that each client
 has held out from its own training data.
+
+A report is a dict whose arrays have one value per client. Its main items for two clients look like
+this, where "notes" has the metrics other than the score and the loss:
+
+    {"score": [0.8, 0.7], "loss": [0.6, 0.9], "notes": {"f1": [0.75, 0.6]}}
 """
 
 from __future__ import annotations
@@ -125,7 +130,7 @@ class Evaluator:
         use_all = self.is_last or uses_all_samples
         self.tests = choose_test_samples(self.context, round, inputs, labels, use_all)
         self._global_test = GlobalTestEvaluator(self.context, self.tests, labels)
-        self.weights = self._global_test.weights  # of the test samples; None if all count equally
+        self.weights = self._global_test.sample_weights  # None if all samples count equally
 
     # The metrics of each client, which every worker computes for its own clients
 
@@ -176,13 +181,7 @@ class Evaluator:
     def _group_reports(
         self, ids: np.ndarray, block: Block, summary: Summary, all_equal: bool
     ) -> list[dict[str, Any]]:
-        """Return one report for a group of stacked models, or one for each client's module.
-
-        A report is a dict whose arrays have one value per client. Its main items for two clients
-        look like this, where "notes" has the metrics other than the score and the loss:
-
-            {"score": [0.8, 0.7], "loss": [0.6, 0.9], "notes": {"f1": [0.75, 0.6]}}
-        """
+        """Return one report for a group of stacked models, or one for each client's module."""
         if self.module_of:
             return [self._module_report(client, summary) for client in ids.tolist()]
         # `model_entries` selects the parameters and buffers, without the method's other state.
@@ -194,21 +193,20 @@ class Evaluator:
 
     def _stacked_report(self, ids: np.ndarray, models: Block) -> dict[str, Any]:
         """Return the test metrics of a group of clients, evaluating identical models only once."""
-        # An array with a single row is shared by all clients, so only the others can differ. If
-        # three clients have the models A, B and A, `distinct` is [0, 1], the rows to evaluate, and
-        # `which` is [0, 1, 0], each client's index among those rows.
-        private = {name: rows for name, rows in models.items() if len(rows) > 1}
-        if private:
-            distinct, which = find_distinct_models(private)
+        # An array with a single row is shared by all clients, so only the others can differ. For
+        # the models A, B and A, `distinct_rows` is [0, 1] and `model_indices` is [0, 1, 0].
+        private_arrays = {name: rows for name, rows in models.items() if len(rows) > 1}
+        if private_arrays:
+            distinct_rows, model_indices = find_distinct_models(private_arrays)
         else:
-            distinct = np.arange(1)
-            which = np.zeros(len(ids), int)
-        models = broadcast(models, len(ids))
-        distinct_models = {name: rows[distinct] for name, rows in models.items()}
+            distinct_rows = np.arange(1)
+            model_indices = np.zeros(len(ids), int)
+        client_models = broadcast(models, len(ids))
+        distinct_models = {name: rows[distinct_rows] for name, rows in client_models.items()}
         payload = blocks.views(distinct_models, self.context.device)
         stacked = StackedModels(self.context.learner, payload)
-        report = self.report(ids, stacked, which, payload=lambda: payload)
-        return report | {"prompts": blocks.prompt_counts(models)}
+        report = self.report(ids, stacked, model_indices, payload=lambda: payload)
+        return report | {"prompts": blocks.prompt_counts(client_models)}
 
     def report(
         self, ids: np.ndarray, models: Models, which: np.ndarray, payload: Callable[[], Payload]
@@ -237,13 +235,13 @@ class Evaluator:
         add_success_rate(report, self.context, ids, models, which, self.tests.rows)
         return report | {"columns": columns | self._latest_logs(ids)}
 
-    def _scores(self, ids: np.ndarray, models: Models, which: np.ndarray) -> dict[str, Any]:
+    def _scores(self, ids: np.ndarray, models: Models, model_indices: np.ndarray) -> dict[str, Any]:
         """Return the clients' scores and losses, on their held-out samples or on the test set."""
         if self.held_out:
             # `held_out.report` asks for the single model of the client at each position in `ids`.
-            model_slices = [slice(index, index + 1) for index in which.tolist()]
+            model_slices = [slice(index, index + 1) for index in model_indices.tolist()]
             return self.held_out.report(ids, lambda position: models.at(model_slices[position]))
-        return self._global_test.report(ids, models, which)
+        return self._global_test.report(ids, models, model_indices)
 
     def _latest_logs(self, ids: np.ndarray) -> dict[str, np.ndarray]:
         """Return what each of an algorithm's clients logged when it last trained, or NaN."""
@@ -264,7 +262,7 @@ class Evaluator:
         """Return the test metrics of the module that an algorithm chooses for one client."""
         assert self.algorithm is not None
         ids = np.array([client])
-        models = self.algorithm.models
+        converter = self.algorithm.models  # It converts between modules and arrays.
         model, activity = self._module_of_client(client)
         # `outcome.evaluated` collects each tensor's largest distance from its initial value in any
         # client's module. It is needed only for the final warnings and to check the modules of
@@ -274,7 +272,7 @@ class Evaluator:
 
         def payload() -> Payload:
             # `complete` converts the module to a block with one row. The text names it in errors.
-            block = models.complete(model.module, "the module from eval_model")
+            block = converter.complete(model.module, "the module from eval_model")
             return blocks.views(block, self.context.device)
 
         # There is a single model, so the client's index among the models is 0.
@@ -336,14 +334,14 @@ class Evaluator:
     ) -> dict[str, np.ndarray]:
         """Return the columns of an algorithm's `metrics` for the models in `block`."""
         assert self._metrics_hook is not None
-        models = self._metrics_hook.runner.models  # It converts arrays to the algorithm's modules.
+        converter = self._metrics_hook.runner.models  # It converts arrays to modules.
         stacked = broadcast(model_entries(block), len(ids))
 
         def model_of(position: int) -> torch.nn.Module:
             """Return a module with the weights of the client `ids[position]`."""
             rows = {name: values[position : position + 1] for name, values in stacked.items()}
             # `state_dict` converts the one-row arrays, and `copy` loads them into a new module.
-            return models.copy(models.state_dict(rows))
+            return converter.copy(converter.state_dict(rows))
 
         # If all clients have the same model and samples, one call of the hook may serve them all.
         is_shared = all_equal and not self.held_out
@@ -361,10 +359,7 @@ class Evaluator:
             """Return the inputs and labels on which a client is scored, or None if it has none."""
             if held_out is None:
                 return tests.inputs, tests.labels
-            # This partition lists the indices of each client's held-out samples.
-            held_out_partition = held_out.parts.held_out
-            has_samples = held_out_partition.sizes[client] > 0
-            return held_out._samples(client) if has_samples else None
+            return held_out.samples_of(client) if held_out.has_samples(client) else None
 
         return AlgorithmMetrics(
             runner=self.algorithm,
@@ -374,7 +369,9 @@ class Evaluator:
             batch_size=self._batch_size,
         )
 
-    # The metrics over all clients, which one worker computes from the summaries
+    # The metrics over all clients, which one worker computes from the summaries. `population`
+    # averages the models, `_mean_model_metrics` derives all results that need the average, and
+    # `shared_metrics` scores it. Models of different sizes take `_ragged_metrics` instead.
 
     def population(self, ids: np.ndarray, summaries: Sequence[Summary]) -> dict[str, Any]:
         """Combine the workers' partial evaluation results into metrics over all clients.
@@ -388,53 +385,55 @@ class Evaluator:
         # `consensus_metrics` returns statistics of the soft prompts, such as "prompt_norm", and the
         # "disagreement" of the arrays that it is given. Only a closed-form head sets "head_error".
         result: dict[str, Any] = metrics.consensus_metrics(compared) | {"head_error": None}
-        shared = {name: store.shared[name] for name in self.reader.names}
+        shared_model = {name: store.shared[name] for name in self.reader.names}
 
         if blocks.is_ragged(store.shared):  # `compared` has the whole models in this case.
-            return result | self._ragged_metrics(shared, all_equal)
+            return result | self._ragged_metrics(shared_model, all_equal)
 
         # In all other cases, `compared` has at most the prompts. The disagreement must describe the
         # whole models, so it is taken from their moments instead.
         if all_equal:
-            mean = shared
+            mean_model = shared_model
             result["disagreement"] = 0.0
         else:
-            moments = self._combined_moments(summaries, shared)
-            mean = moments.mean()
+            moments = self._combined_moments(summaries, shared_model)
+            mean_model = moments.mean()
             result["disagreement"] = moments.disagreement
-        return result | self._mean_model_metrics(mean, ids, summaries, all_equal)
+        return result | self._mean_model_metrics(mean_model, ids, summaries, all_equal)
 
-    def _ragged_metrics(self, shared: Block, all_equal: bool) -> dict[str, Any]:
+    def _ragged_metrics(self, shared_model: Block, all_equal: bool) -> dict[str, Any]:
         """Return `shared_metrics` for models of different sizes, which have no average."""
         # If all clients use the shared model and were scored only on their held-out samples, the
         # shared model is scored in place of an average.
         if all_equal and self.held_out:
-            model = self._stacked(shared | self.reader.eval_parameters(_first_client(), shared))
+            model = self._stacked(
+                shared_model | self.reader.eval_parameters(_first_client(), shared_model)
+            )
             return self.shared_metrics(model)
         return self._empty_scores()
 
-    def _combined_moments(self, summaries: Sequence[Summary], shared: Block) -> Moments:
+    def _combined_moments(self, summaries: Sequence[Summary], shared_model: Block) -> Moments:
         """Return the mean and variance of the models of all honest clients.
 
-        The clients of a worker that reports no moments all have the `shared` model.
+        The clients of a worker that reports no moments all have `shared_model`.
         """
         # `run.blocks()` has each worker's range of client IDs.
-        counts = (count_honest(self.run, clients) for clients in self.run.blocks())
-        parts = (
-            summary.moments or Moments.of(shared, count)
-            for summary, count in zip(summaries, counts, strict=True)
+        honest_counts = (count_honest(self.run, clients) for clients in self.run.blocks())
+        worker_moments = (
+            summary.moments or Moments.of(shared_model, count)
+            for summary, count in zip(summaries, honest_counts, strict=True)
             if count
         )
-        return reduce(Moments.combine, parts)
+        return reduce(Moments.combine, worker_moments)
 
     def _mean_model_metrics(
-        self, mean: Block, ids: np.ndarray, summaries: Sequence[Summary], all_equal: bool
+        self, mean_model: Block, ids: np.ndarray, summaries: Sequence[Summary], all_equal: bool
     ) -> dict[str, Any]:
-        """Return the scores of the averaged model `mean`, and the other results that need it."""
+        """Return the scores of the averaged model, and the other results that need it."""
         # 1. A closed-form head measures how far the clients' classifiers are from that of the
         # averaged model, and returns {"head_error": distance}. Other heads return {}.
         # `blocks.views` converts the arrays to tensors.
-        eval_overrides = self.reader.eval_parameters(_first_client(), mean)
+        eval_overrides = self.reader.eval_parameters(_first_client(), mean_model)
         classifiers = _gather(ids, (summary.deployed for summary in summaries))
         result: dict[str, Any] = {}
         result |= self.run.head.measure(blocks.views(classifiers), blocks.views(eval_overrides))
@@ -443,26 +442,38 @@ class Evaluator:
         # `Outcome.combine` keeps each tensor's largest distance on any worker.
         outcome = Outcome.combine(summary.outcome for summary in summaries)
         if self.algorithm and self.is_last:
-            result["warnings"] = self._untrained_warnings(outcome, mean | eval_overrides)
+            result["warnings"] = self._untrained_warnings(outcome, mean_model | eval_overrides)
 
-        # 3. Score the averaged model, in one of three ways.
+        # 3. Score the averaged model.
+        shared_score = summaries[0].shared_score if all_equal else None
+        return result | self._mean_model_scores(mean_model, eval_overrides, outcome, shared_score)
+
+    def _mean_model_scores(
+        self, mean_model: Block, eval_overrides: Block, outcome: Outcome, shared_score: float | None
+    ) -> dict[str, Any]:
+        """Return `shared_metrics` for the averaged model, whose arrays `eval_overrides` replace.
+
+        `shared_score` is the clients' score if they all have this same model, and otherwise None.
+        """
         if self.module_of:
-            # The algorithm chooses each client's module, and may never have trained `mean`. An
-            # untrained model is not scored.
-            model = self._stacked(mean | eval_overrides) if self._is_trained(mean) else None
-            return result | self._module_metrics(model, outcome.evaluated)
+            # The algorithm chooses each client's module, and may never have trained the averaged
+            # model. An untrained model is not scored.
+            is_trained = self._is_trained(mean_model)
+            model = self._stacked(mean_model | eval_overrides) if is_trained else None
+            return self._module_metrics(model, outcome.evaluated)
 
-        is_already_scored = all_equal and not self.held_out
-        if is_already_scored:
-            # Every client has this same model, and has been scored on the global test set.
-            return result | self._empty_scores() | {"averaged": summaries[0].shared_score}
+        is_scored_on_global_test = shared_score is not None and not self.held_out
+        if is_scored_on_global_test:
+            return self._empty_scores() | {"averaged": shared_score}
 
-        # In any other run, the model is scored now. With a personalized method and held-out
-        # samples, only the unseen clients use it. They have never trained, so a personal model such
-        # as Ditto's must not replace the averaged one.
-        if self.held_out and self.personal:
-            eval_overrides = self._reader_without_personal().eval_parameters(_first_client(), mean)
-        return result | self.shared_metrics(self._stacked(mean | eval_overrides))
+        # Unseen clients have never trained, so a personal model such as Ditto's must not replace
+        # the averaged one for them.
+        only_serves_unseen_clients = self.held_out and self.personal
+        if only_serves_unseen_clients:
+            reader = self._reader_without_personal()
+            impersonal_overrides = reader.eval_parameters(_first_client(), mean_model)
+            return self.shared_metrics(self._stacked(mean_model | impersonal_overrides))
+        return self.shared_metrics(self._stacked(mean_model | eval_overrides))
 
     def _untrained_warnings(self, outcome: Outcome, mean_model: Block) -> list[str]:
         """Return the warnings about training that an algorithm discarded or did not evaluate."""
@@ -498,19 +509,18 @@ class Evaluator:
         `trained_changes` says how far each tensor of the training clients' modules is from its
         initial value.
         """
-        # `shared_metrics` calls `unseen_model` to build the module of each unseen client. That
-        # function also checks the module, and adds the names of its untrained tensors to this list.
-        untrained: list[str] = []
+        # `shared_metrics` calls `unseen_model` for each unseen client, which fills this list.
+        untrained_names: list[str] = []
 
         def unseen_model(client: int) -> Models:
             chosen, activity = self._module_of_client(client)
             changes = self._changed_tensors(chosen, activity)
             # These tensors have their initial value here, but not in the training clients' modules.
-            untrained.extend(left_untrained(changes, trained_changes))
+            untrained_names.extend(left_untrained(changes, trained_changes))
             return chosen
 
         result = self.shared_metrics(model, unseen_model)
-        if untrained:
+        if untrained_names:
             result["unseen"] = None
         return result
 

@@ -3,6 +3,10 @@
 Training produces `StageReport`s, from which `step_row` builds a row of the `rounds` table.
 Evaluation produces one dictionary per worker. From these, `evaluation_columns` adds the test
 metrics to that row, and `client_rows` builds the rows of the `clients` table.
+
+A worker evaluates its clients in groups, and lists one dictionary per group under "chunks". Such a
+chunk has arrays with one value per client, such as "score" and "loss". It also has sections, which
+are dictionaries of further result columns. For example, the section "notes" has the other metrics.
 """
 
 from __future__ import annotations
@@ -112,12 +116,12 @@ def step_row(
         always_rho: whether to compute the mixing factor ρ even where that is costly.
         exchanges: the plan and the reports of each exchange. By default, the round has only one.
     """
-    loss = np.concatenate([losses for report in reports for losses in report.losses])
+    client_losses = np.concatenate([losses for report in reports for losses in report.losses])
     scalar_bytes = _scalar_bytes(exchanges or [(step, reports)])
-    sent = sum(report.bytes_sent for report in reports) + scalar_bytes
-    downloaded = sum(report.bytes_downloaded for report in reports)
+    sent_bytes = sum(report.bytes_sent for report in reports) + scalar_bytes
+    downloaded_bytes = sum(report.bytes_downloaded for report in reports)
     if not _has_server(step):  # In gossip, the neighbours download the scalars that clients send.
-        downloaded += scalar_bytes
+        downloaded_bytes += scalar_bytes
     effort = Effort.total(report.effort for report in reports)
     is_effort_unknown = np.isnan(effort.samples)
     return {
@@ -125,11 +129,11 @@ def step_row(
         "round": step.round,
         "phase": step.phase,
         "cycle": step.cycle,
-        "loss": float(np.nanmean(loss)) if np.isfinite(loss).any() else None,
+        "loss": float(np.nanmean(client_losses)) if np.isfinite(client_losses).any() else None,
         "rho": _mixing_factor(step, reports, always=always_rho),
-        "bytes_sent": round(sent),
+        "bytes_sent": round(sent_bytes),
         "bytes_prompts": round(sum(report.bytes_prompts for report in reports)),
-        "bytes_downloaded": round(downloaded),
+        "bytes_downloaded": round(downloaded_bytes),
         "gradient_steps": sum(report.gradient_steps for report in reports),
         "gradient_samples": None if is_effort_unknown else effort.samples,
         "trained_weights": None if is_effort_unknown else effort.weights,
@@ -155,20 +159,20 @@ def _mixing_factor(step: Step, reports: Sequence[StageReport], always: bool) -> 
     if _has_server(step):
         return 0.0  # A server gives all clients the same model.
     is_evaluated = step.measure  # The models are evaluated after this step.
-    clients = step.mixing.shape[0]
-    if always or is_evaluated or clients <= RHO_EVERY_ROUND:
+    num_clients = step.mixing.shape[0]
+    if always or is_evaluated or num_clients <= RHO_EVERY_ROUND:
         return mixing.mixing_factor(step.mixing.matrix)
     return None
 
 
 def _scalar_bytes(exchanges: Sequence[tuple[Step, Sequence[StageReport]]]) -> float:
     """Return the total size of the scalars that accompany the messages of a round."""
-    scalars = 0
+    num_scalars = 0
     for step, reports in exchanges:
         if per_message := extra_scalars(step, reports):
             num_messages = step.message_counts.values.sum()  # `values` has a count per sender.
-            scalars += per_message * num_messages
-    return _SCALAR_BYTES * float(scalars)
+            num_scalars += per_message * num_messages
+    return _SCALAR_BYTES * float(num_scalars)
 
 
 def extra_scalars(step: Step, reports: Sequence[StageReport]) -> int:
@@ -207,8 +211,7 @@ def evaluation_columns(
     """Summarize one round's test metrics, such as the mean accuracy, by result column name.
 
     Args:
-        reports: each worker's evaluation report. Its "chunks" are one dictionary for each group of
-            clients, whose arrays have one value per client.
+        reports: each worker's evaluation report.
         population: the metrics over all clients, such as the averaged model's score.
     """
     chunks = _chunks_of(reports)
@@ -225,16 +228,19 @@ def evaluation_columns(
     if uses_held_out_samples:
         weights = _concatenated(chunks, "weight")
         scores = np.sort(all_scores[weights > 0])  # A client without such samples has no score.
-        further_columns = _held_out_means(metric, all_scores, weights, chunks)
-        worst_tenth = scores[: math.ceil(len(scores) / 10)]
-        further_columns[f"{metric}_worst_tenth"] = float(worst_tenth.mean())
-        if "unseen" in population:  # This is the score of the clients that never train.
-            further_columns[f"{metric}_unseen"] = population["unseen"]
+        weighted_means = _held_out_means(metric, all_scores, weights, chunks)
+        further_columns = weighted_means | _generalization_columns(metric, scores, population)
     else:
         scores = all_scores
         further_columns = _shared_test_columns(metric, len(scores), own_scores, chunks, population)
 
-    copied = ("consensus_error", "disagreement", "prompt_norm", "prompt_spread", "head_error")
+    population_columns = (
+        "consensus_error",
+        "disagreement",
+        "prompt_norm",
+        "prompt_spread",
+        "head_error",
+    )
     common_columns: dict[str, Any] = {
         f"{metric}_mean": float(scores.mean()),
         f"{metric}_min": float(scores.min()),
@@ -242,7 +248,7 @@ def evaluation_columns(
         f"{metric}_std": float(scores.std()),
         f"{metric}_own_mean": None if np.isnan(own_scores).all() else float(np.nanmean(own_scores)),
         f"{metric}_averaged": population["averaged"],  # the score of the clients' averaged model
-        **{column: population[column] for column in copied},
+        **{column: population[column] for column in population_columns},
         "prompts_mean": float(prompt_counts.mean()),
         "evaluated_clients": len(own_scores),
         "measure_seconds": population["seconds"] + sum(report["seconds"] for report in reports),
@@ -289,6 +295,17 @@ def _held_out_means(
     }
 
 
+def _generalization_columns(
+    metric: str, sorted_scores: np.ndarray, population: dict[str, Any]
+) -> dict[str, float | None]:
+    """Return the mean scores of the worst tenth of the clients, and of any that never train."""
+    worst_tenth = sorted_scores[: math.ceil(len(sorted_scores) / 10)]
+    columns: dict[str, float | None] = {f"{metric}_worst_tenth": float(worst_tenth.mean())}
+    if "unseen" in population:
+        columns[f"{metric}_unseen"] = population["unseen"]
+    return columns
+
+
 def finetuning_columns(reports: Sequence[dict[str, Any]], row: dict[str, Any]) -> dict[str, Any]:
     """Return the columns on the training that an evaluation has done, such as local fine-tuning.
 
@@ -311,17 +328,18 @@ def _concatenated(chunks: Sequence[dict[str, Any]], key: str) -> np.ndarray:
     return np.concatenate([chunk[key] for chunk in chunks])
 
 
-def _client_columns(chunks: Sequence[dict[str, Any]], kind: str) -> dict[str, np.ndarray]:
+def _client_columns(chunks: Sequence[dict[str, Any]], section: str) -> dict[str, np.ndarray]:
     """Join the chunks' per-client values by column, with NaN where a chunk lacks the column.
 
-    `kind` is a key such as "notes", under which a chunk may have {column: one value per client}.
+    `section` is a key such as "notes", under which a chunk may have {column: one value per client}.
     """
-    names = dict.fromkeys(name for chunk in chunks for name in chunk.get(kind, ()))
+    names = dict.fromkeys(name for chunk in chunks for name in chunk.get(section, ()))
     missing = [np.full(len(chunk["score"]), np.nan) for chunk in chunks]
     columns = {}
     for name in names:
         values = [
-            chunk.get(kind, {}).get(name, nans) for chunk, nans in zip(chunks, missing, strict=True)
+            chunk.get(section, {}).get(name, nans)
+            for chunk, nans in zip(chunks, missing, strict=True)
         ]
         columns[name] = np.concatenate(values).astype(float)
     return columns
@@ -352,16 +370,21 @@ def client_rows(
         clients: the columns `client`, `domain` and `samples` of each evaluated client.
     """
     chunks = _chunks_of(reports)
-    # This maps each result column to its key in the chunks.
-    keys = {name: "score", f"{name}_own": "score_own", "loss": "loss", "prompts": "prompts"}
-    columns = {column: _concatenated(chunks, key) for column, key in keys.items()}
+    metric = name
+    key_by_column = {
+        metric: "score",
+        f"{metric}_own": "score_own",
+        "loss": "loss",
+        "prompts": "prompts",
+    }
+    columns = {column: _concatenated(chunks, key) for column, key in key_by_column.items()}
     # A chunk has three further dictionaries of columns. If their names collide, the last one wins.
-    for kind in (
+    for section in (
         "columns",  # descriptions of the clients, and what they logged when they last trained
         "notes",  # the metrics other than the main one
         "latest",  # the last values that an algorithm logged during this evaluation
     ):
-        columns |= _client_columns(chunks, kind)
+        columns |= _client_columns(chunks, section)
     return [
         {
             **dict.fromkeys(CLIENT_COLUMNS),
