@@ -126,9 +126,8 @@ def train_stale(
         worker: the worker that stores these clients.
         wave: the plan of the wave.
         cohort: the IDs of the clients to train.
-        numbers: the version numbers of the older global models that these clients need, such as
-            [3, 5].
-        versions: those older models in the same order, such as (model 3, model 5).
+        numbers: the versions of the older global models that these clients need.
+        versions: those models, in the same order.
 
     Returns:
         The uploads of each group of clients that trained together, and a report of losses, bytes
@@ -136,11 +135,13 @@ def train_stale(
     """
     state = worker.state  # It stores the clients' tensors; `shared` has the current global model.
     trainer = worker.trainer(wave.step)
-    model_by_version = {wave.version: state.shared} | dict(zip(numbers, versions, strict=True))
+    older_models = versions
+    older_model_by_version = dict(zip(numbers, older_models, strict=True))
+    model_by_version = {wave.version: state.shared} | older_model_by_version
     # All older models have the same tensor names. Without older models, no tensor needs replacing,
     # because `state.read` gives the current model.
-    names_to_replace = list(versions[0]) if versions else []
-    messages = []
+    names_to_replace = list(older_models[0]) if older_models else []
+    uploads = []
 
     def read(ids: np.ndarray) -> Block:
         """Return the clients' state, with the global model that each of them downloaded."""
@@ -162,12 +163,12 @@ def train_stale(
         for name, value in uploaded.items():
             message[name] = value - block[name] if _is_difference(wave, name) else value
         state.write(as_rows(private, ids))
-        messages.append(as_rows(message, ids))
+        uploads.append(as_rows(message, ids))
 
     # The trainer splits the clients into groups that fit in memory, given the bytes per client. For
     # each group, it calls `read`, trains the clients, and calls `send`.
     trainer.train(cohort, state.row_bytes, read, send)
-    return messages, trainer.report
+    return uploads, trainer.report
 
 
 def apply_updates(worker: ClientWorker, wave: ServerWave, *messages: list[Rows]) -> tuple[Any, ...]:
@@ -194,18 +195,20 @@ def apply_updates(worker: ClientWorker, wave: ServerWave, *messages: list[Rows])
     models_in_use = []
     for version, ids in enumerate(wave.buffers, start=wave.version):
         positions = np.searchsorted(cohort, ids)  # These clients' rows in `received` and `losses`
-        # `current` is the global model at `version`: the server's value of every uploaded tensor.
+        # The global model at `version` has the server's value of every uploaded tensor.
         # It includes the entry `SERVER`, in which an `Algorithm` stores its `server.state`.
-        current = {name: state.shared[name] for name in (*received, SERVER) if name in state.shared}
+        global_model = {
+            name: state.shared[name] for name in (*received, SERVER) if name in state.shared
+        }
         if version in wave.in_use:
-            models_in_use.append(current)
+            models_in_use.append(global_model)
         # The first context adds the round and clients to errors, and the second times the block.
         with error_context(f"round {wave.step.round}, aggregation", ids), report.merging():
-            models = _rebased_models(wave, received, positions, current, version)
+            rebased_models = _rebased_models(wave, received, positions, global_model, version)
             # `update_server` is the aggregation of a synchronous round, and takes an `Upload`. This
             # one holds the clients' losses, and their models with equal weights.
             upload = Upload(rows=[as_rows({blocks.LOSS: losses[positions]}, ids)])
-            upload.add(run, ids, models, weights=np.full(len(ids), 1 / len(ids)))
+            upload.add(run, ids, rebased_models, weights=np.full(len(ids), 1 / len(ids)))
             step = _step_of_server_update(wave, ids, run.data.clients)
             new_model, server_report = update_server(worker, step, upload)
         report.notes += server_report.notes  # These are the metrics that the server has logged.
@@ -227,8 +230,8 @@ def _rebased_models(
     measures the change from the server's value instead, and gives 2.0 + 0.2 · (1.5 − 2.0) = 1.9.
     """
     models = {}
-    for name, values in received.items():
-        rows = values[positions]  # This is a copy, which the lines below change in place.
+    for name, uploaded_rows in received.items():
+        rows = uploaded_rows[positions]  # This is a copy, which the lines below change in place.
         is_model_tensor = not name.startswith(UPLOADS)
         if is_model_tensor:
             if not _is_difference(wave, name):

@@ -54,7 +54,7 @@ class Exchange:
         """
         row = slice(place, place + 1)
 
-        def row_of(block: Entries) -> Block:
+        def own_row(block: Entries) -> Block:
             # `broadcast` repeats a shared row, so that every receiver has a row of its own.
             per_receiver = broadcast(block, len(self.receivers))
             return {name: rows[row] for name, rows in per_receiver.items()}
@@ -67,7 +67,7 @@ class Exchange:
         # would supply default values for clients without a row.
         rows_by_sender = as_rows(self.received, self.senders)
         received = assemble(shared={}, ids=kept_senders, sources=[rows_by_sender])
-        return Exchange(receiver, kept_senders, row_of(self.before), row_of(self.after), received)
+        return Exchange(receiver, kept_senders, own_row(self.before), own_row(self.after), received)
 
 
 def aggregates_alone(run: RunConfig) -> bool:
@@ -106,8 +106,8 @@ def mixes_by_row(step: Step) -> bool:
     if not sends_several_times:
         return False
     # With a server, `step.mixing` stores one vector of weights, `row`, instead of a matrix.
-    has_server = step.mixing.row is not None
-    if has_server:
+    all_get_same_average = step.mixing.row is not None
+    if all_get_same_average:
         return False
     # The matrix is in CSR format, so the differences of `indptr` count each receiver's senders.
     sender_counts = np.diff(step.mixing.matrix.indptr)

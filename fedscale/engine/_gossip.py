@@ -90,10 +90,11 @@ class GossipStages(Stages[None]):
         workers = self.workers
         step = self.step
         run = workers.run
-        # `run.serves` means that a component builds a final model from all clients' trained models,
-        # for example by distillation. It does so at the very end of the run. A round may exchange
-        # messages several times, and `_position.is_last` marks the last exchange of a round.
-        if run.serves and step.round == run.total_steps and step._position.is_last:
+        # A component may build a final model from all clients' trained models, for example by
+        # distillation. It does so after the last exchange of messages in the last round.
+        builds_final_model = run.serves
+        is_end_of_run = step.round == run.total_steps and step._position.is_last
+        if builds_final_model and is_end_of_run:
             # The strings name methods of `ClientWorker`. Every worker's `snapshot` returns its
             # trained models, which worker 0 combines.
             snapshots = workers.call_all("snapshot")
@@ -115,23 +116,23 @@ class GossipStages(Stages[None]):
     def _mix_groups(self, groups: tuple[range | None, ...]) -> None:
         """Start `send` and `mix` for one group of receivers on each worker.
 
-        `groups[index]` has the receivers of the worker `index`, or None if it has no group left.
+        `groups` has each worker's receivers, or None for a worker that has no group left.
         """
         workers = self.workers
         everyone = range(workers.run.data.clients)
         # A worker runs its calls in order. All `send` calls are queued before any `mix` call, so
         # that no worker has to wait for a message while its sender is busy mixing.
         mix_calls = []
-        for index, receivers in enumerate(groups):
+        for worker_index, receivers in enumerate(groups):
             if receivers is not None:
                 # A neighbourhood consists of the receivers and all clients that send to them.
                 senders = self.step.mixing.neighbourhood(everyone if workers.dense else receivers)
                 # `fetch` starts `send(worker, ids)` on each other worker that stores some of the
                 # senders, with the IDs of those senders. It returns the futures of these calls.
-                messages = workers.fetch(send, senders, recipient=index)
-                mix_calls.append((index, receivers, senders, messages))
-        for index, receivers, senders, messages in mix_calls:
-            self.reports.append(workers.pool.call(index, mix, receivers, senders, *messages))
+                messages = workers.fetch(send, senders, recipient=worker_index)
+                mix_calls.append((worker_index, receivers, senders, messages))
+        for worker_index, receivers, senders, messages in mix_calls:
+            self.reports.append(workers.pool.call(worker_index, mix, receivers, senders, *messages))
 
 
 def _avoids_copies(worker: ClientWorker, step: Step) -> bool:
@@ -275,14 +276,14 @@ def _own_models(worker: ClientWorker, ids: np.ndarray, copy: bool) -> tuple[Bloc
 
 
 def _senders_to_read(
-    worker: ClientWorker, senders: np.ndarray, others: tuple[Rows, ...], uses_views: bool
+    worker: ClientWorker, senders: np.ndarray, remote_messages: tuple[Rows, ...], uses_views: bool
 ) -> np.ndarray:
     """Return the IDs whose messages `mix` reads: `senders`, or all clients of the worker.
 
     Selecting some rows of the outbox copies them, whereas reading all rows gives a view. Reading
     too many messages does not change the result, because the extra ones have the mixing weight 0.
     """
-    all_senders_are_local = not others
+    all_senders_are_local = not remote_messages
     if uses_views and all_senders_are_local and _can_read_whole_outbox(worker, worker.step):
         return worker.context.ids
     return senders

@@ -43,7 +43,7 @@ def check_model(run: RunConfig, problem: Problem) -> Any:
         # `probe` creates the initial model and `worker.algorithm`. With `dense=False`, it
         # initializes a few clients instead of all of them.
         worker.probe(dense=False)
-        saved_weights = worker.context._start  # It is None unless the run has a warm start.
+        saved_weights = worker.context._starting_weights  # None unless this is a warm start
         if saved_weights:
             # This fails if the saved run's seed gave the model different frozen weights.
             saved_weights.check_frozen_weights()

@@ -112,7 +112,7 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
         borrowed = [workers.fetch("read", ids, recipient=index) for index, ids in enumerate(cohort)]
         is_empty_round = not len(self.step.cohort.ids)
         uploads = []
-        returned = []
+        borrowed_states = []
         for index, ids in enumerate(cohort):
             # In an empty round, the first worker provides an empty upload and a report.
             if len(ids) or (is_empty_round and index == 0):
@@ -126,39 +126,37 @@ class ServerStages(Stages[tuple[list[Future], list[Future]]]):
                     returns=3,
                 )
                 uploads.append(upload)
-                returned.append(state)
+                borrowed_states.append(state)
                 self.reports.append(report)
-        return uploads, returned
+        return uploads, borrowed_states
 
     def aggregate(self, updates: tuple[list[Future], list[Future]]) -> list[Future]:
         """Compute the new global model on the first worker."""
-        uploads, returned = updates
+        uploads, borrowed_states = updates
         model, report = self.workers.pool.call(0, update_server, self.step, *uploads, returns=2)
         self.reports.append(report)
         # The inherited `finish` passes this list to every worker, which stores the new model and
         # takes back the state of the clients that it has lent.
-        return [model, *returned]
+        return [model, *borrowed_states]
 
 
 def _needs_separate_clients(workers: Workers, step: Step) -> bool:
     """Return whether a round must treat clients separately, so that one aggregate is not enough."""
     run = workers.run
-    cohort_size = len(step.cohort.ids)
-    # `dense` is set if a custom component needs all of a worker's clients at once.
-    if workers.dense:
-        return True
+    needs_all_clients_at_once = workers.dense  # A custom component requires this.
     # `mixing.row` is the vector of aggregation weights that all clients share, if there is one.
-    if step.mixing.row is None:
+    weights_differ_by_client = step.mixing.row is None
+    # In any order but "adapt", each client adds its own update after the models are averaged.
+    adds_own_update = step.order != "adapt"
+    if needs_all_clients_at_once or weights_differ_by_client or adds_own_update:
         return True
-    # The order "adapt" averages the trained models. In the other order, each client averages the
-    # models from before training and then adds its own update.
-    if step.order != "adapt":
+
+    builds_final_model_from_all = step.round == run.total_steps and run.serves
+    if builds_final_model_from_all:
         return True
-    # With `serves`, the server trains a final model from every client's model after the last round.
-    if step.round == run.total_steps and run.serves:
-        return True
-    # With `describe`, the round collects feature statistics, also from the unsampled clients.
-    return bool(step.describe and cohort_size < run.data.clients)
+    # A round that collects feature statistics needs those of the unsampled clients too.
+    collects_statistics = step.describe
+    return bool(collects_statistics and len(step.cohort.ids) < run.data.clients)
 
 
 def _has_aggregate(run: RunConfig, step: Step) -> bool:
@@ -267,7 +265,7 @@ def train_cohort(
     state.share(inbox.server if inbox else {})
     trainer = worker.trainer(step, inbox)
     upload = Upload(device=worker.context.update_device)
-    returned: list[Rows] = []
+    borrowed_states: list[Rows] = []
     # A borrowed client's ID is below or above the range that this worker stores, `state.clients`.
     num_clients = weights.size
     ids_below = range(state.clients.start)
@@ -279,7 +277,7 @@ def train_cohort(
         # `borrowed`. Where a client has no private value, it gets the one in `state.shared`.
         return assemble(state.shared, ids, [state.rows(ids), *borrowed])
 
-    def send(ids: np.ndarray, block: Block, result: LocalResult) -> None:
+    def upload_and_store(ids: np.ndarray, block: Block, result: LocalResult) -> None:
         """Add the trained clients' messages to the upload, and save the rest of their state.
 
         `block` is the state that `read` returned, and `result.changed` has the tensors that
@@ -300,14 +298,13 @@ def train_cohort(
             state.write(private)  # The store ignores the rows of borrowed clients.
             # Those rows are collected instead, to be returned to the workers that store them.
             for id_range in (ids_below, ids_above):
-                # This is `records.state.select`, which keeps the rows with IDs in the range.
-                if rows := select(private, id_range):
-                    returned.append(rows)
+                if rows := select(private, id_range):  # the rows with IDs in that range
+                    borrowed_states.append(rows)
 
     # The trainer divides the cohort into groups that fit in memory, given the size of one client's
-    # state (`row_bytes`). For each group, it calls `read`, trains the clients and calls `send`.
-    trainer.train(cohort, state.row_bytes, read, send)
-    return upload, returned, trainer.report
+    # state. For each group, it calls `read`, trains, and calls `upload_and_store`.
+    trainer.train(cohort, state.row_bytes, read, upload_and_store)
+    return upload, borrowed_states, trainer.report
 
 
 def update_server(worker: ClientWorker, step: Step, *uploads: Upload) -> tuple[Block, StageReport]:

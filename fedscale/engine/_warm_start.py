@@ -100,9 +100,9 @@ class StartingWeights:
             return
         saved_run = run.model_copy(update={"seed": self.saved.seed})
         # `learner` builds the model for each seed, and `fixed` returns its frozen tensors.
-        before = run.backbone.learner(saved_run, self.problem, "float32", "cpu").fixed()
-        now = run.backbone.learner(run, self.problem, "float32", "cpu").fixed()
-        is_equal = all(value.equal(before[name]) for name, value in now.items())
+        saved_frozen = run.backbone.learner(saved_run, self.problem, "float32", "cpu").fixed()
+        own_frozen = run.backbone.learner(run, self.problem, "float32", "cpu").fixed()
+        is_equal = all(value.equal(saved_frozen[name]) for name, value in own_frozen.items())
         # With `freeze_a`, LoRA's random matrix A is frozen too, and always depends on the seed.
         if not is_equal or (run.lora and run.lora.freeze_a):
             raise self._refusal(
@@ -112,33 +112,33 @@ class StartingWeights:
 
     def _setting_conflicts(self) -> Iterator[str]:
         """Yield a message for each model setting in which the two runs differ."""
-        before = self.saved.settings
-        now = self.run.flat()  # this run's settings by dotted key
+        saved_settings = self.saved.settings
+        own_settings = self.run.flat()
         # A custom model or a file of weights may have been renamed or moved, so only built-in ones
         # are compared by name.
         keys = []
         if not self.run.backbone.origin:  # The model is built in.
             keys.append("backbone.name")
-        if not now.get("backbone.sha256"):  # The weights do not come from a file.
+        if not own_settings.get("backbone.sha256"):  # The weights do not come from a file.
             keys.append("backbone.weights")
         for key in (*keys, *_MODEL_KEYS):
             # A missing setting equals an empty, zero or false one.
-            if (before.get(key) or None) != (now.get(key) or None):
+            if (saved_settings.get(key) or None) != (own_settings.get(key) or None):
                 yield (
-                    f"the saved run has {key}={before.get(key, 'none')}, but this run has "
-                    f"{now.get(key, 'none')}; use the saved run's model settings"
+                    f"the saved run has {key}={saved_settings.get(key, 'none')}, but this run has "
+                    f"{own_settings.get(key, 'none')}; use the saved run's model settings"
                 )
 
     def _shape_conflicts(self, shapes: Mapping[str, tuple[int, ...]]) -> Iterator[str]:
         """Yield a message for each way in which the saved tensors do not have the `shapes`."""
-        saved = {name: rows.shape[1:] for name, rows in self.saved.models.items()}
+        saved_shapes = {name: rows.shape[1:] for name, rows in self.saved.models.items()}
         # If clients' tensors differ in size, they are padded, and `ROWS` entries hold the sizes.
-        if any(name.startswith(ROWS) for name in saved):
+        if any(name.startswith(ROWS) for name in saved_shapes):
             yield "the saved models vary in size; choose a run of another method"
-        for name in {**shapes, **saved}:
-            if saved.get(name) != shapes.get(name):
+        for name in {**shapes, **saved_shapes}:
+            if saved_shapes.get(name) != shapes.get(name):
                 yield (
-                    f"{name} is {saved.get(name, 'missing')} in the saved model, but "
+                    f"{name} is {saved_shapes.get(name, 'missing')} in the saved model, but "
                     f"{shapes.get(name, 'missing')} in this run's; use the saved run's model "
                     "settings, and data with the same inputs and classes"
                 )
@@ -198,11 +198,11 @@ class StartingWeights:
 
         The setting is written with the saved run's value, as in "data.clients=10".
         """
-        before = self.saved.settings
-        now = self.run.flat()
+        saved_settings = self.saved.settings
+        own_settings = self.run.flat()
         for key in keys:
-            if before.get(key) != now.get(key):
-                return f"{key}={before.get(key, 'none')}"
+            if saved_settings.get(key) != own_settings.get(key):
+                return f"{key}={saved_settings.get(key, 'none')}"
         return ""
 
     def _differs_in(self, keys: list[str]) -> bool:

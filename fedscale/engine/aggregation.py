@@ -66,28 +66,27 @@ def aggregate(
         with one row per receiver. Logged values are added to `report`.
     """
     run = context.run
-    count = len(exchange.receivers)
+    num_receivers = len(exchange.receivers)
     # In gossip, this function runs once per group of receivers. Values that describe the whole
     # round are reported only by the group with client 0, which also stands for a server.
     if exchange.receivers[0] == 0:
         _report_round_columns(context, step, report)
 
-    # Usually, one call serves all receivers. `aggregates_alone` is true if some hook instead takes
-    # the updates of one receiver at a time, as an `Algorithm`'s `aggregate` and some attacks do.
-    if count == 1 or not aggregates_alone(run):
-        return _aggregate_together(context, step, exchange, report, wrapper)
-
-    # `only_averages` is true if no component other than an `Algorithm` acts on the aggregation. One
-    # call then still suffices, because `wrapper` has its own loop over the receivers.
-    if only_averages(context):
+    # Usually, one call serves all receivers. Some hooks take the updates of one receiver at a time
+    # instead, such as an `Algorithm`'s `aggregate` and those of some attacks. If the `Algorithm` is
+    # the only component that does more than average, its `wrapper` loops over the receivers itself.
+    needs_call_per_receiver = (
+        num_receivers != 1 and aggregates_alone(run) and not only_averages(context)
+    )
+    if not needs_call_per_receiver:
         return _aggregate_together(context, step, exchange, report, wrapper)
 
     # In the remaining runs, each receiver gets an exchange of its own with its neighbours'
     # messages. If a component must see all clients at once (`context.dense`), that exchange has the
     # messages of all senders.
     results = []
-    for row in range(count):
-        single = exchange.single(step, row, all_senders=context.dense)
+    for position in range(num_receivers):
+        single = exchange.single(step, position, all_senders=context.dense)
         results.append(_aggregate_together(context, step, single, report, wrapper))
     return _stack_results(results, exchange.after)
 
@@ -133,28 +132,30 @@ def _aggregation_device(context: RunContext, exchange: Exchange) -> str:
     # in its `receive` hook, the server optimizer (`run.server`) and the transforms.
     rule = run.merge if overrides_hook(run.merge, "merge") else None
     local_update = run.local if run.local and overrides_hook(run.local, "receive") else None
-    acting = [part for part in (rule, local_update, run.server, *transforms(run)) if part]
+    acting_components = [
+        part for part in (rule, local_update, run.server, *transforms(run)) if part
+    ]
     # A server's exchange has a dict `means` with the tensors that the workers have averaged in
     # advance. In gossip, that attribute is None.
     on_server = exchange.means is not None
     # On a server, any acting component justifies a GPU. In gossip, only an aggregation rule does.
-    may_use_gpu = rule or (on_server and acting)
+    may_use_gpu = rule or (on_server and acting_components)
     if not may_use_gpu:
         return "cpu"
-    size = sum(value.nbytes for value in (exchange.means or exchange.received).values())
-    # `device_for` chooses the GPU if all of these components support it and `size` bytes fit.
-    return context.device_for([*acting, run.algorithm], size)
+    input_bytes = sum(value.nbytes for value in (exchange.means or exchange.received).values())
+    # `device_for` chooses the GPU if all of these components support it and the inputs fit.
+    return context.device_for([*acting_components, run.algorithm], input_bytes)
 
 
 def _neighbourhood_of(context: RunContext, step: Step, exchange: Exchange, device: str) -> Near:
     """Return an exchange as the `neighbourhood` argument of hooks, with its tensors on `device`."""
-    count = len(exchange.receivers)
+    num_receivers = len(exchange.receivers)
     senders = exchange.senders
     # `blocks.tensors` copies arrays to tensors, whereas `blocks.views` may share their memory.
     # Custom hooks may write in place, so they get copies. If all receivers share an array, it has a
-    # single row, which both functions repeat `count` times.
+    # single row, which both functions repeat for every receiver.
     to_tensors = blocks.tensors if has_custom_hooks(context) else blocks.views
-    before = to_tensors(exchange.before, device, count)
+    before = to_tensors(exchange.before, device, num_receivers)
 
     # An array that training has not replaced is the same object in `exchange.before` and
     # `exchange.after`. It is already on the device as a tensor of `before`, so that tensor is used.
@@ -162,7 +163,7 @@ def _neighbourhood_of(context: RunContext, step: Step, exchange: Exchange, devic
         name: before[name] if value is exchange.before.get(name) else value
         for name, value in exchange.after.items()
     }
-    after = to_tensors(partly_converted, device, count)
+    after = to_tensors(partly_converted, device, num_receivers)
     # `view` returns a `Clients` object with the receivers' IDs and data. It stores `after` in its
     # attribute `payload`, so `neighbourhood.payload` is always the state after training.
     clients = context.view(np.asarray(exchange.receivers), after, step)
@@ -211,8 +212,8 @@ def _aggregate_together(
     # replace `neighbourhood.received`, and returns new state for the receivers.
     for transform in reversed(transforms(context.run)):
         transform_state |= transform._before_merge(neighbourhood, hooks)
-    merged = wrapper(neighbourhood, means, _combine) if wrapper else _combine(neighbourhood, means)
-    merged = merged | transform_state
+    models = wrapper(neighbourhood, means, _combine) if wrapper else _combine(neighbourhood, means)
+    merged = models | transform_state
     report.notes.append(neighbourhood.notes)  # the values that the hooks have logged
     # `asked` names the extra numbers that the hooks have read from the senders, such as their loss.
     # Each counts as traffic.
@@ -240,21 +241,21 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
     merged = Payload()
     if overrides_hook(run.merge, "merge"):
         merged = call_hook(run.merge, "merge", neighbourhood)
-    handled_by_rule = set(merged)
+    names_set_by_rule = set(merged)
 
     # 2. The remaining tensors are averaged, unless the workers have already done so.
     merged |= means
     # With a server, the mixing matrix is a single row that lists the senders' IDs and weights. In
     # gossip, `row` is None. A server that has sampled no client keeps its model.
-    server_row = step.mixing.row
-    has_no_senders = server_row is not None and not len(server_row.ids)
-    for name, values in neighbourhood.received.items():
+    server_weights = step.mixing.row
+    has_no_senders = server_weights is not None and not len(server_weights.ids)
+    for name, sender_rows in neighbourhood.received.items():
         if name in merged:
             continue
         if has_no_senders:
             merged[name] = neighbourhood.before[name]
         else:
-            merged[name] = weighted_mean(name, step, neighbourhood.weights, values)
+            merged[name] = weighted_mean(name, step, neighbourhood.weights, sender_rows)
 
     # 3. The transforms act on the aggregate. For example, privacy adds the server's noise.
     for transform in reversed(transforms(run)):
@@ -267,7 +268,7 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
         # A buffer normally keeps the client's local value, unless the aggregation rule has computed
         # it. A robust rule such as the median only replaces the mean, and is treated like the mean.
         is_robust = "robust aggregation" in run.merge.offers
-        _add_local_updates(neighbourhood, merged, set() if is_robust else handled_by_rule)
+        _add_local_updates(neighbourhood, merged, set() if is_robust else names_set_by_rule)
 
     # 5. The local update rule (`run.local`) and the server optimizer (`run.server`) may change the
     # aggregate.
@@ -281,17 +282,17 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
     return merged
 
 
-def _add_local_updates(neighbourhood: Near, merged: Payload, set_by_rule: set[str]) -> None:
+def _add_local_updates(neighbourhood: Near, merged: Payload, names_set_by_rule: set[str]) -> None:
     """Add each receiver's own update to `merged`, the mix of the models from before training.
 
-    The buffers named in `set_by_rule` keep the values that the aggregation rule has given them.
+    The buffers in `names_set_by_rule` keep the values that the aggregation rule has given them.
     """
     for name in neighbourhood.received:
         if not name.startswith(BUFFERS):
             # `payload` is the receivers' state after training.
             update = neighbourhood.payload[name] - neighbourhood.before[name]
             merged[name] = merged[name] + update
-        elif neighbourhood.step.train and name not in set_by_rule:
+        elif neighbourhood.step.train and name not in names_set_by_rule:
             # A buffer, such as BatchNorm's running variance, keeps its local value, because the
             # mean plus the local change could be negative.
             merged[name] = neighbourhood.payload[name]

@@ -106,11 +106,8 @@ class RunContext:
         _ = self.cached_data  # Preprocess now, so that it does not count as training time.
 
     @cached_property
-    def _start(self) -> StartingWeights | None:
-        """The saved weights that replace the initial model in a warm start; otherwise None.
-
-        The module `initialization` reads this property when it creates the clients' models.
-        """
+    def _starting_weights(self) -> StartingWeights | None:
+        """The saved weights that replace the initial model in a warm start; otherwise None."""
         return StartingWeights(self.run, self.problem) if self.run.warm_start else None
 
     @property
@@ -149,8 +146,8 @@ class RunContext:
     @cached_property
     def update_device(self) -> str:
         """The device on which the clients' updates pass through the transforms and are summed."""
-        size = sum(value.nbytes for value in self.initial_model.values())
-        return self.device_for(transforms(self.run), size)
+        model_bytes = sum(value.nbytes for value in self.initial_model.values())
+        return self.device_for(transforms(self.run), model_bytes)
 
     @cached_property
     def _num_weights(self) -> int:
@@ -224,14 +221,15 @@ class RunContext:
         # The IDs from `data.clients` on belong to unseen clients, which never train and are only
         # evaluated. The IDs are sorted, so the last one tells whether the group has such a client.
         # The labels of such a group are not attacked.
-        if not len(ids) or ids[-1] >= self.run.data.clients:
+        has_unseen_client = len(ids) > 0 and ids[-1] >= self.run.data.clients
+        if not len(ids) or has_unseen_client:
             return labels
         for transform in self._active_transforms:
-            owners = np.repeat(ids, group_partition.sizes)  # the client ID of each sample
+            client_of_sample = np.repeat(ids, group_partition.sizes)
             num_classes = self.problem.dataset.num_classes
             # An attack such as label flipping changes the attackers' `labels` in place. It uses the
             # module `hooks` to add its own name to any error from custom code.
-            transform._change_labels(self.run, labels, owners, num_classes, hooks)
+            transform._change_labels(self.run, labels, client_of_sample, num_classes, hooks)
         return labels
 
     def _load(self, ids: np.ndarray, group_partition: Partition, preprocess: bool) -> CohortData:
@@ -246,12 +244,12 @@ class RunContext:
         """
         indices = group_partition.indices
         # If no client has data, one unused sample gives the inputs their shape.
-        samples = indices if len(indices) else np.zeros(1, dtype=np.int64)
+        indices_to_load = indices if len(indices) else np.zeros(1, dtype=np.int64)
         train = self.problem.dataset.train
         if preprocess:
-            inputs = self.inputs(train, samples)
+            inputs = self.inputs(train, indices_to_load)
         else:
-            inputs = OnDemand(train, samples, self.learner.inputs)
+            inputs = OnDemand(train, indices_to_load, self.learner.inputs)
         return CohortData(
             inputs=inputs,
             labels=self._labels(ids, group_partition).to(self.device),
@@ -294,9 +292,9 @@ class RunContext:
         The IDs must be sorted, and `payload` holds the clients' parameters and state. Unless
         `uses_data` is set, samples that are not cached are preprocessed only on access.
         """
-        first = int(ids[0])
-        last = int(ids[-1])
-        span = range(first, last + 1)
+        first_id = int(ids[0])
+        last_id = int(ids[-1])
+        span = range(first_id, last_id + 1)
         is_consecutive = len(span) == len(ids)
 
         # 1. Select the group's entries of the partition. Indexing it with `ids` copies the sample
@@ -305,19 +303,22 @@ class RunContext:
         # custom hook could modify the shared indices.
         has_several_exchanges = step._position.is_split
         is_sliced = has_several_exchanges and is_consecutive and not self._has_custom_hooks
-        selection = slice(first, last + 1) if is_sliced else ids
-        group_partition = self._partition_with(last)[selection]
+        selection = slice(first_id, last_id + 1) if is_sliced else ids
+        group_partition = self._partition_with(last_id)[selection]
 
         # 2. Take the group's samples from the cache if it has them, and load them otherwise. The
         # first read of `cached_data` fills the cache, which is expensive. The property is therefore
         # read only if the samples are needed, or if its value is already stored in the instance.
-        is_computed = "cached_data" in vars(self)
-        cached = self.cached_data if uses_data or is_computed else None
-        if cached is not None and first in self.clients and last in self.clients:
+        is_cache_filled = "cached_data" in vars(self)
+        cached = self.cached_data if uses_data or is_cache_filled else None
+        are_own_clients = first_id in self.clients and last_id in self.clients
+        if cached is not None and are_own_clients:
             # The cache numbers this worker's clients from 0. If the worker has the clients 10 to
             # 19, for example, `cached.rows[2]` has the positions of the samples of client 12.
             start = self.clients.start
-            cache_selection = slice(first - start, last + 1 - start) if is_sliced else ids - start
+            cache_selection = (
+                slice(first_id - start, last_id + 1 - start) if is_sliced else ids - start
+            )
             # `cached.rows` is already a `Partition`, so `of` only narrows its declared type.
             positions = Partition.of(cached.rows)[cache_selection]
             data = CohortData(cached.inputs, cached.labels, positions)

@@ -117,8 +117,8 @@ class StepExecutor(Workers):
         # some of the rounds, and may change the training data while it does.
         active = active_transforms(self.run, round)
         if self.run.attack and active != self._active_transforms:
-            for answer in self.call_all("_enter_round", round):
-                self.pool.get(answer)
+            for future in self.call_all("_enter_round", round):
+                self.pool.get(future)
         self._active_transforms = active
 
     def _discard_live_nodes(self) -> None:
@@ -184,7 +184,7 @@ class StepExecutor(Workers):
         return GossipStages(self, step, reports)
 
     @cached_property
-    def _batches(self) -> int:
+    def _batches_per_round(self) -> int:
         """The number of mini-batches per round if clients mix after each one; otherwise 0."""
         # `samples` has each client's number of training samples, and `regime` is the protocol.
         largest_client_size = int(self.samples.max(initial=0))
@@ -193,7 +193,7 @@ class StepExecutor(Workers):
     @property
     def _mixes_every_batch(self) -> bool:
         """Whether clients mix their models after every mini-batch, instead of once per round."""
-        return self._batches > 0
+        return self._batches_per_round > 0
 
     def _exchanges(self, step: Step) -> Iterable[Step]:
         """Return the plan of each exchange, given the plan `step` of the whole round."""
@@ -218,7 +218,7 @@ class StepExecutor(Workers):
         stands for the whole round.
         """
         mixes_every_batch = self._mixes_every_batch
-        repetitions = self._batches if mixes_every_batch else 1
+        repetitions = self._batches_per_round if mixes_every_batch else 1
         num_exchanges = repetitions * declared_exchanges
         for index in range(num_exchanges):
             is_last = index == num_exchanges - 1
@@ -242,28 +242,30 @@ class StepExecutor(Workers):
     def _reports(self, pending: PendingStep) -> list[tuple[Step, list[rows.StageReport]]]:
         """Wait for a submitted round, and return each exchange with its reports."""
         # Waiting in the order of submission raises the first error, not one that follows from it.
-        for answer in pending.client_stats:
-            self.pool.get(answer)
-        results = [self.pool.get(answer) for answer in pending.reports]
+        for future in pending.client_stats:
+            self.pool.get(future)
+        results = [self.pool.get(future) for future in pending.reports]
         # Calls that have nothing to report return None.
         return [
-            (step, [report for report in results[part] if report])
-            for step, part in pending.exchanges
+            (step, [report for report in results[own_reports] if report])
+            for step, own_reports in pending.exchanges
         ]
 
     def _row(
-        self, pending: PendingStep, exchanges: list[tuple[Step, list[rows.StageReport]]]
+        self, pending: PendingStep, reports_by_exchange: list[tuple[Step, list[rows.StageReport]]]
     ) -> dict[str, Any]:
         """Return a round's training metrics and diagnostics, given each exchange's reports."""
         client_stats = None
         if pending.client_stats:
             client_stats = self.collect_client_stats(pending.client_stats)
-        reports = [report for _, exchange_reports in exchanges for report in exchange_reports]
-        last_step, _ = exchanges[-1]
+        reports = [
+            report for _, exchange_reports in reports_by_exchange for report in exchange_reports
+        ]
+        last_step, _ = reports_by_exchange[-1]
         # The column "rho" holds the mixing factor ρ of the round's mixing matrix. With many clients
         # it is costly and skipped in most rounds, but the diagnostics always need it.
         row = rows.step_row(
-            last_step, reports, always_rho=self.observer is not None, exchanges=exchanges
+            last_step, reports, always_rho=self.observer is not None, exchanges=reports_by_exchange
         )
         for report in reports:
             self.effort.add(report.effort)
@@ -283,9 +285,9 @@ class StepExecutor(Workers):
         The communication protocol's `collect_client_stats` method defines the measurements. Pass
         `submitted` to wait for worker calls that were already started.
         """
-        answers = submitted or self.call_all("collect_client_stats")
+        futures = submitted or self.call_all("collect_client_stats")
         # Each worker returns a list with one dict of arrays for each chunk of its clients.
-        chunks = [chunk for answer in answers for chunk in self.pool.get(answer)]
+        chunks = [chunk for future in futures for chunk in self.pool.get(future)]
         return {key: np.concatenate([chunk[key] for chunk in chunks]) for key in chunks[0]}
 
     def _validate(self, round: int, ids: np.ndarray) -> float:
@@ -295,12 +297,12 @@ class StepExecutor(Workers):
         the monitored metric, or NaN if that mean is undefined.
         """
         # `by_owner` splits the client IDs `ids` into one array per worker.
-        answers = [
+        futures = [
             self.pool.call(index, "_validate", round, owned)
             for index, owned in enumerate(self.by_owner(ids))
         ]
         # Each worker returns an array (2, clients) with its clients' values and their weights.
-        values, weights = np.concatenate([self.pool.get(answer) for answer in answers], axis=1)
+        values, weights = np.concatenate([self.pool.get(future) for future in futures], axis=1)
         mean = rows.weighted_mean(values, weights)
         return np.nan if mean is None else mean
 
@@ -313,5 +315,5 @@ class StepExecutor(Workers):
             for index, owned in enumerate(self.by_owner(ids))
         ]
         reports, summaries = zip(*results, strict=True)
-        population = self.pool.call(0, "summarize", round, ids, *summaries)
-        return [self.pool.get(report) for report in reports], self.pool.get(population)
+        overall_metrics = self.pool.call(0, "summarize", round, ids, *summaries)
+        return [self.pool.get(report) for report in reports], self.pool.get(overall_metrics)

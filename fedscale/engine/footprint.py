@@ -78,21 +78,29 @@ class PayloadSizes:
         The total includes the optimizer state and feature statistics that are created later.
         """
         # `initial` maps names to one client's arrays, and `sent` names those that the client sends.
-        sizes = {name: value.nbytes for name, value in initial.items()}
-        statistics = statistics_bytes(learner) if run.head.from_statistics else 0
+        bytes_by_name = {name: value.nbytes for name, value in initial.items()}
+        head_statistics_bytes = statistics_bytes(learner) if run.head.from_statistics else 0
         # A client stores its optimizer state between rounds with `optimizer.carry`, and in
         # protocols such as SSD-FL, whose cycles consist of several rounds.
         stores_optimizer_state = run.trains and (run.optimizer.carry or run.regime.cycles)
-        moments = 0
+        optimizer_bytes = 0
         if stores_optimizer_state:
             parameters = blocks.trained(initial)  # This leaves out buffers and algorithm state.
-            moments = 2 * sum(sizes[name] for name in parameters)  # Adam has two moments for each.
+            parameter_bytes = sum(bytes_by_name[name] for name in parameters)
+            optimizer_bytes = 2 * parameter_bytes  # Adam has two moments for each parameter.
         # The server optimizer's state is among the initial arrays, but no client keeps it.
-        server_state = sum(size for name, size in sizes.items() if name.startswith(SERVER_STATE))
-        total = sum(sizes.values()) + statistics + moments
-        message = sum(sizes[name] for name in sent) + statistics
+        server_state_bytes = sum(
+            size for name, size in bytes_by_name.items() if name.startswith(SERVER_STATE)
+        )
+        total_bytes = sum(bytes_by_name.values()) + head_statistics_bytes + optimizer_bytes
+        message_bytes = sum(bytes_by_name[name] for name in sent) + head_statistics_bytes
         shapes = {name: value.shape[1:] for name, value in initial.items()}
-        return cls(shapes, total, sent=message, private=total - message - server_state)
+        return cls(
+            shapes,
+            total_bytes,
+            sent=message_bytes,
+            private=total_bytes - message_bytes - server_state_bytes,
+        )
 
 
 @dataclass(frozen=True)
@@ -183,16 +191,16 @@ class _ClientCost:
     """The bytes that grow with the number of clients, and the advice that reduces them.
 
     Attributes:
-        per_worker: the main memory of every worker.
-        gathered: the additional main memory of the one worker that collects the clients' models,
-            for example to aggregate them.
-        disk: the temporary files of all workers together.
+        per_worker_bytes: the main memory of every worker.
+        gathered_bytes: the additional main memory of the one worker that collects the clients'
+            models, for example to aggregate them.
+        disk_bytes: the temporary files of all workers together.
     """
 
-    per_worker: int
-    gathered: int
+    per_worker_bytes: int
+    gathered_bytes: int
     advice: str
-    disk: int = 0
+    disk_bytes: int = 0
 
 
 def footprint(
@@ -205,100 +213,107 @@ def footprint(
     """
     client_ranges = run.blocks()  # one range of client IDs per worker
     num_workers = len(client_ranges)
-    owned = math.ceil(run.data.clients / num_workers)  # clients per worker
-    chunk = min(scheduling.chunk_size(sizes.total), owned)  # clients that train at a time
+    clients_per_worker = math.ceil(run.data.clients / num_workers)
+    clients_per_chunk = min(scheduling.chunk_size(sizes.total), clients_per_worker)
     if dense:
-        client_cost = _dense_cost(run, sizes, owned)
+        client_cost = _dense_cost(run, sizes, clients_per_worker)
     elif _reads_only_sampled_clients(run, dense):
-        chunk = min(chunk, cohort_size(run))  # The cohort is the clients that a round samples.
-        client_cost = _server_cost(run, sizes, owned, num_workers)
+        clients_per_chunk = min(clients_per_chunk, cohort_size(run))  # A round samples a cohort.
+        client_cost = _server_cost(run, sizes, clients_per_worker, num_workers)
     else:  # Every client has its own model, as in gossip.
-        client_cost = _gossip_cost(run, sizes, owned, chunk)
+        client_cost = _gossip_cost(run, sizes, clients_per_worker, clients_per_chunk)
 
     # Every worker holds its process, the models that it is training, and its clients' state. One
     # worker also holds the gathered models.
-    model_bytes = (CHUNK_COPIES * chunk + _SHARED_COPIES) * sizes.total + weights
-    ordinary_worker = PROCESS_BYTES + model_bytes + client_cost.per_worker
+    model_bytes = (CHUNK_COPIES * clients_per_chunk + _SHARED_COPIES) * sizes.total + weights
+    ordinary_worker_bytes = PROCESS_BYTES + model_bytes + client_cost.per_worker_bytes
     return MemoryEstimate(
-        worker_bytes=ordinary_worker + client_cost.gathered,
-        total_bytes=ordinary_worker * num_workers + client_cost.gathered + data,
-        disk_bytes=client_cost.disk,
+        worker_bytes=ordinary_worker_bytes + client_cost.gathered_bytes,
+        total_bytes=ordinary_worker_bytes * num_workers + client_cost.gathered_bytes + data,
+        disk_bytes=client_cost.disk_bytes,
         advice=_best_advice(client_cost, model_bytes, data, num_workers),
     )
 
 
-def _best_advice(client_cost: _ClientCost, model_bytes: int, data: int, num_workers: int) -> str:
+def _best_advice(
+    client_cost: _ClientCost, model_bytes: int, data_bytes: int, num_workers: int
+) -> str:
     """Return the advice that addresses the largest use of memory, summed over all workers."""
     for_models = model_bytes * num_workers
-    for_clients = client_cost.per_worker * num_workers + client_cost.gathered
+    for_clients = client_cost.per_worker_bytes * num_workers + client_cost.gathered_bytes
     for_extra_processes = PROCESS_BYTES * (num_workers - 1)
-    largest = max(for_models, for_clients, data, for_extra_processes)
+    largest = max(for_models, for_clients, data_bytes, for_extra_processes)
     if for_models == largest:
         return "choose a smaller model, or set backbone.train=lora or head"
     if for_clients == largest:
         return client_cost.advice
-    if data == largest:
+    if data_bytes == largest:
         return "lower data.train_size"
     return "lower workers"
 
 
-def _dense_cost(run: RunConfig, sizes: PayloadSizes, owned: int) -> _ClientCost:
-    """Return the cost of training all of a worker's `owned` clients at once."""
-    state_bytes = (CHUNK_COPIES + _STORED_COPIES) * owned * sizes.total
+def _dense_cost(run: RunConfig, sizes: PayloadSizes, clients_per_worker: int) -> _ClientCost:
+    """Return the cost of training all of a worker's clients at once."""
+    state_bytes = (CHUNK_COPIES + _STORED_COPIES) * clients_per_worker * sizes.total
     # Every client of the run may send to this worker. The worker then holds the sender's message,
     # and a mixing weight for each owned client. A weight is kept in both float64 and float32.
-    sender_bytes = sizes.sent + (8 + 4) * owned
+    sender_bytes = sizes.sent + (8 + 4) * clients_per_worker
     return _ClientCost(
-        per_worker=state_bytes + run.data.clients * sender_bytes,
-        gathered=_snapshot_bytes(run, sizes),
+        per_worker_bytes=state_bytes + run.data.clients * sender_bytes,
+        gathered_bytes=_snapshot_bytes(run, sizes),
         advice="lower data.clients, or make the custom component cohort_aware",
     )
 
 
-def _server_cost(run: RunConfig, sizes: PayloadSizes, owned: int, workers: int) -> _ClientCost:
+def _server_cost(
+    run: RunConfig, sizes: PayloadSizes, clients_per_worker: int, num_workers: int
+) -> _ClientCost:
     """Return the cost of clients that share one model, and keep only their private state."""
-    cohort = cohort_size(run)
-    ever_sampled = min(run.data.clients, cohort * run.rounds)
+    clients_per_round = cohort_size(run)
+    ever_sampled = min(run.data.clients, clients_per_round * run.rounds)
     private_bytes = ever_sampled * sizes.private  # Only these clients ever get a private state.
     # An asynchronous server keeps the older global models from which clients are still training,
     # and a checkpoint copies them. For a synchronous server, their number is 0.
-    stale_models = run.regime._models_in_flight(run)
-    gathered_models = _gathered_models(run, cohort, stale_models)
+    num_stale_models = run.regime._models_in_flight(run)
+    gathered_models = _gathered_models(run, clients_per_round, num_stale_models)
     # A worker keeps at most `MEMORY_BUDGET` bytes of private state in memory. It cannot know which
     # of its clients will be sampled, so it uses temporary files unless all of them would fit.
-    uses_disk = owned * sizes.private > state.MEMORY_BUDGET
+    uses_disk = clients_per_worker * sizes.private > state.MEMORY_BUDGET
     return _ClientCost(
-        per_worker=min(private_bytes // workers, state.MEMORY_BUDGET),
-        gathered=gathered_models * sizes.sent,
-        advice="lower regime.concurrency" if stale_models else "lower regime.clients_per_round",
-        disk=private_bytes if uses_disk else 0,
+        per_worker_bytes=min(private_bytes // num_workers, state.MEMORY_BUDGET),
+        gathered_bytes=gathered_models * sizes.sent,
+        advice="lower regime.concurrency" if num_stale_models else "lower regime.clients_per_round",
+        disk_bytes=private_bytes if uses_disk else 0,
     )
 
 
-def _gathered_models(run: RunConfig, cohort: int, stale_models: int) -> int:
-    """Return how many models the server holds at once while it aggregates `cohort` updates."""
+def _gathered_models(run: RunConfig, num_updates: int, num_stale_models: int) -> int:
+    """Return how many models the server holds at once while it aggregates the updates."""
     copies = 3  # This allows for each gathered model and two temporary copies of it.
-    if stale_models:  # The server is asynchronous.
-        return copies * (cohort + stale_models)
+    if num_stale_models:  # The server is asynchronous.
+        return copies * (num_updates + num_stale_models)
     # A hook may read the individual updates, as an algorithm's own `aggregate` does.
     hook_reads_updates = aggregates_alone(run)
     # `run.merge` is the aggregation rule, and `offers` is a set of texts that name its properties.
     if hook_reads_updates or "robust aggregation" in run.merge.offers:
-        return 2 * copies * cohort  # Such hooks and rules also flatten or copy the updates.
+        return 2 * copies * num_updates  # Such hooks and rules also flatten or copy the updates.
     if overrides_hook(run.merge, "merge"):  # Any rule but the mean needs all updates at once.
-        return copies * cohort
+        return copies * num_updates
     return 0  # The mean needs only a running sum.
 
 
-def _gossip_cost(run: RunConfig, sizes: PayloadSizes, owned: int, chunk: int) -> _ClientCost:
-    """Return the cost of clients with their own models, of which `chunk` aggregate together."""
-    population = run.data.clients
-    degree = math.ceil(run.graph._mean_degree(population)) if run.graph else 0
+def _gossip_cost(
+    run: RunConfig, sizes: PayloadSizes, clients_per_worker: int, clients_per_chunk: int
+) -> _ClientCost:
+    """Return the cost of clients with their own models, which aggregate in chunks."""
+    num_clients = run.data.clients
+    degree = math.ceil(run.graph._mean_degree(num_clients)) if run.graph else 0
     # Each client of a chunk needs its own message and those of its neighbours.
-    senders = min(population, chunk * (1 + max(degree, MIN_DEGREE)))
+    num_senders = min(num_clients, clients_per_chunk * (1 + max(degree, MIN_DEGREE)))
+    stored_bytes = _STORED_COPIES * clients_per_worker * sizes.total
     return _ClientCost(
-        per_worker=_STORED_COPIES * owned * sizes.total + senders * sizes.sent,
-        gathered=_snapshot_bytes(run, sizes),
+        per_worker_bytes=stored_bytes + num_senders * sizes.sent,
+        gathered_bytes=_snapshot_bytes(run, sizes),
         advice="lower data.clients, or spread more workers over more machines",
     )
 

@@ -79,20 +79,20 @@ class InitialState:
         """Call the hooks on the clients `ids`, and note which may give each client other values."""
         # `view` builds the argument of the hooks. Its `payload` collects the tensors they create.
         clients = context.view(ids, Payload())
-        individual: list[Part] = []
-        private: list[str] = []
+        individual_components: list[Part] = []
+        private_names: list[str] = []
         can_share = _allows_sharing(context)
         for part in _initializing_parts(context):
             entries = _shared_entries(part, clients) if can_share else None
             if entries is None:  # The component's tensors may differ by client.
                 entries = _call_initial(part, clients)
-                individual.append(part)
-                private.extend(entries)
+                individual_components.append(part)
+                private_names.extend(entries)
                 # Later hooks can copy these tensors, so their results cannot be shared either.
                 can_share = False
             clients.payload |= _with_saved_weights(context, part, ids, entries)
         shared = {name: value[:1].copy() for name, value in blocks.arrays(clients.payload).items()}
-        return cls(shared, individual, private)
+        return cls(shared, individual_components, private_names)
 
     def fill(self, context: RunContext, store: ClientStore) -> None:
         """Write the initial parameters and state of the worker's clients into an empty store."""
@@ -119,9 +119,7 @@ class InitialState:
 
 def _allows_sharing(context: RunContext) -> bool:
     """Return whether the run may store one copy of an initial tensor for all clients."""
-    # In a warm start, the run begins from saved weights. `context._start` holds these, and is None
-    # in any other run.
-    warm_start = context._start
+    warm_start = context._starting_weights  # None unless the run begins from saved weights
     if context.dense:
         return False
     each_client_has_saved_weights = warm_start and warm_start.is_per_client
@@ -140,7 +138,7 @@ def _with_saved_weights(
     context: RunContext, part: Part, ids: np.ndarray, entries: Payload
 ) -> Payload:
     """Replace the backbone's initial tensors in a warm start, before other components copy them."""
-    warm_start = context._start
+    warm_start = context._starting_weights
     if warm_start is None or part.slot != "backbone":
         return entries
     shapes = {name: tuple(rows.shape[1:]) for name, rows in entries.items() if is_model_entry(name)}

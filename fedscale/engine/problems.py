@@ -33,7 +33,7 @@ class _CachedPartition(NamedTuple):
     """A partition, the settings that produced it, and its (clients, classes) label counts."""
 
     settings: tuple[Any, ...]
-    parts: partitioning.Partition
+    partition: partitioning.Partition
     label_counts: np.ndarray
 
 
@@ -127,28 +127,28 @@ def shifted_problem(
 
 def describe_dataset(run: RunConfig, problem: Problem) -> dict[str, Any]:
     """Return the dataset metadata that is needed to rebuild a model without the data."""
-    data = problem.dataset
+    dataset = problem.dataset
     # A dataset may combine several source datasets. For each of them, `classes` has the number of
     # classes, and `images` has an array of samples, which may also be features or tokens.
     description: dict[str, Any] = {
-        "classes": list(data.classes),
-        "names": list(data.class_names),
-        "kinds": [[str(array.dtype), list(array.shape[1:])] for array in data.train.images],
+        "classes": list(dataset.classes),
+        "names": list(dataset.class_names),
+        "kinds": [[str(array.dtype), list(array.shape[1:])] for array in dataset.train.images],
     }
-    if data.vocabulary:  # This is the vocabulary size of tokenized text.
-        description["vocabulary"] = data.vocabulary
-    if data.train.targets is not None:  # The task is, for example, regression.
+    if dataset.vocabulary:  # This is the vocabulary size of tokenized text.
+        description["vocabulary"] = dataset.vocabulary
+    if dataset.train.targets is not None:  # The task is, for example, regression.
         # The unit has the statistics that scale the targets, such as their mean and deviation.
-        description["unit"] = run.task.unit(data)
-        description["targets"] = list(data.train.targets.shape[1:])
-    if data._mean_image is not None:  # With `data.scale=center`, models subtract this image.
-        description["mean_image"] = data._mean_image.tolist()
+        description["unit"] = run.task.unit(dataset)
+        description["targets"] = list(dataset.train.targets.shape[1:])
+    if dataset._mean_image is not None:  # With `data.scale=center`, models subtract this image.
+        description["mean_image"] = dataset._mean_image.tolist()
     description["grey"] = problem.grey
-    description["black_white"] = list(data.black_white)  # the raw pixel values of black and white
-    description["preprocessing"] = data.preprocessing  # how custom raw samples were encoded
+    description["black_white"] = list(dataset.black_white)  # raw pixel values of black and white
+    description["preprocessing"] = dataset.preprocessing  # how custom raw samples were encoded
     description["side"] = run.data.read_options.side  # the size to which images were resized
-    if data.train.scale is not None:  # It has the means and deviations that standardize features.
-        description["scale"] = data.train.scale.written()
+    if dataset.train.scale is not None:  # the means and deviations that standardize features
+        description["scale"] = dataset.train.scale.written()
     return description
 
 
@@ -157,8 +157,8 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
     data = run.data
     backbone = run.backbone
     # The data and the weights are identified by their hash if they have one, and otherwise by name.
-    weights = getattr(backbone, "sha256", "") or getattr(backbone, "weights", "")
-    public = (data.client_splits.public_dataset, data.public_sha256)
+    weights_key = getattr(backbone, "sha256", "") or getattr(backbone, "weights", "")
+    public_data_key = (data.client_splits.public_dataset, data.public_sha256)
     # A shift is part of the key only if it also changes the test samples, as a rotation does. Label
     # noise changes only training samples, after they are loaded, so it is always left out.
     test_shift: object = 0  # 0 stands for no such shift.
@@ -168,7 +168,7 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
         data.sha256 or data.name,
         data.read_options,
         data.scale,
-        public,
+        public_data_key,
         test_shift,
         data.train_size,
         data.test_size,
@@ -176,7 +176,7 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
         data.client_splits.test_client,  # the clients of the dataset that never train
         backbone.display_name,
         run.code("backbone"),  # This identifies a custom component's source code.
-        weights,
+        weights_key,
         run.warm_start.sha256 if run.warm_start else "",
         *backbone.reading_key(run),  # the settings of its conversion of the data, as by a tokenizer
     )
@@ -202,10 +202,10 @@ def evaluated_clients(run: RunConfig) -> np.ndarray:
     They are a fixed random sample of the honest clients, which are those that no attack controls.
     """
     size = run.data.eval_clients or EVALUATED_CLIENTS
-    honest = np.flatnonzero(~is_faulty(run, np.arange(run.data.clients)))
-    if size >= len(honest):
-        return honest
-    return np.sort(run.stream("evaluation_clients").choice(honest, size, replace=False))
+    honest_ids = np.flatnonzero(~is_faulty(run, np.arange(run.data.clients)))
+    if size >= len(honest_ids):
+        return honest_ids
+    return np.sort(run.stream("evaluation_clients").choice(honest_ids, size, replace=False))
 
 
 def unseen_clients(run: RunConfig) -> np.ndarray:
@@ -239,8 +239,8 @@ def partition_data(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Parti
         label_counts = partitioning.count_labels(shifted.labels, partition, dataset.num_classes)
         cached = _CachedPartition(settings, partition, label_counts)
         _partitions[id(train)] = cached
-    client_stats = {"samples": cached.parts.sizes.copy(), "labels": cached.label_counts.copy()}
-    return cached.parts, client_stats
+    client_stats = {"samples": cached.partition.sizes.copy(), "labels": cached.label_counts.copy()}
+    return cached.partition, client_stats
 
 
 def check_partition(run: RunConfig, dataset: Dataset) -> None:

@@ -70,8 +70,8 @@ class TimedExecutor(StepExecutor):
         if clock_state:
             self.clock.restore(clock_state)
         for key, value in saved_arrays.items():
-            number, _, name = key.partition(".")  # "3.head.bias" is "head.bias" of version 3.
-            self.versions.setdefault(int(number), {})[name] = value
+            version, _, name = key.partition(".")  # "3.head.bias" is "head.bias" of version 3.
+            self.versions.setdefault(int(version), {})[name] = value
 
     def _check_protocol(self) -> None:
         """Reject an asynchronous server if a custom component needs all clients at once."""
@@ -100,22 +100,22 @@ class TimedExecutor(StepExecutor):
         """
         text = json.dumps(self.clock.state() | {"initial": vars(self.initial)})
         arrays = {"clock": np.frombuffer(text.encode(), np.uint8)}
-        for number, version in self.versions.items():
+        for version, stored in self.versions.items():
             # A model from a checkpoint is a dict, and a newer one may be a Ray reference.
-            model = version if isinstance(version, dict) else self.pool.get(version)
-            arrays |= {f"{number}.{name}": value for name, value in model.items()}
+            model = stored if isinstance(stored, dict) else self.pool.get(stored)
+            arrays |= {f"{version}.{name}": value for name, value in model.items()}
         return arrays
 
     def _row(
-        self, pending: PendingStep, exchanges: list[tuple[Step, list[rows.StageReport]]]
+        self, pending: PendingStep, reports_by_exchange: list[tuple[Step, list[rows.StageReport]]]
     ) -> dict[str, Any]:
         """Return a finished round's row of the results table, with the simulated time added.
 
         An exchange is one cycle of training, sending and aggregating, and a round may have several.
-        `exchanges` has the plan (`Step`) of each one, and the workers' reports on it.
+        `reports_by_exchange` has the plan (`Step`) of each one, and the workers' reports on it.
         """
-        row = super()._row(pending, exchanges)  # the training metrics, by column name
-        for step, reports in exchanges:
+        row = super()._row(pending, reports_by_exchange)  # the training metrics, by column name
+        for step, reports in reports_by_exchange:
             ids, workload = self._measured_workload(step, reports)
             # `finish` advances the clock and returns the timing columns, such as "sim_seconds".
             row |= self.clock.finish(step, ids, workload)
@@ -131,9 +131,9 @@ class TimedExecutor(StepExecutor):
         groups = [group for report in reports for group in report.work]
         work = np.hstack([np.empty((4, 0)), *groups])  # `hstack` needs at least one array.
         by_client_id = work[0].argsort(kind="stable")
-        ids, training_loops, uploaded, downloaded = work[:, by_client_id]
+        ids, training_loops, uploaded_bytes, downloaded_bytes = work[:, by_client_id]
         # A message may also carry a few numbers, such as the client's loss.
-        uploaded += rows._SCALAR_BYTES * rows.extra_scalars(step, reports)
+        uploaded_bytes += rows._SCALAR_BYTES * rows.extra_scalars(step, reports)
         # A client whose messages differ by receiver reports each as (sender, receiver, bytes).
         links = [link for report in reports for link in report.links]
         # Extra work after the exchange is (client ID, bytes sent, bytes received, operations).
@@ -141,8 +141,8 @@ class TimedExecutor(StepExecutor):
         workload = replace(
             self.initial,
             passes=training_loops,
-            message_bytes=uploaded,
-            model_bytes=downloaded,
+            message_bytes=uploaded_bytes,
+            model_bytes=downloaded_bytes,
             links=np.array(links, float) if links else None,
             delays=np.array(delays, float) if delays else None,
         )
@@ -181,10 +181,10 @@ def measure_workload(worker: ClientWorker, rehearse: bool) -> Workload:
     # The trainer reads the clients' stored models, and this `store` discards the trained ones.
     trainer.train(ids, worker.state.row_bytes, read=worker.state.read, store=lambda *_: None)
     # The report has the same four rows as in `_measured_workload`, with one column per client.
-    _, training_loops, uploaded, downloaded = np.hstack(trainer.report.work)
+    _, training_loops, uploaded_bytes, downloaded_bytes = np.hstack(trainer.report.work)
     return replace(
         workload,
         passes=float(np.mean(training_loops)),
-        message_bytes=float(np.mean(uploaded)),
-        model_bytes=float(np.mean(downloaded)),
+        message_bytes=float(np.mean(uploaded_bytes)),
+        model_bytes=float(np.mean(downloaded_bytes)),
     )

@@ -66,14 +66,14 @@ def steps(
         NotConnectedError: no connected graph could be sampled for a round.
     """
     protocol = run.regime.as_setting  # For example, "regime.name=gossip".
-    total = run.total_steps
+    last_round = run.total_steps
     # A closed-form classifier head, such as ridge regression, needs the clients' feature statistics
     # before the first evaluation. A run that resumes has already been evaluated, so it has them.
     lacks_statistics = run.head.from_statistics and start <= 1
     # The protocol receives this dict once, and sees new measurements because it changes in place.
     current_stats = dict(client_stats)
     planned_steps: Iterator[Step] = iter(())
-    for round in range(start, total + 1):
+    for round in range(start, last_round + 1):
         if look is not None:
             current_stats.update(look())
         with protocol_error_context(run, f"round {round}"):
@@ -99,15 +99,7 @@ def steps(
         assert step is not None
         step = step.replace(weights=step.mixing, active=step.cohort)  # Keep only the sparse forms.
 
-        # `measure` says whether to evaluate after the step. None leaves that to `eval_every`.
-        if step.measure is None:
-            due = round % run.eval_every == 0 or round == total
-            step = step.replace(measure=due)
-        elif round == total and not step.measure:
-            raise ClientFailedError(
-                f"round {round}, {protocol}: the last step must have measure=True so that the "
-                "final model is evaluated; set it on the last Step that steps() yields"
-            )
+        step = _with_evaluation_decided(run, step, round, last_round)
 
         if step.describe:  # The clients compute their feature statistics in this step.
             lacks_statistics = False
@@ -122,7 +114,25 @@ def steps(
         yield step if run.trains else step.replace(train=False)
 
 
-def _find_step_error(step: object, round: int, clients: int, columns: tuple[str, ...]) -> str:
+def _with_evaluation_decided(run: RunConfig, step: Step, round: int, last_round: int) -> Step:
+    """Return the plan with `measure`, which says whether to evaluate, set to True or False.
+
+    A protocol that sets it to None leaves the decision to `eval_every`.
+    """
+    is_last_round = round == last_round
+    if step.measure is None:
+        return step.replace(measure=round % run.eval_every == 0 or is_last_round)
+    if is_last_round and not step.measure:
+        raise ClientFailedError(
+            f"round {round}, {run.regime.as_setting}: the last step must have measure=True so that "
+            "the final model is evaluated; set it on the last Step that steps() yields"
+        )
+    return step
+
+
+def _find_step_error(
+    step: object, round: int, num_clients: int, declared_columns: tuple[str, ...]
+) -> str:
     """Explain why a protocol's `Step` (its plan for a round) is invalid; return "" if valid."""
     if step is None:
         return "nothing, although total() announced more rounds"
@@ -131,20 +141,20 @@ def _find_step_error(step: object, round: int, clients: int, columns: tuple[str,
     if step.round != round:
         return f"round {step.round} instead of round {round}"
     # A step's `notes` are values for the result columns that the protocol has declared.
-    if undeclared := sorted(set(step.notes) - set(columns)):
-        return f"the note {undeclared[0]!r}, which is not among the columns {columns}"
+    if undeclared := sorted(set(step.notes) - set(declared_columns)):
+        return f"the note {undeclared[0]!r}, which is not among the columns {declared_columns}"
 
     # Reading `step.weights` or `step.active` would convert a sparse value to a dense array, so they
     # are read through `vars`. The weights are a mixing matrix or, for a server, a single row.
     shape = np.shape(vars(step)["weights"])
-    if shape not in ((clients, clients), (clients,)):
-        return f"weights of shape {shape}, not ({clients}, {clients})"
+    if shape not in ((num_clients, num_clients), (num_clients,)):
+        return f"weights of shape {shape}, not ({num_clients}, {num_clients})"
     active = vars(step)["active"]
     is_sparse = hasattr(active, "toarray")
     if not is_sparse:
         active = np.asarray(active)
-    if active.shape != (clients,) or active.dtype != bool:
-        return f"an active mask of {active.dtype} {active.shape}, not bool ({clients},)"
+    if active.shape != (num_clients,) or active.dtype != bool:
+        return f"an active mask of {active.dtype} {active.shape}, not bool ({num_clients},)"
     return _find_weight_error(step)
 
 

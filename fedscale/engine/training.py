@@ -6,9 +6,14 @@ ordinary PyTorch, trains them with its own code. In both cases, their updates th
 run's transforms (privacy, compression and attacks), and their traffic is counted.
 
 `LocalTrainer.train` divides the clients into groups. It reads each group's parameters and state as
-a `Block`, a dict of arrays that have either one row per client or a single row that all share.
-`LocalTrainer.run` then obtains the group's `LocalResult`, from `_train` or from the algorithm, and
-`send_updates` transforms it and counts its cost.
+a `Block`, a dict of arrays that have either one row per client or a single row that all share. Each
+group then takes one of two paths, both of which end in `LocalTrainer.run`:
+
+    trained by     loop over the groups     training
+    `local`        `train`                  `run` calls `_train`
+    `Algorithm`    `_train_algorithm`       the algorithm trains first, and `run` gets the result
+
+`run` checks the group's `LocalResult`, and has `send_updates` transform it and count its cost.
 """
 
 from __future__ import annotations
@@ -35,6 +40,7 @@ from fedscale.engine.rows import StageReport
 from fedscale.local.clients import Clients
 from fedscale.machine import is_out_of_memory
 from fedscale.part import overrides_hook
+from fedscale.payload import Payload
 from fedscale.records.state import Block
 from fedscale.steps.mixing import SparseVector
 from fedscale.steps.step import Step
@@ -117,7 +123,7 @@ class LocalTrainer:
     def _train_algorithm(
         self,
         train_with_algorithm: Update,
-        clients: np.ndarray,
+        remaining_ids: np.ndarray,
         row_bytes: int,
         read: Callable[[np.ndarray], Block],
         store: Callable[[np.ndarray, Block, LocalResult], None],
@@ -130,19 +136,19 @@ class LocalTrainer:
             clients_that_fit = memory_budget // max(1, row_bytes, self.private_bytes)
             group_size = max(1, min(clients_that_fit, MAX_ALGORITHM_CLIENTS))
 
-        while len(clients):
+        while len(remaining_ids):
             started = time.perf_counter()
-            ids = clients[:group_size]
+            ids = remaining_ids[:group_size]
             group_state = read(ids)
             results = train_with_algorithm(self.step, self.report, ids, group_state)
             if self.step.train:
                 self.report.train_seconds += time.perf_counter() - started
 
             # The algorithm may have trained only the first clients of the group. The others remain
-            # in `clients`, and later groups are no larger than the number that it has managed.
+            # to be trained, and later groups are no larger than the number that it has managed.
             last_slice = results[-1][0]  # Each item is a pair (slice of `ids`, `LocalResult`).
             trained_count = last_slice.stop
-            clients = clients[trained_count:]
+            remaining_ids = remaining_ids[trained_count:]
             group_size = trained_count
 
             for positions, result in results:
@@ -150,8 +156,6 @@ class LocalTrainer:
                     name: rows if len(rows) == 1 else rows[positions]  # A single row is shared.
                     for name, rows in group_state.items()
                 }
-                # These clients are already trained. When `self.run` is given their result, it skips
-                # the training, and only checks the result, transforms it and counts its cost.
                 store(ids[positions], block, self.run(ids[positions], block, update=result))
             del group_state, results, block, result  # Free this group before reading the next.
 
@@ -200,17 +204,8 @@ class LocalTrainer:
                 result = LocalResult(changed={}, loss=np.full(len(ids), np.nan, np.float32))
 
             if computes_statistics:
-                # A closed-form classifier head is fitted from statistics of the clients' features.
-                # `blocks.tensors` copies the arrays to the device, with one row for each client.
-                payload = blocks.tensors(block | result.changed, context.device, len(ids))
-                # `view` bundles the tensors and the data into the `Clients` object that hooks take.
-                clients = context.view(ids, payload, step, uses_data=True)
-                # A hook may normally return only tensors that the clients already have. The option
-                # `adds="beside"` also allows new state, which is stored beside the model.
-                statistics = call_hook(
-                    context.run.head, "feature_statistics", clients, adds="beside"
-                )
-                result.changed |= detached(statistics)
+                statistics = self._feature_statistics(ids, block | result.changed)
+                result.changed |= statistics
 
             # Select the names of the tensors that clients send in this round, and send them.
             result.sent = context.sent_entries(step, block | result.changed)
@@ -226,6 +221,16 @@ class LocalTrainer:
             self.report.train_seconds += time.perf_counter() - started
         return result
 
+    def _feature_statistics(self, ids: np.ndarray, trained_state: Block) -> Entries:
+        """Return the statistics of the clients' features to which a closed-form head is fitted."""
+        context = self.context
+        payload = blocks.tensors(trained_state, context.device, len(ids))
+        # `view` bundles the tensors and the data into the `Clients` object that hooks take.
+        clients = context.view(ids, payload, self.step, uses_data=True)
+        # `adds="beside"` allows the hook to return new state, which is stored beside the model.
+        statistics = call_hook(context.run.head, "feature_statistics", clients, adds="beside")
+        return detached(statistics)
+
     def _train(self, step: Step, ids: np.ndarray, block: Block) -> LocalResult:
         """Train a group of clients at once with the `train` hook of the run's `local` component."""
         context = self.context
@@ -238,25 +243,20 @@ class LocalTrainer:
         payload = to_tensors(block, context.device, len(ids))
         # The transforms need the tensors from before training. If these stay unmodified and are on
         # the transforms' device (`update_device`), keeping them saves a second transfer.
-        start: Entries = {}
+        start_tensors: Entries = {}
         if not is_custom and context.update_device == context.device:
-            start = dict(payload)
+            start_tensors = dict(payload)
 
         clients = context.view(ids, payload, step, uses_data=True)
         clients.trains = True  # This allows the hook to call `clients.fit`, the training loop.
         returned = call_hook(config.local, "train", clients)
         # `clients.buffers` has the buffers that training has updated, such as BatchNorm statistics.
         changed = clients.buffers | returned
-        # `clients.active` marks the group's sampled clients. The others keep their tensors.
         if not clients.active.all():
-            active = torch.from_numpy(clients.active).to(context.device, non_blocking=True)
-            for name in changed.keys() & payload.keys():
-                # The shape (clients, 1, …, 1) broadcasts over the rest of the tensor.
-                mask = active.view(-1, *[1] * (changed[name].ndim - 1))
-                changed[name] = torch.where(mask, changed[name], payload[name])
-        entries = detached(changed)
+            _restore_unsampled(changed, payload, clients.active, context.device)
+        new_state = detached(changed)
         if is_custom:
-            entries |= modified_in_place(clients, block, changed)
+            new_state |= modified_in_place(clients, block, changed)
 
         # `clients.fits` has the result of each call of `fit`. The last one gives the reported loss.
         if clients.fits:
@@ -265,18 +265,18 @@ class LocalTrainer:
         else:
             loss = np.full(len(ids), np.nan, np.float32)
             took_no_step = np.ones(len(ids), bool)
-        check_finite(config, step, ids, loss, took_no_step, entries)
+        check_finite(config, step, ids, loss, took_no_step, new_state)
         # The optimizer's state, such as momentum, is normally discarded. The protocol can keep it
         # for the next round (`step.remember`), and the user for all rounds (`optimizer.carry`).
         keeps_optimizer_state = step.remember or config.optimizer.carry
         if keeps_optimizer_state:
-            entries |= detached(clients.moments)
+            new_state |= detached(clients.moments)
         return LocalResult(
-            changed=entries,
+            changed=new_state,
             loss=loss,
             notes=clients.notes,
             fits=len(clients.fits),
-            start=start,
+            start=start_tensors,
             steps=sum(int(fit.steps.sum()) for fit in clients.fits),
             effort=_effort_of(clients),
         )
@@ -292,17 +292,26 @@ class LocalTrainer:
             return ids
         # `step.cohort` is the sparse mask of the sampled clients among all clients of the run.
         sampled = ids[self.step.cohort.at(ids)]
-        for client in sampled[:, None]:  # Each `client` is an array with one ID.
-            # This mask is true only for `client`. A step takes its cohort from its field `active`,
-            # so in the copy of the step below, no other client trains.
-            alone = SparseVector(self.step.cohort.size, client, np.ones(1, bool))
+        for client_id in sampled[:, None]:  # Each is an array with one ID.
+            only_this_client = SparseVector(self.step.cohort.size, client_id, np.ones(1, bool))
             try:
-                self._train(self.step.replace(active=alone), ids, block)
+                self._train(self.step.replace(active=only_this_client), ids, block)
             except DivergedError:
                 continue
             except Exception:
-                return client
+                return client_id
         return ids
+
+
+def _restore_unsampled(
+    changed: Payload, before: Payload, is_sampled: np.ndarray, device: str
+) -> None:
+    """Give the clients that were not sampled their tensors from `before` again, in `changed`."""
+    sampled = torch.from_numpy(is_sampled).to(device, non_blocking=True)
+    for name in changed.keys() & before.keys():
+        # The shape (clients, 1, …, 1) broadcasts over the rest of the tensor.
+        mask = sampled.view(-1, *[1] * (changed[name].ndim - 1))
+        changed[name] = torch.where(mask, changed[name], before[name])
 
 
 def _effort_of(clients: Clients) -> Effort:
@@ -313,13 +322,13 @@ def _effort_of(clients: Clients) -> Effort:
         is_unknown = config.local.origin is not None and clients.active.any()
         return Effort(samples=np.nan if is_unknown else 0)
     # An optimizer that perturbs the weights, as SAM does, takes two backward passes per step.
-    passes = 2 if overrides_hook(config.optimizer, "perturb") else 1
-    samples = passes * sum(fit._samples for fit in clients.fits)
+    passes_per_step = 2 if overrides_hook(config.optimizer, "perturb") else 1
+    num_samples = passes_per_step * sum(fit._samples for fit in clients.fits)
     # `fit.params` has the trained tensors with one row per client, so row 0 gives a model's size.
     num_weights = max(sum(rows[0].numel() for rows in fit.params.values()) for fit in clients.fits)
     # Conditions are the training settings that all methods should follow, such as weight decay.
     # `fit` applies all of them.
-    return Effort(samples, num_weights, applied=set(ALL_CONDITIONS))
+    return Effort(num_samples, num_weights, applied=set(ALL_CONDITIONS))
 
 
 def _scale_update(block: Block, result: LocalResult, scales: np.ndarray) -> None:

@@ -230,29 +230,27 @@ class ClientWorker:
             context.dense = dense
             # This initializes a few clients to find the tensors that start out equal for all.
             self.initial = InitialState.probe(context)
-            # `_start` has the saved weights from which a warm start begins, and is otherwise None.
-            warm_start_weights = context._start
-            if warm_start_weights:
-                context.warnings.update(warm_start_weights.warnings())
-            # `shared` has the initial tensors of client 0, which are the default for all clients.
-            shared = self.initial.shared
-            sent_names = self._sent_names(shared)
+            starting_weights = context._starting_weights  # None unless this is a warm start
+            if starting_weights:
+                context.warnings.update(starting_weights.warnings())
+            initial_tensors = self.initial.shared  # those of client 0, the default for all clients
+            sent_names = self._sent_names(initial_tensors)
             # `model_entries` keeps the parameters and buffers, and drops the algorithm state.
-            context.initial_model = model_entries(shared)
+            context.initial_model = model_entries(initial_tensors)
             # Transforms are the run's privacy, compression and attack components. Each one raises
             # an error here if it cannot act on the tensors that clients send.
             for transform in transforms(context.run):
                 transform._check_message(context.run, sent_names)
             if context.run.algorithm is not None:
                 self.algorithm = AlgorithmRunner(context, context.initial_model)
-            return PayloadSizes.of(context.run, shared, sent_names, self.learner)
+            return PayloadSizes.of(context.run, initial_tensors, sent_names, self.learner)
 
     def _sent_names(self, tensors: Block) -> list[str]:
         """Return the names of those `tensors` that clients send, omitting personal layers."""
         # The answer depends on the plan of a round, and no round has been planned yet. A plan with
         # uniform server averaging stands in for the real ones.
-        population = self.context.run.data.clients
-        example_step = Step(round=1, weights=np.full(population, 1 / population))
+        num_clients = self.context.run.data.clients
+        example_step = Step(round=1, weights=np.full(num_clients, 1 / num_clients))
         return self.context.sent_entries(example_step, tensors)
 
     def reset(self, shared: Block | None) -> None:
@@ -281,9 +279,9 @@ class ClientWorker:
 
     def _preprocess_test_set(self) -> None:
         context = self.context
-        data = context.problem.dataset
-        self.test_labels = torch.as_tensor(context.run.task.targets(data.test, data).copy())
-        self.test_inputs = context.inputs(data.test, np.arange(len(data.test)))
+        dataset = context.problem.dataset
+        self.test_labels = torch.as_tensor(context.run.task.targets(dataset.test, dataset).copy())
+        self.test_inputs = context.inputs(dataset.test, np.arange(len(dataset.test)))
 
     def _initialize_clients(self) -> None:
         """Fill the empty `state` with the parameters and state from which a run starts."""
@@ -584,7 +582,7 @@ class ClientWorker:
         context = self.context
         session = self._hook_session()
         with error_context(f"round {round}, evaluation", context.clients), session:
-            chunks, summary = self.evaluator(round).clients(ids)
+            group_reports, summary = self.evaluator(round).clients(ids)
         # When the GPU runs out of memory, the engine retries with fewer clients at a time, which
         # sets `max_clients`, or with fewer samples at a time, which `was_reduced` reports.
         if self.device != "cpu" and (context.max_clients or _memory.was_reduced()):
@@ -593,7 +591,7 @@ class ClientWorker:
         # workers do not share and checkpoints do not save.
         warnings = sorted(context.warnings) + context.side_effects.remarks(context.run.parts)
         seconds = time.perf_counter() - started
-        return {"chunks": chunks, "warnings": warnings, "seconds": seconds}, summary
+        return {"chunks": group_reports, "warnings": warnings, "seconds": seconds}, summary
 
     def summarize(self, round: int, ids: np.ndarray, *summaries: Summary) -> dict[str, Any]:
         """Combine the workers' evaluation summaries into metrics over all clients.
