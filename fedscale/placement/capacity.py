@@ -69,18 +69,18 @@ def admit(
     """
     node_types, _ = _autoscaler_limits(address)
     # First wait for the nodes that the cluster always has: the head node and the `min_workers`.
-    required = 1 + sum(node_type.get("min_workers", 0) for node_type in node_types)
+    num_required_nodes = 1 + sum(node_type.get("min_workers", 0) for node_type in node_types)
     deadline = time.monotonic() + join_s
-    if len(live_nodes()) < required:
-        tell(f"waiting for {required} machines, at most {join_s:.0f} s ...")
-    while len(live_nodes()) < required and time.monotonic() < deadline:
+    if len(live_nodes()) < num_required_nodes:
+        tell(f"waiting for {num_required_nodes} machines, at most {join_s:.0f} s ...")
+    while len(live_nodes()) < num_required_nodes and time.monotonic() < deadline:
         time.sleep(min(1.0, join_s))
 
     # The run must fit on the fully grown cluster. If it does not fit yet, make the cluster grow.
-    available = live_nodes()
+    running_nodes = live_nodes()
     share = check_fit(config, possible_nodes(address))
     workers = len(config.blocks())
-    if count_fitting_workers(available, config.cpus, share) < workers:
+    if count_fitting_workers(running_nodes, config.cpus, share) < workers:
         tell(f"waiting for the cluster to grow, at most {growth_s:.0f} s ...")
         _grow(config.cpus, share, workers, growth_s)
     return share
@@ -118,16 +118,19 @@ def admit_memory(
 
     # The run may use the memory of Ray's object store too, but Ray does not let it reserve that.
     # The check thus includes the object store, and the reservation does not.
-    physical = [replace(node, memory=node.memory + node.object_store) for node in nodes]
-    require(needed, max_worker_memory(physical, workers, config.cpus, share), "memory per worker")
-    reserved = min(needed, max_worker_memory(nodes, workers, config.cpus, share))
-    if count_fitting_workers(live, config.cpus, share, reserved) < workers:
+    nodes_with_object_store = [
+        replace(node, memory=node.memory + node.object_store) for node in nodes
+    ]
+    available_bytes = max_worker_memory(nodes_with_object_store, workers, config.cpus, share)
+    require(needed, available_bytes, "memory per worker")
+    reserved_bytes = min(needed, max_worker_memory(nodes, workers, config.cpus, share))
+    if count_fitting_workers(live, config.cpus, share, reserved_bytes) < workers:
         tell(f"waiting for the cluster to grow, at most {GROWTH_S:.0f} s ...")
-        _grow(config.cpus, share, workers, GROWTH_S, reserved)
-    return reserved
+        _grow(config.cpus, share, workers, GROWTH_S, reserved_bytes)
+    return reserved_bytes
 
 
-def _grow(cpus: int, share: float, workers: int, growth_s: float, memory: int = 0) -> None:
+def _grow(cpus: int, share: float, workers: int, growth_s: float, memory_bytes: int = 0) -> None:
     """Ask Ray's autoscaler for enough nodes for a run's workers; wait up to `growth_s` seconds.
 
     The placement group only tells the autoscaler what is needed. The wait ends when the nodes are
@@ -135,10 +138,10 @@ def _grow(cpus: int, share: float, workers: int, growth_s: float, memory: int = 
     """
     from ray.util import placement_group, remove_placement_group
 
-    group = placement_group([worker_bundle(cpus, share, memory)] * workers)
+    group = placement_group([worker_bundle(cpus, share, memory_bytes)] * workers)
     deadline = time.monotonic() + growth_s
     try:
-        while count_fitting_workers(nodes := live_nodes(), cpus, share, memory) < workers:
+        while count_fitting_workers(nodes := live_nodes(), cpus, share, memory_bytes) < workers:
             if time.monotonic() > deadline:
                 raise ConfigError(
                     f"workers={workers}: workers with {cpus} CPUs and {share:g} GPU each could not "
@@ -166,8 +169,8 @@ def check_fit(config: RunConfig, machines: Sequence[Machine]) -> float:
     workers = len(config.blocks())  # `blocks` returns each worker's range of clients.
     cpus = config.cpus
     max_share = largest_share(machines, workers)
-    requested = gpu_share(config.gpus_per_worker)  # It returns a negative number for "auto".
-    share = max_share if requested < 0 else requested
+    requested_gpus = gpu_share(config.gpus_per_worker)  # It returns a negative number for "auto".
+    share = max_share if requested_gpus < 0 else requested_gpus
 
     # Check the GPUs alone first, by counting with 0 CPUs per worker.
     if share and (fitting_workers := count_fitting_workers(machines, 0, share)) < workers:
@@ -179,12 +182,12 @@ def check_fit(config: RunConfig, machines: Sequence[Machine]) -> float:
         )
 
     # The GPUs suffice, so any remaining shortage is one of CPUs.
-    possible = count_fitting_workers(machines, cpus, share)
-    if possible < workers:
+    num_fitting = count_fitting_workers(machines, cpus, share)
+    if num_fitting < workers:
         # Suggest fewer workers or, if not even one fits, the most CPUs that a suitable node has.
         most_cpus = max((int(node.cpus) for node in machines if node.gpus >= share), default=0)
         largest_fitting_setting = (
-            f"workers={possible}" if possible else f"cpus_per_worker={most_cpus}"
+            f"workers={num_fitting}" if num_fitting else f"cpus_per_worker={most_cpus}"
         )
         worker_resources = f"{cpus} CPUs and {share:g} GPU" if share else f"{cpus} CPUs"
         raise ConfigError(
@@ -240,15 +243,15 @@ def max_worker_memory(machines: Sequence[Machine], workers: int, cpus: int, shar
     machines have too few of those.
     """
     # A machine has room for an n-th worker if every worker reserves at most 1/n of its memory.
-    # `amounts` lists this bound for every place on every machine. For example, machines with 12 and
-    # 8 GB give 12, 6, 4, … and 8, 4, …. Three workers take the three best places, 12, 8 and 6, so
-    # each can reserve 6 GB.
-    amounts = []
+    # Every place on every machine thus has a bound. For example, machines with 12 and 8 GB give 12,
+    # 6, 4, … and 8, 4, …. Three workers take the three best places, 12, 8 and 6, so each can
+    # reserve 6 GB.
+    bounds_in_bytes = []
     for machine in machines:
         capacity = min(workers, count_fitting_workers([machine], cpus, share))
-        amounts += [int(machine.memory // count) for count in range(1, capacity + 1)]
-    amounts.sort()
-    return amounts[-workers] if len(amounts) >= workers else 0
+        bounds_in_bytes += [int(machine.memory // count) for count in range(1, capacity + 1)]
+    bounds_in_bytes.sort()
+    return bounds_in_bytes[-workers] if len(bounds_in_bytes) >= workers else 0
 
 
 def describe_nodes(machines: Sequence[Machine]) -> str:

@@ -51,18 +51,18 @@ def reachable(address: str) -> bool:
     waits minutes for a silent server.
     """
     host, _, port = address.rpartition(":")
-    settings = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # an empty HTTP/2 SETTINGS frame
+    settings_frame = bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # an empty HTTP/2 SETTINGS frame
     try:
         with socket.create_connection((host.strip("[]"), int(port)), timeout=2) as connection:
             if os.environ.get("RAY_USE_TLS") == "1":
                 return True  # An encrypted server would not answer the plain-text probe below.
             # An HTTP/2 client opens with this fixed preface, followed by a SETTINGS frame.
-            connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + settings)
+            connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + settings_frame)
             reply = b""
-            while len(reply) < 4 and (more := connection.recv(len(settings))):
+            while len(reply) < 4 and (more := connection.recv(len(settings_frame))):
                 reply += more
             # The fourth byte of a frame is its type. An HTTP/2 server answers with SETTINGS too.
-            return reply[3:4] == settings[3:4]
+            return reply[3:4] == settings_frame[3:4]
     except (OSError, ValueError, OverflowError):
         return False
 
@@ -123,10 +123,10 @@ def resolve_for_run(config: RunConfig, address: str) -> str:
             component cannot be sent to the workers.
     """
     if config.uses_ray:
-        place = resolve(address)
+        cluster_address = resolve(address)
         # `parts` are the run's components, and `far` says that workers may be on other machines.
-        serialization.check_serializable(config.parts, far=place != "local")
-        return place
+        serialization.check_serializable(config.parts, far=cluster_address != "local")
+        return cluster_address
     if address not in ("auto", "local"):
         raise ConfigError(
             f"address={address}: with workers={config.workers}, training runs in this process and "

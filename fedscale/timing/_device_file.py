@@ -13,7 +13,7 @@ import re
 from functools import lru_cache
 from typing import NamedTuple
 
-from fedscale.data._text_tables import TextTable, split_header, to_number
+from fedscale.data._text_tables import Line, TextTable, split_header, to_number
 from fedscale.data.settings_files import read_unchanged
 from fedscale.timing._device_header import (
     Column,
@@ -40,14 +40,14 @@ without such a place, such as "fast", splits into itself and "".
 class DeviceFile(NamedTuple):
     """The devices in row order, their client IDs ([] if there are none), and warnings.
 
-    `strict` is true if the title of the ID column starts with "client". The IDs must then identify
-    the clients, whereas those in a column such as "name" or "host" may merely label the devices.
+    The IDs must identify the clients if the title of their column starts with "client". Those in a
+    column such as "name" or "host" may merely label the devices.
     """
 
     devices: list[Device]
     clients: list[str]
     notes: list[str]
-    strict: bool
+    ids_must_identify_clients: bool
 
 
 @lru_cache(maxsize=4)
@@ -63,13 +63,7 @@ def read_device_file(path: str, digest: str) -> DeviceFile:
 
 def _parse_table(table: TextTable) -> DeviceFile:
     """Convert a table, whose rows are (line number, cells) pairs, to devices."""
-    header = table.header
-    rows = table.rows
-    first_cells = rows[0][1] if rows else []
-    if rows and _is_row_of_units(first_cells):
-        header = append_units(header, units=first_cells)
-        rows = rows[1:]
-    header = join_bracketed_units(header)
+    header, rows = _header_and_rows(table)
     columns, header_notes = find_columns(header)
     notes = [*table.notes, *header_notes]
     if not rows:
@@ -78,31 +72,40 @@ def _parse_table(table: TextTable) -> DeviceFile:
     client_position = columns.pop("client").position if "client" in columns else None
 
     devices = []
-    clients = []
+    client_ids = []
     line_numbers = []
     has_decimal_commas = any(re.fullmatch(r"\d+,\d+", cell) for _, cells in rows for cell in cells)
-    for number, row in rows:
+    for line_number, row in rows:
         cells = row + [""] * len(header)  # The padding fills the last columns of a short row.
         is_summary = re.fullmatch(r"(?i)(grand )?(total|sum|mean|average|median):?", cells[0])
         if is_summary:
-            notes.append(f"line {number} ({cells[0]}) is not a device and is ignored")
+            notes.append(f"line {line_number} ({cells[0]}) is not a device and is ignored")
             continue
         try:
             _reject_extra_cells(row, header)
             devices.append(_parse_row(cells, columns, has_decimal_commas))
         except ValueError as error:
-            raise ValueError(f"line {number}: {error}") from None
-        clients.append("" if client_position is None else cells[client_position])
-        line_numbers.append(number)
+            raise ValueError(f"line {line_number}: {error}") from None
+        client_ids.append("" if client_position is None else cells[client_position])
+        line_numbers.append(line_number)
 
     id_title = "" if client_position is None else header[client_position]
     ids_must_identify_clients = id_title.lower().startswith("client")
     if ids_must_identify_clients:
-        _reject_missing_id(clients, line_numbers)
+        _reject_missing_id(client_ids, line_numbers)
     notes += _latency_notes(devices, columns)
     return DeviceFile(
-        devices, clients if any(clients) else [], notes, strict=ids_must_identify_clients
+        devices, client_ids if any(client_ids) else [], notes, ids_must_identify_clients
     )
+
+
+def _header_and_rows(table: TextTable) -> tuple[list[str], list[Line]]:
+    """Return a table's titles, each joined with its unit, and the rows that follow any units."""
+    first_cells = table.rows[0][1] if table.rows else []
+    if table.rows and _is_row_of_units(first_cells):
+        titles = append_units(table.header, units=first_cells)
+        return join_bracketed_units(titles), table.rows[1:]
+    return join_bracketed_units(table.header), table.rows
 
 
 def _is_row_of_units(cells: list[str]) -> bool:
@@ -159,10 +162,10 @@ def _is_ambiguous(digits: str, decimal_commas: bool) -> bool:
     return bool(re.fullmatch(r"[1-9]\d{0,2}" + separator + r"\d{3}", digits))
 
 
-def _reject_missing_id(clients: list[str], line_numbers: list[int]) -> None:
+def _reject_missing_id(client_ids: list[str], line_numbers: list[int]) -> None:
     """Raise a ValueError if one row has a number as its client ID and another has no ID."""
-    if "" in clients and any(to_number(client) is not None for client in clients):
-        line_number = line_numbers[clients.index("")]
+    if "" in client_ids and any(to_number(client) is not None for client in client_ids):
+        line_number = line_numbers[client_ids.index("")]
         raise ValueError(
             f"line {line_number} of the CSV file has no client ID; fill it in, or "
             "remove the client column to assign the devices in row order"

@@ -86,6 +86,20 @@ _MULTIPLY_ADDS: dict[str, Callable[..., int]] = {
 """For each operator without a formula in PyTorch, a function that counts its multiply-adds."""
 
 
+def _convolution_backward_flops(args: Any) -> int:
+    """Return the FLOPs of a convolution's gradients. PyTorch's own formula ignores its groups."""
+    grad_output, inputs, weight = args[:3]
+    is_transposed = args[7]
+    needs_gradient = args[10]  # for the inputs, the weight and the bias
+    # The forward pass applies one whole filter per output value or, if it is transposed, per input
+    # value.
+    applications = (inputs if is_transposed else grad_output).numel()
+    forward_flops: int = 2 * applications * math.prod(weight.shape[1:])
+    # The gradients of the inputs and of the weight each cost as much as the forward pass.
+    num_gradients: int = sum(needs_gradient[:2])
+    return forward_flops * num_gradients
+
+
 class _FlopCounter(TorchDispatchMode):
     """Counts FLOPs with PyTorch's formulas; unlike FlopCounterMode, it supports `autograd.grad`."""
 
@@ -107,16 +121,7 @@ class _FlopCounter(TorchDispatchMode):
         result = func(*args, **kwargs or {})
         name = func.overloadpacket.__name__  # This is the operator's name, such as "mm".
         if name == "convolution_backward":
-            # PyTorch's own formula for this operator ignores the groups of a convolution.
-            grad_output, inputs, weight = args[:3]
-            transposed = args[7]
-            wanted = args[10]  # It says whether the inputs, the weight and the bias need gradients.
-            # The forward pass applies one whole filter per output value or, if it is transposed,
-            # per input value.
-            applications = (inputs if transposed else grad_output).numel()
-            forward_flops = 2 * applications * math.prod(weight.shape[1:])
-            # The gradients of the inputs and of the weight each cost as much as the forward pass.
-            self.total += forward_flops * sum(wanted[:2])
+            self.total += _convolution_backward_flops(args)
         elif formula := self.formulas.get(func.overloadpacket):
             self.total += formula(*args, **kwargs or {}, out_val=result)
         elif name in _MULTIPLY_ADDS:
@@ -160,13 +165,15 @@ def flops_per_sample(
     Both counts include frozen layers. A count is 0 if the run does not perform that operation.
     """
     # The setting `devices.sample_flops` lets the user state the cost of a gradient instead.
-    if run.devices and (given := run.devices.sample_flops):
+    if run.devices and (stated_flops := run.devices.sample_flops):
         # A gradient costs about three forward passes, because the backward pass costs two.
-        return given, given / 3
+        return stated_flops, stated_flops / 3
     batch_size = run.local.batch_size if run.trains else 4  # Without training, any size will do.
-    size = min(PROBE_SAMPLES, len(dataset.train), batch_size)
-    rows = np.linspace(0, len(dataset.train) - 1, size).astype(np.int64)  # evenly spaced samples
-    labels = torch.as_tensor(run.task.targets(dataset.train, dataset)[rows]).to(learner.device)
+    num_samples = min(PROBE_SAMPLES, len(dataset.train), batch_size)
+    sample_indices = np.linspace(0, len(dataset.train) - 1, num_samples).astype(np.int64)
+    labels = torch.as_tensor(run.task.targets(dataset.train, dataset)[sample_indices]).to(
+        learner.device
+    )
     # `model` is a dict of one client's parameters, and `learner` runs the network with them.
     # A model with random layers, such as dropout, reads its seed from the entry `DRAWS`.
     if getattr(learner, "random", False):
@@ -179,8 +186,8 @@ def flops_per_sample(
         # A new wrapper has an empty cache, so its `tokens` method runs the backbone.
         if isinstance(frozen := getattr(learner, "model", None), Promptless):
             prepare = Promptless(frozen.model).tokens
-        samples = OnDemand(dataset.train, rows, prepare)  # Indexing it calls `prepare`.
-        return samples[torch.arange(size)].to(learner.device)
+        samples = OnDemand(dataset.train, sample_indices, prepare)  # Indexing it calls `prepare`.
+        return samples[torch.arange(num_samples)].to(learner.device)
 
     gradient_flops = 0
     feature_flops = 0
@@ -190,7 +197,7 @@ def flops_per_sample(
         if run.trains:
             with torch.compiler.set_stance("force_eager") if run.compile else nullcontext():
                 gradient_flops = count_flops(
-                    lambda: learner.gradients(model, inputs(), labels, [size])
+                    lambda: learner.gradients(model, inputs(), labels, [num_samples])
                 )
         if run.head.from_statistics:  # The classifier is fitted to the features in closed form.
             # `features` is a generator over the batches of one client, here the client at index 0.
@@ -203,4 +210,4 @@ def flops_per_sample(
             "set devices.sample_flops to the FLOPs of one sample's gradient so that training time "
             "can be simulated"
         )
-    return gradient_flops / size, feature_flops / size
+    return gradient_flops / num_samples, feature_flops / num_samples

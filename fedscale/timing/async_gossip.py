@@ -2,6 +2,7 @@
 
 Each client alternates between two events. At COMPUTED, it has finished its local training and
 contacts its neighbours. At ARRIVED, that exchange has ended, and the client starts to train again.
+A `Meeting` records one such exchange.
 
 The clock trains no models. Its method `_plan` simulates the events of one round, which has as many
 exchanges as there are clients, and returns them as a `Step` for the engine to execute. The step is
@@ -64,9 +65,9 @@ class AsyncGossipClock(EventClock):
         # had as many samples as the largest client.
         self.processed[self.processed == 0] = self.processed.max()
         for client in range(self.clients):
-            self._train(client)
+            self._schedule_training(client)
 
-    def _train(self, client: int) -> None:
+    def _schedule_training(self, client: int) -> None:
         """Schedule the end of a client's next local update, unless it is never online."""
         start = self.fleet.next_online(client, self.now)  # This is inf if it is never online.
         if start < math.inf:
@@ -86,21 +87,21 @@ class AsyncGossipClock(EventClock):
             # `_pop` removes the earliest event from the queue and advances `self.now` to its time.
             kind, client, details = self._pop()
             if kind == COMPUTED:
-                self._contact(client, matrix)
+                self._start_meeting(client, matrix)
             else:  # ARRIVED
                 partners, weights = details
                 meetings.append(Meeting(client, partners, weights))
-                self._train(client)
+                self._schedule_training(client)
         # `columns` are added to the round's results. "rho" measures how fast a round's mixing
         # matrix mixes. It stays empty, because the exchanges do not apply `matrix` as a whole.
         self.columns = {"rho": None, "active_clients": len(meetings)}
-        groups = self._independent(meetings)
+        groups = self._group_into_waves(meetings)
         waves = [self._wave(round, index, group) for index, group in enumerate(groups)]
         # The outer step only counts the round's trainers and messages. Its waves do the work.
         summary = self._step(round, index=0, meetings=meetings)
         return summary.replace(waves=waves)
 
-    def _contact(self, client: int, matrix: Any) -> None:
+    def _start_meeting(self, client: int, matrix: Any) -> None:
         """Start a client's model exchange and schedule the event for its completion.
 
         The client contacts all of its online neighbours, or a random one in pairwise gossip.
@@ -109,27 +110,29 @@ class AsyncGossipClock(EventClock):
         # The client's row of the mixing matrix, which is in CSR format
         row = slice(matrix.indptr[client], matrix.indptr[client + 1])
         links = zip(matrix.indices[row].tolist(), matrix.data[row].tolist(), strict=True)
-        weights = {
+        online_weights = {
             neighbour: weight
             for neighbour, weight in links
             if neighbour != client and fleet.next_online(neighbour, self.now) <= self.now
         }
-        if self.in_pairs and weights:
-            chosen = list(weights)[self.rng.integers(len(weights))]
-            weights = {chosen: 0.5}  # Both get the mean of the two models.
+        if self.in_pairs and online_weights:
+            chosen = list(online_weights)[self.rng.integers(len(online_weights))]
+            weight_by_partner = {chosen: 0.5}  # Both get the mean of the two models.
+        else:
+            weight_by_partner = online_weights
 
         # The exchange ends when its slowest transfer does, plus the latencies of both devices.
-        download_end = self._transfer(client, upload=False, messages=len(weights))
+        download_end = self._transfer(client, upload=False, messages=len(weight_by_partner))
         end = self.now
-        for other in weights:
-            ends = [download_end, self._transfer(other, upload=True)]
+        for partner in weight_by_partner:
+            ends = [download_end, self._transfer(partner, upload=True)]
             if self.in_pairs:  # The client also sends its model to the partner.
-                ends += [self._transfer(client, upload=True), self._transfer(other, upload=False)]
-            end = max(end, max(ends) + fleet.device(client).latency + fleet.device(other).latency)
+                ends += [self._transfer(client, upload=True), self._transfer(partner, upload=False)]
+            end = max(end, max(ends) + fleet.device(client).latency + fleet.device(partner).latency)
         self.timeline.add(client, SENDING if self.in_pairs else RECEIVING, self.now, end)
         # The details are the partners and their weights. They are lists, because the queue is
         # checkpointed as JSON.
-        details = [list(weights), list(weights.values())]
+        details = [list(weight_by_partner), list(weight_by_partner.values())]
         self._push(end, ARRIVED, client, details)
 
     def _transfer(self, client: int, upload: bool, messages: int = 1) -> float:
@@ -141,7 +144,7 @@ class AsyncGossipClock(EventClock):
         free[client] = max(self.now, free[client]) + messages * self.workload.message_bytes / rate
         return float(free[client])
 
-    def _independent(self, meetings: list[Meeting]) -> list[list[Meeting]]:
+    def _group_into_waves(self, meetings: list[Meeting]) -> list[list[Meeting]]:
         """Group gossip exchanges into consecutive waves that can each run in parallel.
 
         If one exchange changes a model that another uses, the later exchange goes into a later
@@ -153,16 +156,18 @@ class AsyncGossipClock(EventClock):
         after_write = [0] * self.clients
         after_read = [0] * self.clients
         for meeting in meetings:
-            inputs = [meeting.client, *meeting.partners]
-            outputs = inputs if self.in_pairs else [meeting.client]
-            # The exchange must follow all writes of its inputs, and all reads of its outputs.
-            index = max(*(after_write[u] for u in inputs), *(after_read[u] for u in outputs))
+            read_clients = [meeting.client, *meeting.partners]
+            written_clients = read_clients if self.in_pairs else [meeting.client]
+            # The exchange must follow all writes of what it reads, and all reads of what it writes.
+            index = max(
+                *(after_write[u] for u in read_clients), *(after_read[u] for u in written_clients)
+            )
             if index == len(waves):
                 waves.append([])
             waves[index].append(meeting)
-            for client in inputs:
+            for client in read_clients:
                 after_read[client] = max(after_read[client], index + 1)
-            for client in outputs:
+            for client in written_clients:
                 after_write[client] = index + 1
         return waves
 
@@ -194,9 +199,11 @@ class AsyncGossipClock(EventClock):
             links += [(partner, client, weight) for client, partner, weight in links]
         table = np.array(links).reshape(-1, 3)  # (links, 3), even if there are no links
         receivers, senders = table[:, :2].T.astype(np.int64)
-        others = csr_array((table[:, 2], (receivers, senders)), shape=(self.clients, self.clients))
+        neighbour_weights = csr_array(
+            (table[:, 2], (receivers, senders)), shape=(self.clients, self.clients)
+        )
         # The diagonal holds the weight of each client's own model, so that every row sums to 1.
-        weights = Mixing.of(others + diags_array(1 - others.sum(axis=1)))
+        weights = Mixing.of(neighbour_weights + diags_array(1 - neighbour_weights.sum(axis=1)))
         step = self._step(round, index, meetings).replace(weights=weights)
         # The wave's receivers are the clients that aggregate. They include all clients that have
         # trained (`step.cohort.ids`), even those that found no partner.

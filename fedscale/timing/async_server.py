@@ -78,14 +78,14 @@ class AsyncServerClock(EventClock):
         """Handle the events of one round, and return its plan."""
         # A FedBuff round is one server update with a buffer of several client updates. A FedAsync
         # round is several server updates, each with a single client update.
-        server_updates, buffer_size = self._regime.round_shape(self.run)
+        num_server_updates, buffer_size = self._regime.round_shape(self.run)
         # A client is busy from the start of its download until its update has been aggregated. When
         # a round begins, the busy clients are therefore those that have an event in the queue. An
         # event is the list [time, kind, tie-breaker, client, base]. A STARTED event concerns no
         # client and has the placeholder −1, which does no harm in this set.
         busy = {client for _time, _kind, _tie_breaker, client, _base in self.queue}
         buffers = []
-        for _ in range(server_updates):
+        for _ in range(num_server_updates):
             buffer = [self._next_arrival(busy) for _ in range(buffer_size)]
             buffers.append(sorted(buffer))  # This sorts the arrivals by client ID.
             # The server aggregates the buffer, after which its clients are idle again.
@@ -135,13 +135,13 @@ class AsyncServerClock(EventClock):
             if available_at > self.now:
                 retry_at = min(retry_at, available_at)
                 continue
-            received = self._transfer(client, upload=False)
+            download_end = self._transfer(client, upload=False)
             # `processed` returns the number of samples in the client's local update, and
             # `_start_update` returns the simulated time that training on them takes.
             training_seconds = self._start_update(client, samples=fleet.processed(client))
-            computed = received + training_seconds
-            self.timeline.add(client, COMPUTING, received, computed)
-            self._push(computed, COMPUTED, client, self.version)
+            training_end = download_end + training_seconds
+            self.timeline.add(client, COMPUTING, download_end, training_end)
+            self._push(training_end, COMPUTED, client, self.version)
             busy.add(client)
             self.vacancies -= 1
             if not self.vacancies:
@@ -158,14 +158,14 @@ class AsyncServerClock(EventClock):
 
         The transfer queues behind earlier transfers that use the server's bandwidth.
         """
-        # Sizes are in bytes, and the rates of the device and the server are in bytes per second.
+        # The rates of the device and the server are in bytes per second.
         device = self.fleet.device(client)
-        work = self.workload
-        size = work.message_bytes if upload else work.model_bytes
+        workload = self.workload
+        num_bytes = workload.message_bytes if upload else workload.model_bytes
         link = _INCOMING if upload else _OUTGOING
-        server_done = max(self.now, self.link_free[link]) + size / self.fleet.server_rate
+        server_done = max(self.now, self.link_free[link]) + num_bytes / self.fleet.server_rate
         self.link_free[link] = server_done
-        device_done = self.now + size / (device.upload if upload else device.download)
+        device_done = self.now + num_bytes / (device.upload if upload else device.download)
         # The slower of the two ends determines when the transfer is complete.
         arrival = float(max(server_done, device_done) + device.latency)
         self.timeline.add(client, SENDING if upload else RECEIVING, self.now, arrival)

@@ -104,48 +104,52 @@ class DeviceTable(Devices):
     def _match(self, run: RunSettings, dataset: Dataset | None) -> tuple[list[Device], str]:
         """Return the devices in the order of the run's clients, and a warning or "".
 
-        In this method, `ids` are the cells of the file's client column, and `names` are what the
-        dataset calls its clients. There are no names unless the partition is natural.
-
         Raises:
             ValueError: the file's client IDs neither name nor number the clients.
         """
         device_file = read_device_file(self.file, self.sha256)
-        ids = device_file.clients  # The list is empty if the file has no client column.
-        if self.assign == "sample" or not ids:
+        row_ids = device_file.clients  # The list is empty if the file has no client column.
+        if self.assign == "sample" or not row_ids:
             return read_devices(self.file, self.sha256), ""
 
         # Case 1: every client's name is the ID of a row.
-        names = _natural_clients(run, dataset)
-        if named_devices := _devices_by_name(device_file.devices, ids, names):
+        natural_names = _natural_clients(run, dataset)  # Only a natural partition has names.
+        if named_devices := _devices_by_name(device_file.devices, row_ids, natural_names):
             return named_devices, ""
 
-        numbers = _numbers(ids)
-        id_keys = set(map(_id_key, ids))
+        row_numbers = _numbers(row_ids)
+        id_keys = set(map(_id_key, row_ids))
         # `join_first` lists the first three items for a message, as in "a, b, c and 4 more".
-        unmatched = join_first([repr(name) for name in names if _id_key(name) not in id_keys])
+        unmatched_text = join_first(
+            [repr(name) for name in natural_names if _id_key(name) not in id_keys]
+        )
 
         # Case 2: the IDs number the rows. This needs a warning only if the clients have names.
-        if _count_from_0_or_1(numbers):
+        if _count_from_0_or_1(row_numbers):
             sorted_devices = read_devices(self.file, self.sha256)
-            if not names:
+            if not natural_names:
                 return sorted_devices, ""
-            note = f"no row has the ID {unmatched}, so the rows count the clients in sorted order"
+            note = (
+                f"no row has the ID {unmatched_text}, so the rows count the clients in sorted order"
+            )
             return sorted_devices, note
 
         # Case 3: some IDs are clients' names, but a name is missing or an ID occurs twice.
-        if any(_id_key(name) in id_keys for name in names):
-            problem = f"no row has the ID {unmatched}" if unmatched else "a client ID is repeated"
+        if any(_id_key(name) in id_keys for name in natural_names):
+            problem = (
+                f"no row has the ID {unmatched_text}"
+                if unmatched_text
+                else "a client ID is repeated"
+            )
             raise _id_error(self.file, problem, "give each client of the dataset one row")
 
-        # Case 4: the IDs are other numbers. `strict` means that their column is called "client",
-        # and not "device" or "name", for example, so they were meant to identify the clients.
-        if numbers and device_file.strict:
+        # Case 4: the IDs are other numbers, although they were meant to identify the clients.
+        if row_numbers and device_file.ids_must_identify_clients:
             problem = "the client IDs must count from 0 or 1 without gaps or repetitions"
             raise _id_error(self.file, problem, "renumber the rows")
 
         # Case 5: the IDs only describe the devices, which stay in the file's order.
-        examples = join_first([*map(repr, ids[:4])])
+        examples = join_first([*map(repr, row_ids[:4])])
         note = (
             f"the names {examples} are not client IDs of a natural partition, so client i gets "
             "row i"
@@ -169,14 +173,14 @@ def read_devices(path: str, digest: str) -> list[Device]:
     return device_file.devices
 
 
-def _devices_by_name(devices: list[Device], ids: list[str], names: list[str]) -> list[Device]:
-    """Return the device of each client in `names`, where `devices[i]` has the ID `ids[i]`.
+def _devices_by_name(devices: list[Device], row_ids: list[str], names: list[str]) -> list[Device]:
+    """Return the device of each client in `names`, where `devices[i]` has the ID `row_ids[i]`.
 
     The result is empty if there are no names, if a name is not an ID, or if an ID is repeated.
     """
     # The first attempt distinguishes "North" from "north" and "007" from "7". The second does not.
     for normalize in (normalize_name, _id_key):
-        id_keys = list(map(normalize, ids))
+        id_keys = list(map(normalize, row_ids))
         name_keys = list(map(normalize, names))
         ids_are_distinct = len(set(id_keys)) == len(id_keys)
         if names and ids_are_distinct and set(name_keys) <= set(id_keys):

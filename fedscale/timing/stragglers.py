@@ -87,17 +87,17 @@ class DeadlineClock(SamplingClock):
         deadline = fleet.settings.deadline  # `settings` holds the run's `devices.*` settings.
         if not deadline:
             return
-        fastest = math.inf
+        fastest_seconds = math.inf
         for client in range(len(fleet.samples)):  # `samples` has each client's training set size.
             can_train = fleet.samples[client] and fleet.device(client).availability
             if not can_train:
                 continue
-            fastest = min(fastest, self._shortest_trip(client))
-            if fastest <= deadline * TOLERANCE:
+            fastest_seconds = min(fastest_seconds, self._shortest_trip(client))
+            if fastest_seconds <= deadline * TOLERANCE:
                 return
         raise SimulationError(
             f"devices.deadline={deadline:g}: no client can meet it, because the fastest needs "
-            f"{fastest:.4g} s per round; raise the deadline, or lower local.epochs or "
+            f"{fastest_seconds:.4g} s per round; raise the deadline, or lower local.epochs or "
             "local.steps"
         )
 
@@ -107,49 +107,50 @@ class DeadlineClock(SamplingClock):
         Training counts as one mini-batch if the server accepts partial work, and otherwise in full.
         """
         fleet = self.fleet
-        work = self.workload  # the operations and bytes of one local update
+        workload = self.workload  # the operations and bytes of one local update
         device = fleet.device(client)  # Its rates are in FLOP/s and bytes/s.
         batch_limit = 1 if fleet.settings.late == "partial" else None
-        samples = fleet.processed(client, batch_limit)  # how many it trains on, over all epochs
+        trained_samples = fleet.processed(client, batch_limit)  # over all epochs
         # `fleet.speed` gives the speed in round 1, including that round's random slowdown. Another
         # round may have no slowdown, so the nominal speed is used if it is higher.
         speed = max(device.speed, fleet.speed(client, 1))
         # `passes` counts the training loops per update, and `gradient_flops` is per sample.
-        training = work.passes * work.gradient_flops * samples / speed
-        download = work.model_bytes / min(device.download, fleet.server_rate)
-        upload = work.message_bytes / min(device.upload, fleet.server_rate)
-        return float(2 * device.latency + training + download + upload)
+        training_seconds = workload.passes * workload.gradient_flops * trained_samples / speed
+        download_seconds = workload.model_bytes / min(device.download, fleet.server_rate)
+        upload_seconds = workload.message_bytes / min(device.upload, fleet.server_rate)
+        return float(2 * device.latency + training_seconds + download_seconds + upload_seconds)
 
     def _plan(self, step: Step) -> Step:
         """Time the round, advance `now` to its end, and keep the clients that answer in time."""
         settings = self.fleet.settings
-        wanted = len(step.cohort.ids)
+        num_wanted = len(step.cohort.ids)
         # In floating point, 50 × 1.1 is slightly above 55. Dividing by `TOLERANCE` keeps such a
         # product from being rounded up to 56.
-        ids = self._invite(step, math.ceil(wanted * settings.over_selection / TOLERANCE))
-        step = self._with_cohort(step, ids)
-        closing = self.now + (settings.deadline or math.inf)  # the time at which the deadline falls
-        step, trip, trained_fully = self._time_trips(step, ids, closing)
+        ids = self._invite(step, math.ceil(num_wanted * settings.over_selection / TOLERANCE))
+        invited_step = self._with_cohort(step, ids)
+        deadline_time = self.now + (settings.deadline or math.inf)
+        timed_step, trip, trained_fully = self._time_trips(invited_step, ids, deadline_time)
 
         # `lexsort` sorts by its last key, the arrival time, and breaks ties by the random numbers,
         # so that low IDs are not favoured.
-        tie_breakers = self.fleet.stream("ties", step.round).random(len(ids))
-        # `by_arrival`, `earliest` and `accepted` hold positions in `ids`, not client IDs.
-        by_arrival = np.lexsort((tie_breakers, trip.arrived))
-        earliest = np.sort(by_arrival[:wanted])
-        accepted = earliest[trip.arrived[earliest] <= closing * TOLERANCE]
-        # The round ends once `wanted` updates have arrived, or at the deadline if that is sooner.
-        self.now = float(min(closing, trip.arrived[earliest].max()))
-
+        tie_breakers = self.fleet.stream("ties", timed_step.round).random(len(ids))
+        positions_by_arrival = np.lexsort((tie_breakers, trip.arrived))
+        earliest_positions = np.sort(positions_by_arrival[:num_wanted])
+        earliest_arrivals = trip.arrived[earliest_positions]
+        accepted_positions = earliest_positions[earliest_arrivals <= deadline_time * TOLERANCE]
+        # The round ends once the wanted updates have arrived, or at the deadline if that is sooner.
+        self.now = float(min(deadline_time, earliest_arrivals.max()))
         self._record_trip(ids, trip, self.now)  # This logs the times for the report's timeline.
+
         # Every invited client is late, unless the server accepts its complete update.
-        late = len(ids) - int(trained_fully[accepted].sum())
+        num_late = len(ids) - int(trained_fully[accepted_positions].sum())
         # The base class adds `columns` to the round's results.
-        self.columns = {"late_clients": late, "active_clients": len(accepted)}
-        if not len(accepted):
-            return self._idle_round(step, ids)
+        self.columns = {"late_clients": num_late, "active_clients": len(accepted_positions)}
+        if not len(accepted_positions):
+            return self._idle_round(timed_step, ids)
+        accepted_step = self._with_cohort(timed_step, ids[accepted_positions])
         # A new plan has no `step_limits`, so any limits from `_time_trips` are carried over.
-        return self._with_cohort(step, ids[accepted]).replace(step_limits=step.step_limits)
+        return accepted_step.replace(step_limits=timed_step.step_limits)
 
     def _idle_round(self, step: Step, ids: np.ndarray) -> Step:
         """Return the plan of a round that leaves the global model unchanged.
@@ -162,29 +163,28 @@ class DeadlineClock(SamplingClock):
         return self._with_cohort(step, ids[:1]).replace(train=False, messages=no_messages)
 
     def _time_trips(
-        self, step: Step, ids: np.ndarray, closing: float
+        self, step: Step, ids: np.ndarray, deadline_time: float
     ) -> tuple[Step, RoundTrip, np.ndarray]:
         """Compute when each client ends its download, training and upload, starting `now`.
 
         With `devices.late=partial`, clients train on fewer mini-batches in order to arrive by the
-        time `closing`.
+        `deadline_time`.
 
         Returns:
             The round's plan, whose `step_limits` hold any such limits on mini-batches; the times,
             with one element per client; and a mask of the clients whose training is not shortened.
         """
-        work = self.workload
+        workload = self.workload
         start = np.full(len(ids), self.now)
-        # `_download` and `_upload` return the times at which the transfers end.
-        received = self._download(ids, start, work.model_bytes)
-        fully_computed = received + self._compute_seconds(step, ids, work)
+        received = self._download_ends(ids, start, workload.model_bytes)
+        fully_computed = received + self._compute_seconds(step, ids, workload)
         computed = fully_computed
-        arrived = self._upload(step, ids, computed, work)
-        if self.fleet.settings.late == "partial" and arrived.max() > closing * TOLERANCE:
-            limits = self._affordable_batches(step, ids, closing - received)
+        arrived = self._upload_ends(step, ids, computed, workload)
+        if self.fleet.settings.late == "partial" and arrived.max() > deadline_time * TOLERANCE:
+            limits = self._affordable_batches(step, ids, deadline_time - received)
             step = step.replace(step_limits=limits)
-            computed = received + self._compute_seconds(step, ids, work)
-            arrived = self._upload(step, ids, computed, work)
+            computed = received + self._compute_seconds(step, ids, workload)
+            arrived = self._upload_ends(step, ids, computed, workload)
         trained_fully = computed == fully_computed
         return step, RoundTrip(start, received, computed, arrived), trained_fully
 
@@ -194,15 +194,15 @@ class DeadlineClock(SamplingClock):
         The result is at least 1.
         """
         fleet = self.fleet
-        work = self.workload
+        workload = self.workload
         devices = fleet.devices(ids)
         # All clients are assumed to upload at the same time, and to share the server's bandwidth.
         upload_rates = np.minimum(devices.upload, fleet.server_rate / len(ids))
-        upload_seconds = work.message_bytes / upload_rates
+        upload_seconds = workload.message_bytes / upload_rates
         training_seconds = seconds - upload_seconds - devices.latency
         available_flops = training_seconds * self._speeds(step, ids)
         # `passes` is 0 for an update without training, which must not cause a division by zero.
-        flops_per_sample = (work.passes or 1) * work.gradient_flops
+        flops_per_sample = (workload.passes or 1) * workload.gradient_flops
         # `steps_within` converts each client's number of samples into whole mini-batches.
         batches = fleet.steps_within(ids, available_flops / flops_per_sample)
         return SparseVector(step.cohort.size, ids, np.maximum(1, batches))

@@ -71,30 +71,30 @@ class SynchronousClock(Clock):
         # The fastest active client may begin its next step before `now`, which is not logged yet.
         return float(ready[ids].min())
 
-    def _advance_with_server(self, step: Step, ids: np.ndarray, work: Workload) -> None:
+    def _advance_with_server(self, step: Step, ids: np.ndarray, workload: Workload) -> None:
         """Time a round that ends when the last upload reaches the server."""
-        start = self._wait_for(ids, np.full(len(ids), self.now))
-        received = self._download(ids, start, work.model_bytes)
-        computed = received + self._compute_seconds(step, ids, work)
-        arrived = self._upload(step, ids, computed, work)
+        start = self._wait_until_online(ids, np.full(len(ids), self.now))
+        received = self._download_ends(ids, start, workload.model_bytes)
+        computed = received + self._compute_seconds(step, ids, workload)
+        arrived = self._upload_ends(step, ids, computed, workload)
         self._record_trip(ids, RoundTrip(start, received, computed, arrived))
         self.now = float(arrived.max())
         self.ready = []
-        # Each row of `work.delays` describes extra work that delays the end of a step, as (ID,
+        # Each row of `workload.delays` describes extra work that delays the end of a step, as (ID,
         # bytes sent, bytes received, operations). Here, the rows hold the server's own traffic, for
         # example to a cloud server.
-        if work.delays is not None:
-            sent_and_received_bytes = work.delays[:, 1:3]
+        if workload.delays is not None:
+            sent_and_received_bytes = workload.delays[:, 1:3]
             self.now += float(sent_and_received_bytes.sum()) / self.fleet.server_rate
 
-    def _advance_each_client(self, step: Step, ids: np.ndarray, work: Workload) -> np.ndarray:
+    def _advance_each_client(self, step: Step, ids: np.ndarray, workload: Workload) -> np.ndarray:
         """Time a step of a protocol such as gossip; return when each client of the run ends it."""
         # `ready` has, for every client of the run, the end of its latest activity. Training,
         # communication and extra work each move these times forward.
         num_clients = step.cohort.size  # This includes the inactive clients.
         ready = np.array(self.ready) if self.ready else np.full(num_clients, self.now)
-        start = self._wait_for(ids, ready[ids])
-        ready[ids] = start + self._compute_seconds(step, ids, work)
+        start = self._wait_until_online(ids, ready[ids])
+        ready[ids] = start + self._compute_seconds(step, ids, workload)
         self._record(ids, COMPUTING, start, ready[ids])
 
         # A client normally sends its model after training. If the step's order is "combine", the
@@ -103,11 +103,11 @@ class SynchronousClock(Clock):
         # A protocol without a permanent server may still average all models in some of its steps.
         # Such a step is timed as if a server relayed the models.
         if _has_single_average(step):
-            self._relay(step, ids, sending_starts, work, ready)
+            self._time_relay(step, ids, sending_starts, workload, ready)
         else:
-            self._exchange(step, ids, sending_starts, work, ready)
-        if work.delays is not None:
-            self._add_extra_work(step, work.delays, ready)
+            self._time_gossip(step, ids, sending_starts, workload, ready)
+        if workload.delays is not None:
+            self._add_extra_work(step, workload.delays, ready)
 
         ready = self._wait_for_cluster(step, ready)
         self.now = float(ready.max())
@@ -142,16 +142,16 @@ class SynchronousClock(Clock):
         np.maximum.at(cluster_ends, cluster_of_client, ready)  # the latest time in each cluster
         return np.asarray(cluster_ends[cluster_of_client])
 
-    def _online(self, ids: np.ndarray, times: np.ndarray) -> np.ndarray:
+    def _next_online_times(self, ids: np.ndarray, times: np.ndarray) -> np.ndarray:
         """Return when each client is next online, at or after its entry in `times`.
 
         The result is inf for a client that is never online.
         """
         return np.array(list(map(self.fleet.next_online, ids.tolist(), times.tolist())))
 
-    def _wait_for(self, ids: np.ndarray, times: np.ndarray) -> np.ndarray:
-        """Return the times from `_online`, and raise an error if a client is never online."""
-        online = self._online(ids, times)
+    def _wait_until_online(self, ids: np.ndarray, times: np.ndarray) -> np.ndarray:
+        """Return `_next_online_times`, and raise an error if a client is never online."""
+        online = self._next_online_times(ids, times)
         if np.isinf(online).any():
             raise self.fleet.error(
                 f"client {ids[online.argmax()]} is never available, so the others "
@@ -162,78 +162,84 @@ class SynchronousClock(Clock):
     def _speeds(self, step: Step, ids: np.ndarray) -> np.ndarray:
         return np.array([self.fleet.speed(client, step.round) for client in ids.tolist()])
 
-    def _compute_seconds(self, step: Step, ids: np.ndarray, work: Workload) -> np.ndarray:
+    def _compute_seconds(self, step: Step, ids: np.ndarray, workload: Workload) -> np.ndarray:
         """Return the duration of each client's computation in a step."""
         # If the bool `step.describe` is true, each client runs a forward pass on all of its samples
         # to compute feature statistics. `forward_flops` and `gradient_flops` are per sample.
-        flops = step.describe * work.forward_flops * self.fleet.samples[ids]
+        flops = step.describe * workload.forward_flops * self.fleet.samples[ids]
         if step.train:
             # This is the number of samples that each client trains on, summed over its epochs.
-            samples = step_samples(self.run.local, step, ids, self.fleet.samples[ids])
+            trained_samples = step_samples(self.run.local, step, ids, self.fleet.samples[ids])
             # `passes` is the number of training loops per update, such as 2 for Ditto.
-            flops = flops + work.passes * work.gradient_flops * samples
+            flops = flops + workload.passes * workload.gradient_flops * trained_samples
         return np.asarray(flops / self._speeds(step, ids))
 
-    def _server_transfer(self, starts: np.ndarray, sizes: Any, rates: np.ndarray) -> np.ndarray:
+    def _server_transfer_ends(
+        self, starts: np.ndarray, num_bytes: Any, rates: np.ndarray
+    ) -> np.ndarray:
         """Return the completion time of each transfer between a client and the server.
 
         A transfer is limited both by the client's bandwidth and by the server's shared bandwidth.
         """
         # `queue_ends` lets the transfers use the server's link one at a time.
-        queued = queue_ends(starts, sizes / self.fleet.server_rate)
-        return np.asarray(np.maximum(starts + sizes / rates, queued))
+        queued = queue_ends(starts, num_bytes / self.fleet.server_rate)
+        return np.asarray(np.maximum(starts + num_bytes / rates, queued))
 
-    def _download(self, ids: np.ndarray, starts: np.ndarray, sizes: Any) -> np.ndarray:
-        """Return the time at which each client has received its `sizes` bytes from the server."""
+    def _download_ends(self, ids: np.ndarray, starts: np.ndarray, num_bytes: Any) -> np.ndarray:
+        """Return the time at which each client has received its `num_bytes` from the server."""
         devices = self.fleet.devices(ids)
-        return np.asarray(self._server_transfer(starts, sizes, devices.download) + devices.latency)
+        return np.asarray(
+            self._server_transfer_ends(starts, num_bytes, devices.download) + devices.latency
+        )
 
-    def _upload(
-        self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload
+    def _upload_ends(
+        self, step: Step, ids: np.ndarray, starts: np.ndarray, workload: Workload
     ) -> np.ndarray:
         """Return the simulated time at which each client's upload reaches the server.
 
         A client that uploads nothing gets its start time from `starts`.
         """
         devices = self.fleet.devices(ids)
-        sends = step.message_counts.at(ids) > 0  # `at` returns one count per client in `ids`.
-        sent = self._server_transfer(starts, work.message_bytes * sends, devices.upload)
-        return np.where(sends, sent + devices.latency, starts)
+        is_sender = step.message_counts.at(ids) > 0  # `at` returns one count per client in `ids`.
+        transfer_ends = self._server_transfer_ends(
+            starts, workload.message_bytes * is_sender, devices.upload
+        )
+        return np.where(is_sender, transfer_ends + devices.latency, starts)
 
     def _link_free_times(self, num_clients: int) -> np.ndarray:
         """Return `link_free` as a new array. Before any download, all links are free at time 0."""
         return np.array(self.link_free) if self.link_free else np.zeros(num_clients)
 
-    def _relay(
-        self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload, ready: np.ndarray
+    def _time_relay(
+        self, step: Step, ids: np.ndarray, starts: np.ndarray, workload: Workload, ready: np.ndarray
     ) -> None:
         """Simulate the clients' uploads to a server, followed by the server's broadcast.
 
         `ready`, the time at which each client can start its next round, is updated in place.
         """
-        arrived = self._upload(step, ids, starts, work)
-        sends = step.message_counts.at(ids) > 0
-        last_arrival = arrived[sends].max(initial=0)
+        arrived = self._upload_ends(step, ids, starts, workload)
+        is_sender = step.message_counts.at(ids) > 0
+        last_arrival = arrived[is_sender].max(initial=0)
         everyone = np.arange(len(ready))
         # A download starts once the server has all uploads and the client's link is free.
         download_starts = np.maximum(last_arrival, self._link_free_times(len(ready)))
-        received = self._download(everyone, download_starts, work.model_bytes.max())
+        received = self._download_ends(everyone, download_starts, workload.model_bytes.max())
         # The times `received` include the latency, which does not occupy the link.
         self.link_free = (received - self.fleet.devices(everyone).latency).tolist()
         self._record(ids, SENDING, starts, arrived)
         self._record(everyone, RECEIVING, download_starts, received)
         np.maximum(ready, received, out=ready)
 
-    def _exchange(
-        self, step: Step, ids: np.ndarray, starts: np.ndarray, work: Workload, ready: np.ndarray
+    def _time_gossip(
+        self, step: Step, ids: np.ndarray, starts: np.ndarray, workload: Workload, ready: np.ndarray
     ) -> None:
         """Simulate the time that clients take to exchange models with their neighbours.
 
         `ready`, the time at which each client can start its next round, is updated in place.
         """
         devices = self.fleet.devices(ids)
-        messages = list_messages(step, ids, work)
-        upload_ends = starts + upload_bytes(step, ids, work) / devices.upload
+        messages = list_messages(step, ids, workload)
+        upload_ends = starts + upload_bytes(step, ids, workload) / devices.upload
         self._record(ids, SENDING, starts, upload_ends)
         ready[ids] = np.maximum(ready[ids], upload_ends)
 
@@ -242,7 +248,7 @@ class SynchronousClock(Clock):
         order = np.lexsort((starts[messages.sender_positions], messages.receiver_ids))
         sender_positions = messages.sender_positions[order]
         receiver_ids = messages.receiver_ids[order]
-        sizes = messages.sizes[order]
+        message_bytes = messages.sizes[order]
 
         # Each receiver's device is looked up once, and its values are repeated for its messages.
         distinct_ids, inverse = np.unique(receiver_ids, return_inverse=True)
@@ -252,7 +258,9 @@ class SynchronousClock(Clock):
 
         link_free = self._link_free_times(len(ready))
         earliest_starts = np.maximum(starts[sender_positions], link_free[receiver_ids])
-        end_bounds = download_end_bounds(receiver_ids, sizes, earliest_starts, download_rates)
+        end_bounds = download_end_bounds(
+            receiver_ids, message_bytes, earliest_starts, download_rates
+        )
         # A receiver's downloads end at the largest bound among its messages.
         np.maximum.at(link_free, receiver_ids, end_bounds)
         self.link_free = link_free.tolist()

@@ -96,9 +96,9 @@ def test_server_equals_a_plain_event_loop(method, keys, weight, workers):
 @pytest.mark.parametrize("exchange", ["pair", "pull"])
 @pytest.mark.parametrize("merge", ["mean", Maximum(), MeanById()], ids=["mean", "max", "dense"])
 def test_gossip_equals_a_plain_event_loop(merge, exchange, workers, monkeypatch):
-    events, batch = [], AsyncGossipClock._independent
+    events, batch = [], AsyncGossipClock._group_into_waves
     monkeypatch.setattr(
-        AsyncGossipClock, "_independent", lambda c, m: events.extend(m) or batch(c, m)
+        AsyncGossipClock, "_group_into_waves", lambda c, m: events.extend(m) or batch(c, m)
     )
     keys = {"regime.exchange": exchange, "graph.name": "ring", "workers": workers, **VARIED}
     session = start(config("adpsgd", merge=merge, **keys))
@@ -124,7 +124,9 @@ def test_prompt_rules_do_not_depend_on_batching(method, monkeypatch):
     run = test_methods.config(method, rounds=1, **keys, **{"local.batch_size": 64})
     monkeypatch.setattr(fs.Step, "seed_round", property(lambda step: step.round))
     batched = finish(test_methods.run(run))
-    monkeypatch.setattr(AsyncGossipClock, "_independent", lambda _, events: [[e] for e in events])
+    monkeypatch.setattr(
+        AsyncGossipClock, "_group_into_waves", lambda _, events: [[e] for e in events]
+    )
     assert_close(batched.payload(), finish(test_methods.run(run)).payload(), 1e-3)
 
 
