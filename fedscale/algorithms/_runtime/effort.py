@@ -4,6 +4,7 @@ A condition is a training setting that all compared methods should follow, such 
 random cropping. It is identified by its key, as in "optimizer.weight_decay", and `CONDITIONS` lists
 all keys. An `Algorithm` with its own training loop can ignore a condition unnoticed, so fedscale
 records which ones its hooks (methods such as `client_update`) apply, and warns about the others.
+The tables of a report also mark a method that has ignored a condition.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from fedscale.local.optimizers import SGD
 from fedscale.records.schemas import CONDITIONS
 
 LEARNING_RATE = "local.lr"
-"""Tracked like a condition, although a method may have a rate of its own without being marked."""
+"""Recorded like a condition. A run warns if it is ignored, but tables do not mark the method."""
 SCHEDULE = "local.lr_schedule"
 """The condition that stands for warm-up, decay and the schedule together."""
 WEIGHT_DECAY = "optimizer.weight_decay"
@@ -35,10 +36,13 @@ class Effort:
         samples: the number of samples that passed backward; NaN if it cannot be measured.
         weights: the most trainable weights in one backward pass or optimizer step.
         applied: the keys of the conditions that were applied at least once.
-        violated: those that were seen to be undone, even if they were applied at other times.
-            It also has `WEIGHT_DECAY` if an optimizer had weight decay although the run has none.
-        used_rates: the lowest and the highest learning rate with which an optimizer has stepped,
-            summed over its parameter groups.
+        violated: the keys of the conditions for which an optimizer step had another value than the
+            run, even if other steps applied them. Two cases are detected. `SCHEDULE` means that
+            `load_state_dict` has restored an earlier round's learning rate. `WEIGHT_DECAY` means
+            that an optimizer had weight decay although the run has none.
+        used_rates: the lowest and the highest learning rate with which an optimizer has stepped.
+            They only serve to detect a constant rate. A step's rate is therefore the sum over the
+            parameter groups, which changes if any group follows the schedule.
         scheduled_rates: the lowest and the highest rate that the schedule gave for those steps.
     """
 
@@ -111,33 +115,38 @@ def ignored_conditions(run: Any, effort: Effort) -> list[str]:
 
 def condition_warnings(run: Any, effort: Effort) -> list[str]:
     """Return the warnings about the settings that an algorithm has ignored in a whole run."""
-    # Weight decay that a method adds may be intended, so tables mark it, but the run does not warn.
+    # Only active conditions are warned about. Weight decay that a method adds may be intended.
     active = active_conditions(run)
     ignored = [key for key in ignored_conditions(run, effort) if key in active]
     warnings = []
-    if of_optimizer := [key for key in ignored if key.startswith("optimizer.")]:
+    if optimizer_keys := [key for key in ignored if key.startswith("optimizer.")]:
         warnings.append(
-            f"the algorithm does not use the run's {', '.join(of_optimizer)}; create its optimizer "
-            "with client.optimizer(model.parameters()), or call client.train()"
+            f"the algorithm does not use the run's {', '.join(optimizer_keys)}; create its "
+            "optimizer with client.optimizer(model.parameters()), or call client.train()"
         )
-    if SCHEDULE in effort.violated:
+
+    restored_earlier_rate = SCHEDULE in effort.violated
+    read_schedule_but_kept_rate = SCHEDULE in effort.applied and effort.has_constant_rate
+    ignored_rate_or_schedule = LEARNING_RATE not in effort.applied or SCHEDULE in ignored
+    if restored_earlier_rate:
         warnings.append(
             "an optimizer stepped with an earlier round's learning rate, which load_state_dict() "
             "restores; create it with client.optimizer(), or set its rate to client.lr afterwards"
         )
-    elif SCHEDULE in effort.applied and effort.has_constant_rate:
+    elif read_schedule_but_kept_rate:
         warnings.append(
             "the optimizer's learning rate stayed constant although the run has a schedule; unless "
             "that is intended, derive it from client.lr"
         )
-    elif LEARNING_RATE not in effort.applied or SCHEDULE in ignored:
+    elif ignored_rate_or_schedule:
         warnings.append(
             "the algorithm does not use local.lr or its schedule, so these settings and their "
             "tuning have no effect; use client.lr as the learning rate, or client.optimizer()"
         )
-    if of_data := [key for key in ignored if key.startswith("local.random_")]:
+
+    if augmentation_keys := [key for key in ignored if key.startswith("local.random_")]:
         warnings.append(
-            f"the algorithm does not use {' or '.join(of_data)}; train on client.loader() with "
-            "augment=True"
+            f"the algorithm does not use {' or '.join(augmentation_keys)}; train on "
+            "client.loader() with augment=True"
         )
     return warnings

@@ -63,12 +63,12 @@ class Packed:
 
     Attributes:
         arrays: detached tensors on any device, and NumPy arrays.
-        size: the number of bytes that sending the value would cost in the simulation.
+        size_bytes: the number of bytes that sending the value would cost in the simulation.
     """
 
     tree: Any
     arrays: list[Any]
-    size: int
+    size_bytes: int
 
     def copy(self, earlier: Packed | None = None) -> Packed:
         """Return a copy whose arrays are independent of the arrays that the user's code created.
@@ -90,7 +90,7 @@ class Packed:
                 arrays.append(array)
             else:
                 arrays.append(array.clone(memory_format=torch.contiguous_format))
-        return Packed(self.tree, arrays, self.size)
+        return Packed(self.tree, arrays, self.size_bytes)
 
     def unpack(self, frozen: Mapping[str, Tensor]) -> Any:
         """Return the value in new containers, with tensors that share the memory of `arrays`.
@@ -106,12 +106,12 @@ class Packed:
         return _build(self.tree, array_of, frozen)
 
 
-def pack(value: Any, name: str, frozen: Mapping[str, Tensor], is_state: bool = False) -> Packed:
+def pack(value: Any, label: str, frozen: Mapping[str, Tensor], is_state: bool = False) -> Packed:
     """Check and measure a value, without copying its tensors.
 
     Args:
         value: tensors, arrays, numbers and strings, possibly in lists, tuples and dicts.
-        name: what error messages call the value.
+        label: what error messages call the value.
         frozen: the shared weights by state dict key, which are neither copied nor counted.
         is_state: whether tensors keep `requires_grad`.
 
@@ -119,18 +119,18 @@ def pack(value: Any, name: str, frozen: Mapping[str, Tensor], is_state: bool = F
         UnsupportedValueError: names the offending item.
     """
     packer = _Packer(frozen, is_state)
-    tree = packer.node(value, name)
-    return Packed(tree, packer.arrays, packer.size)
+    tree = packer.node(value, label)
+    return Packed(tree, packer.arrays, packer.size_bytes)
 
 
 @dataclass
 class _Packer:
-    """Does the work of `pack`: `node` returns a value's tree, and adds to `arrays` and `size`."""
+    """Does the work of `pack`. `node` returns a value's tree, and adds to the last two fields."""
 
     frozen: Mapping[str, Tensor]
     is_state: bool
     arrays: list[Any] = field(default_factory=list)
-    size: int = 0
+    size_bytes: int = 0
 
     def node(self, value: Any, path: str) -> Any:
         """Return the tree of a value, which error messages call `path`."""
@@ -142,13 +142,15 @@ class _Packer:
         if type(value) is dict:  # This and the case above are by far the most common.
             return ["dict", [self._item(key, item, path) for key, item in value.items()]]
         if isinstance(value, Tensor) and value.layout in (torch.sparse_coo, torch.sparse_csr):
-            size_before = self.size
+            bytes_before = self.size_bytes
             parts = _sparse_parts(value)
             nodes = [self.node(part, path) for part in parts]
             # Packing the parts has added their full sizes. These are replaced by the size of a
             # sparse message, whose indices use as few bits as possible.
             num_stored = parts[-1].numel()
-            self.size = size_before + sparse_bytes(num_stored, value.numel(), value.element_size())
+            self.size_bytes = bytes_before + sparse_bytes(
+                num_stored, value.numel(), value.element_size()
+            )
             return ["sparse", nodes, value.shape]
         if isinstance(value, To):  # `fs.To` is a dict with a separate value for each receiver.
             raise UnsupportedValueError(
@@ -156,7 +158,7 @@ class _Packer:
                 'client_update(), as in {"name": fs.To(...)}'
             )
         if isinstance(value, str):
-            self.size += len(value.encode(errors="replace"))
+            self.size_bytes += len(value.encode(errors="replace"))
             return str(value)
         if isinstance(value, np.ndarray | np.generic):
             kind = "array" if isinstance(value, np.ndarray) else "scalar"
@@ -164,7 +166,7 @@ class _Packer:
         if value is None:
             return None
         if isinstance(value, int | float):
-            self.size += NUMBER_BYTES
+            self.size_bytes += NUMBER_BYTES
             return value
         if isinstance(value, Mapping):
             return ["dict", [self._item(key, item, path) for key, item in value.items()]]
@@ -204,7 +206,7 @@ class _Packer:
             )
         self.arrays.append(array)
         # A boolean is sent as one bit.
-        self.size += (array.nbytes + 7) // 8 if is_boolean else array.nbytes
+        self.size_bytes += (array.nbytes + 7) // 8 if is_boolean else array.nbytes
         return str(len(self.arrays) - 1)
 
 
@@ -357,7 +359,7 @@ class KeptValue:
 
     def keep(self, packed: Packed, max_bytes: int) -> None:
         """Replace the state by a copy of `packed`, which is encoded if it exceeds `max_bytes`."""
-        self.is_encoded = packed.size > max_bytes
+        self.is_encoded = packed.size_bytes > max_bytes
         if self.is_encoded:
             self.row = encode_packed([packed])[0]
             self.packed = None

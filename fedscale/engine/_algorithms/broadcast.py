@@ -36,7 +36,7 @@ def create_inboxes(
     server = runner.server(step, block)
     messages = _create_messages(runner, server, step, np.sort(np.concatenate(cohort)))
     with error_context(f"round {step.round}", step.cohort.ids):
-        changed = runner.hooks.changed_model("broadcast", server, block)
+        changed = runner.codec.changed_server_tensors("broadcast", server, block)
         changed |= finish_server_hook(runner, "broadcast", server, SERVER_ID, report)
     if changed:
         _refuse_if_cohort_is_secret(runner)
@@ -59,7 +59,7 @@ def _create_messages(
             if not runner.context.client_stats["samples"][client]:
                 continue
             with error_context(f"round {step.round}", [client]):
-                message = runner.hooks.message(server, client)
+                message = runner.hooks.call_broadcast(server, client)
             # A message is (encoded bytes, size). If a recent one has the same bytes, reuse that
             # object, so that it is stored and sent to a worker only once.
             equal = (earlier for earlier in recent if np.array_equal(earlier[0], message[0]))

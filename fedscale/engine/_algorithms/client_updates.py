@@ -90,10 +90,8 @@ class ClientUpdates:
         # `models` converts between state dicts and a block's entries. Its list `names` has the
         # entry names of all model tensors.
         self.models = runner.models
-        # `hooks` calls the algorithm's hooks. `hooks.encode(hook, value, name)` turns a Python
-        # value into an entry, and returns (row of bytes, size). Its arguments `hook` and `name`
-        # only describe the value in error messages.
         self.hooks = runner.hooks
+        self.codec = runner.codec
         self.inbox = inbox
         self.step = step
         self.report = report
@@ -233,7 +231,7 @@ class ClientUpdates:
         runner = self.runner
         server = runner.server(self.step, call.block, "broadcast", call.id)
         with runner.counting_operations(server):
-            message = self.hooks.message(server, call.id)
+            message = self.hooks.call_broadcast(server, call.id)
         # This returns the entries that the hook has changed. SERVER holds `server.state`.
         changed = finish_server_hook(runner, "broadcast", server, call.id, self.report)
         if SERVER in changed and self._is_asynchronous():
@@ -280,7 +278,6 @@ class ClientUpdates:
         The tensors of that state dict must have the same shapes as those in `stored_weights`.
         """
         result = call.result
-        # `check_update` separates the state dict, `checked.model`, from the update's other `items`.
         checked = check_update(self.runner, client, update, stored_weights)
         # `write` copies the state dict to the row `place` of `new_models`, and returns views of
         # that row. It creates any missing entry with `count` rows, shaped like those in `like`.
@@ -291,13 +288,15 @@ class ClientUpdates:
             place=call.place,
             count=len(self.ids),
         )
-        result.extra_bytes = checked.extra_bytes  # the traffic besides the model's tensors
+        result.extra_bytes = checked.correction_bytes
         result.links = checked.links  # None, unless the update differs by receiver
         if self.runner.has_custom_aggregate:  # The default aggregation uses only the model.
-            if checked.items is None:  # The update has nothing besides the model's tensors.
+            if checked.packed_items is None:  # The update has nothing besides the model's tensors.
                 result.changed[UPDATE] = self.runner.model_only_update
             else:
-                result.changed[UPDATE] = self.hooks.encode_packed("client_update", checked.items)
+                result.changed[UPDATE] = self.codec.encode_packed(
+                    "client_update", checked.packed_items
+                )
         return checked.model
 
     def _measure_change_from(self, call: ClientCall, received: Mapping[str, Tensor]) -> None:
@@ -326,7 +325,7 @@ class ClientUpdates:
         """Store what a client keeps for later rounds, or for the round's other exchanges."""
         changed = call.result.changed
         # This adds `client.state` as the entry CLIENT, but only if the hook has changed it.
-        changed |= self.hooks.stored_state("client_update", client, CLIENT)
+        changed |= self.codec.encode_changed_state("client_update", client, CLIENT)
 
         # A custom `broadcast` may send no model in the next exchange, so the client keeps its
         # current one in the entry WEIGHTS until then.
@@ -341,16 +340,15 @@ class ClientUpdates:
         if continues_optimizers:
             states = self._moments_to_store(client)
             if states is not None:
-                changed[OPTIMIZERS], _ = self.hooks.encode("client_update", states, "optimizer")
+                changed[OPTIMIZERS], _ = self.codec.encode("client_update", states, "optimizer")
 
     def _encoded_model(self, client: Client, received: Mapping[str, Tensor]) -> np.ndarray:
         """Return the client's current state dict as a row of bytes."""
         # `client.model` is created on first use. Without it, the client still has what it received.
         model = vars(client).get("model")
         weights = model.state_dict() if isinstance(model, torch.nn.Module) else received
-        # `hooks.weights` returns the state dict under "model" after checking its keys and shapes.
-        checked = self.hooks.weights("client_update", {"model": weights}, received)
-        row, _ = self.hooks.encode("client_update", checked, "client.model")
+        checked = self.codec.checked_state_dict("client_update", weights, like=received)
+        row, _ = self.codec.encode("client_update", checked, "client.model")
         return row
 
     def _moments_to_store(self, client: Client) -> dict[Any, Any] | list[Any] | None:
@@ -378,7 +376,7 @@ class ClientUpdates:
             latest = {name: value for name, value in activity.latest().items() if name in mean_logs}
             if self.step._position.exchanges > 1:  # Each exchange may log under other names.
                 latest = self._stored_logs(client.id) | latest
-            result.changed[LOGS], _ = self.hooks.encode("client_update", latest, "the log")
+            result.changed[LOGS], _ = self.codec.encode("client_update", latest, "the log")
 
         result.steps = activity.gradient_steps
         self.report.effort.add(activity.effort)
@@ -394,7 +392,7 @@ class ClientUpdates:
         has_row_per_client = len(rows) > 1  # A single row is shared by all clients.
         if has_row_per_client:
             rows = rows[self.ids == client_id]
-        logs: dict[str, float] = self.hooks.decode(rows)
+        logs: dict[str, float] = self.codec.decode(rows)
         return logs
 
     def _training_loops(self, client: Client) -> float:

@@ -26,6 +26,7 @@ from torch import Tensor
 
 from fedscale.algorithms._runtime import advice
 from fedscale.algorithms._runtime.entries import CLIENT, NODE_OPTIMIZERS, SERVER, UPDATE, UPLOADS
+from fedscale.algorithms._runtime.hook_errors import not_finite_error
 from fedscale.algorithms._runtime.parties import Server, Update
 from fedscale.algorithms._runtime.values import EMPTY
 from fedscale.engine import blocks
@@ -104,7 +105,8 @@ class _CustomAggregation:
         self.runner = runner
         self.run = runner.run
         self.models = runner.models  # This converts between state dicts and entries.
-        self.hooks = runner.hooks  # This calls hooks, and encodes and decodes their values.
+        self.hooks = runner.hooks
+        self.codec = runner.codec
         self.report = report
         self.neighbourhood = neighbourhood
         self.decoder = UpdateDecoder(runner, neighbourhood, extras)
@@ -171,7 +173,7 @@ class _CustomAggregation:
         if NODE_OPTIMIZERS in old_rows:
             # An optimizer that the hook creates resumes from this state. A `Server` refuses
             # assignments to its private attributes, so they go through `vars`.
-            vars(server)["_moments"] = self.hooks.decode(old_rows[NODE_OPTIMIZERS])
+            vars(server)["_moments"] = self.codec.decode(old_rows[NODE_OPTIMIZERS])
         super_calls = self._call_hook(server, receiver_row, receiver, updates)
         # If a round has several exchanges of messages, one without models need not aggregate.
         if has_models or neighbourhood.step._position.exchanges == 1:
@@ -187,7 +189,7 @@ class _CustomAggregation:
         model_rows = {}
         if "model" in vars(server):  # This cached property is there only if the hook has used it.
             model_rows = self.models.write(
-                self.hooks.server_state_dict("aggregate", server),
+                self.codec.server_state_dict("aggregate", server),
                 like=old_rows,
                 block=self.new_model_entries,
                 place=receiver_row,
@@ -256,7 +258,7 @@ class _CustomAggregation:
         moments = server._new_moments()  # It is {} if none of the hook's optimizers has a state.
         if not moments:
             return {}
-        encoded, _size = self.hooks.encode("aggregate", moments, "optimizer")
+        encoded, _size = self.codec.encode("aggregate", moments, "optimizer")
         return {NODE_OPTIMIZERS: encoded}
 
     def _completed_tensor(self, name: str, changed_by_receiver: list[Entries]) -> Tensor:
@@ -275,7 +277,9 @@ class _CustomAggregation:
         for name, value in blocks.arrays(self.new_model_entries).items():
             # A buffer, such as an attention mask, may have been infinite from the start.
             if not (np.isfinite(value) | (value == self.old_arrays[name])).all():
-                raise self.hooks.not_finite("aggregate", self.neighbourhood.step.round)
+                raise not_finite_error(
+                    self.runner.algorithm, "aggregate", self.neighbourhood.step.round
+                )
 
 
 @dataclass

@@ -38,7 +38,7 @@ class DefaultAggregation:
             combine: the run's own aggregation, which takes a neighbourhood.
         """
         self.models = runner.models
-        self.hooks = runner.hooks
+        self.codec = runner.codec
         self.neighbourhood = neighbourhood
         self.old_entries = old_entries
         self.combine = combine
@@ -57,7 +57,7 @@ class DefaultAggregation:
         have returned.
         """
         updates = model_updates(updates)  # those with a "model", sorted by sender
-        own_model = self.hooks.server_state_dict("aggregate", server)
+        own_model = self.codec.server_state_dict("aggregate", server)
         stacked_models = self._stacked_models(updates, own_model)
         if not stacked_models:
             return Payload()

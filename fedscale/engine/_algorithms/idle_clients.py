@@ -93,7 +93,7 @@ def _encode_resent_update(runner: AlgorithmRunner, is_sent: np.ndarray) -> np.nd
     # model only lists their keys, as in {"model": {"encoder.weight": None}}, and the receiver fills
     # in its own copies.
     frozen_keys = dict.fromkeys(runner.models.frozen) if is_sent.all() else {}
-    row, _ = runner.hooks.encode("client_update", {"model": frozen_keys}, name="")
+    row, _ = runner.codec.encode("client_update", {"model": frozen_keys}, label="")
     return row
 
 

@@ -82,8 +82,8 @@ def _initialize(runner: AlgorithmRunner, server: Server, block: Block) -> Block:
     # `effort` counts the samples and the trainable weights in the hook's backward passes.
     measured = server._activity.effort
     runner.initial_effort = Effort(measured.samples, measured.weights)
-    changed = runner.hooks.changed_model("initialize", server, block)
-    changed |= runner.hooks.stored_state("initialize", server, SERVER)
+    changed = runner.codec.changed_server_tensors("initialize", server, block)
+    changed |= runner.codec.encode_changed_state("initialize", server, SERVER)
     runner.outcomes.add_initial(changed)
     structure_after = advice.structure(server.model)
     runner.context.warnings.update(advice.structure_warnings(structure_before, structure_after))
@@ -97,5 +97,5 @@ def _initialize(runner: AlgorithmRunner, server: Server, block: Block) -> Block:
     # The entry FIXED carries their names to `runner.restore`. If the hook has frozen all
     # parameters, however, the clients would have nothing to train, so that is not passed on.
     if frozen and frozen != trainable:
-        changed[FIXED], _ = runner.hooks.encode("initialize", frozen, name="")
+        changed[FIXED], _ = runner.codec.encode("initialize", frozen, label="")
     return changed

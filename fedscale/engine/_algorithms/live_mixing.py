@@ -25,6 +25,7 @@ from fedscale.algorithms._runtime import advice
 from fedscale.algorithms._runtime.activity import fetch_numbers
 from fedscale.algorithms._runtime.addressing import RECEIVERS, delivered
 from fedscale.algorithms._runtime.entries import NODE_OPTIMIZERS
+from fedscale.algorithms._runtime.hook_errors import not_finite_error
 from fedscale.algorithms._runtime.parties import Server, Update
 from fedscale.algorithms._runtime.reuse import copy_all
 from fedscale.algorithms._runtime.values import pack
@@ -73,8 +74,6 @@ class LiveMixing:
             report: collects the logs and costs for the round's results.
         """
         self.live = live
-        # The runner manages the run's `Algorithm`. Its `hooks` object calls the algorithm's methods
-        # and checks their results, and its `models` object checks and converts their state dicts.
         self.runner = live.runner
         self.models = live.runner.models
         self.step = step
@@ -120,7 +119,7 @@ class LiveMixing:
         # A finite sum shows quickly that all weights are finite. Any other sum may be an overflow,
         # so the weights are then tested one by one.
         if not math.isfinite(live.weights.sum()) and not live.weights.isfinite().all():
-            raise hooks.not_finite("aggregate", self.step.round)
+            raise not_finite_error(self.runner.algorithm, "aggregate", self.step.round)
 
     def _updates(self, node: Node) -> list[Update]:
         """Return new copies of the updates that reach a node.
@@ -218,7 +217,7 @@ class LiveMixing:
         # Give the server that function and that state, and call the hook. A server forbids ordinary
         # assignments to these attributes, so they are set through `vars`.
         vars(server).update(_aggregate=default_aggregate, _moments=kept_moments.value())
-        runner.hooks.call_among_many("aggregate", server, seed, updates)
+        runner.hooks.call_in_session("aggregate", server, seed, updates)
 
         # The run's results include the graph's mixing rate, which is meaningless if a hook mixes
         # with weights of its own. `replaces_weights` detects that. The test is skipped for an
@@ -277,8 +276,8 @@ class LiveMixing:
         if module_tensors:
             own_tensors = module_tensors
         else:
-            hooks = self.runner.hooks
-            own_tensors = factory.to_entries(hooks.server_state_dict("aggregate", server))
+            own_weights = self.runner.codec.server_state_dict("aggregate", server)
+            own_tensors = factory.to_entries(own_weights)
 
         # 2. Turn each update into a term of the mean: a whole flat model and its normalized weight.
         total_weight = sum([float(update.weight) for update in updates])
@@ -295,8 +294,8 @@ class LiveMixing:
                 # The update is partial, or the hook has replaced some of its tensors, so the model
                 # is rebuilt in a spare buffer. `checked` rejects unknown keys and wrong shapes. Its
                 # argument `like` lists the tensors that may have a new shape, and here none may.
-                state = self.models.checked(update["model"], name='update["model"]', like={})
-                sent_tensors = factory.to_entries(state)
+                sent_weights = self.models.checked(update["model"], 'update["model"]', like={})
+                sent_tensors = factory.to_entries(sent_weights)
                 sent_names.update(sent_tensors)
                 first_spare_buffer = _FIRST_COPY_BUFFER + len(self._copies)
                 model = self.live.scratch(first_spare_buffer + len(terms))

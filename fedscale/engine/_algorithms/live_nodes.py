@@ -91,7 +91,7 @@ class LiveNodes:
     outbox: torch.Tensor
 
     def __init__(self, runner: AlgorithmRunner, store: ClientStore, max_value_bytes: int) -> None:
-        self.runner = runner  # It has the run's settings, and `runner.hooks` calls the hooks.
+        self.runner = runner
         self.store = store
         self.max_value_bytes = max_value_bytes
         self.layout = FlatLayout(runner.models)
@@ -251,7 +251,7 @@ class LiveNodes:
             for index in range(current, min(total, current + SEEDED_EXCHANGES)):
                 # `seed_round` combines the round and the index into one number for each exchange.
                 seed_round = step.replace(wave=index).seed_round
-                node_seeds = self.runner.hooks.seeds(hook, seed_round, self.store.clients)
+                node_seeds = self.runner.hooks.seeds_for(hook, seed_round, self.store.clients)
                 self._seeds[hook, index] = node_seeds
         return self._seeds.pop((hook, current))
 
@@ -302,8 +302,7 @@ class LiveNodes:
         if not has_used_state:
             return False
         assert party._kept is not None  # `client` or `server` has set it to the node's `KeptValue`.
-        # `packed_state` checks that the state can be stored, and `keep` stores a copy of it.
-        party._kept.keep(self.runner.hooks.packed_state(hook, party), self.max_value_bytes)
+        party._kept.keep(self.runner.codec.pack_state(hook, party), self.max_value_bytes)
         return bool(party.state)
 
     def keep_server_state(self, hook: str, server: Server) -> bool:
@@ -324,7 +323,7 @@ class LiveNodes:
             return
         moments = party._new_moments()  # It is {} if none of the hook's optimizers has a state.
         if moments:
-            packed = self.runner.hooks.pack(hook, moments, "optimizer")
+            packed = self.runner.codec.pack(hook, moments, "optimizer")
             kept.keep(packed, self.max_value_bytes)
 
     def server_entries(self, node: Node, hook: str, server: Server) -> Mapping[str, torch.Tensor]:
@@ -339,7 +338,7 @@ class LiveNodes:
             return entries
         # The hook may have replaced the module or changed its structure. `server_state_dict`
         # validates it, and `to_entries` converts the state dict's keys to the engine's names.
-        state = self.runner.hooks.server_state_dict(hook, server)
+        state = self.runner.codec.server_state_dict(hook, server)
         return self.runner.models.factory.to_entries(state)
 
     def select(self, step: Step, id: int, candidates: list[int], report: StageReport) -> np.ndarray:
@@ -347,7 +346,7 @@ class LiveNodes:
         node = self.nodes[id]
         hooks = self.runner.hooks
         server = self.server(node, step, "select")
-        chosen = hooks.choice(server, id, candidates)  # This calls `select` and checks its result.
+        chosen = hooks.call_select(server, id, candidates)
         has_used_model = "model" in vars(server)
         if has_used_model:  # `select` may read the model, but must not change it.
             after = self.scratch(0)
@@ -378,7 +377,7 @@ class LiveNodes:
 
     def messages(self, parcels: Iterable[Parcel]) -> dict[int, Message]:
         """Return the messages of this worker's nodes and those in `parcels`, by sender."""
-        hooks = self.runner.hooks
+        codec = self.runner.codec
         layout = self.layout
         messages = {sender: node.message for sender, node in self.nodes.items()}
         for models, fields in parcels:
@@ -395,6 +394,6 @@ class LiveNodes:
                     # The messages of this worker's own nodes hold their items in packed form, with
                     # the tensors on the device. Received bytes are converted to the same form. The
                     # two strings name the hook and the value in errors.
-                    items = hooks.pack("aggregate", hooks.decode(encoded), "")
+                    items = codec.pack("aggregate", codec.decode(encoded), "")
                 messages[sender] = Message(FlatModel(layout, vector), names, items, is_update)
         return messages

@@ -135,14 +135,13 @@ class LiveTraining:
         # worker's first call in a round, which alone gets the expensive checks for mistakes.
         client._activity.is_watched = runner.outcomes.watches(self.step.round)
 
-        # 3. Call `client_update(client, incoming)` with the node's seed. `call_among_many` leaves
+        # 3. Call `client_update(client, incoming)` with the node's seed. `call_in_session` leaves
         # the final checks and the reading of the loss to `run`, which does them once for all nodes.
         incoming = {"model": state_dict}
         seed = self.seeds[node.id]
-        result = runner.hooks.call_among_many("client_update", client, seed, incoming)
+        result = runner.hooks.call_in_session("client_update", client, seed, incoming)
 
         # 4. Check and send the result, which is a dict such as {"model": ..., "control": ...}.
-        # `check_update` returns its state dict as `update.model`, and the rest as `update.items`.
         resized_tensors: dict[str, Any] = {}  # All tensors must keep their initial shapes.
         update = check_update(runner, client, result, like=resized_tensors)
         self._write_message(node, update)
@@ -186,8 +185,8 @@ class LiveTraining:
         outgoing.is_update = True
         # The items are the update's values besides "model". Only a custom `aggregate` reads them.
         outgoing.items = None
-        if update.items and self.runner.has_custom_aggregate:
-            outgoing.items = update.items.copy()
+        if update.packed_items and self.runner.has_custom_aggregate:
+            outgoing.items = update.packed_items.copy()
 
     def _count_bytes(self, node: Node, update: CheckedUpdate, num_receivers: int) -> bool:
         """Add a node's message to the traffic, and return whether its structure is new.
@@ -201,7 +200,7 @@ class LiveTraining:
         links = update.links
         link_lists = None if links is None else [column.tolist() for column in links]
         sent_names = node.message.names
-        structure = (sent_names, update.extra_bytes, link_lists, num_receivers)
+        structure = (sent_names, update.correction_bytes, link_lists, num_receivers)
         is_new = structure != node.structure
         if is_new or node.traffic is None:
             node.structure = structure
@@ -213,7 +212,7 @@ class LiveTraining:
                 block=self.runner.models.initial,  # It reads the tensors' sizes from this model.
                 sent=sent_names,
                 outgoing=None,  # The update is not compressed or otherwise transformed.
-                extra=update.extra_bytes,  # These are the bytes besides the model's tensors.
+                extra=update.correction_bytes,
                 model=np.zeros(1),  # The node downloads 0 bytes from a server, as there is none.
                 links=links,
             )
@@ -312,5 +311,5 @@ class LiveTraining:
             # The node has logged nothing in this round yet. Its values from earlier rounds are in
             # the store's entry `LOGS`, as bytes from which `decode` restores the dict.
             stored = self.live.store.read(np.array([node.id]), [LOGS])
-            earlier = self.runner.hooks.decode(stored[LOGS])
+            earlier = self.runner.codec.decode(stored[LOGS])
         node.logs = earlier | latest

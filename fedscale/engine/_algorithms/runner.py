@@ -27,6 +27,7 @@ from torch import Tensor, nn
 
 from fedscale.algorithms._runtime import conflicts, declarations, features
 from fedscale.algorithms._runtime.activity import Activity
+from fedscale.algorithms._runtime.codec import Codec
 from fedscale.algorithms._runtime.effort import Effort
 from fedscale.algorithms._runtime.entries import CLIENT, FIXED, OPTIMIZERS, SERVER, WEIGHTS
 from fedscale.algorithms._runtime.hooks import HookCaller
@@ -37,10 +38,10 @@ from fedscale.algorithms._runtime.parties import Client, Party, Server
 from fedscale.algorithms._runtime.setting import Setting
 from fedscale.algorithms._runtime.values import EMPTY
 from fedscale.config import RunConfig
-from fedscale.engine import hooks
 from fedscale.engine._algorithms.unreached import UnreachedTransforms
 from fedscale.engine.context import NO_STEP, RunContext
 from fedscale.engine.errors import error_context
+from fedscale.engine.hooks import _preserve_generators, _seed_generators, attribute_errors
 from fedscale.engine.problems import public_samples
 from fedscale.part import overrides_hook
 from fedscale.records.schemas import SCHEMAS, UNRESERVED_COLUMNS
@@ -91,11 +92,14 @@ class AlgorithmRunner:
         )
         # `outcomes` collects the evidence for warnings about discarded training.
         self.outcomes = OutcomeChecker(run, self.models)
-        # Every hook is called through this object: `self.hooks.call("initialize", server, id)` runs
-        # `algorithm.initialize(server)` with the random seed of the client `id`. The object also
-        # encodes values as bytes and decodes them. Its argument `engine` is the imported module
-        # `fedscale.engine.hooks`, whose functions seed the generators and locate errors.
-        self.hooks = HookCaller(self.setting, engine=hooks)
+        self.codec = Codec(self.algorithm, self.models)  # It checks and encodes the hooks' values.
+        self.hooks = HookCaller(
+            self.setting,
+            self.codec,
+            seed_generators=_seed_generators,
+            preserve_generators=_preserve_generators,
+            attribute_errors=attribute_errors,
+        )
         # The cost of any training in `initialize` is kept here, and counts towards the first round.
         self.initial_effort = Effort()
         self._inspect_components()
@@ -122,8 +126,7 @@ class AlgorithmRunner:
         # An update is a dict such as {"model": …, "control": …}. The engine moves the model's
         # tensors to entries of their own, and encodes the remaining dict as a row of bytes. Most
         # updates have only a model and thus leave {"model": {}}, so that row is computed only once.
-        # `encode` returns the row and its size; the hook and `name` appear only in error messages.
-        self.model_only_update, _ = self.hooks.encode("client_update", {"model": {}}, name="")
+        self.model_only_update, _ = self.codec.encode("client_update", {"model": {}}, label="")
         # A round has one or more exchanges, each a pass of `broadcast`, `client_update` and
         # `aggregate`. `check_transforms` records here which exchanges have updates with a model.
         self.exchanges_with_model: dict[int, bool] = {}
@@ -205,16 +208,13 @@ class AlgorithmRunner:
             # The engine stores frozen weights separately, but a message has the whole state dict.
             message = {"model": self.models.with_frozen(delivered)}
         else:
-            message = self.hooks.decode(encoded)
-            # `self.hooks.weights` returns `message["model"]`, or {} if there is none. Each tensor
-            # must have the shape that it has in the run's initial model. The argument `like` could
-            # give other shapes for some tensors, but none are needed here.
-            received = self.hooks.weights("broadcast", message, like={})
+            message = self.codec.decode(encoded)
+            received = self.codec.checked_state_dict("broadcast", message.get("model", {}), like={})
             start_weights = {key: value.clone() for key, value in received.items()}
             if step._position.exchange > 1:
                 # The entry WEIGHTS has the client's model from the round's previous exchange. It
                 # supplies the tensors that the message leaves out.
-                start_weights = self.hooks.decode(block.get(WEIGHTS, EMPTY)) | start_weights
+                start_weights = self.codec.decode(block.get(WEIGHTS, EMPTY)) | start_weights
 
         # The client calls `start_weights.copy` when the hook first reads `client.model`.
         client = Client(
@@ -227,7 +227,7 @@ class AlgorithmRunner:
         # `_moments` is a dict with the states of the previous call's optimizers, from which this
         # call's optimizers continue. The block has the entry OPTIMIZERS only if the run keeps them.
         if hook == "client_update" and OPTIMIZERS in block:
-            states = self.hooks.decode(block[OPTIMIZERS])
+            states = self.codec.decode(block[OPTIMIZERS])
             # With one exchange per round, the states are stored as a list, in the order in which
             # the optimizers were created. Their keys are then their positions in that list.
             vars(client)["_moments"] = states if type(states) is dict else dict(enumerate(states))
@@ -239,7 +239,7 @@ class AlgorithmRunner:
         Every model that this worker builds afterwards has these parameters frozen.
         """
         if FIXED in shared:
-            self.setting.fixed.update(self.hooks.decode(shared[FIXED]))
+            self.setting.fixed.update(self.codec.decode(shared[FIXED]))
 
     def check_transforms(self, step: Step, update: Mapping[Any, Any], model: list[str]) -> None:
         """Refuse an update that privacy, an attack or compression cannot act on.
@@ -320,7 +320,7 @@ class AlgorithmRunner:
                     # A central server is created once and reused, whereas every node has its own.
                     if server is None or not self.run.regime.server:
                         server = self.server(step, block, "broadcast", node=client_id)
-                    encoded, _ = self.hooks.message(server, client_id)
+                    encoded, _ = self.hooks.call_broadcast(server, client_id)
                     weights = {}
                 else:
                     encoded = None

@@ -125,10 +125,9 @@ def _call_select(
     stored_state = worker.state.read(np.array([id]))
     server = runner.server(step, stored_state, hook="select", node=id)  # The hook's `fs.Server`
     with runner.counting_operations(server):  # The operations may count as simulated time.
-        # `choice` calls `select`, and checks and sorts the IDs that it returns.
-        chosen = runner.hooks.choice(server, id, candidates.tolist())
+        chosen = runner.hooks.call_select(server, id, candidates.tolist())
     # `select` may read the model, but must not change it.
-    if runner.hooks.changed_model("select", server, before=stored_state):
+    if runner.codec.changed_server_tensors("select", server, before=stored_state):
         raise runner.hooks.error("select", advice.CHANGED_IN_SELECT)
     # This adds the hook's logs to `report`, and returns the state that the hook has changed.
     changed_state = finish_server_hook(runner, "select", server, id, report)

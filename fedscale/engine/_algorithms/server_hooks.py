@@ -28,10 +28,10 @@ def finish_server_hook(
     The result has the entry SERVER if the hook has changed `server.state`, and the entry CLIENT
     if it has changed `server.client.state`. In gossip, `id` is the node's client ID.
     """
-    changed = runner.hooks.stored_state(hook, server, SERVER)
+    changed = runner.codec.encode_changed_state(hook, server, SERVER)
     # `client`, like `model`, is a cached property, so `vars` has it only if the hook used it.
     if "client" in vars(server):
-        changed |= runner.hooks.stored_state(hook, server.client, CLIENT)
+        changed |= runner.codec.encode_changed_state(hook, server.client, CLIENT)
     record_server_hook(runner, server, id, report, has_state=bool(changed))
     return changed
 

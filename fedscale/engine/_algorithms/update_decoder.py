@@ -42,7 +42,7 @@ class UpdateDecoder:
         """Prepare to decode; `extras` has the entries MASK, UPDATE and STALENESS."""
         self.runner = runner
         self.models = runner.models
-        self.hooks = runner.hooks
+        self.codec = runner.codec
         self.neighbourhood = neighbourhood
         self.extras = blocks.arrays(extras)
         self.weights = neighbourhood.weights.numpy()  # (receivers, senders)
@@ -109,7 +109,7 @@ class UpdateDecoder:
         items = self._addressed_cache.get(sender_row)
         if items is None:
             encoded = sent.encoded_items
-            items = {"model": {}} if encoded is None else self.hooks.decode(encoded)
+            items = {"model": {}} if encoded is None else self.codec.decode(encoded)
             if self._uses_caches and is_addressed(items):
                 self._addressed_cache[sender_row] = items
 

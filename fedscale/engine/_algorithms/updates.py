@@ -4,8 +4,18 @@ An update is a dict. Its item "model" is a state dict, and its other items are a
 gossip, an item may be addressed: `fs.To({3: a, 5: b})` sends `a` only to client 3 and `b` only to
 client 5.
 
-`check_update` is the entry point. Its argument `runner` is the object that calls the algorithm's
-hooks and knows the run's settings.
+`check_update` splits an update into its model and its packed items. For example, if `state` has the
+frozen weight "embed.weight", then {"model": state, "loss": 0.5, "x": fs.To({3: a})} has the items
+
+    {
+        "loss": 0.5,
+        "x": {3: a},                      an addressed item, by receiver
+        "model": {"embed.weight": None},  the keys of the frozen weights, which all clients have
+        RECEIVERS: {"x": [3]},            the receivers of each addressed item
+    }
+
+The engine counts the bytes of every model as if it were dense. The result therefore also has a
+signed correction: further items add their bytes, and sparse tensors subtract those that they save.
 """
 
 from __future__ import annotations
@@ -34,19 +44,16 @@ class CheckedUpdate:
 
     Attributes:
         model: the state dict in its item "model", with sparse tensors made dense.
-        items: everything else in the update, packed for transport. If it is None, the receiver
-            gets just {"model": model}.
-        extra_bytes: the bytes to add to the dense size of `model`, for every receiver. For example,
-            a further item of 40 bytes adds 40, and a tensor of 400 bytes that is sent as a sparse
-            one of 100 bytes adds −300.
-        links: None unless the update has addressed items. It then lists the receivers, with the
-            bytes that each one gets in addition to `extra_bytes`. For example, in the update
-            {"loss": x, "y": fs.To({3: a})}, `x` counts in `extra_bytes`, and `a` in `links`.
+        packed_items: the rest of the update, or None if the receivers get just {"model": model}.
+        correction_bytes: the correction for every receiver. For example, an item of 40 bytes adds
+            40, and a tensor of 400 bytes that is sent as a sparse one of 100 bytes adds −300.
+        links: None unless the update has addressed items. It then lists the receivers, each with a
+            further correction for what only that receiver gets.
     """
 
     model: dict[str, Tensor]
-    items: Packed | None = None
-    extra_bytes: int = 0
+    packed_items: Packed | None = None
+    correction_bytes: int = 0
     links: Links | None = None
 
 
@@ -56,124 +63,110 @@ def check_update(
     """Check the result of `client_update`, and separate its model from its other items.
 
     Each of the model's tensors must have the shape of the tensor with the same key in the state
-    dict `like`, or else in the run's initial model. For example, if a server has grown its 10
-    prompts to 12, then `like` has these 12 prompts, and the update must have 12 too.
+    dict `like`, or else in the run's initial model.
 
     Raises:
         ConfigError: the update has a mistake.
     """
-    hooks = runner.hooks
-    frozen = runner.models.frozen  # The weights that are never trained, by state dict key
+    codec = runner.codec
+    frozen_weights = runner.models.frozen
     if isinstance(update, To):
         text = 'the hook returned an fs.To; make it an item, as in {"name": fs.To(...)}'
-        raise hooks.error("client_update", text)
+        raise runner.hooks.error("client_update", text)
 
     # 1. Check the addressed items. `addressed` has the form {item's key: {receiver: value}}.
     addressed = {
-        key: _checked_entries(runner, client, key, item)
+        key: _checked_values_by_receiver(runner, client, key, item)
         for key, item in update.items()
         if isinstance(item, To)
     }
 
-    # 2. Check the model.
-    model = update.get("model", {})
-    if "model" in addressed:  # All of its receivers get the same state dict, so take the first.
-        model = next(iter(addressed["model"].values()))
-    # `hooks.weights` takes an update, and returns its "model" after checking the keys and shapes
-    # and making sparse tensors dense.
-    checked = CheckedUpdate(hooks.weights("client_update", {"model": model}, like))
+    # 2. Find and check the model.
+    if "model" in addressed:
+        model_by_receiver = addressed["model"]
+        if not model_by_receiver:
+            # The client's own `aggregate` still needs a model, so the client addresses one to
+            # itself, which costs no bytes. `fs.To.fromkeys([], state)` remembers `state` as its
+            # `_value`, whereas `fs.To({})` has none.
+            model_by_receiver[client.id] = update["model"]._value or client.model.state_dict()
+        returned_model = next(iter(model_by_receiver.values()))  # All receivers get the same.
+    else:
+        returned_model = update.get("model", {})
+    dense_model = codec.checked_state_dict("client_update", returned_model, like)
 
     # 3. Check that the run can aggregate and transform this update.
-    others = {key: value for key, value in update.items() if key != "model"}
-    if others and not runner.has_custom_aggregate and "model" not in update:
-        raise hooks.error(
+    other_items = {key: value for key, value in update.items() if key != "model"}
+    if other_items and not runner.has_custom_aggregate and "model" not in update:
+        raise runner.hooks.error(
             "client_update",
-            f'the update has {next(iter(others))!r} but no "model", so nothing would be '
+            f'the update has {next(iter(other_items))!r} but no "model", so nothing would be '
             'aggregated; return {"model": model.state_dict()}, or define aggregate()',
         )
-    if runner.has_transforms:
-        # Transforms are the privacy, compression and attack components that act on updates.
-        # `check_transforms` raises an error if one of them cannot handle this update. It needs the
-        # engine's names for the model's tensors, such as "head.weight" for "fc.weight".
-        engine_names = list(runner.models.factory.to_entries(checked.model))
-        runner.check_transforms(client._step, update, engine_names)
+    if runner.has_transforms:  # These are the privacy, compression and attack components.
+        # They use the engine's names for tensors, such as "head.weight" for "fc.weight".
+        tensor_names = list(runner.models.factory.to_entries(dense_model))
+        runner.check_transforms(client._step, update, tensor_names)
 
-    # 4. Pack the items. The usual update, {"model": state}, has none. Besides an update with other
-    # or addressed items, two more cases need them:
-    # - The engine does not send frozen weights, but a custom `aggregate` must find those that the
-    #   sender has included.
-    # - An empty update must arrive without the key "model".
-    aggregate_needs_frozen = runner.has_custom_aggregate and frozen
-    is_empty = not update
-    if others or addressed or is_empty or aggregate_needs_frozen:
-        # As an example, take the update {"model": state, "loss": 0.5, "x": fs.To({3: a})}.
-        # Each `fs.To` becomes a plain dict, which gives {"loss": 0.5, "x": {3: a}}.
-        items = {key: addressed.get(key, value) for key, value in others.items()}
-        if "model" in update:
-            # Every receiver already has the frozen weights, so only their keys are sent. If `state`
-            # has the frozen weight "embed.weight", this adds "model": {"embed.weight": None}.
-            items["model"] = {key: None for key in model if key in frozen}
-        if addressed:
-            # This adds RECEIVERS: {"x": [3]}, from which the engine later learns that the item "x"
-            # is addressed, and that only client 3 gets a value of it.
-            items[RECEIVERS] = {key: list(entries) for key, entries in addressed.items()}
-        # `hooks.pack` checks that a value can be sent, and measures it without copying its tensors.
-        # The result's `size` is in bytes. The two strings name the hook and the value in errors.
-        checked.items = hooks.pack("client_update", items, "update")
+    # 4. The usual update needs no packed items, unless a custom `aggregate` must find the frozen
+    # weights that the sender has included.
+    is_one_model_for_all = "model" in update and not other_items and not addressed
+    needs_frozen_keys = runner.has_custom_aggregate and frozen_weights
+    if is_one_model_for_all and not needs_frozen_keys:
+        saved_bytes = _bytes_saved_by_sparsity(runner, returned_model)
+        return CheckedUpdate(dense_model, correction_bytes=-saved_bytes)
 
-    # 5. Count the bytes by which the update differs from the dense model.
+    # 5. Pack the items in the format that the module's docstring shows.
+    items = {key: addressed.get(key, value) for key, value in other_items.items()}
+    if "model" in update:
+        items["model"] = {key: None for key in returned_model if key in frozen_weights}
     if addressed:
-        # `checked.items` has the values of all receivers, so its size would be too large. The
-        # ordinary items are measured here, and `_links` measures the others for each receiver.
-        ordinary = {key: value for key, value in others.items() if key not in addressed}
-        checked.extra_bytes = hooks.pack("client_update", ordinary, "update").size
-        has_item_for_all = len(update) > len(addressed)
-        checked.links = _links(runner, client, addressed, reaches_all=has_item_for_all)
-    elif checked.items is not None:  # Every receiver gets all items.
-        checked.extra_bytes = checked.items.size
-    _count_sparse(runner, checked, model)
-    return checked
+        items[RECEIVERS] = {key: list(by_receiver) for key, by_receiver in addressed.items()}
+    packed_items = codec.pack("client_update", items, "update")
+
+    # 6. Count the bytes. Without addressed items, every receiver gets the whole update.
+    saved_bytes = _bytes_saved_by_sparsity(runner, returned_model)
+    if not addressed:
+        return CheckedUpdate(dense_model, packed_items, packed_items.size_bytes - saved_bytes)
+    common_items = {key: value for key, value in other_items.items() if key not in addressed}
+    common_bytes = codec.pack("client_update", common_items, "update").size_bytes
+    has_item_for_all = len(update) > len(addressed)
+    links = _links(runner, client, addressed, has_item_for_all, saved_bytes)
+    return CheckedUpdate(dense_model, packed_items, common_bytes, links)
 
 
-def _checked_entries(runner: AlgorithmRunner, client: Client, key: Any, item: To) -> dict[int, Any]:
-    """Check the `fs.To` item `update[key]`, and return its entries as {receiver ID: value}."""
-    entries = {
+def _checked_values_by_receiver(
+    runner: AlgorithmRunner, client: Client, key: Any, item: To
+) -> dict[int, Any]:
+    """Check the `fs.To` item `update[key]`, and return it as {receiver ID: value}."""
+    by_receiver = {
         receiver.item() if hasattr(receiver, "item") else receiver: value  # An ID may be a tensor.
         for receiver, value in item.items()
     }
-    if problem := _addressing_problem(runner, client, key, entries):
+    if problem := _addressing_problem(runner, client, key, by_receiver):
         raise runner.hooks.error("client_update", problem)
-    sends_model_to_nobody = key == "model" and not entries
-    if sends_model_to_nobody:
-        # The client's own `aggregate` still needs a model, so the client addresses one to itself,
-        # which costs no bytes. The hook may have written the empty item in two ways:
-        # - `fs.To.fromkeys([], state)` remembers `state` in its attribute `_value`.
-        # - `fs.To({})` leaves `_value` at None, so the client's current weights are used.
-        entries[client.id] = item._value or client.model.state_dict()
-    return entries
+    return by_receiver
 
 
 def _addressing_problem(
-    runner: AlgorithmRunner, client: Client, key: Any, entries: dict[int, Any]
+    runner: AlgorithmRunner, client: Client, key: Any, by_receiver: dict[int, Any]
 ) -> str:
-    """Return why the entries of an `fs.To` cannot be delivered, or ""."""
+    """Return why the values of an `fs.To` cannot be delivered, or ""."""
     if obstacle := features.obstacle(runner.run, features.TO):  # The run's settings forbid `fs.To`.
         return obstacle
     if not runner.has_custom_aggregate:
         return "fs.To needs a custom aggregate(), which may call super()"
     # An item may be addressed to any neighbour in the graph, even to one that the hook `select` has
-    # left out of this exchange. `step.mixing`, the exchange's mixing matrix, lacks the links to
-    # those neighbours. `step._position` also knows the whole graph, so its result includes them.
-    step = client._step  # This is the plan of the current exchange.
-    neighbours = step._position.neighbours(step.mixing, client.id)
-    reachable = {client.id, *neighbours.tolist()}
-    for receiver in entries:
+    # left out of this exchange.
+    step = client._step
+    graph_neighbours = step._position.neighbours(step.mixing, client.id)
+    reachable = {client.id, *graph_neighbours.tolist()}
+    for receiver in by_receiver:
         if receiver not in reachable:
             return (
                 f"update[{key!r}] has an entry for {receiver!r:.40}, which is not a neighbour of "
                 f"client {client.id}; use the IDs in client.neighbours"
             )
-    if key == "model" and not _is_one_model(list(entries.values())):
+    if key == "model" and not _is_one_model(list(by_receiver.values())):
         return (
             'update["model"] differs by receiver; use fs.To.fromkeys(receivers, state), or '
             "send different weights under another key"
@@ -195,54 +188,54 @@ def _is_one_model(states: list[Any]) -> bool:
 
 
 def _links(
-    runner: AlgorithmRunner, client: Client, addressed: dict[Any, dict[int, Any]], reaches_all: bool
+    runner: AlgorithmRunner,
+    client: Client,
+    addressed: dict[Any, dict[int, Any]],
+    has_item_for_all: bool,
+    saved_bytes: int,
 ) -> Links:
-    """Return what each receiver of an update with `fs.To` items gets.
+    """Return the receivers of an update with `fs.To` items, and the correction for each of them.
 
-    `reaches_all` means that the update also has an ordinary item, which every neighbour gets.
+    `saved_bytes` is what the model's sparse tensors save for a receiver that gets the model.
     """
-    # `_receivers_of` returns the other clients that aggregate this client's update in the current
-    # exchange. It omits the neighbours that `select` has left out, so their entries cost no bytes.
-    receivers = client._step.mixing._receivers_of(client.id).tolist()
-    if not reaches_all:
+    # Only the neighbours that `select` has kept for this exchange receive anything.
+    selected_neighbours = client._step.mixing._receivers_of(client.id).tolist()
+    receivers = selected_neighbours
+    if not has_item_for_all:
         receivers = [
-            receiver
-            for receiver in receivers
-            if any(receiver in entries for entries in addressed.values())
+            neighbour
+            for neighbour in selected_neighbours
+            if any(neighbour in by_receiver for by_receiver in addressed.values())
         ]
-    other_items = [entries for key, entries in addressed.items() if key != "model"]
-    sizes = []  # For each receiver, the bytes of its own values in `other_items`
-    for receiver in receivers:
-        values = [entries.get(receiver) for entries in other_items]
-        sizes.append(runner.hooks.pack("client_update", values, "update").size)
     model_receivers = addressed.get("model", receivers)  # An ordinary "model" goes to all of them.
+    has_model = [receiver in model_receivers for receiver in receivers]
+
+    other_items = [by_receiver for key, by_receiver in addressed.items() if key != "model"]
+    correction_bytes = []
+    for index, receiver in enumerate(receivers):
+        own_values = [by_receiver.get(receiver) for by_receiver in other_items]
+        own_bytes = runner.codec.pack("client_update", own_values, "update").size_bytes
+        correction_bytes.append(own_bytes - saved_bytes if has_model[index] else own_bytes)
     return Links(
         receivers=np.array(receivers, int),
-        has_model=np.array([receiver in model_receivers for receiver in receivers], bool),
-        extra_bytes=np.array(sizes, float),
+        has_model=np.array(has_model, bool),
+        extra_bytes=np.array(correction_bytes, float),
     )
 
 
-def _count_sparse(runner: AlgorithmRunner, update: CheckedUpdate, model: Mapping[str, Any]) -> None:
-    """Subtract from the update's size the bytes that the sparse tensors in `model` save.
-
-    `model` is the state dict as the hook returned it. The engine counts it at its dense size.
-    """
+def _bytes_saved_by_sparsity(runner: AlgorithmRunner, state_dict: Mapping[str, Any]) -> int:
+    """Return the dense size of a state dict's sparse tensors, minus their sparse size."""
     run = runner.run
-    sparse = [
+    sparse_tensors = [
         value
-        for value in model.values()
+        for value in state_dict.values()
         if getattr(value, "layout", torch.strided) != torch.strided
     ]
-    if not sparse:
-        return
+    if not sparse_tensors:
+        return 0
     # These components act on the dense tensors, so what they send need not be sparse.
     if run.compression or run.privacy or run.transform:
-        return
-    dense_bytes = FLOAT32_BYTES * sum(value.numel() for value in sparse)
-    sparse_bytes = runner.hooks.pack("client_update", sparse, 'update["model"]').size
-    saved_bytes = dense_bytes - sparse_bytes
-    if update.links is None:
-        update.extra_bytes -= saved_bytes
-    else:  # Only the receivers that get the model save these bytes.
-        update.links.extra_bytes[update.links.has_model] -= saved_bytes
+        return 0
+    dense_bytes: int = FLOAT32_BYTES * sum(tensor.numel() for tensor in sparse_tensors)
+    sparse_bytes = runner.codec.pack("client_update", sparse_tensors, 'update["model"]').size_bytes
+    return dense_bytes - sparse_bytes
