@@ -158,7 +158,7 @@ RENAMED_NAMES: dict[str, str] = {
     "algorithms._checks:check_upload": "algorithms._runtime.conflicts:check_upload",
     "algorithms._checks:default_aggregation": "algorithms._runtime.conflicts:default_aggregation",
     "algorithms._checks:unread_settings": "algorithms._runtime.unread_settings:unread_settings",
-    "algorithms._parties:Setting": "algorithms._runtime.setting:Setting",
+    "algorithms._parties:Setting": "algorithms._runtime.environment:Environment",
     "algorithms._parties:TrainResult": "algorithms._runtime.training_loop:TrainResult",
     "engine.aggregation:Exchange": "engine._exchange:Exchange",
     "engine.aggregation:Upload": "engine._server:Upload",

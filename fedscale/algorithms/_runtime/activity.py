@@ -41,29 +41,29 @@ class Activity:
     """The number of optimizer steps."""
     train_steps: int = 0
     """The number of optimizer steps that `client.train` has taken."""
-    has_new_moments: bool = False
+    has_new_optimizer_state: bool = False
     """Whether an optimizer that the hook created itself has built up a state, such as momentum,
     from nothing. The engine uses this to warn about momentum that is lost between calls."""
-    sent: float = 0
+    sent_bytes: float = 0
     """The bytes that the hook has declared as sent, by calling `count_bytes`."""
-    received: float = 0
+    received_bytes: float = 0
     """The bytes that the hook has declared as received, by calling `count_bytes`."""
     optimizers: dict[Any, torch.optim.Optimizer] = field(default_factory=dict)
     """The optimizers that were created from the run's settings, by the key of their saved state."""
-    operations: Any = None
+    flop_counter: Any = None
     """A counter whose `total` is the number of FLOPs so far, or None if time is not simulated."""
     meter: BackwardMeter = field(default_factory=lambda: BackwardMeter(Effort()))
     """Counts the call's backward passes, and records their samples and weights in an `Effort`."""
-    is_watched: bool = False
+    checks_mistakes: bool = False
     """Whether the engine runs its more expensive checks for mistakes on this call. The next two
     fields are filled only for those checks."""
-    left_out: list[tuple[Tensor, int]] = field(default_factory=list)
+    outside_parameters: list[tuple[Tensor, int]] = field(default_factory=list)
     """The parameters that a loss used but `client.train` did not update. Each comes with its
     `Tensor._version`, which changes if the hook later updates the parameter in place."""
     new_models: list[dict[str, Tensor]] = field(default_factory=list)
     """The initial state dicts of the models that the hook `eval_model` has created."""
 
-    def number(self, value: Any) -> Any:
+    def as_number(self, value: Any) -> Any:
         """Convert a tensor or an array with one element to an item for `logs` or `losses`.
 
         The item is a float, unless reading the value would wait for a GPU. It is then a 0-d tensor,
@@ -74,7 +74,7 @@ class Activity:
             return value.reshape(()).to(torch.float64, copy=True)
         return float(value.item())
 
-    def count(self, samples: int) -> None:
+    def count_samples(self, samples: int) -> None:
         """Record that samples were read from a dataset."""
         self.samples += samples
         # The meter normally takes a backward pass's batch size from the model's inputs. If it
@@ -83,7 +83,7 @@ class Activity:
 
     def count_batch(self, samples: int) -> None:
         """Record that a batch was drawn from a loader."""
-        self.count(samples)
+        self.count_samples(samples)
         self.batches += torch.is_grad_enabled()
 
     @property
@@ -109,10 +109,10 @@ class Activity:
     @contextmanager
     def uncounted(self) -> Iterator[None]:
         """Leave the operations in the `with` block out of the simulated time."""
-        total_before = self.operations.total if self.operations else None
+        total_before = self.flop_counter.total if self.flop_counter else None
         yield
-        if self.operations:
-            self.operations.total = total_before
+        if self.flop_counter:
+            self.flop_counter.total = total_before
 
     def logged(self) -> dict[str, float]:
         """Return the mean of the values that were logged under each name."""

@@ -41,27 +41,25 @@ MISSED_MODEL = (
 )
 
 
-def update_warnings(client: Client, sent: bool, is_unchanged: bool) -> list[str]:
+def update_warnings(client: Client, sends_model: bool, is_unchanged: bool) -> list[str]:
     """Return the warnings about one call of `client_update`.
 
     Args:
         client: the client, after the call.
-        sent: whether the update that the call returned has a "model".
+        sends_model: whether the update that the call returned has a "model".
         is_unchanged: whether that model equals the received one. It is False for a client that has
             deliberately left its gradient step to a later hook, such as `aggregate`.
     """
     run: Any = client.config
     local = run.local  # the training settings, such as `local.epochs`
-    # `activity` records what this call did, such as how many samples and batches it read.
     activity = client._activity
-    # `position` says where in the round this call took place.
     position = client._step._position
 
     # The warnings concern only calls that trained. A call that sends no model counts as training if
     # it created an optimizer or ran a backward pass. The exception is a round with several
     # exchanges, in which such a call may compute only a gradient.
     has_gradients = bool(activity.optimizers) or activity.meter.passes > 0
-    is_training = sent or (has_gradients and position.exchanges == 1)
+    is_training = sends_model or (has_gradients and position.exchanges == 1)
     if not activity.samples or not is_training:
         return []
     warnings = []
@@ -98,9 +96,8 @@ def update_warnings(client: Client, sent: bool, is_unchanged: bool) -> list[str]
             "regime.mix_after=batch, but client_update() trains on other batches than the current "
             "one; call client.loader() without arguments, or client.train() without a loader"
         )
-    # `has_new_moments` means that an optimizer of the user's has started from an empty state, which
-    # is expected only for the round's first mini-batch.
-    if position.batch > 1 and activity.has_new_moments:
+    # An optimizer is expected to start from an empty state only in the round's first mini-batch.
+    if position.batch > 1 and activity.has_new_optimizer_state:
         warnings.append(LOST_MOMENTUM)
 
     # An unchanged model is no mistake if the loss was zero, as with a balanced softmax over a

@@ -8,13 +8,19 @@ hook for a backward pass, and a `TorchFunctionMode` would be slower (see `benchm
 A backward pass is counted in three steps:
 
 1. `_call_module` passes each outermost module call to `BackwardMeter.watch`, which notes its batch
-   size and registers the autograd hook `_reach` on the nodes of its outputs.
-2. During the backward pass, `_reach` marks the call as reached.
+   size and registers the autograd hook `_mark_reached` on the nodes of its outputs.
+2. During the backward pass, `_mark_reached` marks the call as reached.
 3. `_run_backward` then calls `count_pass`, which adds up the batch sizes of the reached calls.
 
-A model that uses functions such as `F.linear` instead of modules makes no such calls. For it,
-`_run_backward` has a fallback, which finds the first layers in the autograd graph and reads the
-batch size from their gradients.
+A pass may reach no module call that has received data. `count_pass` then takes the first of these:
+
+- The model uses functions such as `F.linear` instead of modules. For it, `_run_backward` has a
+  fallback, which finds the first layers in the autograd graph and reads the batch size from their
+  gradients.
+- The model's input is computed from trained tensors, as in `model(x + learned)`. That input still
+  has one row per sample.
+- Otherwise, the pass is assumed to cover the batch that the hook has loaded last. If a later pass
+  on that batch does reach data, this one was for a penalty term, and its samples are taken back.
 """
 
 from __future__ import annotations
@@ -37,7 +43,7 @@ _INPUT_POSITIONS = {"AddmmBackward0": 1, "MmBackward0": 0, "ConvolutionBackward0
 
 
 @dataclass(eq=False, slots=True)
-class _Forward:
+class _ModuleCall:
     """An outermost module call, such as `model(x)`, as opposed to the calls of its layers.
 
     Attributes:
@@ -62,16 +68,16 @@ class BackwardMeter:
 
     effort: Effort
     passes: int = 0
-    unclaimed: int = 0
+    pending_batch_size: int = 0
     """The size of the batch that was loaded last, until a module receives data; then it is 0.
 
     `load` sets it to 32, for example, when a data loader yields 32 samples, and `watch` resets it
     when the hook calls `model(x)`. If it is still positive in a backward pass, the hook may have
     processed the batch without a module, and so the fallback is needed.
     """
-    assumed: int = 0
+    assumed_samples: int = 0
     """The samples that were counted since the last `load` for passes in which no data was seen."""
-    reached: dict[_Forward, None] = field(default_factory=dict)
+    reached_calls: dict[_ModuleCall, None] = field(default_factory=dict)
     """The module calls through which the current backward pass has gone, as an ordered set."""
     functional_samples: int = 0
     """The samples that the fallback has counted at the first layers in the current pass."""
@@ -88,8 +94,8 @@ class BackwardMeter:
 
     def load(self, samples: int) -> None:
         """Record that the hook has read a batch of this size."""
-        self.unclaimed = samples
-        self.assumed = 0
+        self.pending_batch_size = samples
+        self.assumed_samples = 0
 
     def watch(self, module: nn.Module, inputs: Any, outputs: Any) -> None:
         """Prepare to count a module call whenever a backward pass reaches it."""
@@ -103,15 +109,15 @@ class BackwardMeter:
         if not nodes:
             return
         input_tensors = [inputs] if isinstance(inputs, Tensor) else _tensors_in(inputs)
-        forward = _Forward(
+        call = _ModuleCall(
             batch_size=_batch_size(input_tensors[0]) if input_tensors else 0,
             has_data=_is_data(module, input_tensors),
             parameters=trainable_parameters(module),
         )
-        if forward.has_data:  # The fallback is not needed then.
-            self.unclaimed = 0
+        if call.has_data:  # The fallback is not needed then.
+            self.pending_batch_size = 0
         for node in nodes:
-            node.register_prehook(partial(_reach, forward))
+            node.register_prehook(partial(_mark_reached, call))
 
     def count_first_layer(self, gradients: tuple[Tensor | None, ...]) -> None:
         """Count the batch of a layer that gets the data, given the gradient of its output."""
@@ -122,22 +128,22 @@ class BackwardMeter:
         """Count a finished backward pass that started from `outputs`."""
         samples = 0
         parameters: dict[int, Tensor] = {}
-        for forward in self.reached:
-            if forward.has_data:
-                samples += forward.batch_size
-            parameters |= forward.parameters
+        for call in self.reached_calls:
+            if call.has_data:
+                samples += call.batch_size
+            parameters |= call.parameters
         if samples:  # The pass has gone through modules that received data.
             # Earlier passes on this batch, in which no data was seen, belonged to penalty terms.
-            self.count_samples(samples - self.assumed)
-            self.assumed = 0
+            self.count_samples(samples - self.assumed_samples)
+            self.assumed_samples = 0
         elif self.functional_samples:  # The fallback has found layers that received data.
             self.count_samples(self.functional_samples)
-        elif transformed := self._transformed_samples():
-            self.count_samples(transformed)
+        elif transformed_samples := self._transformed_samples():
+            self.count_samples(transformed_samples)
         else:  # The model is assumed to have processed the batch that was loaded last.
-            self.count_samples(self.unclaimed)
-            self.assumed += self.unclaimed
-        self.reached.clear()
+            self.count_samples(self.pending_batch_size)
+            self.assumed_samples += self.pending_batch_size
+        self.reached_calls.clear()
         self.functional_samples = 0
         # Under `functional_call`, a module's parameters may be tensors computed from other
         # weights, as in MAML. These are not leaf tensors, and do not count as additional weights.
@@ -151,9 +157,9 @@ class BackwardMeter:
         No module has received data then, but the model's input still has one row per sample.
         """
         # A backward pass reaches the module that was called first at its end.
-        for forward in reversed(self.reached):
-            if forward.parameters:
-                return forward.batch_size
+        for call in reversed(self.reached_calls):
+            if call.parameters:
+                return call.batch_size
         return 0
 
     def count_samples(self, count: int) -> None:
@@ -240,7 +246,7 @@ def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
     # Activation checkpointing calls modules again during this pass. Those calls must not count.
     meter.is_nested = True
     # The fallback searches the autograd graph only if no module has received the latest batch.
-    layers = _first_layers(outputs) if meter.unclaimed else ()
+    layers = _first_layers(outputs) if meter.pending_batch_size else ()
     hooks = [node.register_prehook(meter.count_first_layer) for node in layers]
     try:
         result = _current.run_backward(outputs, *args, **kwargs)
@@ -252,10 +258,10 @@ def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
     return result
 
 
-def _reach(forward: _Forward, gradients: Any) -> None:
+def _mark_reached(call: _ModuleCall, gradients: Any) -> None:
     """Mark a module call as reached; autograd calls this hook during a backward pass."""
     if _current.meter is not None:
-        _current.meter.reached[forward] = None
+        _current.meter.reached_calls[call] = None
 
 
 def _tensors_in(value: Any) -> list[Tensor]:

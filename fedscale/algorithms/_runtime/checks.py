@@ -69,7 +69,7 @@ def _is_helper(kind: type, name: str, methods: Mapping[str, Any]) -> bool:
         # Calls such as `model.train()` mention this name too, so a mention proves nothing. Without
         # a `client_update`, the method was probably meant to be that hook.
         return False
-    return name in declarations.names(kind)  # the attributes and globals that its code uses
+    return name in declarations.referenced_names(kind)
 
 
 def _check_signature(name: str, method: Callable[..., Any], base: type[Part], where: str) -> None:
@@ -114,7 +114,8 @@ def _check_select_or_metrics(kind: type, name: str, method: Callable[..., Any], 
     These two hooks are not in `HOOKS`. They were added in later releases, so an older class may use
     their names for its own helpers.
     """
-    if name in declarations.names(kind):  # The class calls the method itself, so it is a helper.
+    # The class calls the method itself, so it is a helper.
+    if name in declarations.referenced_names(kind):
         return
     arguments = tuple(inspect.signature(method).parameters)[1:]  # without `self`
     # One of the two items is ("select", ("server", "candidates")).

@@ -93,7 +93,7 @@ class Codec:
         # The engine pads the rows of all clients with zeros to the same width, so a row of 128
         # bytes may be stored in one of 192. Only its first 128 bytes are then compared. A longer
         # state cannot begin with the same bytes, because every row starts with its length.
-        row_before = party._stored.reshape(-1)
+        row_before = party._encoded_state.reshape(-1)
         is_unchanged = np.array_equal(row[0], row_before[: row.size])
         return {} if is_unchanged else {entry_name: row}
 

@@ -10,8 +10,7 @@ A condition counts as applied in any of these cases:
 - A hook clips the gradients to the run's norm.
 - An optimizer steps with the run's value, whether fedscale or a hook has created it.
 
-`ConditionWatcher.watching` detects the first two cases. Its methods `record_given_step` and
-`record_own_step` detect the third.
+`ConditionWatcher.watching` detects the first two cases, and the two `record_*` methods the third.
 """
 
 from __future__ import annotations
@@ -43,21 +42,21 @@ class _WatchedSetting:
 
     def __init__(self, name: str, watched: list[Any], report: Callable[[], None]) -> None:
         self.name = name
-        self.watched = {id(part) for part in watched}
+        self.watched_ids = {id(component) for component in watched}
         self.report = report
 
-    def __get__(self, part: Any, kind: type) -> Any:
-        # `part` is the component that is read, or None if the class itself is read. It may lack
-        # the setting: a descriptor for `momentum` on `Optimizer` is also called for an `Adam`.
-        if part is None or self.name not in vars(part):
+    def __get__(self, component: Any, owner: type) -> Any:
+        # `component` is None if the class itself is read. A component may also lack the
+        # setting: a descriptor for `momentum` on `Optimizer` is also called for an `Adam`.
+        if component is None or self.name not in vars(component):
             raise AttributeError(self.name)
-        if id(part) in self.watched:
+        if id(component) in self.watched_ids:
             self.report()
-        return vars(part)[self.name]
+        return vars(component)[self.name]
 
     # Only a descriptor with `__set__` takes precedence over the value in the instance's `__dict__`.
-    def __set__(self, part: Any, value: Any) -> None:
-        vars(part)[self.name] = value
+    def __set__(self, component: Any, value: Any) -> None:
+        vars(component)[self.name] = value
 
 
 class ConditionWatcher:
@@ -65,12 +64,8 @@ class ConditionWatcher:
 
     def __init__(self, run: Any) -> None:
         self.run = run
-        # These are the keys of the conditions that the run turns on. For example, the list has
-        # "optimizer.weight_decay" only if the weight decay is not 0.
-        self.active = active_conditions(run)
-        # An `Effort` is the record of what one call of a hook has done, and its set `applied` has
-        # the keys of the conditions that the call has applied. The code in `hooks.py` assigns the
-        # call's own record to this attribute before every call.
+        self.active_conditions = active_conditions(run)
+        # Before each call of a hook, `HookCaller` replaces this by the record of that call.
         self.effort = Effort()
 
         # Hooks see `self.config` as their `config`. Only its copies of these two components are
@@ -82,7 +77,7 @@ class ConditionWatcher:
         # over the epochs takes exactly one step.
         one_batch = run.local.model_copy(update={"epochs": 1, "steps": 0})
         self.batch_config = run.model_copy(update=copies | {"local": one_batch})
-        self._settings = self._watched_settings()
+        self._descriptors = self._create_descriptors()
 
     def _settings_of_condition(self, condition: str) -> list[str]:
         """Return the keys of the settings by whose reading a hook applies `condition`."""
@@ -101,7 +96,7 @@ class ConditionWatcher:
     def _conditions_by_setting(self) -> dict[str, str]:
         """Map the key of each watched setting, such as "local.decay", to its condition's key."""
         condition_of = {"local.lr": LEARNING_RATE}  # The learning rate is watched in every run.
-        for condition in self.active:
+        for condition in self.active_conditions:
             for setting in self._settings_of_condition(condition):
                 condition_of[setting] = condition
         return condition_of
@@ -110,7 +105,7 @@ class ConditionWatcher:
         """Return a function that marks the condition `key` as applied in the current `effort`."""
         return lambda: self.effort.applied.add(key)
 
-    def _watched_settings(self) -> list[tuple[type, _WatchedSetting]]:
+    def _create_descriptors(self) -> list[tuple[type, _WatchedSetting]]:
         """Return a (base class, descriptor) pair for each setting, for `watching` to install."""
         descriptors: list[tuple[type, _WatchedSetting]] = []
         for setting, condition in self._conditions_by_setting().items():
@@ -125,12 +120,12 @@ class ConditionWatcher:
     def watching(self) -> Iterator[None]:
         """Install the descriptors and a wrapper of gradient clipping during the `with` block."""
         with ExitStack() as undo:
-            for base, descriptor in self._settings:
+            for base, descriptor in self._descriptors:
                 # If `watching` blocks are nested, the outer one has installed the descriptor.
                 if descriptor.name not in vars(base):
                     setattr(base, descriptor.name, descriptor)
                     undo.callback(delattr, base, descriptor.name)
-            if "optimizer.max_grad_norm" in self.active:
+            if "optimizer.max_grad_norm" in self.active_conditions:
                 clip = torch.nn.utils.clip_grad_norm_
                 torch.nn.utils.clip_grad_norm_ = self._watched_clipping(clip)
                 undo.callback(setattr, torch.nn.utils, "clip_grad_norm_", clip)
@@ -146,9 +141,11 @@ class ConditionWatcher:
 
         return watched
 
-    def record_given_step(self, optimizer: torch.optim.Optimizer, effort: Effort) -> None:
+    def record_fedscale_optimizer_step(
+        self, optimizer: torch.optim.Optimizer, effort: Effort
+    ) -> None:
         """Record the conditions that a step of `client.optimizer()` has applied."""
-        for key in self.active:
+        for key in self.active_conditions:
             component, _, option = key.partition(".")
             if component != "optimizer":
                 continue
@@ -159,7 +156,7 @@ class ConditionWatcher:
                     continue
             effort.applied.add(key)
 
-    def record_own_step(self, optimizer: torch.optim.Optimizer) -> None:
+    def record_user_optimizer_step(self, optimizer: torch.optim.Optimizer) -> None:
         """Record the conditions that the step of an optimizer from the user's code has applied."""
         configured = self.run.optimizer  # The run's settings, which `optimizer` is compared with.
         applied = self.effort.applied

@@ -77,7 +77,8 @@ def _local_training_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str
             "such as fedavg or dpsgd"
         )
 
-    calls_train = "train" in declarations.names(type(algorithm))  # as in `client.train(...)`
+    # A call of `client.train(...)` puts the name among those that the code uses.
+    calls_train = "train" in declarations.referenced_names(type(algorithm))
     has_own_loop = overrides_hook(algorithm, "client_update") and not calls_train
     # With `devices.late=partial`, a slow client must stop training at the round's deadline.
     if has_own_loop and getattr(run.devices, "late", "") == "partial":
@@ -135,7 +136,7 @@ def _aggregate_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str]:
         yield "a custom aggregate() needs new updates in every round; remove regime.train_rounds"
 
     # A call of `super().aggregate(...)` puts the name among those that the code uses.
-    calls_default = "aggregate" in declarations.names(type(algorithm))
+    calls_default = "aggregate" in declarations.referenced_names(type(algorithm))
     for part in default_aggregation(run):
         if not calls_default:
             yield (
@@ -168,24 +169,26 @@ def default_aggregation(run: RunSettings) -> list[Part]:
     return parts
 
 
-def check_upload(run: RunSettings, keys: Any, model: list[str]) -> None:
+def check_upload(run: RunSettings, keys: Iterable[Any], tensor_names: list[str]) -> None:
     """Raise a ConfigError if privacy, compression or an attack cannot handle the updates.
 
     Args:
         run: the run's configuration.
         keys: the keys of the dict that `client_update` returns, such as "model" and "control".
-        model: the names of the model's tensors in that update, or `_UNKNOWN_TENSORS` if the run has
-            not started yet.
+        tensor_names: the names of the model's tensors in that update, or `_UNKNOWN_TENSORS` if the
+            run has not started yet.
     """
     for transform in transforms(run):
         # Some transforms, such as privacy, must act on everything that a client sends.
-        if transform._covers_message and (others := [key for key in keys if key != "model"]):
+        if transform._covers_message and (other_keys := [key for key in keys if key != "model"]):
             raise ConfigError(
-                f"{transform.as_setting}: the update's {others[0]!r} would leave the clients "
+                f"{transform.as_setting}: the update's {other_keys[0]!r} would leave the clients "
                 'unprotected; upload only "model", and record numbers with client.log()'
             )
         # Unknown tensors are assumed to include prompts, so that a valid run is never refused.
-        tensors = ["model", "prompts"] if model == _UNKNOWN_TENSORS else list(model)
+        assumed_names = (
+            ["model", "prompts"] if tensor_names == _UNKNOWN_TENSORS else list(tensor_names)
+        )
         # This raises an error if the tensors lack what the transform acts on, as when an attack on
         # prompts finds none.
-        transform._check_message(run, tensors)
+        transform._check_message(run, assumed_names)

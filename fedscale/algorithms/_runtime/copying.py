@@ -4,7 +4,8 @@ The copies share no mutable objects, so changing one of them never affects anoth
 
 `ModuleCopier` inspects the layers once, and records in a `_LayerPlan` how each attribute is copied.
 Each call then builds a new copy in three steps: it creates blank layers (instances without
-attributes), clones the requested weights, and fills in the layers' attributes.
+attributes), clones the requested weights, and fills in the layers' attributes. The steps share a
+`memo`, which, as in `deepcopy`, maps the `id` of each original object to its copy.
 """
 
 from __future__ import annotations
@@ -47,11 +48,11 @@ def _is_inherited(layer: nn.Module, method: str, *bases: type) -> bool:
 
 def _copies_by_default(layer: nn.Module) -> bool:
     """Return whether `deepcopy` would do no more than copy the layer's `__dict__`."""
-    kind = type(layer)
+    layer_class = type(layer)
     for name in _COPY_METHODS:
-        if getattr(kind, name, None) is not getattr(nn.Module, name, None):
+        if getattr(layer_class, name, None) is not getattr(nn.Module, name, None):
             return False
-    return not any(vars(base).get("__slots__") for base in kind.__mro__)
+    return not any(vars(base).get("__slots__") for base in layer_class.__mro__)
 
 
 def _loads_by_default(layer: nn.Module) -> bool:
@@ -68,13 +69,13 @@ class _LayerPlan:
     """A layer's attributes, sorted by how they are copied."""
 
     def __init__(self, layer: nn.Module) -> None:
-        self.id = id(layer)
-        self.kind = type(layer)
+        self.layer_id = id(layer)
+        self.layer_class = type(layer)
         self.attributes = dict(layer.__getstate__())  # type: ignore[no-untyped-call, unused-ignore]
         # Copies share the constant attributes. Each other attribute goes into one of three dicts.
-        self.empty: dict[str, Any] = {}  # empty dicts and sets, which each copy creates anew
+        self.empty_containers: dict[str, Any] = {}  # Each copy creates these anew.
         self.registries: dict[str, dict[str, Any]] = {}  # parameters, buffers and submodules
-        self.others: dict[str, Any] = {}  # left to `deepcopy`
+        self.deep_copied: dict[str, Any] = {}
         for name in _REGISTRIES:
             registry = self.attributes.get(name)
             if type(registry) is dict and registry:
@@ -83,9 +84,9 @@ class _LayerPlan:
             if _is_constant(value) or name in self.registries:
                 continue
             if type(value) in _CONTAINERS and not value:
-                self.empty[name] = value
+                self.empty_containers[name] = value
             else:
-                self.others[name] = value
+                self.deep_copied[name] = value
 
 
 class ModuleCopier:
@@ -101,26 +102,28 @@ class ModuleCopier:
         layers = list(module.modules())
         self.plans = [_LayerPlan(layer) for layer in layers if _copies_by_default(layer)]
         all_planned = len(self.plans) == len(layers)
-        # This list joins the empty dicts and sets of all plans. Most of them are dicts of hooks.
-        self.empty = [value for plan in self.plans for value in plan.empty.values()]
+        self.empty_containers = [
+            value for plan in self.plans for value in plan.empty_containers.values()
+        ]
 
         # A container is an empty dict or set, or a registry such as `_parameters`. If it is shared,
         # as after `b._forward_hooks = a._forward_hooks`, it must be shared within a copy too. The
         # objects that are left to `deepcopy` are not inspected, so they may also refer to one.
         # `shares_containers` tells `_assemble` whether it must take the time to preserve sharing.
-        has_repeats = len({id(container) for container in self.empty}) < len(self.empty)
-        uses_deepcopy = not all_planned or any(plan.others for plan in self.plans)
+        distinct_ids = {id(container) for container in self.empty_containers}
+        has_repeats = len(distinct_ids) < len(self.empty_containers)
+        uses_deepcopy = not all_planned or any(plan.deep_copied for plan in self.plans)
         self.shares_containers = has_repeats or uses_deepcopy
 
         # If no layer overrides `train` or `eval`, `__call__` can switch a copy to evaluation mode
         # by setting the layers' `training` flags directly.
-        self.has_usual_modes = all_planned and all(
+        self.has_default_train_and_eval = all_planned and all(
             _is_inherited(layer, "train") and _is_inherited(layer, "eval") for layer in layers
         )
         # For these entries of the state dict, a copy can get its values without `load_state_dict`.
-        self.tensors: dict[str, Tensor] = {}
+        self.replaceable_tensors: dict[str, Tensor] = {}
         if all_planned and all(_loads_by_default(layer) for layer in layers):
-            self.tensors = self._replaceable_tensors()
+            self.replaceable_tensors = self._find_replaceable_tensors()
 
     def __call__(
         self, state: Mapping[str, Tensor] = MappingProxyType({}), training: bool = True
@@ -129,13 +132,11 @@ class ModuleCopier:
 
         The copy is in evaluation mode if `training` is False, and otherwise in the original's mode.
         """
-        # As in `deepcopy`, `memo` maps the `id` of each original object to its copy. An object that
-        # already has an entry is not copied again.
         memo = self._blank_layers()
         # Where possible, the copy gets clones of the tensors in `state` from the start. Otherwise,
         # the original's tensors are copied first, and `load_state_dict` then overwrites them.
         builds_from_state = all(
-            key in self.tensors and self.tensors[key].shape == value.shape
+            key in self.replaceable_tensors and self.replaceable_tensors[key].shape == value.shape
             for key, value in state.items()
         )
         if builds_from_state:
@@ -146,16 +147,16 @@ class ModuleCopier:
 
         if training:
             return model
-        if not self.has_usual_modes:
+        if not self.has_default_train_and_eval:
             return model.eval()
         for plan in self.plans:
-            vars(memo[plan.id])["training"] = False
+            vars(memo[plan.layer_id])["training"] = False
         return model
 
     def _add_state(self, memo: dict[int, Any], state: Mapping[str, Tensor]) -> None:
         """Make `memo` map each of the module's tensors to a clone of its value in `state`."""
         with torch.no_grad():
-            for key, original in self.tensors.items():
+            for key, original in self.replaceable_tensors.items():
                 if key not in state:
                     continue
                 value = torch.empty_like(original).copy_(state[key])
@@ -166,9 +167,9 @@ class ModuleCopier:
 
     def _blank_layers(self) -> dict[int, Any]:
         """Return a memo for `deepcopy` that maps each layer to an instance without attributes."""
-        return {plan.id: object.__new__(plan.kind) for plan in self.plans}
+        return {plan.layer_id: object.__new__(plan.layer_class) for plan in self.plans}
 
-    def _replaceable_tensors(self) -> dict[str, Tensor]:
+    def _find_replaceable_tensors(self) -> dict[str, Tensor]:
         """Return the entries of the state dict that `_add_state` may replace by plain clones.
 
         A clone has its own memory and no Python attributes. `deepcopy` gives the same for a
@@ -220,22 +221,22 @@ class ModuleCopier:
         # references to it then use. Otherwise, the main loop skips `memo` for containers and simply
         # creates a new one for each attribute, which is faster.
         if self.shares_containers:
-            memo |= {id(container): type(container)() for container in self.empty}
+            memo |= {id(container): type(container)() for container in self.empty_containers}
             for plan in self.plans:
                 for registry in plan.registries.values():
                     memo[id(registry)] = {}
         # The plans list parents before their submodules. The loop goes backwards, so that a layer's
         # submodules are no longer blank when `deepcopy` copies attributes that refer to them.
         for plan in reversed(self.plans):
-            attributes = vars(memo[plan.id])
+            attributes = vars(memo[plan.layer_id])
             # Start with the original's attributes, and then replace all that are not constants.
             attributes.update(plan.attributes)
-            for key, value in plan.empty.items():
+            for key, value in plan.empty_containers.items():
                 attributes[key] = memo[id(value)] if self.shares_containers else type(value)()
             for key, registry in plan.registries.items():
                 attributes[key] = memo[id(registry)] if self.shares_containers else {}
                 attributes[key].update({name: duplicate(item) for name, item in registry.items()})
-            for key, value in plan.others.items():
+            for key, value in plan.deep_copied.items():
                 attributes[key] = duplicate(value)
         # The outermost module is in `memo` by now, unless it has no plan and needs `deepcopy`.
         model: nn.Module = duplicate(self.module)

@@ -1,7 +1,7 @@
 """Read what an `Algorithm` class declares: its settings, hooks, exchanges and protocol.
 
 The first part of this file lets a class declare a setting without a type annotation. The functions
-of the second part inspect a subclass of `Algorithm`, which they receive as the argument `kind`.
+of the second part inspect a subclass of `Algorithm`.
 
 Fedscale gives a meaning to the names `select`, `metrics`, `exchanges` and `protocol`. A class that
 was written for an earlier release may use these names for purposes of its own, and must keep
@@ -52,21 +52,27 @@ class _ClassBody(dict[str, Any]):
 
     def __init__(self, bases: tuple[type, ...]) -> None:
         super().__init__()
-        self.constants: set[str] = set()  # the inherited `ClassVar` names, such as "key"
-        self.fields: dict[str, Any] = {}  # the inherited settings
+        self.inherited_class_vars: set[str] = set()
+        self.inherited_fields: dict[str, Any] = {}
         for base in bases:
-            self.constants.update(getattr(base, "__class_vars__", ()))
-            self.fields.update(getattr(base, "model_fields", {}))
+            self.inherited_class_vars.update(getattr(base, "__class_vars__", ()))
+            self.inherited_fields.update(getattr(base, "model_fields", {}))
 
     def __setitem__(self, name: str, value: Any) -> None:
         super().__setitem__(name, value)
         is_scalar = type(value) in (bool, int, float, str)
-        is_setting = is_scalar and not name.startswith("_") and name not in self.constants
+        is_setting = (
+            is_scalar and not name.startswith("_") and name not in self.inherited_class_vars
+        )
         if not is_setting:
             return
         # A new default for an inherited setting keeps that setting's type and bounds, which
         # pydantic's `rebuild_annotation` returns. A new setting gets the type of its value.
-        annotation = self.fields[name].rebuild_annotation() if name in self.fields else type(value)
+        annotation = (
+            self.inherited_fields[name].rebuild_annotation()
+            if name in self.inherited_fields
+            else type(value)
+        )
         annotations = self.setdefault("__annotations__", {})
         annotations.setdefault(name, annotation)
 
@@ -98,39 +104,39 @@ class LaterHook:
     def __init__(self, function: Any) -> None:
         self.__func__ = function
 
-    def __get__(self, instance: Any, kind: type) -> Any:
+    def __get__(self, instance: Any, owner: type) -> Any:
         # Frame 1 is the code that is looking up the attribute.
         calling_package = package_of(sys._getframe(1))
         if calling_package == "pydantic":
             raise AttributeError(self.__func__.__name__)
-        return self.__func__.__get__(instance, kind)  # This binds it like an ordinary method.
+        return self.__func__.__get__(instance, owner)  # This binds it like an ordinary method.
 
 
-def own_classes(kind: type) -> list[type]:
+def own_classes(algorithm_class: type) -> list[type]:
     """Return an algorithm's class and its bases, except for `Algorithm` and what that inherits."""
     # `Algorithm` cannot be imported here, because its module imports this one. It sets the class
     # attribute `slot = "algorithm"`, which its subclasses only inherit. It is therefore the first
     # class in the method resolution order that has `slot` in its own namespace.
-    algorithm_base = next(cls for cls in kind.__mro__ if "slot" in vars(cls))
-    return [cls for cls in kind.__mro__ if cls not in algorithm_base.__mro__]
+    algorithm_base = next(cls for cls in algorithm_class.__mro__ if "slot" in vars(cls))
+    return [cls for cls in algorithm_class.__mro__ if cls not in algorithm_base.__mro__]
 
 
 @_cached
-def names(kind: type) -> frozenset[str]:
+def referenced_names(algorithm_class: type) -> frozenset[str]:
     """Return the attribute and global names that an algorithm's methods refer to.
 
     For example, a method that contains `torch.zeros(client.exchange)` contributes "torch", "zeros"
     and "exchange". The names of arguments and local variables, such as `client`, are not included.
     """
-    return frozenset(name for cls in own_classes(kind) for name in names_used(cls))
+    return frozenset(name for cls in own_classes(algorithm_class) for name in names_used(cls))
 
 
 @_cached
-def attributes_read(kind: type) -> frozenset[str]:
+def attributes_read(algorithm_class: type) -> frozenset[str]:
     """Return expressions such as "server.client" that occur in an algorithm's methods."""
     expressions = set()
     # `code_objects` finds the compiled code of a class's methods.
-    codes = (code for cls in own_classes(kind) for code in code_objects(cls))
+    codes = (code for cls in own_classes(algorithm_class) for code in code_objects(cls))
     for code in codes:
         # In bytecode, `a.b` is an instruction that loads `a`, followed by one that looks up `b`.
         for load, lookup in pairwise(dis.get_instructions(code)):
@@ -148,9 +154,9 @@ def _operands(instruction: dis.Instruction) -> tuple[Any, ...]:
 
 
 @_cached
-def has_hook(kind: type, name: str) -> bool:
+def has_hook(algorithm_class: type, name: str) -> bool:
     """Return whether a class defines one of the `LATER_HOOKS`, and not a helper of that name."""
-    definitions = (vars(cls)[name] for cls in own_classes(kind) if name in vars(cls))
+    definitions = (vars(cls)[name] for cls in own_classes(algorithm_class) if name in vars(cls))
     method = next(definitions, None)  # The first definition overrides the others.
     if not inspect.isfunction(method):
         return False
@@ -162,18 +168,18 @@ def has_hook(kind: type, name: str) -> bool:
         return False
     # The method has the right number of arguments under other names, so it could be either. It is
     # taken for a helper if the class calls it itself, because a hook is called by fedscale.
-    is_helper = f"self.{name}" in attributes_read(kind)
+    is_helper = f"self.{name}" in attributes_read(algorithm_class)
     return not is_helper
 
 
-def ignores_message(kind: type, name: str) -> bool:
+def ignores_message(algorithm_class: type, name: str) -> bool:
     """Return whether the client's hook `name` certainly never changes its `message` argument.
 
     The engine can then pass the hook the model's tensors without copying them. The test is
     conservative: an overridden hook passes only if its code ignores that argument entirely.
     """
-    hook = getattr(kind, name)
-    is_overridden = any(name in vars(cls) for cls in own_classes(kind))
+    hook = getattr(algorithm_class, name)
+    is_overridden = any(name in vars(cls) for cls in own_classes(algorithm_class))
     if not is_overridden:
         return True  # The default hooks never change it.
     if not inspect.isfunction(hook):
@@ -192,28 +198,29 @@ def ignores_message(kind: type, name: str) -> bool:
     return used_names.isdisjoint({message_name, "locals", "vars", "eval", "breakpoint"})
 
 
-def protocol(kind: type) -> str:
+def protocol(algorithm_class: type) -> str:
     """Return the protocol that a class declares, such as "gossip", or "" if it declares none."""
-    value = _protocol_value(kind)
-    is_ordinary_attribute = "self.protocol" in attributes_read(kind) or not isinstance(value, str)
+    value = _protocol_value(algorithm_class)
+    is_read_by_class = "self.protocol" in attributes_read(algorithm_class)
+    is_ordinary_attribute = is_read_by_class or not isinstance(value, str)
     return "" if is_ordinary_attribute else value
 
 
-def _protocol_value(kind: type) -> Any:
+def _protocol_value(algorithm_class: type) -> Any:
     """Return the value that a class assigns to `protocol`, or "" if it assigns none.
 
     pydantic turns an annotated assignment, such as `protocol: str = "gossip"`, into a field and
     removes the class attribute. A field's default counts only if it names a known protocol.
     """
-    class_attribute = getattr(kind, "protocol", "")
-    field = getattr(kind, "model_fields", {}).get("protocol")
+    class_attribute = getattr(algorithm_class, "protocol", "")
+    field = getattr(algorithm_class, "model_fields", {}).get("protocol")
     # The default may be unhashable, so it is looked up in a list.
     if field is not None and field.default in list(PROTOCOLS):
         return field.default
     return class_attribute
 
 
-def reads_own_exchanges(kind: type) -> bool:
+def reads_own_exchanges(algorithm_class: type) -> bool:
     """Return whether a class uses `self.exchanges` itself, so that the engine must ignore it.
 
     Normally, `exchanges = 3` asks the engine to repeat the hooks three times in each round. An
@@ -221,9 +228,9 @@ def reads_own_exchanges(kind: type) -> bool:
     """
     # A class that reads `client.exchange`, the number of the current repetition, relies on the
     # engine to repeat its hooks. So does a class that declares a protocol.
-    if "exchange" in names(kind) or protocol(kind):
+    if "exchange" in referenced_names(algorithm_class) or protocol(algorithm_class):
         return False
-    return "self.exchanges" in attributes_read(kind)
+    return "self.exchanges" in attributes_read(algorithm_class)
 
 
 def exchanges(algorithm: Any) -> Any:
@@ -236,30 +243,31 @@ def exchanges(algorithm: Any) -> Any:
     return getattr(algorithm, "exchanges", 1)
 
 
-def warnings(kind: type, run: Any) -> list[str]:
+def warnings(algorithm_class: type, run: Any) -> list[str]:
     """Return a warning for each declaration that is not applied."""
+    class_name = algorithm_class.__name__
     texts = []
-    if reads_own_exchanges(kind):
+    if reads_own_exchanges(algorithm_class):
         texts.append(
-            f"{kind.__name__} reads self.exchanges but not client.exchange, so a round has one "
+            f"{class_name} reads self.exchanges but not client.exchange, so a round has one "
             "exchange; declare its protocol to repeat the hooks, or rename the setting"
         )
-    if _has_unapplied_preset(kind, run):
+    if _has_unapplied_preset(algorithm_class, run):
         texts.append(
-            f'{kind.__name__}.preset is not applied; also declare protocol = "server" or "gossip"'
+            f'{class_name}.preset is not applied; also declare protocol = "server" or "gossip"'
         )
     return texts
 
 
-def _has_unapplied_preset(kind: type, run: Any) -> bool:
+def _has_unapplied_preset(algorithm_class: type, run: Any) -> bool:
     """Return whether a user's class has a `preset` that is ignored, although it would matter.
 
     A preset is a dict of default settings, such as {"graph.name": "ring"}. That of a user's class
     is ignored unless the class also declares a protocol. This matters only if the run has another
     value for one of these settings.
     """
-    preset = _user_preset(kind)
-    if not isinstance(preset, dict) or protocol(kind):
+    preset = _user_preset(algorithm_class)
+    if not isinstance(preset, dict) or protocol(algorithm_class):
         return False
     settings = run.flat()  # This dict has the same dotted keys as a preset.
     return any(
@@ -267,9 +275,9 @@ def _has_unapplied_preset(kind: type, run: Any) -> bool:
     )
 
 
-def _user_preset(kind: type) -> Any:
+def _user_preset(algorithm_class: type) -> Any:
     """Return the `preset` that a user's class defines or inherits from another one, or None."""
-    for cls in own_classes(kind):
+    for cls in own_classes(algorithm_class):
         if not is_builtin_class(cls) and "preset" in vars(cls):
             return vars(cls)["preset"]
     return None

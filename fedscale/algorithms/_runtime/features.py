@@ -79,7 +79,9 @@ def _features_in_code(algorithm: Any, run: Any, num_exchanges: int) -> list[str]
     expressions = declarations.attributes_read(algorithm_class)
     # A class whose code reads `regime` may use `fs.To` or `server.client` only in the protocols
     # that support them, so it is not refused in advance. Privacy rules them out in any protocol.
-    may_avoid_feature = "regime" in declarations.names(algorithm_class) and not run.privacy
+    may_avoid_feature = (
+        "regime" in declarations.referenced_names(algorithm_class) and not run.privacy
+    )
 
     found = []
     if num_exchanges > 1:

@@ -50,9 +50,8 @@ def converting_errors(algorithm: Part, hook: str) -> Iterator[None]:
         lacks_any_memory = is_out_of_memory(error, host=True)
         lacks_gpu_memory = is_out_of_memory(error)
         if lacks_any_memory and not lacks_gpu_memory:
-            raise hook_error(
-                algorithm, hook, f"main memory ran out; {_memory_advice(algorithm)}"
-            ) from error
+            text = f"main memory ran out; {_memory_advice(algorithm)}"
+            raise hook_error(algorithm, hook, text) from error
         raise
 
 

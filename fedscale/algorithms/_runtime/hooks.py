@@ -36,9 +36,9 @@ from fedscale.algorithms._runtime import backward
 from fedscale.algorithms._runtime.activity import fetch_numbers
 from fedscale.algorithms._runtime.attribute_watcher import STATE_ADVICE, AttributeWatcher
 from fedscale.algorithms._runtime.codec import Codec
+from fedscale.algorithms._runtime.environment import Environment
 from fedscale.algorithms._runtime.hook_errors import converting_errors, hook_error, suggest_member
 from fedscale.algorithms._runtime.parties import Party, Server
-from fedscale.algorithms._runtime.setting import Setting
 from fedscale.algorithms._runtime.step_observer import StepObserver
 from fedscale.part import ConfigError, Part, overrides_hook
 from fedscale.seeds import component_stream
@@ -61,7 +61,7 @@ class HookCaller:
 
     def __init__(
         self,
-        setting: Setting,
+        environment: Environment,
         codec: Codec,
         *,
         seed_generators: Callable[[int, torch.device], None],
@@ -73,22 +73,22 @@ class HookCaller:
         The three functions are arguments because this package may not import the engine.
 
         Args:
-            setting: what all parties of the run share, such as its configuration and model.
+            environment: what all parties of the run share, such as its configuration and model.
             codec: encodes the results of `broadcast`.
             seed_generators: seeds the global generators of Python, NumPy and PyTorch.
             preserve_generators: returns a context that restores those generators at its end.
             attribute_errors: returns a context that adds a hook's name to errors in a user's code.
         """
-        self.config: Any = setting.run
+        self.config: Any = environment.run
         self.algorithm: Any = self.config.algorithm
         self.decode = codec.decode  # The evaluation reads the clients' stored logs with this.
         self._codec = codec
-        self._models = setting.models
+        self._models = environment.models
         self._seed_generators = seed_generators
         self._preserve_generators = preserve_generators
         self._attribute_errors = attribute_errors
-        self._condition_watcher = setting.conditions
-        self._step_observer = StepObserver(setting)
+        self._condition_watcher = environment.conditions
+        self._step_observer = StepObserver(environment)
         # During a session, this detects changes to the algorithm object, which all clients share.
         self._attribute_watcher: AttributeWatcher | None = None
 
@@ -187,15 +187,15 @@ class HookCaller:
         except ValueError as error:
             raise self.error(hook, str(error)) from None
 
-    def call_select(self, server: Server, id: int, candidates: list[int]) -> np.ndarray:
+    def call_select(self, server: Server, chooser_id: int, candidates: list[int]) -> np.ndarray:
         """Call `select`, check that it chose distinct candidates, and return their sorted IDs.
 
-        In gossip, every client has its own `Server` object, and `id` is that client's ID. For a
-        central server, `id` is 0.
+        In gossip, every client has its own `Server` object, and `chooser_id` is that client's ID.
+        For a central server, it is 0.
         """
-        found = self.call("select", server, id, list(candidates))
+        returned_ids = self.call("select", server, chooser_id, list(candidates))
         # The IDs may be tensors or NumPy scalars.
-        chosen = [client.item() if hasattr(client, "item") else client for client in found]
+        chosen = [client.item() if hasattr(client, "item") else client for client in returned_ids]
         known = set(candidates)
         invalid = [client for client in chosen if type(client) is not int or client not in known]
         advice = "return distinct IDs out of the candidates"

@@ -40,31 +40,32 @@ class Samples(Dataset[tuple[Any, Tensor]]):
         self,
         size: int,
         load: Callable[[np.ndarray], tuple[Any, Tensor]],
-        arrange: Callable[[], np.ndarray] | None = None,
-        drawn: Callable[[int], None] = lambda size: None,
-        at_once: int = 0,
+        get_rows: Callable[[], np.ndarray] | None = None,
+        on_read: Callable[[int], None] = lambda size: None,
+        first_block_samples: int = 0,
     ) -> None:
         """Wrap a function that loads batches.
 
         Args:
             size: the number of samples.
             load: returns the batch `(x, y)` in the given rows, which lie from 0 to `size` − 1.
-            arrange: returns the row of each position. Without it, rows and positions are equal.
-            drawn: is called with the number of samples that `dataset[index]` reads, so that the
+            get_rows: returns the row of each position. Without it, rows and positions are equal.
+            on_read: is called with the number of samples that `dataset[index]` reads, so that the
                 runtime can measure the algorithm's effort.
-            at_once: the number of samples that a `Loader` may load in its first block of batches.
-                A client passes as many as fit into `FIRST_BLOCK_BYTES`, or 0 for a single batch.
+            first_block_samples: the number of samples that a `Loader` may load in its first block
+                of batches. A client passes as many as fit into `FIRST_BLOCK_BYTES`, or 0 for a
+                single batch.
         """
         self.size = size
         self.load = load
-        self.arrange = arrange
-        self.drawn = drawn
-        self.at_once = at_once
+        self.get_rows = get_rows
+        self.on_read = on_read
+        self.first_block_samples = first_block_samples
 
     @cached_property
     def rows(self) -> np.ndarray:
         """The stored row of each position."""
-        return self.arrange() if self.arrange else np.arange(self.size)
+        return self.get_rows() if self.get_rows else np.arange(self.size)
 
     def __len__(self) -> int:
         return self.size
@@ -73,7 +74,7 @@ class Samples(Dataset[tuple[Any, Tensor]]):
         is_batch = isinstance(index, slice) or np.ndim(index) > 0
         rows = self.rows[_positions(index, self.size) if is_batch else [int(index)]]
         x, y = self.load(rows)
-        self.drawn(len(rows))
+        self.on_read(len(rows))
         if is_batch:
             return x, y
         # A single sample loses its batch axis. `x` may be a tensor, or a tuple or dict of tensors.
@@ -85,7 +86,7 @@ class Samples(Dataset[tuple[Any, Tensor]]):
             return self
         rows = self.rows[_positions(indices, self.size)]
         # Row i of the subset is row `rows[i]` of this dataset.
-        return Samples(len(rows), lambda chosen: self.load(rows[chosen]), drawn=self.drawn)
+        return Samples(len(rows), lambda chosen: self.load(rows[chosen]), on_read=self.on_read)
 
 
 def _positions(indices: Any, size: int) -> np.ndarray:
@@ -131,7 +132,7 @@ def _positions(indices: Any, size: int) -> np.ndarray:
 
 
 def sample_order(run: Any, split: Any, rows: np.ndarray, owner: int | None) -> np.ndarray:
-    """Return the order in which an algorithm sees some samples, for the `arrange` of `Samples`.
+    """Return the order in which an algorithm sees some samples, for the `get_rows` of `Samples`.
 
     Samples that are stored class by class get a fixed random order, so that the first ones are
     representative. Any other order, such as that of time, is kept. The result is a permutation of
@@ -184,7 +185,7 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
     dataset: Samples
     batch_size: int
     rng: np.random.Generator | None
-    drawn: Callable[[int], None]
+    on_read: Callable[[int], None]
 
     def __init__(
         self,
@@ -192,19 +193,19 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
         batch_size: int,
         rng: np.random.Generator | None,
         drop_last: bool = False,
-        drawn: Callable[[int], None] = lambda size: None,
+        on_read: Callable[[int], None] = lambda size: None,
     ) -> None:
         """Create a loader that shuffles each epoch with `rng`, or keeps the order if it is None.
 
-        `drawn` is called with the size of each batch that the loader yields. The loader calls
-        `dataset.load` directly, so the dataset's own `drawn` does not count these samples again.
+        `on_read` is called with the size of each batch that the loader yields. The loader calls
+        `dataset.load` directly, so the dataset's own `on_read` does not count these samples again.
         """
         if not isinstance(batch_size, int | np.integer) or batch_size < 1:
             raise ValueError(f"batch_size={batch_size!r}: use a positive integer")
         # Iteration needs only these attributes, so `DataLoader.__init__` is not called. They are
         # set through `vars`, which bypasses the checks in `DataLoader.__setattr__`.
         vars(self).update(dataset=dataset, batch_size=int(batch_size), drop_last=bool(drop_last))
-        vars(self).update(rng=rng, drawn=drawn)
+        vars(self).update(rng=rng, on_read=on_read)
 
     def __getattr__(self, name: str) -> Any:
         """Add the other attributes of a `DataLoader`, such as `sampler`, when one is first read.
@@ -241,11 +242,11 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
 
         # Each pass of the loop loads a block of `block_batches` batches, and yields them in turn.
         start = 0
-        block_batches = max(1, self.dataset.at_once // batch_size)
+        block_batches = max(1, self.dataset.first_block_samples // batch_size)
         while start < len(order):
             x, y = self.dataset.load(order[start : start + block_batches * batch_size])
             if len(order) <= batch_size:  # The only batch needs no splitting.
-                self.drawn(len(order))
+                self.on_read(len(order))
                 yield x, y
                 return
             # If the model has several inputs, `x` is a tuple or dict of tensors. `leaves` lists
@@ -255,7 +256,7 @@ class Loader(DataLoader[tuple[Any, Tensor]]):
             # of the block as changed. `unsafe_split` avoids that.
             batches = (tensor.unsafe_split(batch_size) for tensor in (*leaves, y))
             for *tensors, targets in zip(*batches, strict=True):
-                self.drawn(targets.shape[0])
+                self.on_read(targets.shape[0])
                 inputs = tensors[0] if structure is None else tree_unflatten(tensors, structure)
                 yield inputs, targets
             start += len(y)
@@ -296,5 +297,5 @@ def samples_of(
         # `factory.inputs` converts the stored inputs to those of the model's `forward` method.
         return models.factory.inputs(x), as_targets(y.to(models.device))
 
-    arrange = partial(sample_order, context.run, split, split_indices, owner=None)
-    return Samples(len(split_indices), load, arrange)
+    get_rows = partial(sample_order, context.run, split, split_indices, owner=None)
+    return Samples(len(split_indices), load, get_rows)

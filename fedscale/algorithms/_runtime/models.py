@@ -52,12 +52,12 @@ def set_mode(model: nn.Module, training: bool) -> None:
     # which it iterates.
     layers = [model]
     for layer in layers:
-        kind = type(layer)
+        layer_class = type(layer)
         attributes = vars(layer)
         has_default_methods = (
-            kind.train is nn.Module.train
-            and kind.eval is nn.Module.eval
-            and kind.__setattr__ is nn.Module.__setattr__
+            layer_class.train is nn.Module.train
+            and layer_class.eval is nn.Module.eval
+            and layer_class.__setattr__ is nn.Module.__setattr__
             and "train" not in attributes
             and "eval" not in attributes
         )
@@ -98,12 +98,11 @@ class Models:
             self._template = self.factory.template()
         # The load is not strict, because a block lacks the frozen weights.
         self._template.load_state_dict(self.state_dict(initial), strict=False)
-        # The initial model is kept in two forms. `initial` is the engine's block. `_initial` is the
-        # module's state dict, which also has the frozen weights and defines the valid keys.
-        self._initial = self._template.state_dict()
+        # Unlike the block, this has the frozen weights too, and so defines the valid keys.
+        self._initial_state_dict = self._template.state_dict()
         # The copier is a faster `deepcopy` of the template. Some modules cannot be copied.
         self._copier = ModuleCopier(self._template) if self.factory.copyable else None
-        self.frozen = {key: self._initial[key] for key in self.factory.frozen}
+        self.frozen = {key: self._initial_state_dict[key] for key in self.factory.frozen}
         layers = self._template.modules()
         self._is_recurrent = any(isinstance(layer, nn.RNNBase) for layer in layers)
 
@@ -115,12 +114,10 @@ class Models:
         a model in which no layer customizes how it is copied, loaded or put into evaluation mode.
         """
         copier = self._copier
-        # `has_usual_modes` is false if a layer customizes `train` or `eval`.
-        if copier is None or not copier.has_usual_modes:
+        if copier is None or not copier.has_default_train_and_eval:
             return False
-        # `copier.tensors` has the tensors that can be replaced without `load_state_dict`.
         state_dict_keys = set(self.factory.keys.values())
-        return copier.tensors.keys() >= state_dict_keys
+        return copier.replaceable_tensors.keys() >= state_dict_keys
 
     # The next methods lead from a block to a state dict, and from there to a module for a hook.
 
@@ -141,7 +138,7 @@ class Models:
         frozen_keys = self.frozen if keys is None else keys
         merged = {key: self.frozen[key] for key in frozen_keys}
         merged |= state
-        ordered = {key: merged[key] for key in self._initial if key in merged}
+        ordered = {key: merged[key] for key in self._initial_state_dict if key in merged}
         # A union keeps the order of its left side, so this only appends the keys of `state` that
         # the module does not have.
         return ordered | merged
@@ -174,12 +171,12 @@ class Models:
 
     # The next two methods validate a state dict or a module that comes back from a hook.
 
-    def checked(self, state: Any, name: str, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    def checked(self, state: Any, label: str, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return a possibly partial state dict after comparing it with the model's.
 
         Args:
             state: the value that a hook has returned as a state dict.
-            name: what error messages call that value, such as 'update["model"]'.
+            label: what error messages call that value, such as 'update["model"]'.
             like: tensors whose shapes are expected in place of the initial model's, by key. This
                 allows for tensors that change in size during the run, such as a set of prompts.
 
@@ -188,24 +185,24 @@ class Models:
         """
         if not isinstance(state, Mapping):
             raise UnsupportedValueError(
-                f"{name} is a {type(state).__name__}, not a dict; use model.state_dict()"
+                f"{label} is a {type(state).__name__}, not a dict; use model.state_dict()"
             )
         result = {}
         for key, value in state.items():
-            expected = like[key] if key in like else self._initial.get(key)
+            expected = like[key] if key in like else self._initial_state_dict.get(key)
             if expected is None:
-                close = difflib.get_close_matches(str(key), self._initial, n=3, cutoff=0)
+                close = difflib.get_close_matches(str(key), self._initial_state_dict, n=3, cutoff=0)
                 raise UnsupportedValueError(
-                    f"{name} has the unknown entry {key!r}; use the keys of the model's "
+                    f"{label} has the unknown entry {key!r}; use the keys of the model's "
                     f'state_dict(), such as {", ".join(close)}, and put other values beside "model"'
                 )
             if not isinstance(value, (Tensor, np.ndarray)):
                 raise UnsupportedValueError(
-                    f"{name}[{key!r}] is a {type(value).__name__}; use the tensors of state_dict()"
+                    f"{label}[{key!r}] is a {type(value).__name__}; use the tensors of state_dict()"
                 )
             if value.shape != expected.shape:
                 raise UnsupportedValueError(
-                    f"{name}[{key!r}] has the shape {tuple(value.shape)}, not "
+                    f"{label}[{key!r}] has the shape {tuple(value.shape)}, not "
                     f'{tuple(expected.shape)}; send tensors of other shapes beside "model"'
                 )
             tensor = value if isinstance(value, Tensor) else torch.as_tensor(value)
@@ -213,15 +210,16 @@ class Models:
             result[key] = tensor if is_dense else tensor.to_dense()
         return result
 
-    def state_of(self, model: nn.Module, name: str) -> dict[str, Tensor]:
+    def state_of(self, model: nn.Module, label: str) -> dict[str, Tensor]:
         """Return the state dict of a module that must have the architecture of the run's model.
 
-        Error messages call the module `name`, such as "server.model".
+        Error messages call the module `label`, such as "server.model".
         """
         state = model.state_dict()
-        if type(model) is not type(self._template) or state.keys() != self._initial.keys():
-            raise UnsupportedValueError(f"{name} is not the run's model; use its architecture")
-        return self.checked(state, name, like={})
+        has_same_class = type(model) is type(self._template)
+        if not has_same_class or state.keys() != self._initial_state_dict.keys():
+            raise UnsupportedValueError(f"{label} is not the run's model; use its architecture")
+        return self.checked(state, label, like={})
 
     # The last three methods copy a model back into a block.
 
@@ -239,7 +237,7 @@ class Models:
         `like` is an existing block, from which only the shape of each entry's rows is taken.
         """
         block: dict[str, Tensor] = {}
-        self.write(state, like, block, place=0, count=1)
+        self.write(state, like, block, row_index=0, num_rows=1)
         return block
 
     def write(
@@ -247,21 +245,21 @@ class Models:
         state: Mapping[str, Tensor],
         like: Mapping[str, Any],
         block: dict[str, Tensor],
-        place: int,
-        count: int,
+        row_index: int,
+        num_rows: int,
     ) -> dict[str, Tensor]:
-        """Copy a checked state dict to the row `place` of `block`, and return the written rows.
+        """Copy a checked state dict to the row `row_index` of `block`, and return the written rows.
 
-        An entry that `block` lacks is created with `count` rows. `like` is another block, from
+        An entry that `block` lacks is created with `num_rows` rows. `like` is another block, from
         which the shape of those rows is taken. For example, if a weight has the shape (1, 10, 64)
-        in `like` and `count` is 5, the new entry has the shape (5, 10, 64).
+        in `like` and `num_rows` is 5, the new entry has the shape (5, 10, 64).
         """
-        written = {}
+        written_rows = {}
         for entry, value in self.factory.to_entries(state).items():
             if entry not in block:
-                block[entry] = torch.empty((count, *like[entry].shape[1:]), device=self.device)
-            row = block[entry][place]
-            written[entry] = row
+                block[entry] = torch.empty((num_rows, *like[entry].shape[1:]), device=self.device)
+            row = block[entry][row_index]
+            written_rows[entry] = row
             if value.shape == row.shape:
                 row.copy_(value)
             else:
@@ -269,4 +267,4 @@ class Models:
                 # row[:3, :d].
                 corner = tuple(slice(length) for length in value.shape)
                 row.zero_()[corner].copy_(value)
-        return written
+        return written_rows

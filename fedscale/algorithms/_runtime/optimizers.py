@@ -27,7 +27,7 @@ _SCHEDULED_RATE = "scheduled_lr"
 
 def parameter_groups(
     parameters: Iterable[Any],
-    known: Mapping[int, str],
+    model_names: Mapping[int, str],
     rates_of: Callable[[Sequence[str]], Mapping[str, float]],
     keep_frozen: bool,
 ) -> tuple[list[dict[str, Any]], dict[int, str]]:
@@ -35,7 +35,7 @@ def parameter_groups(
 
     Args:
         parameters: what a `torch.optim` optimizer accepts, or a dict of tensors.
-        known: the names of the model's parameters, by `id`.
+        model_names: the names of the model's parameters, by `id`.
         rates_of: returns the run's learning rate for each of the given suffixes. A suffix is the
             last part of a parameter's name, such as "weight" in "fc.weight".
         keep_frozen: whether to include frozen parameters, which the caller may unfreeze later.
@@ -51,7 +51,7 @@ def parameter_groups(
             raise TypeError('a parameter group must be a dict, as in {"params": ..., "lr": 0.1}')
 
         # First, check and name the group's tensors, and collect those to keep with their suffixes.
-        members: list[tuple[str, Tensor]] = []
+        suffixes_and_tensors: list[tuple[str, Tensor]] = []
         in_earlier_groups = set(names)
         for item in _listed(group["params"]):
             # `named_parameters()` yields (name, tensor) pairs.
@@ -65,19 +65,19 @@ def parameter_groups(
             is_kept = tensor.requires_grad or (keep_frozen and type(tensor) is nn.Parameter)
             if is_kept and id(tensor) not in names:  # A repetition within the group is dropped.
                 # A tensor from outside the model is named by its number.
-                name = known.get(id(tensor), str(len(names)))
+                name = model_names.get(id(tensor), str(len(names)))
                 names[id(tensor)] = name
                 has_trainable |= tensor.requires_grad
                 suffix = name.rpartition(".")[2]
-                members.append((suffix, tensor))
+                suffixes_and_tensors.append((suffix, tensor))
 
         # Then, split the group into one group per learning rate, unless it has its own "lr". The
         # run may give prompts another rate than other weights. Rates go by the suffix, so that this
         # also works if a wrapping module has renamed "prompts" to "model.prompts".
-        suffixes = list(dict.fromkeys(suffix for suffix, _ in members))
+        suffixes = list(dict.fromkeys(suffix for suffix, _ in suffixes_and_tensors))
         rates = dict.fromkeys(suffixes, group["lr"]) if "lr" in group else rates_of(suffixes)
         for lr in dict.fromkeys(rates.values()):  # Each distinct rate occurs once.
-            tensors = [tensor for suffix, tensor in members if rates[suffix] == lr]
+            tensors = [tensor for suffix, tensor in suffixes_and_tensors if rates[suffix] == lr]
             groups.append({**group, "params": tensors, "lr": lr})
     if not has_trainable:
         raise ValueError("there is nothing to train; pass parameters with requires_grad=True")
@@ -95,23 +95,23 @@ def torch_optimizer(
     groups: list[dict[str, Any]],
     names: Mapping[int, str],
     settings: Optimizer,
-    clients: Callable[[], Clients],
-    internal: bool,
+    get_clients: Callable[[], Clients],
+    is_internal: bool,
 ) -> torch.optim.Optimizer:
     """Return the run's optimizer for the given parameter groups.
 
     Args:
         groups, names: the result of `parameter_groups`.
         settings: the run's optimizer settings.
-        clients: returns the `clients` argument that a custom optimizer's `init` takes.
-        internal: whether only `client.train` uses the optimizer. The user's code then never sees
+        get_clients: returns the `clients` argument that a custom optimizer's `init` takes.
+        is_internal: whether only `client.train` uses the optimizer. The user's code then never sees
             it, so it need not be a real `torch.optim` optimizer.
     """
     # These are the options, such as "weight_decay", that the user has set for single groups.
     group_options = sorted({key for group in groups for key in group} - {"params", "lr", "name"})
     options: dict[str, Any] = {"lr": groups[0]["lr"], "weight_decay": settings.weight_decay}
     # The types must match exactly, because a subclass of SGD or Adam may have another update rule.
-    if internal and type(settings) is SGD and not group_options:
+    if is_internal and type(settings) is SGD and not group_options:
         return cast(torch.optim.Optimizer, _InternalSGD(groups, settings))
 
     optimizer: torch.optim.Optimizer
@@ -126,12 +126,12 @@ def torch_optimizer(
             'only "params" and "lr", or use optimizer.name=sgd, adam or adamw'
         )
     else:
-        optimizer = _ComponentOptimizer(groups, names, clients())
+        optimizer = _ComponentOptimizer(groups, names, get_clients())
 
     # `_ComponentOptimizer` clips the gradients in its own `step`.
     if settings.max_grad_norm and not isinstance(optimizer, _ComponentOptimizer):
         optimizer.register_step_pre_hook(lambda stepping, *_: _clip(stepping, settings))
-    if not internal:
+    if not is_internal:
         _keep_scheduled_rates(optimizer)
     return optimizer
 
@@ -204,16 +204,16 @@ class _InternalSGD:
     def _accumulate(self, parameters: list[Tensor], grads: Sequence[Tensor]) -> None:
         """Set each buffer to momentum · buffer + gradient, or at first to the gradient."""
         buffers = []
-        added = []
+        added_grads = []
         for parameter, grad in zip(parameters, grads, strict=True):
             if id(parameter) in self._buffers:
                 buffers.append(self._buffers[id(parameter)])
-                added.append(grad)
+                added_grads.append(grad)
             else:
                 self._buffers[id(parameter)] = grad.clone()
         if buffers:
             torch._foreach_mul_(buffers, self._settings.momentum)
-            torch._foreach_add_(buffers, added)
+            torch._foreach_add_(buffers, added_grads)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the momentum buffers by the parameters' indices, as `torch.optim.SGD` does."""
@@ -243,21 +243,23 @@ class _ComponentOptimizer(torch.optim.Optimizer):
     def step(self, closure: Callable[[], Any] | None = None) -> None:  # type: ignore[override]
         """Take a step from the current gradients; SAM recomputes them with `closure`."""
         settings = self._clients.run.optimizer
-        trained = [
+        parameters_and_rates = [
             (parameter, group["lr"])
             for group in self.param_groups
             for parameter in group["params"]
             if parameter.requires_grad
         ]
-        named = {self._names[id(parameter)]: parameter for parameter, _ in trained}
-        rates = {self._names[id(parameter)]: lr for parameter, lr in trained}
+        parameters_by_name = {
+            self._names[id(parameter)]: parameter for parameter, _ in parameters_and_rates
+        }
+        rates = {self._names[id(parameter)]: lr for parameter, lr in parameters_and_rates}
         # An `fs.Optimizer` works on a `Payload`, a dict of tensors with one row per client. These
         # are views with a single row, so changing them in place changes the parameters.
-        params = Payload({name: value.detach()[None] for name, value in named.items()})
+        params = Payload({name: value.detach()[None] for name, value in parameters_by_name.items()})
 
         # SAM moves the parameters to `perturbed`, recomputes the gradients there, and moves them
         # back. For other optimizers, `perturb` returns None.
-        perturbed = settings.perturb(params, _gradients(named))
+        perturbed = settings.perturb(params, _gradients(parameters_by_name))
         if perturbed is not None:
             if closure is None:
                 raise ValueError(
@@ -274,7 +276,7 @@ class _ComponentOptimizer(torch.optim.Optimizer):
 
         # `settings.init` returns one dict of state tensors ("moments") for all parameters, whereas
         # PyTorch stores state per parameter. The whole dict is therefore stored under the first.
-        first_parameter, _ = trained[0]
+        first_parameter, _ = parameters_and_rates[0]
         state = self.state[first_parameter]
         if not state:
             state.update(settings.init(params, self._clients), step=0)
@@ -286,7 +288,7 @@ class _ComponentOptimizer(torch.optim.Optimizer):
         new_params = Payload(params)
         new_moments = Payload(moments)
         # `decayed` adds the weight decay term to the gradients.
-        grads = settings.decayed(params, _gradients(named))
+        grads = settings.decayed(params, _gradients(parameters_by_name))
         settings.update(new_params, grads, new_moments, rates, state["step"])
         write_back((params, new_params), (moments, new_moments))
 

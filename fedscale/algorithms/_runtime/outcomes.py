@@ -70,23 +70,22 @@ class OutcomeChecker:
         self.run = run
         self.models = models
         self.seen = Outcome()
-        # Each item of this list is a dict of arrays whose values count as untrained. The first has
-        # the run's initial weights, and `add_initial` may add a second.
-        self._initial = [models.initial]
-        self._watched_round = 0
+        # These are the run's initial weights, and any that `add_initial` adds.
+        self._untrained_blocks = [models.initial]
+        self._last_checked_round = 0
 
     def add_initial(self, changed: Mapping[str, Any]) -> None:
         """Also regard as untrained the tensors that the algorithm's `initialize` has changed."""
-        self._initial = [self.models.initial, dict(changed)]
+        self._untrained_blocks = [self.models.initial, dict(changed)]
 
-    def watches(self, round: int) -> bool:
-        """Choose the one client per round that gets the expensive checks, the watched client.
+    def claim_mistake_checks(self, round: int) -> bool:
+        """Return True only the first time that this is called in a round.
 
-        The engine calls this method once before each call of `client_update`. It returns True the
-        first time in a round, and remembers the round in order to return False from then on.
+        The engine asks before each call of `client_update`, so that one client per round gets the
+        expensive checks for mistakes.
         """
-        is_first = round != self._watched_round
-        self._watched_round = round
+        is_first = round != self._last_checked_round
+        self._last_checked_round = round
         return is_first
 
     def changes(
@@ -104,7 +103,7 @@ class OutcomeChecker:
         trained.
         """
         # `models.state_dict` converts a dict of the engine's arrays to a state dict.
-        untrained_states = [*map(self.models.state_dict, self._initial), *new_models]
+        untrained_states = [*map(self.models.state_dict, self._untrained_blocks), *new_models]
         # `state` may belong to a module that wraps the run's model. A tensor then has a name such
         # as "module.fc.weight" in `state`, and the key "fc.weight" in the run's model.
         key_by_name = self._model_keys(state, initial=untrained_states[0])
@@ -144,7 +143,7 @@ class OutcomeChecker:
         client: Client,
         received: Mapping[str, Tensor],
         sent: Mapping[str, Tensor],
-        others: Any,
+        other_values: Any,
         is_kept: bool,
     ) -> None:
         """Record what a call of `client_update` has trained, and whether any of it was lost.
@@ -153,19 +152,20 @@ class OutcomeChecker:
             client: the client, after the call.
             received: the state dict with which its model started.
             sent: the state dict that it returned as "model"; empty if it returned none.
-            others: the rest of its result, such as a gradient, and `client.state` if that changed.
+            other_values: the rest of its result, such as a gradient, and `client.state` if that
+                changed.
             is_kept: whether the whole model is sent, or is stored for the round's next exchange.
         """
         # `client.model` is created on first use, so `vars` has it only if the hook has used it.
         model = vars(client).get("model")
         if not isinstance(model, nn.Module):
             return
-        if client._activity.is_watched:  # The engine has stored the result of `watches` here.
+        if client._activity.checks_mistakes:
             keep_largest(self.seen.trained, self.changes(model.state_dict()))
 
         if is_kept:  # The whole model is preserved, so no training can be lost.
             self.seen.kept.add(client.round)
-        elif self._discards_training(client, model, received, sent, others):
+        elif self._discards_training(client, model, received, sent, other_values):
             self.seen.discarded.add(client.round)
         else:
             self.seen.kept.add(client.round)
@@ -176,7 +176,7 @@ class OutcomeChecker:
         model: nn.Module,
         received: Mapping[str, Tensor],
         sent: Mapping[str, Tensor],
-        others: Any,
+        other_values: Any,
     ) -> bool:
         """Return whether a client that sends at most a part of `model` loses some training."""
         # In a run with a server, a client may send only some layers by design, and train the others
@@ -191,8 +191,7 @@ class OutcomeChecker:
         if not unsent:
             return False
         # Arrays that the call has returned or stored may carry the training in another form.
-        has_other_arrays = has_values(others)
-        if has_other_arrays:
+        if holds_arrays(other_values):
             return False
         return self._has_trained_any(client, unsent, received)
 
@@ -207,8 +206,8 @@ class OutcomeChecker:
                 continue
             has_changed = distance(parameter, start[name]) > TRAINED
             # A parameter also changes if the hook only loads it from `client.state`, which is not
-            # training. `client._stored` is that state from before the call, encoded as bytes.
-            if has_changed and not _contains(client._stored, parameter):
+            # training.
+            if has_changed and not _contains(client._encoded_state, parameter):
                 return True
         return False
 
@@ -226,26 +225,28 @@ class OutcomeChecker:
             )
 
         # The evaluated tensors are either BatchNorm statistics or weights.
-        statistics = [
+        statistic_keys = [
             key for key in total.evaluated if key.endswith(("running_mean", "running_var"))
         ]
-        weights = [key for key in total.evaluated if key not in statistics]
-        no_weight_changed = weights and max(total.evaluated[key] for key in weights) <= ROUNDING
+        weight_keys = [key for key in total.evaluated if key not in statistic_keys]
+        no_weight_changed = (
+            weight_keys and max(total.evaluated[key] for key in weight_keys) <= ROUNDING
+        )
         if no_weight_changed:  # Warnings about single tensors would add nothing to this one.
             return [*texts, _NOTHING_LEARNED]
 
         # Clients have trained these tensors, but they are evaluated with their initial values.
         untrained = left_untrained(total.evaluated, total.trained)
-        if any(key in untrained for key in statistics):
+        if any(key in untrained for key in statistic_keys):
             texts.append(
                 "BatchNorm is evaluated with its initial statistics, although training changed "
                 "them; send and aggregate state_dict(), which has the buffers that "
                 "named_parameters() lacks, or restore the client's buffers in eval_model()"
             )
-        untrained_weights = [key for key in untrained if key not in statistics]
-        if not self._may_leave_weights_unchanged() and untrained_weights:
-            names = ", ".join(untrained_weights[:3])
-            if len(untrained_weights) > 3:
+        untrained_weight_keys = [key for key in untrained if key not in statistic_keys]
+        if not self._may_leave_weights_unchanged() and untrained_weight_keys:
+            names = ", ".join(untrained_weight_keys[:3])
+            if len(untrained_weight_keys) > 3:
                 names += ", …"
             texts.append(
                 f"the evaluated models have the initial values of {names}, although clients "
@@ -269,15 +270,14 @@ def untrained_module_warnings(client: Client, message: np.ndarray | None) -> lis
     Parameters from the message or the client's state, such as a teacher's, are not new. `message`
     is the result of a custom `broadcast`, encoded as bytes, or None if there is no such result.
     """
-    activity = client._activity  # It records what the client's call of `client_update` has done.
+    activity = client._activity
     # A custom loss may use parameters outside the model, such as an extra projection head, which
-    # `client.train` does not update. `left_out` has a pair (parameter, version) for each of them.
-    # The version is PyTorch's count of the parameter's in-place changes at the time of the loss.
-    outside_parameters = activity.left_out
+    # `client.train` does not update. Each comes with its version, which is PyTorch's count of the
+    # parameter's in-place changes at the time of the loss.
+    outside_parameters = activity.outside_parameters
     if not outside_parameters:
         return []
-    # `client._stored` is `client.state` from before the call, encoded like the message.
-    encoded = [client._stored] if message is None else [client._stored, message]
+    encoded = [client._encoded_state] if message is None else [client._encoded_state, message]
     optimized = {
         id(parameter)
         for optimizer in activity.optimizers.values()
@@ -347,7 +347,7 @@ def left_untrained(changes: Changes, reference: Changes) -> list[str]:
     ]
 
 
-def has_values(item: Any) -> bool:
+def holds_arrays(item: Any) -> bool:
     """Return whether a nested value holds an array, as opposed to only a few single numbers.
 
     An array that a client sends or stores may carry its training, as a gradient or a weight
@@ -356,7 +356,7 @@ def has_values(item: Any) -> bool:
     if isinstance(item, Mapping | list | tuple):
         items = item.values() if isinstance(item, Mapping) else item
         # A container with more than 16 items counts as an array.
-        return len(items) > 16 or any(map(has_values, items))
+        return len(items) > 16 or any(map(holds_arrays, items))
     return isinstance(item, Tensor | np.ndarray) and math.prod(item.shape) > 1
 
 

@@ -11,6 +11,12 @@ A party lives for one call only. The engine, which is the code in `fedscale.engi
 hooks, puts the results of earlier calls into the party's private attributes. After the hook, it
 reads the party's model, state and record, and stores whatever must last.
 
+Building a model and decoding a state for every call would be slow in a gossip round with many
+exchanges. The engine then keeps both on the device, and calls such a client a live node.
+
+With `regime.mix_after=batch`, clients mix their models after every mini-batch, so the hooks run
+once per mini-batch. `step._position.batch` then counts these from 1, and is otherwise 0.
+
 Each class lists the members that hooks use first, and its private ones after them.
 """
 
@@ -31,6 +37,7 @@ from fedscale import seeds
 from fedscale.algorithms._runtime import backward, features, values
 from fedscale.algorithms._runtime.activity import Activity
 from fedscale.algorithms._runtime.effort import LEARNING_RATE, SCHEDULE
+from fedscale.algorithms._runtime.environment import Environment
 from fedscale.algorithms._runtime.fixed_layers import split_off_fixed_layers
 from fedscale.algorithms._runtime.loader import FIRST_BLOCK_BYTES, Loader, Samples, sample_order
 from fedscale.algorithms._runtime.models import set_mode
@@ -38,7 +45,6 @@ from fedscale.algorithms._runtime.optimizer_groups import optimizer_groups
 from fedscale.algorithms._runtime.optimizers import torch_optimizer
 from fedscale.algorithms._runtime.rates import ORDINARY_WEIGHT, current_rates
 from fedscale.algorithms._runtime.reuse import ReusedModule
-from fedscale.algorithms._runtime.setting import Setting
 from fedscale.algorithms._runtime.training_loop import (
     BACK_IN_TRAINING_MODE,
     TrainResult,
@@ -76,40 +82,33 @@ class Party:
     num_classes: int
     num_clients: int
     config: Any
-    _setting: Setting
+    _environment: Environment
     _step: Step
     """The engine's plan of the current exchange. Despite its name, it is not an optimizer step.
 
     It has the `round`, the mixing weights, and the flag `train`, which is False during evaluation.
-    Its `_position` locates the exchange in the round with two numbers, `batch` and `exchange`.
-    `batch` is normally 0. If clients mix their models after every mini-batch
-    (`regime.mix_after=batch`), the hooks run once per mini-batch, and `batch` counts these from 1.
-    `exchange` counts the exchanges of the round, or of that mini-batch, from 1.
+    Its `_position` has the numbers of the current `batch` and `exchange`. The latter counts the
+    exchanges of the round, or of that mini-batch, from 1.
     """
     _activity: Activity
     """The record of what the hook has done, such as its logs, which the engine reads afterwards."""
-    _stored: np.ndarray
-    """The `state` that the party's previous call has left, encoded as bytes."""
-    _weights: Callable[[], Mapping[str, Tensor]]
+    _encoded_state: np.ndarray
+    """The `state` that the party's previous call has left, as a row of bytes."""
+    _get_start_weights: Callable[[], Mapping[str, Tensor]]
     """Returns the weights with which `model` starts. Missing ones keep their initial values."""
-    _moments: Mapping[Any, Any] = MappingProxyType({})
+    _optimizer_states: Mapping[Any, Any] = MappingProxyType({})
     """The states of an earlier call's optimizers, such as their momentum buffers.
 
-    If the optimizers are to continue from their states, the engine takes these from `_new_moments`
-    after one call, and assigns them to this attribute before the next. `_optimizer` loads them.
+    `_optimizer` loads them, and `_updated_optimizer_states` returns those for the next call.
     """
-
-    # With many exchanges per round, decoding the state and building a model for every call would be
-    # slow. The engine can therefore keep both on the device for a gossip client, which is then
-    # called a live node. It sets the next two attributes only for such a client.
-    _kept: values.KeptValue | None = None
-    """Holds the `state` of a live node, and takes the place of `_stored`."""
-    _module: ReusedModule | None = None
-    """Holds the module that all calls of a live node get as their `model`."""
+    _live_state: values.KeptValue | None = None
+    """Holds the `state` of a live node, in place of `_encoded_state`; None for other parties."""
+    _reused_module: ReusedModule | None = None
+    """Holds the module that all calls of a live node get as their `model`; None for others."""
 
     def __init__(
         self,
-        setting: Setting,
+        environment: Environment,
         step: Step,
         state: np.ndarray,
         weights: Callable[[], Mapping[str, Tensor]],
@@ -117,9 +116,11 @@ class Party:
         # `__setattr__` below refuses these names, so attributes are set through `vars`, here and in
         # the engine.
         members = vars(self)
-        members.update(setting.members)
+        members.update(environment.members)
         members.update(round=step.round, exchange=step._position.exchange, _activity=Activity())
-        members.update(_setting=setting, _step=step, _stored=state, _weights=weights)
+        members.update(
+            _environment=environment, _step=step, _encoded_state=state, _get_start_weights=weights
+        )
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in ("model", "state"):
@@ -140,9 +141,12 @@ class Party:
         and in evaluation mode on the server.
         """
         is_training = isinstance(self, Client)
-        if self._module is not None:  # `lend` resets a live node's module to the given weights.
-            return self._module.lend(self._weights(), is_training)
-        return self._setting.models.copy(self._weights(), is_training, self._setting.fixed)
+        if self._reused_module is not None:
+            # `lend` resets a live node's module to the given weights.
+            return self._reused_module.lend(self._get_start_weights(), is_training)
+        return self._environment.models.copy(
+            self._get_start_weights(), is_training, self._environment.fixed
+        )
 
     @cached_property
     def state(self) -> dict[Any, Any]:
@@ -150,10 +154,12 @@ class Party:
 
         It holds tensors, arrays, numbers and strings, also in lists and dicts.
         """
-        holder = self._kept
+        holder = self._live_state
         if holder is None:
             # A new `KeptValue` decodes the stored bytes onto the device.
-            holder = values.KeptValue(self._stored, self._setting.models.frozen, self.device)
+            holder = values.KeptValue(
+                self._encoded_state, self._environment.models.frozen, self.device
+            )
         state: dict[Any, Any] = holder.value()
         return state
 
@@ -165,16 +171,16 @@ class Party:
         return self._scheduled_rate()
 
     def _scheduled_rate(self) -> float:
-        cache = self._setting.rates
+        cache = self._environment.rates
         key = (self.round, self._step.cycle)
         if key not in cache:
-            rates = current_rates(self._setting.run, self._step, [ORDINARY_WEIGHT])
+            rates = current_rates(self._environment.run, self._step, [ORDINARY_WEIGHT])
             cache[key] = rates[ORDINARY_WEIGHT]
         return cache[key]
 
     def _record_rate(self, optimizer: torch.optim.Optimizer) -> None:
         """Record an optimizer's learning rate, to notice if it stays constant under a schedule."""
-        if SCHEDULE not in self._setting.conditions.active:
+        if SCHEDULE not in self._environment.conditions.active_conditions:
             return
         rates: list[Any] = [group.get("lr") for group in optimizer.param_groups]
         # Some optimizers have no rate, and reading one from a tensor could wait for a GPU.
@@ -188,14 +194,13 @@ class Party:
 
         Unless clients mix after every mini-batch (`regime.mix_after=batch`), it equals `round`.
         """
-        batches = self._setting.batches_per_round
-        # Under `regime.mix_after=batch`, `batch` numbers the round's mini-batches from 1. With 10
-        # of them per round, the third one of round 2 is step 13. In other runs, `batch` is 0.
+        batches_per_round = self._environment.batches_per_round
+        # With 10 mini-batches per round, the third one of round 2 is step 13.
         batch = self._step._position.batch
         if batch:
-            return (self.round - 1) * batches + batch
+            return (self.round - 1) * batches_per_round + batch
         # Outside the mini-batches, as in evaluation, this is the round's last step.
-        return self.round * max(1, batches)
+        return self.round * max(1, batches_per_round)
 
     @cached_property
     def shared_rng(self) -> np.random.Generator:
@@ -207,7 +212,7 @@ class Party:
 
     def loss(self, outputs: Any, y: Tensor) -> Tensor:
         """Return the task's mean loss, given a model's `outputs` and the targets `y`."""
-        return self._setting.models.factory.loss(outputs, y)
+        return self._environment.models.factory.loss(outputs, y)
 
     def predict(
         self, model: nn.Module, x: Any, weights: Mapping[str, Tensor] | None = None
@@ -219,7 +224,7 @@ class Party:
             x: a batch from a loader.
             weights: tensors to use instead of the model's own, as in `torch.func.functional_call`.
         """
-        factory = self._setting.models.factory
+        factory = self._environment.models.factory
         if weights is None:
             return factory.logits(factory.call(model, x))
         # `_Call` holds the model as its attribute `model`, so the names need that prefix.
@@ -230,10 +235,9 @@ class Party:
         """Return a newly initialized model; `factory_arguments` go to the model's function."""
         # Building may run the model, and those operations must not count as simulated time.
         with self._activity.uncounted():
-            model = self._setting.models.factory.build(**factory_arguments)
-        # The engine checks only a few calls for a user's mistakes, and marks them as `is_watched`.
-        # In an evaluation, it warns if the evaluated model still has these untrained weights.
-        if self._activity.is_watched and not self._step.train:
+            model = self._environment.models.factory.build(**factory_arguments)
+        # In an evaluation, the engine warns if the evaluated model still has these weights.
+        if self._activity.checks_mistakes and not self._step.train:
             self._activity.new_models.append(copy.deepcopy(model.state_dict()))
         return model
 
@@ -246,7 +250,7 @@ class Party:
         if not self.round:
             raise ValueError("initialize() belongs to no round; call log() in another hook")
         # Of the reserved columns, only "loss" may be logged, and only in `client_update`.
-        is_taken = name in self._setting.reserved and not (
+        is_taken = name in self._environment.reserved_columns and not (
             name == "loss" and self._is_in_client_update()
         )
         if not isinstance(name, str) or not name.isidentifier() or is_taken:
@@ -256,8 +260,8 @@ class Party:
         number = value.detach() if isinstance(value, Tensor) else np.asarray(value)
         if number.reshape(-1).shape != (1,):
             raise ValueError(f"log({name!r}) got the shape {tuple(number.shape)}; pass one number")
-        # `Activity.number` returns a float, but leaves a GPU tensor on the GPU to avoid a wait.
-        self._activity.logs.setdefault(name, []).append(self._activity.number(number))
+        # `Activity.as_number` returns a float, but leaves a GPU tensor on the GPU to avoid a wait.
+        self._activity.logs.setdefault(name, []).append(self._activity.as_number(number))
 
     def count_bytes(self, sent: float = 0, received: float = 0) -> None:
         """Count traffic that no message shows, such as the activations of split learning.
@@ -268,7 +272,7 @@ class Party:
             sent: the bytes that this party sends. A central server's count as downloaded.
             received: the bytes that this party receives. A central server's count as uploaded.
         """
-        self._setting.require(features.COUNT_BYTES)
+        self._environment.require(features.COUNT_BYTES)
         if not self.round:
             raise ValueError("initialize() belongs to no round; call count_bytes() in another hook")
         if not (0 <= sent < np.inf and 0 <= received < np.inf):
@@ -276,8 +280,8 @@ class Party:
                 f"count_bytes() got sent={sent} and received={received}; pass finite, non-negative "
                 "numbers"
             )
-        self._activity.sent += float(sent)
-        self._activity.received += float(received)
+        self._activity.sent_bytes += float(sent)
+        self._activity.received_bytes += float(received)
 
     def optimizer(self, parameters: Iterable[Any]) -> torch.optim.Optimizer:
         """Return an optimizer with the run's settings and this round's learning rate.
@@ -290,7 +294,7 @@ class Party:
 
     def warn(self, text: str) -> None:
         """Add `text` to the run's warnings, for example if the method needs other conditions."""
-        self._setting.warnings.add(f"{self.config.algorithm.as_setting}: {text}")
+        self._environment.warnings.add(f"{self.config.algorithm.as_setting}: {text}")
 
     def public_loader(
         self,
@@ -305,33 +309,32 @@ class Party:
             shuffle: whether each epoch has a new order. Without it, every party sees the same.
             indices: the positions of the samples to load, or a boolean mask; by default all.
         """
-        if (samples := self._setting.public) is None:
+        if (samples := self._environment.public) is None:
             raise ValueError(
                 "the run has no public data; set data.public to a number of samples or a dataset"
             )
         # The engine seeds NumPy's global generator for each hook call, so this is reproducible.
         rng = np.random.default_rng(np.random.randint(2**32)) if shuffle else None
         size = self.config.local.batch_size if batch_size is None else batch_size
-        # The loader calls `drawn` with the size of each batch that it yields.
-        return Loader(samples.subset(indices), size, rng, drawn=self._activity.count_batch)
+        return Loader(samples.subset(indices), size, rng, on_read=self._activity.count_batch)
 
     def _optimizer(
-        self, parameters: Iterable[Any] | None, model: nn.Module | None, internal: bool = False
+        self, parameters: Iterable[Any] | None, model: nn.Module | None, is_internal: bool = False
     ) -> torch.optim.Optimizer:
         """Create the run's optimizer, and load any state that it has from an earlier call.
 
-        Without `parameters`, it trains those of `model`. `internal` means that only `Client.train`
-        uses the optimizer, and the hook never sees it.
+        Without `parameters`, it trains those of `model`. `is_internal` means that only
+        `Client.train` uses the optimizer, and the hook never sees it.
         """
         groups, names, description = optimizer_groups(
-            parameters, model, internal, self._applied_rates, self._module
+            parameters, model, is_internal, self._applied_rates, self._reused_module
         )
         optimizer = torch_optimizer(
-            groups, names, self._setting.run.optimizer, self._clients_for_optimizer, internal
+            groups, names, self._environment.run.optimizer, self._clients_for_optimizer, is_internal
         )
 
         # A hook may create several optimizers. Each needs a key under which its state is stored, so
-        # that the corresponding optimizer of the next call finds that state in `_moments`.
+        # that the corresponding optimizer of the next call finds that state in `_optimizer_states`.
         created = self._activity.optimizers  # The optimizers of this call so far, by key
         key: int | str
         has_one_call_per_round = not self._step._position.is_split
@@ -346,15 +349,17 @@ class Party:
             key = description
             while key in created:
                 key += "'"
-        if key in self._moments:
-            optimizer.load_state_dict(optimizer.state_dict() | {"state": self._moments[key]})
+        if key in self._optimizer_states:
+            optimizer.load_state_dict(
+                optimizer.state_dict() | {"state": self._optimizer_states[key]}
+            )
         created[key] = optimizer
         return optimizer
 
     def _applied_rates(self, names: Sequence[str]) -> dict[str, float]:
         """Return each parameter name's learning rate, and record that the hook follows it."""
         self._activity.effort.applied.update((LEARNING_RATE, SCHEDULE))
-        return current_rates(self._setting.run, self._step, names)
+        return current_rates(self._environment.run, self._step, names)
 
     def _clients_for_optimizer(self) -> Clients:
         """Return the `clients` for `init` of an `fs.Optimizer` that `torch.optim` does not have.
@@ -365,21 +370,21 @@ class Party:
         """
         client_ids = np.zeros(1, int)
         no_weights = Payload()  # A view normally also has the clients' model tensors.
-        clients: Clients = self._setting.context.view(client_ids, no_weights, self._step)
+        clients: Clients = self._environment.context.view(client_ids, no_weights, self._step)
         # Under differential privacy, the server must not see that client's data.
         return without_data(clients) if self.config.privacy else clients
 
-    def _new_moments(self) -> dict[Any, Any]:
+    def _updated_optimizer_states(self) -> dict[Any, Any]:
         """Return the earlier optimizer states, updated with those of this call's optimizers.
 
-        The engine calls this after the hook, and passes the result to the next call as `_moments`.
-        The result is {} if none of this call's optimizers has any state.
+        The engine calls this after the hook, and passes the result to the next call as
+        `_optimizer_states`. The result is {} if none of this call's optimizers has any state.
         """
         new = {}
         for key, optimizer in self._activity.optimizers.items():
             if state := optimizer.state_dict()["state"]:
                 new[key] = state
-        return {**self._moments, **new} if new else {}
+        return {**self._optimizer_states, **new} if new else {}
 
     def _is_in_client_update(self) -> bool:
         """Return whether the running hook is `client_update`."""
@@ -405,7 +410,7 @@ class Server(Party):
 
     The engine sets this attribute for the duration of a call of `aggregate`.
     """
-    _node: Callable[[], Client] | None = None
+    _create_client: Callable[[], Client] | None = None
     """In gossip, each node is both a server and a client. This function builds that client.
 
     The engine sets this attribute when it creates a node's server, and `client` below calls it.
@@ -417,17 +422,17 @@ class Server(Party):
 
         Changes to that state are kept. The client's `model` is a copy of the server's.
         """
-        self._setting.require(features.OWN_CLIENT)
-        if self._node is None:
+        self._environment.require(features.OWN_CLIENT)
+        if self._create_client is None:
             raise ValueError("server.client does not exist before round 1; use it in another hook")
-        client = self._node()
+        client = self._create_client()
         # Whatever the hook does through the client counts as part of the server's call.
-        vars(client).update(_activity=self._activity, _moments=self._moments)
+        vars(client).update(_activity=self._activity, _optimizer_states=self._optimizer_states)
         return client
 
     def num_samples(self, client_id: int) -> int:
         """Return the size of the training set of the client `client_id`; 1 under privacy."""
-        samples = int(self._setting.context.client_stats["samples"][client_id])
+        samples = int(self._environment.context.client_stats["samples"][client_id])
         return 1 if self.config.privacy else samples
 
 
@@ -488,7 +493,7 @@ class Client(Party):
     """The name of the hook that is running."""
     _has_one_batch: bool
     """Whether this call trains on a single mini-batch, under `regime.mix_after=batch`."""
-    _delivered: Mapping[str, Any] = MappingProxyType({})
+    _delivered_tensors: Mapping[str, Any] = MappingProxyType({})
     """The tensors that `message["model"]` had before the hook, which the engine stores here.
 
     `_model_from` compares the message with them to find the tensors that the hook has replaced.
@@ -496,25 +501,25 @@ class Client(Party):
 
     def __init__(
         self,
-        setting: Setting,
+        environment: Environment,
         step: Step,
         id: int,
         hook: str,
         state: np.ndarray,
         weights: Callable[[], Mapping[str, Tensor]],
     ) -> None:
-        super().__init__(setting, step, state, weights)
-        sizes = setting.context.client_stats["samples"]
-        # An unseen client is evaluated but never trains. Its ID lies beyond the end of `sizes`, so
-        # its size comes from `_rows_of`, which lists its samples' indices in the training set.
-        is_unseen = id >= len(sizes)
-        size = len(setting.context._rows_of(id)) if is_unseen else int(sizes[id])
+        super().__init__(environment, step, state, weights)
+        sample_counts = environment.context.client_stats["samples"]
+        # An unseen client is evaluated but never trains. Its ID lies beyond the end of that array,
+        # so its size comes from `_rows_of`, which lists its samples' indices in the training set.
+        is_unseen = id >= len(sample_counts)
+        num_samples = len(environment.context._rows_of(id)) if is_unseen else int(sample_counts[id])
         has_one_batch = hook == "client_update" and step._position.batch > 0
-        vars(self).update(id=id, num_samples=size, _hook=hook, _has_one_batch=has_one_batch)
+        vars(self).update(id=id, num_samples=num_samples, _hook=hook, _has_one_batch=has_one_batch)
         if has_one_batch:
             # This configuration has `local.epochs=1` and `local.steps=0`, so that a hook's own loop
             # over the epochs takes one step.
-            vars(self)["config"] = setting.conditions.batch_config
+            vars(self)["config"] = environment.conditions.batch_config
 
     @property
     def neighbours(self) -> list[int]:
@@ -527,7 +532,7 @@ class Client(Party):
         # `mixing` is the exchange's mixing matrix, whose nonzero weights are the graph's links.
         ids = self._step._position.neighbours(self._step.mixing, self.id)
         if not self.config.privacy:  # Under privacy, clients without samples send updates too.
-            ids = ids[self._setting.context.client_stats["samples"][ids] > 0]
+            ids = ids[self._environment.context.client_stats["samples"][ids] > 0]
         return [*ids.tolist()]
 
     @cached_property
@@ -573,17 +578,17 @@ class Client(Party):
                 all. Both refer to the order of `dataset` and of `shuffle=False`.
         """
         size = self.config.local.batch_size if batch_size is None else batch_size
-        drawn = self._activity.count_batch
+        on_read = self._activity.count_batch
         if self._has_one_batch and shuffle and batch_size is None and indices is None:
             # This loader's dataset consists of the current mini-batch, which needs no shuffling.
             rows = self._current_batch_indices()
             load = self._load_augmented if augment else self._new_load_function(augment=False)
             batch = Samples(len(rows), lambda chosen: load(rows[chosen]))
-            return Loader(batch, size, rng=None, drop_last=drop_last, drawn=drawn)
+            return Loader(batch, size, rng=None, drop_last=drop_last, on_read=on_read)
         samples = self.dataset if augment else self._new_dataset(augment=False)
         samples = samples.subset(indices)
         rng = self._batch_rng if shuffle else None
-        return Loader(samples, size, rng, drop_last, drawn)
+        return Loader(samples, size, rng, drop_last, on_read)
 
     def train(
         self,
@@ -606,23 +611,25 @@ class Client(Party):
             The mean mini-batch `loss` and the number of `steps`.
         """
         activity = self._activity
-        optimizer = self._optimizer(parameters, model, internal=True)
-        trained = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+        optimizer = self._optimizer(parameters, model, is_internal=True)
+        trained_parameters = [
+            tensor for group in optimizer.param_groups for tensor in group["params"]
+        ]
         uses_defaults = loss is None and loader is None
         module_to_run = model
-        if uses_defaults and (shortcut := self._last_layers_and_inputs(model, trained, epochs)):
+        if uses_defaults and (
+            shortcut := self._last_layers_and_inputs(model, trained_parameters, epochs)
+        ):
             module_to_run, loader = shortcut
-        # A hook may have put single layers in evaluation mode, which `set_mode` undoes. A watched
-        # call notes those layers, and warns if they are still in training mode at the end.
-        eval_mode_layers = layers_in_eval_mode(model) if activity.is_watched else []
+        # A hook may have put single layers in evaluation mode, which `set_mode` undoes. A call
+        # that checks for mistakes warns if they are still in training mode at the end.
+        eval_mode_layers = layers_in_eval_mode(model) if activity.checks_mistakes else []
         set_mode(model, training=True)
 
         steps_before = activity.steps
-        # The run reports how many samples each method backpropagates, which `activity.meter`
-        # counts. `use_meter(meter)` makes it observe all module calls and backward passes to find
-        # their batch sizes, which a custom loss or loader requires. With the defaults, each pass
-        # covers exactly one batch, so `take_steps` reports the sizes directly. `use_meter(None)`
-        # then turns the observation off, so that nothing is counted twice.
+        # The run reports how many samples each method backpropagates. With the default loss and
+        # loader, each backward pass covers one batch, whose size `take_steps` reports. Otherwise,
+        # the meter has to find the sizes by observing all module calls and backward passes.
         previous_meter = backward.use_meter(None if uses_defaults else activity.meter)
         try:
             batches = self._training_batches(loader, epochs)
@@ -630,9 +637,9 @@ class Client(Party):
                 module_to_run,
                 loss,
                 optimizer,
-                trained,
+                trained_parameters,
                 batches,
-                setting=self._setting,
+                environment=self._environment,
                 activity=activity,
                 client_attributes=vars(self),
                 counts_passes=uses_defaults,
@@ -651,16 +658,16 @@ class Client(Party):
         activity.steps = steps_before + len(losses)
         activity.train_steps += len(losses)  # This counts only the steps that `train` has taken.
         if any(layer.training for layer in eval_mode_layers):
-            self._setting.warnings.add(BACK_IN_TRAINING_MODE)
+            self._environment.warnings.add(BACK_IN_TRAINING_MODE)
         partly_trained_model = None if parameters is None else model
         return record_training(
-            self._setting, activity, optimizer, trained, losses, partly_trained_model
+            self._environment, activity, optimizer, trained_parameters, losses, partly_trained_model
         )
 
     # The steps of `train`
 
     def _last_layers_and_inputs(
-        self, model: nn.Module, trained: list[Tensor], epochs: int | None
+        self, model: nn.Module, trained_parameters: list[Tensor], epochs: int | None
     ) -> tuple[nn.Module, Loader] | None:
         """Return a model's last layers and a loader of their inputs, to train only those layers.
 
@@ -668,7 +675,7 @@ class Client(Party):
         computed once. This needs several whole epochs without random augmentation. The result is
         None if the whole model must run instead.
         """
-        run = self._setting.run
+        run = self._environment.run
         local = self.config.local
         num_epochs = local.epochs if epochs is None else epochs
         repeats_samples = num_epochs > 1 and self.num_samples
@@ -681,12 +688,14 @@ class Client(Party):
         if run.devices:  # Simulated time counts the operations of the method as it is written.
             return None
         # `split_off_fixed_layers` runs the first layers on all samples, if the model allows that.
-        split = split_off_fixed_layers(model, trained, self.dataset, local.batch_size)
+        split = split_off_fixed_layers(model, trained_parameters, self.dataset, local.batch_size)
         if split is None:
             return None
         last_layers, cached_inputs = split
-        drawn = self._activity.count_batch
-        return last_layers, Loader(cached_inputs, local.batch_size, self._batch_rng, drawn=drawn)
+        on_read = self._activity.count_batch
+        return last_layers, Loader(
+            cached_inputs, local.batch_size, self._batch_rng, on_read=on_read
+        )
 
     def _training_batches(self, loader: Iterable[Any] | None, epochs: int | None) -> Iterator[Any]:
         """Return the batches of all epochs of `train`, up to the run's limits on its steps."""
@@ -723,39 +732,45 @@ class Client(Party):
 
     def _current_batch_indices(self) -> np.ndarray:
         """Return the indices of the current mini-batch's samples under `regime.mix_after=batch`."""
-        orders = self._setting.context._batch_orders  # This caches each client's shuffled epoch.
+        cached_orders = self._environment.context._batch_orders
         # The engine looks for this flag after the hook. If the hook has read several batches but
         # never the current one, the flag is missing, and the engine warns the user.
         vars(self)["_has_drawn_batch"] = True
-        return current_batch(self.config, self._step, self.id, self.num_samples, orders)
+        return current_batch(self.config, self._step, self.id, self.num_samples, cached_orders)
 
     # Loading the client's samples
 
     def _new_dataset(self, augment: bool) -> Samples:
         """Return the client's samples as a dataset that loads them on demand."""
-        setting = self._setting
-        local = setting.run.local
+        environment = self._environment
+        local = environment.run.local
         inputs, _, rows = self._stored_samples
         load = self._load_augmented if augment else self._new_load_function(augment=False)
         is_augmented = augment and (local.random_crop or local.random_flip)
 
-        # `arrange()` returns the order in which a hook sees the samples: with [2, 0, 1], the hook's
-        # `dataset[0]` is the client's sample 2. Samples that are sorted by class may be shuffled,
-        # so that the first ones are representative. To detect them, `sample_order` looks up their
-        # labels in the whole training set, where they have the indices `dataset_rows`.
-        dataset_rows = setting.context._rows_of(self.id)
-        arrange = partial(sample_order, self.config, setting.train, dataset_rows, self.id)
+        # `get_rows()` returns the order in which a hook sees the samples: with [2, 0, 1], the
+        # hook's `dataset[0]` is the client's sample 2. Samples that are sorted by class may be
+        # shuffled, so that the first ones are representative. To detect them, `sample_order` looks
+        # up their labels in the whole training set, where they have the indices `dataset_rows`.
+        dataset_rows = environment.context._rows_of(self.id)
+        get_rows = partial(
+            sample_order, self.config, environment.train_split, dataset_rows, self.id
+        )
 
         # A loader is faster if it loads a block of several batches at once. Its first block is
-        # small, because the hook may stop after one batch. `at_once` is that block's number of
-        # samples, and 0 stands for a single batch.
+        # small, because the hook may stop after one batch. The size 0 stands for a single batch.
         if isinstance(inputs, Tensor) and not is_augmented and len(inputs) > 0:
             # This is `FIRST_BLOCK_BYTES` divided by a sample's size, `inputs.nbytes / len(inputs)`.
-            at_once = FIRST_BLOCK_BYTES * len(inputs) // max(1, inputs.nbytes)
+            first_block_samples = FIRST_BLOCK_BYTES * len(inputs) // max(1, inputs.nbytes)
         else:
-            at_once = 0
-        # When the hook reads `dataset[index]`, `drawn` adds those samples to the call's record.
-        return Samples(len(rows), load, arrange, drawn=self._activity.count, at_once=at_once)
+            first_block_samples = 0
+        return Samples(
+            len(rows),
+            load,
+            get_rows,
+            on_read=self._activity.count_samples,
+            first_block_samples=first_block_samples,
+        )
 
     @cached_property
     def _load_augmented(self) -> Load:
@@ -764,8 +779,8 @@ class Client(Party):
 
     def _new_load_function(self, augment: bool) -> Load:
         """Return a function that loads a batch, given indices from 0 to `num_samples` − 1."""
-        setting = self._setting
-        local = setting.run.local
+        environment = self._environment
+        local = environment.run.local
         device = self.device
         # `batch` below must not refer to `self`, which would keep the client's tensors alive.
         activity = self._activity
@@ -791,7 +806,7 @@ class Client(Party):
                 x = load_rows(inputs, chosen)
                 y = load_rows(labels, chosen)
             # `factory.inputs` turns the stored samples into the inputs that the model takes.
-            return setting.models.factory.inputs(x), as_targets(y.to(device))
+            return environment.models.factory.inputs(x), as_targets(y.to(device))
 
         return batch
 
@@ -804,7 +819,7 @@ class Client(Party):
         """
         # The worker may keep the samples of all its clients in a cache. `_cached_samples` then
         # returns the triple, and otherwise None.
-        if cached := self._setting.context._cached_samples(self.id):
+        if cached := self._environment.context._cached_samples(self.id):
             return cached
         # Without that cache, the view loads the samples. `data.stored` is `data` before any
         # resizing or normalization, so images may still be bytes.
@@ -820,7 +835,7 @@ class Client(Party):
         """
         client_ids = np.array([self.id])
         no_weights = Payload()
-        context = self._setting.context
+        context = self._environment.context
         clients: Clients = context.view(client_ids, no_weights, self._step, uses_data=True)
         return clients
 
@@ -851,22 +866,24 @@ class Client(Party):
         """
         given = message.get("model", {}) if isinstance(message, Mapping) else {}
         replaced = {
-            key: tensor for key, tensor in given.items() if tensor is not self._delivered.get(key)
+            key: tensor
+            for key, tensor in given.items()
+            if tensor is not self._delivered_tensors.get(key)
         }
         if not replaced:
             return self.model
-        models = self._setting.models
-        received = self._weights()
+        models = self._environment.models
+        received = self._get_start_weights()
         # `checked` raises an error for an unknown key or a wrong shape, and returns the tensors.
-        replaced = models.checked(replaced, 'message["model"]', received)
+        checked = models.checked(replaced, 'message["model"]', received)
         # Only the tensors that differ from the received ones and are not frozen are loaded.
-        same = {
+        unchanged_keys = {
             key
-            for key, tensor in replaced.items()
+            for key, tensor in checked.items()
             if key in received and received[key].equal(tensor.to(received[key]))
         }
-        skipped = same | models.frozen.keys()
-        changed = {key: replaced[key] for key in replaced.keys() - skipped}
+        skipped_keys = unchanged_keys | models.frozen.keys()
+        changed = {key: checked[key] for key in checked.keys() - skipped_keys}
         self.model.load_state_dict(changed, strict=False)
         return self.model
 

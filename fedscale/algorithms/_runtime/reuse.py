@@ -64,7 +64,7 @@ class _TensorFlags(NamedTuple):
     """A copy of the Python attributes that were set on the tensor."""
 
 
-class _Home(NamedTuple):
+class _TensorMemory(NamedTuple):
     """A tensor of a layer, and the memory that it used when the module was new."""
 
     tensor: Tensor
@@ -93,7 +93,9 @@ class _Snapshot:
         self.flags = [
             _TensorFlags(tensor, tensor.requires_grad, {**vars(tensor)}) for tensor in own_tensors
         ]
-        self.homes = {id(tensor): _Home(tensor, memory=tensor.data) for tensor in own_tensors}
+        self.memory_records = {
+            id(tensor): _TensorMemory(tensor, memory=tensor.data) for tensor in own_tensors
+        }
 
     def _record(self, value: Any) -> Any:
         """Return a copy that equals `value` until `value` is changed, and collect its tensors.
@@ -214,7 +216,9 @@ class ReusedModule:
         call. The unstored ones, such as non-persistent buffers, are reset to their initial values.
         """
         state = module.state_dict(keep_vars=True)
-        memory_by_id = {tensor_id: home.memory for tensor_id, home in snapshot.homes.items()}
+        memory_by_id = {
+            tensor_id: record.memory for tensor_id, record in snapshot.memory_records.items()
+        }
         # `factory.keys` maps the name of each entry to its key in the state dict.
         self._stored_entries = [
             _Entry(name, key, state[key], memory=memory_by_id.pop(id(state[key])))
@@ -238,7 +242,7 @@ class ReusedModule:
         for layer_record in snapshot.layers:
             vars(layer_record.layer)["training"] = training and layer_record.was_training
         # A hook may have pointed a tensor to other memory, as `vector_to_parameters` does.
-        for tensor, original_memory in snapshot.homes.values():
+        for tensor, original_memory in snapshot.memory_records.values():
             tensor.grad = None
             tensor.data = original_memory
         # The entries get this call's weights, and the unstored tensors get their initial values.
@@ -246,7 +250,7 @@ class ReusedModule:
         copy_all(self._copy_targets, entry_values + self._unstored_initial_values)
         return self.module
 
-    def entries(self, model: Any, is_returned: bool = False) -> dict[str, Tensor] | None:
+    def entries(self, model: Any, has_call_ended: bool = False) -> dict[str, Tensor] | None:
         """Return the detached parameters and buffers of `model` by entry name.
 
         The result is None if `model` is not the lent module, or if more than its weights and mode
@@ -254,13 +258,14 @@ class ReusedModule:
 
         Args:
             model: the model that a hook has worked with.
-            is_returned: whether that hook call has ended, so that it cannot change `model` again.
+            has_call_ended: whether that hook call has ended, so that it cannot change `model`
+                again.
         """
         if model is not self.module or self._snapshot is None or not self._snapshot.matches():
             return None
         # The module has just matched the snapshot. If the hook call has ended, nothing can change
         # the module before the next `lend`, which therefore need not compare it again.
-        self._is_known_unchanged = is_returned
+        self._is_known_unchanged = has_call_ended
         tensors = {entry.name: entry.tensor.detach() for entry in self._stored_entries}
         # Assigning to `tensor.data` can change a shape, which the snapshot does not notice. The
         # tensor's original memory still has the original shape.

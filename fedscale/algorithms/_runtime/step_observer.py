@@ -12,9 +12,9 @@ from typing import Any
 import torch
 
 from fedscale.algorithms._runtime.effort import SCHEDULE, WEIGHT_DECAY
+from fedscale.algorithms._runtime.environment import Environment
 from fedscale.algorithms._runtime.parties import Party
 from fedscale.algorithms._runtime.rates import ORDINARY_WEIGHT, current_rates, is_earlier_rate
-from fedscale.algorithms._runtime.setting import Setting
 
 
 class StepObserver:
@@ -23,10 +23,10 @@ class StepObserver:
     `HookCaller` registers `before_step` and `after_step` with PyTorch, and sets `party`.
     """
 
-    def __init__(self, setting: Setting) -> None:
-        self.run = setting.run
-        self.conditions = setting.conditions
-        self._context = setting.context
+    def __init__(self, environment: Environment) -> None:
+        self.run = environment.run
+        self.conditions = environment.conditions
+        self._context = environment.context
         self.party: Party | None = None  # It is None between the calls of hooks.
         self._had_state_before_step = False
 
@@ -54,21 +54,21 @@ class StepObserver:
             self._record_overrides(party, optimizer)
 
         # 2. Record the applied conditions. Suppose that the run has a weight decay of 0.01.
-        enabled_conditions = self.conditions.active
+        enabled_conditions = self.conditions.active_conditions
         is_built_by_fedscale = optimizer in activity.optimizers.values()
         if is_built_by_fedscale:
             # An optimizer from `client.optimizer()` was built with that weight decay. It counts as
             # applied unless the hook has set another value in all parameter groups.
-            self.conditions.record_given_step(optimizer, activity.effort)
+            self.conditions.record_fedscale_optimizer_step(optimizer, activity.effort)
             return
         # The hook has built the optimizer itself, as with `torch.optim.SGD(...)`. The weight decay
         # counts as applied only if a parameter group has the same value, 0.01.
-        self.conditions.record_own_step(optimizer)
+        self.conditions.record_user_optimizer_step(optimizer)
 
         # 3. Such an optimizer may have lost the momentum of earlier calls, in which case this step
         # has created its state. The engine warns about that if the hook runs once per mini-batch.
         started_without_momentum = not self._had_state_before_step and any(optimizer.state.values())
-        activity.has_new_moments |= started_without_momentum
+        activity.has_new_optimizer_state |= started_without_momentum
 
         # 4. It may also have left the run's learning rate schedule. A sign of that is a first step
         # with another rate than the one that was passed to the optimizer's constructor.

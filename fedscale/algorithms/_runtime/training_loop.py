@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from fedscale.algorithms._runtime.activity import Activity
 from fedscale.algorithms._runtime.backward import leaves_of, trainable_parameters
-from fedscale.algorithms._runtime.setting import Setting
+from fedscale.algorithms._runtime.environment import Environment
 
 
 class TrainResult(NamedTuple):
@@ -56,10 +56,10 @@ def take_steps(
     model: nn.Module,
     loss: Callable[[nn.Module, Any, Tensor], Tensor] | None,
     optimizer: torch.optim.Optimizer,
-    trained: list[Tensor],
+    trained_parameters: list[Tensor],
     batches: Iterator[Any],
     *,
-    setting: Setting,
+    environment: Environment,
     activity: Activity,
     client_attributes: Mapping[str, Any],
     counts_passes: bool,
@@ -69,48 +69,50 @@ def take_steps(
     Args:
         model: the module to run.
         loss: a function `loss(model, x, y)`, or None for the task's loss.
-        optimizer: updates the tensors in `trained`.
-        trained: the only tensors whose gradients are computed.
+        optimizer: updates the tensors in `trained_parameters`.
+        trained_parameters: the only tensors whose gradients are computed.
         batches: the `(x, y)` batches of all epochs.
-        setting: has the task's loss and the way to call the model.
+        environment: has the task's loss and the way to call the model.
         activity: the record of the hook's call.
         client_attributes: `vars(client)`, which has "model" once the hook or `loss` has built it.
         counts_passes: whether to record each backward pass with the size of its batch.
     """
-    factory = setting.models.factory
+    factory = environment.models.factory
     losses: list[Tensor] = []
 
-    def gradients() -> Tensor:
+    def compute_gradients() -> Tensor:
         """Compute the gradients for `x` and `y`, the current batch of the loop below."""
         optimizer.zero_grad()
-        value = loss(model, x, y) if loss else factory.loss(factory.call(model, x), y)
-        if not isinstance(value, Tensor) or value.numel() != 1:
+        batch_loss = loss(model, x, y) if loss else factory.loss(factory.call(model, x), y)
+        if not isinstance(batch_loss, Tensor) or batch_loss.numel() != 1:
             raise TypeError("the loss function must return a scalar tensor; use .mean()")
         is_first_batch = not losses
-        if loss and is_first_batch and activity.is_watched:
+        if loss and is_first_batch and activity.checks_mistakes:
             # The client's model is not built just for this check, so `model` may stand in for it.
             client_model = client_attributes.get("model", model)
-            activity.left_out += _forgotten_parameters(value, model, client_model, trained)
-        value.backward(inputs=trained)
+            activity.outside_parameters += _forgotten_parameters(
+                batch_loss, model, client_model, trained_parameters
+            )
+        batch_loss.backward(inputs=trained_parameters)
         if counts_passes:
             activity.meter.count_samples(y.shape[0])
-        return value.detach()
+        return batch_loss.detach()
 
-    # SAM computes the gradients a second time, so its `step` gets `gradients` as a closure.
-    step_arguments = (gradients,) if setting.perturbs else ()
+    # SAM computes the gradients a second time, so its `step` gets `compute_gradients` as a closure.
+    step_arguments = (compute_gradients,) if environment.perturbs else ()
     with torch.enable_grad():
         for x, y in batches:  # noqa: B007
-            losses.append(gradients())
+            losses.append(compute_gradients())
             optimizer.step(*step_arguments)
     optimizer.zero_grad()
     return losses
 
 
 def record_training(
-    setting: Setting,
+    environment: Environment,
     activity: Activity,
     optimizer: torch.optim.Optimizer,
-    trained: list[Tensor],
+    trained_parameters: list[Tensor],
     losses: list[Tensor],
     partly_trained_model: nn.Module | None,
 ) -> TrainResult:
@@ -121,10 +123,10 @@ def record_training(
     if not losses:
         return TrainResult(float("nan"), 0)
     # This marks the optimizer settings that the steps have followed, such as weight decay.
-    setting.conditions.record_given_step(optimizer, activity.effort)
+    environment.conditions.record_fedscale_optimizer_step(optimizer, activity.effort)
 
     # `count_weights` does not add up its arguments, but keeps the largest one.
-    activity.meter.count_weights(sum([tensor.numel() for tensor in trained]))
+    activity.meter.count_weights(sum([tensor.numel() for tensor in trained_parameters]))
     if partly_trained_model is not None:
         # A hand-written loop that updates only the head still computes the gradients of the whole
         # model, so all trainable weights count for it. To be comparable with such a loop, a call of
@@ -132,7 +134,7 @@ def record_training(
         trainable = trainable_parameters(partly_trained_model).values()
         activity.meter.count_weights(sum(parameter.numel() for parameter in trainable))
 
-    mean = activity.number(torch.stack(losses).mean() if len(losses) > 1 else losses[0])
+    mean = activity.as_number(torch.stack(losses).mean() if len(losses) > 1 else losses[0])
     activity.losses.append(mean)
     if isinstance(mean, Tensor):  # The loss stays on the GPU until the hook reads it.
         return _PendingResult(mean, len(losses))  # type: ignore[arg-type]
@@ -140,7 +142,7 @@ def record_training(
 
 
 # The remaining definitions look for a user's mistakes. They are slow, so they run only in the few
-# calls of a hook that the engine marks with `activity.is_watched`.
+# calls of a hook that the engine marks with `activity.checks_mistakes`.
 
 BACK_IN_TRAINING_MODE = (
     "client.train() put BatchNorm or dropout layers back in training mode; to keep them in "
@@ -158,7 +160,7 @@ def layers_in_eval_mode(model: nn.Module) -> list[nn.Module]:
 
 
 def _forgotten_parameters(
-    loss: Tensor, model: nn.Module, client_model: nn.Module, trained: list[Tensor]
+    loss: Tensor, model: nn.Module, client_model: nn.Module, trained_parameters: list[Tensor]
 ) -> list[tuple[Tensor, int]]:
     """Return the parameters in a custom `loss` that the user may have forgotten to train.
 
@@ -166,13 +168,19 @@ def _forgotten_parameters(
     parameter comes with its version counter, which an update in place increases. After the hook,
     the engine uses the counter to see whether the hook has trained it in another way.
     """
-    own: list[Tensor] = list(client_model.parameters())
-    known = {id(parameter) for parameter in (*trained, *own, *model.parameters())}
+    client_parameters: list[Tensor] = list(client_model.parameters())
+    known_ids = {
+        id(parameter)
+        for parameter in (*trained_parameters, *client_parameters, *model.parameters())
+    }
     # `leaves_of` yields the leaf tensors of the loss's autograd graph.
     leaves = (leaf for leaf in leaves_of([loss]) if isinstance(leaf, nn.Parameter))
-    unknown: list[Tensor] = [leaf for leaf in leaves if id(leaf) not in known]
+    unknown: list[Tensor] = [leaf for leaf in leaves if id(leaf) not in known_ids]
     # A loss may use a copy of the model as a teacher, which is not meant to be trained.
-    return [(parameter, parameter._version) for parameter in _without_model_copy(unknown, own)]
+    return [
+        (parameter, parameter._version)
+        for parameter in _without_model_copy(unknown, client_parameters)
+    ]
 
 
 def _without_model_copy(candidates: list[Tensor], model_parameters: list[Tensor]) -> list[Tensor]:

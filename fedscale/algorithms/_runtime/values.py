@@ -341,7 +341,7 @@ class KeptValue:
         frozen: the model's frozen weights by state dict key.
         device: the device on which decoded accelerator tensors are put.
         packed: the state after `keep`, if it is small enough to stay on the device.
-        is_encoded: whether `keep` found the state too large and wrote a new `row` instead. The
+        has_new_row: whether `keep` found the state too large and wrote a new `row` instead. The
             engine must then write that row back to the store.
     """
 
@@ -349,7 +349,7 @@ class KeptValue:
     frozen: Mapping[str, Tensor]
     device: torch.device
     packed: Packed | None = None
-    is_encoded: bool = False
+    has_new_row: bool = False
 
     def value(self) -> Any:
         """Return the current state, which is {} if none has been stored."""
@@ -359,8 +359,8 @@ class KeptValue:
 
     def keep(self, packed: Packed, max_bytes: int) -> None:
         """Replace the state by a copy of `packed`, which is encoded if it exceeds `max_bytes`."""
-        self.is_encoded = packed.size_bytes > max_bytes
-        if self.is_encoded:
+        self.has_new_row = packed.size_bytes > max_bytes
+        if self.has_new_row:
             self.row = encode_packed([packed])[0]
             self.packed = None
         else:

@@ -84,8 +84,8 @@ def replaces_weights(
         return any(weights != given for weights in applied)
     # The hook has mixed the models by itself, so the weights that it used cannot be observed. They
     # are inferred from its code: to use the graph's weights, it would have to read `update.weight`.
-    # `declarations.names` returns all attribute and global names in the algorithm's methods. If
-    # "weight" is missing from them, the hook must have used weights of its own.
+    # `declarations.referenced_names` returns all attribute and global names in the algorithm's
+    # methods. If "weight" is missing from them, the hook must have used weights of its own.
     algorithm_class: type = type(runner.algorithm)
-    names_in_code = declarations.names(algorithm_class)
+    names_in_code = declarations.referenced_names(algorithm_class)
     return "weight" not in names_in_code

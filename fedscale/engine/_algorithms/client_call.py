@@ -26,15 +26,16 @@ class ClientCall:
             trains.
         result: what the engine gets back. The dict `result.changed` has the entries with new
             values. The other fields have the client's loss, traffic and computation.
-        written: the model tensors that its update contains, by entry name. They have been written
-            to the client's row of `ClientUpdates.new_models`, and these are views of that row.
+        sent_tensors: the model tensors that its update contains, by entry name. They have been
+            written to the client's row of `ClientUpdates.new_models`, and these are views of that
+            row.
     """
 
     id: int
     place: int
     block: Entries
     result: LocalResult
-    written: dict[str, Tensor] = field(default_factory=dict)
+    sent_tensors: dict[str, Tensor] = field(default_factory=dict)
 
     @property
     def join_key(self) -> object:
@@ -46,7 +47,7 @@ class ClientCall:
             return self.id  # No other client has this key.
         return (
             list(result.changed),
-            list(self.written),
+            list(self.sent_tensors),
             result.withheld,  # the model tensors that the client does not send
             result.not_downloaded,  # the model tensors that it does not receive
             result.has_loss,

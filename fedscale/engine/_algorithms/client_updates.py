@@ -168,8 +168,8 @@ class ClientUpdates:
             call.id,
             "client_update",
             block=call.block,
-            weights=stored_weights,
-            encoded=custom_message,
+            default_weights=stored_weights,
+            custom_message=custom_message,
         )
         if runner.has_private_layers:  # Some layers stay on the clients, as FedPer's head does.
             result.not_downloaded = self._private_entries(client, received_weights)
@@ -180,7 +180,7 @@ class ClientUpdates:
         # The client's change counts from `result.start`. That stays the stored model, unless the
         # algorithm itself decides both what is sent and how the updates are combined.
         if runner.has_custom_broadcast and runner.has_custom_aggregate:
-            self._measure_change_from(call, received_weights)
+            self._set_start_to_received(call, received_weights)
 
         # 4. Warn about likely mistakes in the hook. The run reports the set `context.warnings`.
         if sent_weights:
@@ -216,10 +216,10 @@ class ClientUpdates:
     def _receive_message(self, call: ClientCall) -> np.ndarray:
         """Return the encoded message of a custom `broadcast`, and count it as a download."""
         if self.inbox:
-            message, size = self.inbox.messages[call.id]
+            message, size_bytes = self.inbox.messages[call.id]
         else:
-            message, size = self._call_broadcast(call)
-        call.result.download = np.array([float(size)])
+            message, size_bytes = self._call_broadcast(call)
+        call.result.download = np.array([float(size_bytes)])
         return message
 
     def _call_broadcast(self, call: ClientCall) -> tuple[np.ndarray, int]:
@@ -231,7 +231,7 @@ class ClientUpdates:
         runner = self.runner
         server = runner.server(self.step, call.block, "broadcast", call.id)
         with runner.counting_operations(server):
-            message = self.hooks.call_broadcast(server, call.id)
+            message_and_size = self.hooks.call_broadcast(server, call.id)
         # This returns the entries that the hook has changed. SERVER holds `server.state`.
         changed = finish_server_hook(runner, "broadcast", server, call.id, self.report)
         if SERVER in changed and self._is_asynchronous():
@@ -242,7 +242,7 @@ class ClientUpdates:
             )
         call.result.changed |= changed
         call.block |= changed
-        return message
+        return message_and_size
 
     def _is_asynchronous(self) -> bool:
         """Return whether the run has an asynchronous server."""
@@ -250,18 +250,17 @@ class ClientUpdates:
         # models that it keeps, which only an asynchronous server does.
         return bool(self.run.regime._models_in_flight(self.run) > 0)
 
-    def _private_entries(self, client: Client, received: Mapping[str, Tensor]) -> set[str]:
+    def _private_entries(self, client: Client, received_weights: Mapping[str, Tensor]) -> set[str]:
         """Return the entry names of the layers that need no download, such as FedPer's head."""
         # An algorithm declares these layers in its method `_not_downloaded`, as state dict keys.
         keys = self.runner.algorithm._not_downloaded(client)
-        private = {key: received[key] for key in keys if key in received}
+        private = {key: received_weights[key] for key in keys if key in received_weights}
         return set(self.models.factory.to_entries(private))  # This renames keys to entry names.
 
     def _call_hook(self, call: ClientCall, client: Client, message: dict[str, Any]) -> Any:
         """Return the update that the algorithm's `client_update(client, message)` returns."""
-        # `client._activity` records what the hook does, such as its optimizer steps. Only a watched
-        # client gets the expensive checks for mistakes, and `watches` picks the round's first one.
-        client._activity.is_watched = self.runner.outcomes.watches(self.step.round)
+        outcomes = self.runner.outcomes
+        client._activity.checks_mistakes = outcomes.claim_mistake_checks(self.step.round)
         _ = client._stored_samples  # This keeps preprocessing out of the counted operations.
         with self.runner.counting_operations(client):
             return self.hooks.call("client_update", client, call.id, message)
@@ -279,14 +278,13 @@ class ClientUpdates:
         """
         result = call.result
         checked = check_update(self.runner, client, update, stored_weights)
-        # `write` copies the state dict to the row `place` of `new_models`, and returns views of
-        # that row. It creates any missing entry with `count` rows, shaped like those in `like`.
-        call.written = self.models.write(
+        # This copies the model to the client's row of `new_models`, and returns views of that row.
+        call.sent_tensors = self.models.write(
             checked.model,
             like=call.block,
             block=self.new_models,
-            place=call.place,
-            count=len(self.ids),
+            row_index=call.place,
+            num_rows=len(self.ids),
         )
         result.extra_bytes = checked.correction_bytes
         result.links = checked.links  # None, unless the update differs by receiver
@@ -299,19 +297,21 @@ class ClientUpdates:
                 )
         return checked.model
 
-    def _measure_change_from(self, call: ClientCall, received: Mapping[str, Tensor]) -> None:
+    def _set_start_to_received(
+        self, call: ClientCall, received_weights: Mapping[str, Tensor]
+    ) -> None:
         """Set `result.start` to the weights from which a custom `broadcast` has started the client.
 
         Transforms, which are privacy, attacks and compression, act on the difference between the
         sent model and `result.start`. That is normally the stored model, but a custom `broadcast`
         may have sent other weights. The tensors that it has left out have the run's initial values.
         """
-        weights = self.models.state_dict(self.models.initial) | dict(received)
+        weights = self.models.state_dict(self.models.initial) | dict(received_weights)
         start = self.models.rows(weights, call.block)  # the same weights as entries with one row
         call.result.start = start
         if not self._is_asynchronous():
             return
-        started_from_stored = all(start[name].equal(call.block[name]) for name in call.written)
+        started_from_stored = all(start[name].equal(call.block[name]) for name in call.sent_tensors)
         if not started_from_stored:
             raise self.hooks.error(
                 "broadcast",
@@ -320,11 +320,10 @@ class ClientUpdates:
             )
 
     def _store_state(
-        self, call: ClientCall, client: Client, received: Mapping[str, Tensor]
+        self, call: ClientCall, client: Client, received_weights: Mapping[str, Tensor]
     ) -> None:
         """Store what a client keeps for later rounds, or for the round's other exchanges."""
         changed = call.result.changed
-        # This adds `client.state` as the entry CLIENT, but only if the hook has changed it.
         changed |= self.codec.encode_changed_state("client_update", client, CLIENT)
 
         # A custom `broadcast` may send no model in the next exchange, so the client keeps its
@@ -332,34 +331,33 @@ class ClientUpdates:
         position = self.step._position
         has_next_exchange = position.exchange < position.exchanges
         if self.runner.has_custom_broadcast and has_next_exchange:
-            changed[WEIGHTS] = self._encoded_model(client, received)
+            changed[WEIGHTS] = self._encoded_model(client, received_weights)
 
         # The entry OPTIMIZERS lets the client's next call continue with the optimizers' states. The
         # protocol asks for that with `remember`, and the user with the setting `optimizer.carry`.
         continues_optimizers = self.step.remember or self.run.optimizer.carry
         if continues_optimizers:
-            states = self._moments_to_store(client)
+            states = self._optimizer_states_to_store(client)
             if states is not None:
                 changed[OPTIMIZERS], _ = self.codec.encode("client_update", states, "optimizer")
 
-    def _encoded_model(self, client: Client, received: Mapping[str, Tensor]) -> np.ndarray:
+    def _encoded_model(self, client: Client, received_weights: Mapping[str, Tensor]) -> np.ndarray:
         """Return the client's current state dict as a row of bytes."""
         # `client.model` is created on first use. Without it, the client still has what it received.
         model = vars(client).get("model")
-        weights = model.state_dict() if isinstance(model, torch.nn.Module) else received
-        checked = self.codec.checked_state_dict("client_update", weights, like=received)
+        weights = model.state_dict() if isinstance(model, torch.nn.Module) else received_weights
+        checked = self.codec.checked_state_dict("client_update", weights, like=received_weights)
         row, _ = self.codec.encode("client_update", checked, "client.model")
         return row
 
-    def _moments_to_store(self, client: Client) -> dict[Any, Any] | list[Any] | None:
-        """Return the states (moments) of a client's optimizers, or None if none need storing."""
+    def _optimizer_states_to_store(self, client: Client) -> dict[Any, Any] | list[Any] | None:
+        """Return the states of a client's optimizers, or None if none need storing."""
         optimizers = client._activity.optimizers  # those that the hook has created, in that order
         current = {key: optimizer.state_dict()["state"] for key, optimizer in optimizers.items()}
         # `is_split` is true if a round has several exchanges, or one exchange per mini-batch.
         round_has_several_steps = self.step._position.is_split
         if round_has_several_steps:
-            # `client._moments` has the states that earlier calls have stored.
-            return _merge_optimizer_states(client._moments, current)
+            return _merge_optimizer_states(client._optimizer_states, current)
         # In the next round, the first optimizer that the hook creates gets the first state of this
         # list, and so on.
         return list(current.values())
@@ -380,11 +378,11 @@ class ClientUpdates:
 
         result.steps = activity.gradient_steps
         self.report.effort.add(activity.effort)
-        if activity.sent or activity.received:  # bytes that the hook has counted itself
-            result.counted = (activity.sent, activity.received)
+        if activity.sent_bytes or activity.received_bytes:  # bytes that the hook has counted itself
+            result.counted = (activity.sent_bytes, activity.received_bytes)
         if self.run.devices is not None:  # The run simulates the time that devices take.
             # The simulated clock multiplies the duration of an ordinary local update by `fits`.
-            result.fits = self._training_loops(client)
+            result.fits = self._relative_work(client)
 
     def _stored_logs(self, client_id: int) -> dict[str, float]:
         """Return the values that a client logged when it last trained."""
@@ -395,7 +393,7 @@ class ClientUpdates:
         logs: dict[str, float] = self.codec.decode(rows)
         return logs
 
-    def _training_loops(self, client: Client) -> float:
+    def _relative_work(self, client: Client) -> float:
         """Return a client's computation as a multiple of one ordinary local update.
 
         For example, the result is 2 for a client that trains two models on its data.
@@ -406,15 +404,15 @@ class ClientUpdates:
             flops_per_sample *= 2
         # The work is measured in training samples. If the hook's operations have been counted, they
         # are converted to that unit. Otherwise, the samples that it has read count.
-        work: float
-        if activity.operations:
-            work = activity.operations.total / flops_per_sample
+        work_samples: float
+        if activity.flop_counter:
+            work_samples = activity.flop_counter.total / flops_per_sample
         else:
-            work = activity.samples
+            work_samples = activity.samples
         # `step_samples` returns the samples of an ordinary update, for each of the given clients.
         sizes = np.array([client.num_samples])
-        ordinary_work = step_samples(self.run.local, self.step, [client.id], sizes)[0]
-        return float(work / ordinary_work)
+        ordinary_samples = step_samples(self.run.local, self.step, [client.id], sizes)[0]
+        return float(work_samples / ordinary_samples)
 
     def _record_sent_tensors(self, call: ClientCall) -> None:
         """Record which model tensors a client sends after training, such as the body in FedPer."""
@@ -424,7 +422,7 @@ class ClientUpdates:
         result = call.result
         names = self.models.names
         if not self.runner.protects_whole_message:
-            result.withheld = set(names) - call.written.keys()
+            result.withheld = set(names) - call.sent_tensors.keys()
         # The entry MASK has one number per model tensor, which is 1 if the client sends it. The
         # aggregation reads it, and it stays stored for the steps in which the client is idle.
         is_sent = [name not in result.withheld for name in names]
@@ -432,13 +430,13 @@ class ClientUpdates:
 
     def _joined(self, calls: list[ClientCall]) -> tuple[slice, LocalResult]:
         """Return the part of the chunk that consecutive calls cover, and their joint result."""
-        part = slice(calls[0].place, calls[-1].place + 1)
+        rows = slice(calls[0].place, calls[-1].place + 1)
         joint = calls[0].result
         if len(calls) > 1:
             joint = concatenate_results([call.result for call in calls])
-        new_models = {name: self.new_models[name][part] for name in calls[0].written}
+        new_models = {name: self.new_models[name][rows] for name in calls[0].sent_tensors}
         joint.changed = new_models | joint.changed
-        return part, joint
+        return rows, joint
 
 
 def _merge_optimizer_states(

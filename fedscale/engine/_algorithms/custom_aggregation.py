@@ -129,10 +129,10 @@ class _CustomAggregation:
 
     def result(self) -> Payload:
         """Return the new tensors and state of all receivers."""
-        count = len(self.neighbourhood.ids)
+        num_receivers = len(self.neighbourhood.ids)
         with self.hooks.session():
             changed_by_receiver = [
-                self._aggregate_receiver(receiver_row) for receiver_row in range(count)
+                self._aggregate_receiver(receiver_row) for receiver_row in range(num_receivers)
             ]
 
         # The result always has the model and the server's state. They start with their old values.
@@ -151,40 +151,40 @@ class _CustomAggregation:
         self._check_finite()
         # The entry UPDATE holds the encoded updates. They have been used, so it is reset to EMPTY,
         # which is the encoding of no value.
-        return result | {UPDATE: torch.tensor(EMPTY).expand(count, -1)}
+        return result | {UPDATE: torch.tensor(EMPTY).expand(num_receivers, -1)}
 
     def _aggregate_receiver(self, receiver_row: int) -> Entries:
         """Run the hook for one receiver, and return that receiver's rows of the changed entries."""
         runner = self.runner
         neighbourhood = self.neighbourhood
         has_central_server = self.run.regime.server
-        receiver = 0 if has_central_server else neighbourhood.ids[receiver_row]
-        updates = self.decoder.updates_for(receiver_row, receiver)
+        receiver_id = 0 if has_central_server else neighbourhood.ids[receiver_row]
+        updates = self.decoder.updates_for(receiver_row, receiver_id)
         if not updates:
             return {}
         # The hook may edit the updates, so these two facts are noted before it runs.
         has_models = any(update.get("model") for update in updates)
-        given_weights = weights_of(updates)
+        given_mixing_weights = weights_of(updates)
 
         old_rows = {
             name: rows[receiver_row : receiver_row + 1] for name, rows in self.old_arrays.items()
         }
-        server = runner.server(neighbourhood.step, old_rows, "aggregate", node=receiver)
+        server = runner.server(neighbourhood.step, old_rows, "aggregate", node=receiver_id)
         if NODE_OPTIMIZERS in old_rows:
             # An optimizer that the hook creates resumes from this state. A `Server` refuses
             # assignments to its private attributes, so they go through `vars`.
-            vars(server)["_moments"] = self.codec.decode(old_rows[NODE_OPTIMIZERS])
-        super_calls = self._call_hook(server, receiver_row, receiver, updates)
+            vars(server)["_optimizer_states"] = self.codec.decode(old_rows[NODE_OPTIMIZERS])
+        super_calls = self._call_hook(server, receiver_row, receiver_id, updates)
         # If a round has several exchanges of messages, one without models need not aggregate.
         if has_models or neighbourhood.step._position.exchanges == 1:
-            self._check_aggregation(given_weights, super_calls.applied_weights)
+            self._check_aggregation(given_mixing_weights, super_calls.applied_mixing_weights)
 
         # A central server normally has a single row, that of client 0. If a custom component needs
         # all clients at once, every client has a row and repeats the server's work. The logs and
         # costs of the repetitions go to a report that is discarded.
-        repeats_central_server = neighbourhood.ids[receiver_row] != receiver
+        repeats_central_server = neighbourhood.ids[receiver_row] != receiver_id
         report = StageReport() if repeats_central_server else self.report
-        state_rows = finish_server_hook(runner, "aggregate", server, receiver, report)
+        state_rows = finish_server_hook(runner, "aggregate", server, receiver_id, report)
 
         model_rows = {}
         if "model" in vars(server):  # This cached property is there only if the hook has used it.
@@ -192,52 +192,56 @@ class _CustomAggregation:
                 self.codec.server_state_dict("aggregate", server),
                 like=old_rows,
                 block=self.new_model_entries,
-                place=receiver_row,
-                count=len(neighbourhood.ids),
+                row_index=receiver_row,
+                num_rows=len(neighbourhood.ids),
             )
         if has_models and not state_rows and self._ignored_its_senders(receiver_row, model_rows):
             runner.context.warnings.add(advice.UNCHANGED_SERVER)
-        return super_calls.changed | model_rows | state_rows | self._moments_to_store(server)
+        return (
+            super_calls.changed | model_rows | state_rows | self._optimizer_states_to_store(server)
+        )
 
     def _call_hook(
-        self, server: Server, receiver_row: int, receiver: int, updates: list[Update]
+        self, server: Server, receiver_row: int, receiver_id: int, updates: list[Update]
     ) -> _SuperCalls:
         """Call `aggregate(server, updates)`, and return what its calls of `super()` have done."""
         super_calls = _SuperCalls(
-            self.default_aggregation, server, receiver_row, changed={}, applied_weights=[]
+            self.default_aggregation, server, receiver_row, changed={}, applied_mixing_weights=[]
         )
         vars(server)["_aggregate"] = super_calls.aggregate  # `Algorithm.aggregate` calls it.
         with self.runner.counting_operations(server):  # Simulated time needs the hook's FLOPs.
-            self.hooks.call("aggregate", server, receiver, updates)
+            self.hooks.call("aggregate", server, receiver_id, updates)
         del vars(server)["_aggregate"]  # The reference cycle would keep the model alive.
         return super_calls
 
     def _check_aggregation(
-        self, given_weights: dict[int, float], applied_weights: list[dict[int, float]]
+        self, given_mixing_weights: dict[int, float], applied_mixing_weights: list[dict[int, float]]
     ) -> None:
         """Reject a hook that has skipped the run's aggregation, and note if it has reweighted.
 
         Args:
-            given_weights: each sender's mixing weight in the updates that the hook has received.
-            applied_weights: the same for each of the hook's calls of `super().aggregate()`.
+            given_mixing_weights: each sender's mixing weight in the updates that the hook has
+                received.
+            applied_mixing_weights: the same for each of the hook's calls of `super().aggregate()`.
         """
-        # This list has the run's aggregation rule, unless it is the weighted mean, and any server
-        # optimizer. These components take effect only through `super().aggregate()`.
-        components_needing_super = self.runner.default_aggregation
-        has_called_super = bool(applied_weights)
+        # An aggregation rule other than the mean, or a server optimizer, needs `super()`.
+        components_needing_super = self.runner.components_needing_super
+        has_called_super = bool(applied_mixing_weights)
         if components_needing_super and not has_called_super:
             problem = f"{components_needing_super[0].as_setting} was not applied"
             raise self.hooks.error(
                 "aggregate", f"{problem}; call super().aggregate() in every round"
             )
         # If a node has replaced the graph's weights, the results omit the graph's mixing rate.
-        self.report.has_own_weights |= replaces_weights(self.runner, given_weights, applied_weights)
+        self.report.has_own_weights |= replaces_weights(
+            self.runner, given_mixing_weights, applied_mixing_weights
+        )
 
-    def _ignored_its_senders(self, receiver_row: int, written: dict[str, Tensor]) -> bool:
+    def _ignored_its_senders(self, receiver_row: int, model_rows: dict[str, Tensor]) -> bool:
         """Return whether a receiver has kept its model, although it has received other ones."""
         has_changed = any(
             not self.old_entries[name][receiver_row].equal(value.cpu())
-            for name, value in written.items()
+            for name, value in model_rows.items()
         )
         if has_changed:
             return False
@@ -248,17 +252,17 @@ class _CustomAggregation:
             for sender_row in sender_rows
         )
 
-    def _moments_to_store(self, server: Server) -> Entries:
+    def _optimizer_states_to_store(self, server: Server) -> Entries:
         """Return the entry with the state of a gossip node's optimizers, or {} to discard it."""
         # As for the optimizers of `client_update`, the state is needed if the protocol keeps it for
         # the next step (`remember`), or the user keeps it between rounds (`carry`).
         is_needed = self.neighbourhood.step.remember or self.run.optimizer.carry
         if self.run.regime.server or not is_needed:
             return {}
-        moments = server._new_moments()  # It is {} if none of the hook's optimizers has a state.
-        if not moments:
+        states = server._updated_optimizer_states()
+        if not states:
             return {}
-        encoded, _size = self.codec.encode("aggregate", moments, "optimizer")
+        encoded, _size = self.codec.encode("aggregate", states, "optimizer")
         return {NODE_OPTIMIZERS: encoded}
 
     def _completed_tensor(self, name: str, changed_by_receiver: list[Entries]) -> Tensor:
@@ -288,14 +292,14 @@ class _SuperCalls:
 
     Attributes:
         changed: the receiver's rows of the entries that these calls have changed.
-        applied_weights: for each call, the mixing weight of each sender.
+        applied_mixing_weights: for each call, the mixing weight of each sender.
     """
 
     aggregation: DefaultAggregation
     server: Server
     receiver_row: int
     changed: Entries
-    applied_weights: list[dict[int, float]]
+    applied_mixing_weights: list[dict[int, float]]
 
     def aggregate(self, updates: list[Update]) -> None:
         """Load the aggregate of the `updates` that the hook has chosen into `server.model`."""
@@ -303,7 +307,7 @@ class _SuperCalls:
             self.changed.update(
                 self.aggregation.apply(self.server, self.receiver_row, updates, self.changed)
             )
-        self.applied_weights.append(weights_of(updates))
+        self.applied_mixing_weights.append(weights_of(updates))
 
 
 def _stacked_state(name: str, changed_by_receiver: list[Entries], old: Tensor | None) -> Tensor:

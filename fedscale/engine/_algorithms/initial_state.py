@@ -70,7 +70,7 @@ def _initialize(runner: AlgorithmRunner, server: Server, block: Block) -> Block:
     """Call `initialize`, and return the entries that it has changed."""
     # `setting.fixed` names the parameters that `initialize` has frozen. It may still hold those
     # of an earlier call.
-    runner.setting.fixed.clear()
+    runner.environment.fixed.clear()
     trainable = [key for key, value in server.model.named_parameters() if value.requires_grad]
     # The engine stores only tensors, so it warns if the hook changes the model's structure,
     # such as the classes and options of its layers.

@@ -32,7 +32,7 @@ def average_messages(
             only the tensors listed in its `names` count as sent.
         senders_of: each node's senders, by its ID.
     """
-    sent_parts = {message.names for message in messages.values()}
+    sent_parts = {message.sent_names for message in messages.values()}
     if len(sent_parts) > 1:
         for node in live.nodes.values():
             _average_different_parts(node, messages, senders_of[node.id])
@@ -67,10 +67,10 @@ def _average_different_parts(node: Node, messages: Mapping[int, Message], sender
     """Average a node's senders, with its own tensors in place of those that they leave out."""
     terms = [(messages[sender], weight) for sender, weight in senders]
     for name, own in node.weights.entries.items():
-        if not any(name in message.names for message, _ in terms):
+        if not any(name in message.sent_names for message, _ in terms):
             continue
         mean = torch.zeros_like(own)
         for message, weight in terms:
-            value = message.model.entries[name] if name in message.names else own
+            value = message.model.entries[name] if name in message.sent_names else own
             mean.add_(value, alpha=weight)
         own.copy_(mean)

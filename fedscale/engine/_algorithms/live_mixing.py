@@ -7,7 +7,7 @@ By default, `average_messages` gives each node the weighted mean of its senders'
 user's `Algorithm` overrides `aggregate`, `_call_all_hooks` calls that hook once per node instead.
 Each node then acts as its own server, and one call has these steps:
 
-1. `_updates` copies the updates that reach the node.
+1. `_copy_updates` copies the updates that reach the node.
 2. `_call_hook` passes them to the hook, which works on `server.model`, an ordinary `nn.Module`.
 3. If the hook calls `super().aggregate()`, `_apply_default` loads their mean into that module.
 4. `_call_hook` copies the module's tensors back into the node's flat vector, `node.weights`.
@@ -51,7 +51,7 @@ _HookCall = tuple[Server, int, bool]
 # returns the buffer with the number n. During a call of `aggregate` with three senders, they hold:
 #
 #     buffer 0        the mean of the updates, which `_apply_default` computes
-#     buffers 1 to 3  the copies of the senders' models, which `_updates` makes for the hook
+#     buffers 1 to 3  the copies of the senders' models, which `_copy_updates` makes for the hook
 #     buffers 4 to 6  a spare buffer per update, in which `_apply_default` can rebuild its model
 _MEAN_BUFFER = 0
 _FIRST_COPY_BUFFER = 1
@@ -70,7 +70,7 @@ class LiveMixing:
                 `live.nodes[id].weights` is the `FlatModel` of one row.
             step: the plan of this exchange, which has the mixing matrix.
             messages: what each node has sent, by its ID. A message's `model` is always complete,
-                but only the tensors listed in its `names` count as sent.
+                but only the tensors listed in its `sent_names` count as sent.
             report: collects the logs and costs for the round's results.
         """
         self.live = live
@@ -81,9 +81,9 @@ class LiveMixing:
         self.report = report
         # `live.store.clients` is the range of the IDs of this worker's nodes.
         self.senders = _senders_by_receiver(step.mixing, live.store.clients)
-        self._unpacked: dict[int, dict[Any, Any]] = {}
-        """A cache of each sender's `Message.items`, unpacked into a dict."""
-        self._copies: dict[int, FlatModel] = {}
+        self._unpacked_items: dict[int, dict[Any, Any]] = {}
+        """A cache of each sender's `Message.packed_items`, unpacked into a dict."""
+        self._model_copies: dict[int, FlatModel] = {}
         """The copies of the senders' models that the current call of `aggregate` has, by sender."""
 
     def run(self) -> None:
@@ -103,7 +103,7 @@ class LiveMixing:
         with hooks.session():  # The session restores the global random generators at its end.
             seeds = live.seeds("aggregate", self.step)
             for node, seed in zip(live.nodes.values(), seeds, strict=True):
-                if updates := self._updates(node):
+                if updates := self._copy_updates(node):
                     # A hook that leaves the model unchanged gets a warning. The comparison waits
                     # for the GPU, so only the first call in the first mini-batch makes it.
                     warns_if_unchanged = not calls and is_first_batch
@@ -121,28 +121,28 @@ class LiveMixing:
         if not math.isfinite(live.weights.sum()) and not live.weights.isfinite().all():
             raise not_finite_error(self.runner.algorithm, "aggregate", self.step.round)
 
-    def _updates(self, node: Node) -> list[Update]:
+    def _copy_updates(self, node: Node) -> list[Update]:
         """Return new copies of the updates that reach a node.
 
         An update is the dict that a sender's `client_update` has returned, such as
         {"model": state_dict, "steps": 5}. It travels in two parts. The trained tensors of the state
-        dict are in `message.model`, and the rest is in `message.items`. This method joins them.
+        dict are in `message.model`, and the rest is in `message.packed_items`. This method joins
+        them.
         """
         arrivals = []
-        self._copies = {}
+        self._model_copies = {}
         for sender, weight in self.senders[node.id]:
             message = self.messages[sender]
-            if not message.is_update:  # The sender has not trained in this exchange.
+            if not message.has_trained:
                 continue
             items = self._delivered_items(sender, node.id)
             if items is None:  # The sender has addressed its whole update to other nodes.
                 continue
             if "model" in items:
-                # Copy the sender's model into the next free buffer. `hand_out` does so, and returns
-                # the sent tensors as a state dict whose values are views of the buffer.
-                buffer = self.live.scratch(_FIRST_COPY_BUFFER + len(self._copies))
-                self._copies[sender] = buffer
-                state = buffer.hand_out(message.model, message.names)
+                # The hook gets views of a copy of the sender's model, in the next free buffer.
+                buffer = self.live.scratch(_FIRST_COPY_BUFFER + len(self._model_copies))
+                self._model_copies[sender] = buffer
+                state = buffer.load_and_view(message.model, message.sent_names)
                 # Every node has the same frozen (never trained) weights, so the message has only
                 # their keys, as in {"embed.weight": None}. `with_frozen` adds their tensors.
                 frozen_keys = items["model"]
@@ -156,21 +156,19 @@ class LiveMixing:
     def _delivered_items(self, sender: int, receiver: int) -> dict[Any, Any] | None:
         """Copy the items of a sender's update that reach a receiver; return None if none do.
 
-        In the result, the item "model" is only a placeholder, which `_updates` replaces. For the
-        update {"model": state_dict, "steps": 5}, the result is {"model": {}, "steps": 5}.
+        In the result, the item "model" is only a placeholder, which `_copy_updates` replaces. For
+        the update {"model": state_dict, "steps": 5}, the result is {"model": {}, "steps": 5}.
         """
-        # The items are in a packed form, an object with two methods: `copy` duplicates it with all
-        # its tensors, and `unpack` turns it into a dict. The function `pack` does the reverse.
-        packed = self.messages[sender].items
+        packed = self.messages[sender].packed_items
         if packed is None:  # The update has nothing but a model.
             return {"model": {}}
 
         # Packed items refer to frozen weights without containing them, so `pack` and `unpack` need
         # these weights. The sender's items are unpacked here only to see whom they are for.
         frozen = self.models.frozen
-        if sender not in self._unpacked:
-            self._unpacked[sender] = packed.unpack(frozen)
-        all_items = self._unpacked[sender]
+        if sender not in self._unpacked_items:
+            self._unpacked_items[sender] = packed.unpack(frozen)
+        all_items = self._unpacked_items[sender]
 
         # An item may be addressed: `fs.To({3: a, 5: b})` sends `a` only to node 3 and `b` only to
         # node 5. `delivered` then selects this receiver's part, which is packed to be copied below.
@@ -201,22 +199,24 @@ class LiveMixing:
 
         # The hook may change the updates in place, so these facts are noted before it runs.
         has_models = any(update.get("model") for update in updates)
-        graph_weights = weights_of(updates)  # {sender: mixing weight}
+        given_mixing_weights = weights_of(updates)  # {sender: mixing weight}
 
         # This function runs whenever the hook calls `super().aggregate(server, chosen)`.
-        applied_weights: list[dict[int, float]] = []  # the mixing weights of each such call
+        applied_mixing_weights: list[dict[int, float]] = []  # the mixing weights of each such call
 
         def default_aggregate(chosen: list[Update]) -> None:
             # `model_updates` keeps the updates that have a "model", and sorts them by sender.
             self._apply_default(node, server, model_updates(chosen))
-            applied_weights.append(weights_of(chosen))
+            applied_mixing_weights.append(weights_of(chosen))
 
-        # A hook may create optimizers, whose state (their "moments") the node keeps between calls.
-        kept_moments = node.kept[NODE_OPTIMIZERS]
+        # A hook may create optimizers, whose state the node keeps between calls.
+        kept_optimizer_states = node.kept[NODE_OPTIMIZERS]
 
         # Give the server that function and that state, and call the hook. A server forbids ordinary
         # assignments to these attributes, so they are set through `vars`.
-        vars(server).update(_aggregate=default_aggregate, _moments=kept_moments.value())
+        vars(server).update(
+            _aggregate=default_aggregate, _optimizer_states=kept_optimizer_states.value()
+        )
         runner.hooks.call_in_session("aggregate", server, seed, updates)
 
         # The run's results include the graph's mixing rate, which is meaningless if a hook mixes
@@ -224,12 +224,14 @@ class LiveMixing:
         # exchange without models, provided that the round has other exchanges in which to mix.
         is_only_exchange = self.step._position.exchanges == 1
         if has_models or is_only_exchange:
-            self.report.has_own_weights |= replaces_weights(runner, graph_weights, applied_weights)
+            self.report.has_own_weights |= replaces_weights(
+                runner, given_mixing_weights, applied_mixing_weights
+            )
 
         # Copy `server.state` and the optimizers' new state back into the node. `has_state` is true
         # if the hook has used a state and left it non-empty.
         has_state = live.keep_server_state("aggregate", server)
-        live.keep_moments("aggregate", server, kept_moments)
+        live.keep_optimizer_states("aggregate", server, kept_optimizer_states)
 
         # Copy `server.model` back into the node. The old weights are saved only if the warning
         # below needs them.
@@ -255,7 +257,7 @@ class LiveMixing:
         if not node.weights.vector.equal(before):
             return False
         messages = (self.messages[sender] for sender, _ in self.senders[node.id])
-        received = (message.model.vector for message in messages if message.is_update)
+        received = (message.model.vector for message in messages if message.has_trained)
         return not all(torch.allclose(vector, before) for vector in received)
 
     def _apply_default(self, node: Node, server: Server, updates: list[Update]) -> None:
@@ -284,10 +286,9 @@ class LiveMixing:
         terms: list[tuple[FlatModel, float]] = []
         sent_names: set[str] = set()  # the tensors that at least one update contains
         for update in updates:
-            # `_updates` has built the update's state dict from views of this buffer. `holds` tests
-            # whether the state dict still consists of exactly those views, and has all of them.
-            buffer = self._copies.get(update.client_id)
-            if buffer is not None and buffer.holds(update["model"]):
+            # `_copy_updates` has built the update's state dict from views of this buffer.
+            buffer = self._model_copies.get(update.client_id)
+            if buffer is not None and buffer.is_viewed_by(update["model"]):
                 model = buffer
                 sent_names.update(own_tensors)  # The update contains every tensor.
             else:
@@ -297,7 +298,7 @@ class LiveMixing:
                 sent_weights = self.models.checked(update["model"], 'update["model"]', like={})
                 sent_tensors = factory.to_entries(sent_weights)
                 sent_names.update(sent_tensors)
-                first_spare_buffer = _FIRST_COPY_BUFFER + len(self._copies)
+                first_spare_buffer = _FIRST_COPY_BUFFER + len(self._model_copies)
                 model = self.live.scratch(first_spare_buffer + len(terms))
                 model.write(own_tensors | sent_tensors)
             # If the hook has made the weights sum to 0, the mean is undefined and becomes NaN.

@@ -11,7 +11,7 @@ During a round they are "live". `LiveNodes` holds them, and the engine uses it i
 1. `load` moves the nodes from the store to the device.
 2. Each exchange has three stages:
    - Training: `client` builds the argument of a node's hook `client_update`. After the engine has
-     called that hook, `keep_state` and `keep_moments` keep what it has changed.
+     called that hook, `keep_state` and `keep_optimizer_states` keep what it has changed.
    - Sending: `send` encodes messages for other workers, and `messages` decodes theirs.
    - Aggregation: `server` builds the argument of a node's hook `aggregate`. After that hook, the
      `keep_*` methods keep the node's state, and `server_entries` returns its new weights.
@@ -102,9 +102,10 @@ class LiveNodes:
         # Every call of a hook is promised a new `nn.Module`, but building one is slow. Each node's
         # `ReusedModule` therefore hands out the same module again, with the call's weights copied
         # into it. It builds a new one only if a hook has changed more than the weights.
-        # `setting.fixed` names the parameters that the hook `initialize` has frozen.
+        # `environment.fixed` names the parameters that the hook `initialize` has frozen.
         self._modules = {
-            node_id: ReusedModule(runner.models, runner.setting.fixed) for node_id in store.clients
+            node_id: ReusedModule(runner.models, runner.environment.fixed)
+            for node_id in store.clients
         }
 
     @classmethod
@@ -115,15 +116,15 @@ class LiveNodes:
         # `sent_entries` selects the names of the tensors that clients send. It requires a `Step`,
         # the plan of an exchange. A placeholder with a single client is enough for that.
         placeholder_step = Step(round=1, weights=[1.0])
-        sent = context.sent_entries(placeholder_step, initial)
+        sent_names = context.sent_entries(placeholder_step, initial)
         # A client must have no tensors besides those of its module, and must send all of them.
-        is_sent_whole = set(runner.models.names) == set(initial) == set(sent)
+        is_sent_whole = set(runner.models.names) == set(initial) == set(sent_names)
         is_float32 = all(array.dtype == np.float32 for array in initial.values())
 
-        budget = int(MEMORY_BUDGET * devices.memory_scale(context.device))
+        budget_bytes = int(MEMORY_BUDGET * devices.memory_scale(context.device))
         model_bytes = sum(array.nbytes for array in initial.values())
         # What the models leave of a node's share of the budget is divided among its kept values.
-        spare_bytes = budget // len(store.clients) - MODEL_COPIES * model_bytes
+        spare_bytes = budget_bytes // len(store.clients) - MODEL_COPIES * model_bytes
         if is_sent_whole and is_float32 and spare_bytes >= 0:
             return cls(runner, store, max_value_bytes=spare_bytes // len(KEPT_VALUES))
         return None
@@ -187,7 +188,7 @@ class LiveNodes:
         block = self.layout.block(self.weights.cpu().numpy())
         masks = []
         for node in self.nodes.values():
-            sent_names = set(node.message.names)
+            sent_names = set(node.message.sent_names)
             masks.append([name in sent_names for name in self.layout.names])
         block[MASK] = np.array(masks, np.float32)
         self.store.write(as_rows(block, self.runner.context.ids))
@@ -221,10 +222,10 @@ class LiveNodes:
         rows = dict(zip(packed, encode_packed(list(packed.values())), strict=True))
 
         # If the new value was larger than `max_value_bytes`, the `KeptValue` has already encoded it
-        # as its `row`, and has set `is_encoded`. All remaining values are unchanged.
+        # as its `row`, and has set `has_new_row`. All remaining values are unchanged.
         for node in nodes:
             for name, kept in node.kept.items():
-                if kept.is_encoded:
+                if kept.has_new_row:
                     rows[name, node.id] = kept.row
         return rows
 
@@ -240,20 +241,21 @@ class LiveNodes:
         """Return the seed of each node's call of a hook in this exchange."""
         # The seeds of several exchanges are computed in advance, because doing so between training
         # steps is several times slower.
-        current = step.wave  # This is the index of the exchange within its round, from 0.
-        if (hook, current) not in self._seeds:
+        current_exchange = step.wave  # This is the index of the exchange within its round, from 0.
+        if (hook, current_exchange) not in self._seeds:
             # The algorithm asks for a number of exchanges, which normally run once per round. If
             # the nodes mix after every mini-batch, they are repeated `batches_per_round` times.
             # That attribute is 0 otherwise.
             exchanges = step._position.exchanges
-            repetitions = max(1, self.runner.setting.batches_per_round)
-            total = exchanges * repetitions
-            for index in range(current, min(total, current + SEEDED_EXCHANGES)):
+            repetitions = max(1, self.runner.environment.batches_per_round)
+            exchanges_per_round = exchanges * repetitions
+            stop = min(exchanges_per_round, current_exchange + SEEDED_EXCHANGES)
+            for index in range(current_exchange, stop):
                 # `seed_round` combines the round and the index into one number for each exchange.
                 seed_round = step.replace(wave=index).seed_round
                 node_seeds = self.runner.hooks.seeds_for(hook, seed_round, self.store.clients)
                 self._seeds[hook, index] = node_seeds
-        return self._seeds.pop((hook, current))
+        return self._seeds.pop((hook, current_exchange))
 
     def scratch(self, place: int) -> FlatModel:
         """Return the model-sized buffer number `place`, which the next hook call may overwrite."""
@@ -264,31 +266,23 @@ class LiveNodes:
     def client(self, node: Node, step: Step, hook: str) -> Client:
         """Return the `Client` that a hook receives for this node."""
         state = node.kept[CLIENT]
-        # A client builds its model only if the hook reads `client.model`, so it takes a function
-        # that returns the weights. `views` is the node's state dict, and `dict.copy` returns it
-        # without copying the tensors.
-        get_weights = node.weights.views.copy
+        # A client builds its model only if the hook reads it, so it gets a function.
+        get_weights = node.weights.state_dict.copy
         client = Client(
-            self.runner.setting, step, node.id, hook, state=state.row, weights=get_weights
+            self.runner.environment, step, node.id, hook, state=state.row, weights=get_weights
         )
-        # `client.state` normally decodes the row of bytes that the constructor got. That row is
-        # outdated if an earlier hook of this round has changed the state. If the attribute `_kept`
-        # is set, `client.state` takes the current value from this `KeptValue` instead. It is set
-        # through `vars`, because `Client` and `Server` refuse assignments to such attributes.
-        vars(client)["_kept"] = state
+        # `state.row` may be outdated, so `client.state` takes its value from the `KeptValue`. A
+        # party refuses to have attributes set, so the assignment goes through `vars`.
+        vars(client)["_live_state"] = state
         return client
 
     def server(self, node: Node, step: Step, hook: str) -> Server:
         """Return the `Server` that a hook receives for this node. It is built like a `client`."""
         state = node.kept[SERVER]
-        get_weights = node.weights.views.copy
-        server = Server(self.runner.setting, step, state=state.row, weights=get_weights)
-        # As for a client, `server.state` takes its value from `_kept`. With `_module`, reading
-        # `server.model` returns the node's reused module instead of building a new one.
-        vars(server).update(_kept=state, _module=node.module)
-        # A hook can reach the same node's `Client` as `server.client`. On first use, that property
-        # builds the client by calling the function in `_node`.
-        vars(server)["_node"] = partial(self.client, node, step, hook)
+        get_weights = node.weights.state_dict.copy
+        server = Server(self.runner.environment, step, state=state.row, weights=get_weights)
+        vars(server).update(_live_state=state, _reused_module=node.module)
+        vars(server)["_create_client"] = partial(self.client, node, step, hook)
         return server
 
     def keep_state(self, hook: str, party: Party) -> bool:
@@ -301,8 +295,8 @@ class LiveNodes:
         has_used_state = "state" in vars(party)
         if not has_used_state:
             return False
-        assert party._kept is not None  # `client` or `server` has set it to the node's `KeptValue`.
-        party._kept.keep(self.runner.codec.pack_state(hook, party), self.max_value_bytes)
+        assert party._live_state is not None
+        party._live_state.keep(self.runner.codec.pack_state(hook, party), self.max_value_bytes)
         return bool(party.state)
 
     def keep_server_state(self, hook: str, server: Server) -> bool:
@@ -313,7 +307,7 @@ class LiveNodes:
             has_state |= self.keep_state(hook, server.client)
         return has_state
 
-    def keep_moments(self, hook: str, party: Party, kept: KeptValue) -> None:
+    def keep_optimizer_states(self, hook: str, party: Party, kept: KeptValue) -> None:
         """Store the state of a party's optimizers, such as their momentum, in `kept` if needed."""
         # `party._step` is the plan of the current exchange, whose flag `remember` says that the
         # next exchange continues with the optimizers' state. With the setting `optimizer.carry`,
@@ -321,9 +315,9 @@ class LiveNodes:
         is_needed = party._step.remember or self.runner.run.optimizer.carry
         if not is_needed:
             return
-        moments = party._new_moments()  # It is {} if none of the hook's optimizers has a state.
-        if moments:
-            packed = self.runner.codec.pack(hook, moments, "optimizer")
+        states = party._updated_optimizer_states()
+        if states:
+            packed = self.runner.codec.pack(hook, states, "optimizer")
             kept.keep(packed, self.max_value_bytes)
 
     def server_entries(self, node: Node, hook: str, server: Server) -> Mapping[str, torch.Tensor]:
@@ -332,9 +326,8 @@ class LiveNodes:
         These are the names in `layout.names`, which may differ from the keys of the state dict.
         """
         # Usually, `server.model` is still the node's reused module, and the hook has changed only
-        # its weights. `entries` then returns these weights, and otherwise None. `is_returned=True`
-        # says that the hook has ended, so the module can skip the same check before its next use.
-        if entries := node.module.entries(server.model, is_returned=True):
+        # its weights. `entries` then returns these weights, and otherwise None.
+        if entries := node.module.entries(server.model, has_call_ended=True):
             return entries
         # The hook may have replaced the module or changed its structure. `server_state_dict`
         # validates it, and `to_entries` converts the state dict's keys to the engine's names.
@@ -362,15 +355,14 @@ class LiveNodes:
         """Encode the messages of the nodes `ids` for another worker."""
         messages = {sender: self.nodes[sender].message for sender in ids.tolist()}
         models = torch.stack([message.model.vector for message in messages.values()])
-        # A message's `items` are whatever its sender's update contains besides the model.
         items = {
-            sender: message.items
+            sender: message.packed_items
             for sender, message in messages.items()
-            if message.items is not None
+            if message.packed_items is not None
         }
         encoded = dict(zip(items, encode_packed(list(items.values())), strict=True))
         fields = {
-            sender: (message.names, encoded.get(sender), message.is_update)
+            sender: (message.sent_names, encoded.get(sender), message.has_trained)
             for sender, message in messages.items()
         }
         return models.cpu().numpy(), fields
@@ -383,7 +375,7 @@ class LiveNodes:
         for models, fields in parcels:
             vectors = torch.tensor(models).to(layout.models.device, non_blocking=True)
             for vector, sender in zip(vectors, fields, strict=True):
-                names, encoded, is_update = fields[sender]
+                names, encoded, has_trained = fields[sender]
                 # The code that copies a message for a hook recognizes a whole model quickly by the
                 # test `names is layout.names`. A tuple from another worker is equal but not
                 # identical, so it is replaced by this worker's own tuple.
@@ -395,5 +387,5 @@ class LiveNodes:
                     # the tensors on the device. Received bytes are converted to the same form. The
                     # two strings name the hook and the value in errors.
                     items = codec.pack("aggregate", codec.decode(encoded), "")
-                messages[sender] = Message(FlatModel(layout, vector), names, items, is_update)
+                messages[sender] = Message(FlatModel(layout, vector), names, items, has_trained)
         return messages

@@ -21,7 +21,7 @@ import numpy as np
 from fedscale.algorithms._runtime import advice
 from fedscale.algorithms._runtime.activity import fetch_numbers
 from fedscale.algorithms._runtime.entries import LOGS, OPTIMIZERS
-from fedscale.algorithms._runtime.outcomes import has_values, untrained_module_warnings
+from fedscale.algorithms._runtime.outcomes import holds_arrays, untrained_module_warnings
 from fedscale.algorithms._runtime.parties import Client
 from fedscale.engine._algorithms.live_nodes import LiveNodes
 from fedscale.engine._algorithms.node import Node
@@ -52,7 +52,7 @@ class LiveTraining:
         """The seed of each node's call, by node ID."""
         self.clients: dict[int, Client] = {}
         """The `client` argument of each call that has been made, by node ID."""
-        self.unchecked: list[tuple[Client, bool, bool]] = []
+        self.calls_to_warn_about: list[tuple[Client, bool, bool]] = []
         """The calls whose warnings must wait until the losses have been copied from the GPU.
 
         Each item is (client, whether it sent a model, whether that model is unchanged).
@@ -75,7 +75,7 @@ class LiveTraining:
                     if is_training:
                         self._train(node, num_receivers)
                     else:
-                        self._rest(node, num_receivers)
+                        self._prepare_idle_message(node, num_receivers)
                 except WORKER_ERRORS:  # These errors already have a complete message.
                     raise
                 except Exception as error:
@@ -88,11 +88,11 @@ class LiveTraining:
         self.report.train_seconds = time.perf_counter() - started
         return self.report
 
-    def _rest(self, node: Node, num_receivers: int) -> None:
+    def _prepare_idle_message(self, node: Node, num_receivers: int) -> None:
         """Prepare the message of a node that does not train in this exchange."""
         outgoing = node.message
-        outgoing.items = None  # The message has no values besides a model.
-        outgoing.is_update = False  # A custom `aggregate` hook skips messages with this mark.
+        outgoing.packed_items = None
+        outgoing.has_trained = False  # A custom `aggregate` hook skips messages with this mark.
         if self.runner.has_custom_aggregate:
             return
         # The default aggregation averages over all neighbours, whether they have trained or not.
@@ -111,29 +111,24 @@ class LiveTraining:
         self.clients[node.id] = client
 
         # 1. Build the state dict from which the hook starts. It holds the node's own weights.
-        weights = node.weights.views  # These tensors share their memory with the node's weights.
+        weights = node.weights.state_dict  # These tensors are views, not copies.
         # `ignores_message` is true for a hook that certainly does not modify its second argument,
         # such as the default hook. Any other hook gets a copy, which protects the node's weights.
         may_modify_weights = not runner.ignores_message["client_update"]
         if may_modify_weights:
             buffer = live.scratch(0)  # All calls reuse this model-sized buffer.
-            # `hand_out` copies the weights into the buffer, and returns all of its tensors.
-            weights = buffer.hand_out(node.weights, live.layout.names)
+            weights = buffer.load_and_view(node.weights, live.layout.names)
         # The nodes do not store frozen weights, so `with_frozen` adds them if the model has any.
         state_dict = runner.models.with_frozen(weights) if runner.models.frozen else dict(weights)
 
         # 2. Prepare the client. `Client` refuses assignments, so they go through `vars`.
         attributes = vars(client)
-        # When the hook reads `client.model`, it gets this module instead of a newly built one.
-        attributes["_module"] = node.module
+        attributes["_reused_module"] = node.module
         # A subclass may replace tensors in the state dict and then call the default hook. That hook
         # compares the state dict with this shallow copy, and loads only the replaced tensors.
-        attributes["_delivered"] = dict(state_dict)
-        # `client.optimizer()` continues from this optimizer state, such as Adam's moments.
-        attributes["_moments"] = node.kept[OPTIMIZERS].value()
-        # `_activity` records what the call does, such as its losses. `watches` is true only for the
-        # worker's first call in a round, which alone gets the expensive checks for mistakes.
-        client._activity.is_watched = runner.outcomes.watches(self.step.round)
+        attributes["_delivered_tensors"] = dict(state_dict)
+        attributes["_optimizer_states"] = node.kept[OPTIMIZERS].value()
+        client._activity.checks_mistakes = runner.outcomes.claim_mistake_checks(self.step.round)
 
         # 3. Call `client_update(client, incoming)` with the node's seed. `call_in_session` leaves
         # the final checks and the reading of the loss to `run`, which does them once for all nodes.
@@ -145,11 +140,10 @@ class LiveTraining:
         resized_tensors: dict[str, Any] = {}  # All tensors must keep their initial shapes.
         update = check_update(runner, client, result, like=resized_tensors)
         self._write_message(node, update)
-        # These two calls save `client.state` and the optimizer state in `node.kept`, for the node's
-        # next call. `has_state` says that the hook has used `client.state` and left it non-empty.
+        # `has_state` says that the hook has used `client.state` and left it non-empty.
         has_state = live.keep_state("client_update", client)
-        live.keep_moments("client_update", client, node.kept[OPTIMIZERS])
-        has_new_structure = self._count_bytes(node, update, num_receivers)
+        live.keep_optimizer_states("client_update", client, node.kept[OPTIMIZERS])
+        has_new_size_key = self._count_bytes(node, update, num_receivers)
 
         # 5. Look for mistakes. Doing so after every mini-batch would be slow, so only two kinds of
         # call are checked:
@@ -158,7 +152,7 @@ class LiveTraining:
         # - The hook is called once per mini-batch, and this is the round's second mini-batch. It is
         #   the first that can reveal an optimizer that loses its momentum between calls.
         is_second_batch = self.step._position.batch == 2
-        if has_new_structure or is_second_batch:
+        if has_new_size_key or is_second_batch:
             other_items = [value for key, value in result.items() if key != "model"]
             other_values = [other_items, client.state if has_state else None]
             self._look_for_mistakes(node, client, update, other_values)
@@ -167,7 +161,7 @@ class LiveTraining:
         """Copy an update into the node's outgoing message.
 
         The message's model is one row of the matrix `live.outbox`, so it always has all tensors.
-        The message's `names` say which of them count as sent.
+        Its `sent_names` say which of them count as sent.
         """
         outgoing = node.message
         # The engine has its own names for a model's tensors. `layout.names` lists all of them, and
@@ -181,29 +175,28 @@ class LiveTraining:
         else:
             sent_names = all_names
         outgoing.model.write(sent_tensors)
-        outgoing.names = sent_names
-        outgoing.is_update = True
-        # The items are the update's values besides "model". Only a custom `aggregate` reads them.
-        outgoing.items = None
-        if update.packed_items and self.runner.has_custom_aggregate:
-            outgoing.items = update.packed_items.copy()
+        outgoing.sent_names = sent_names
+        outgoing.has_trained = True
+        outgoing.packed_items = None
+        if update.packed_items and self.runner.has_custom_aggregate:  # Nothing else reads them.
+            outgoing.packed_items = update.packed_items.copy()
 
     def _count_bytes(self, node: Node, update: CheckedUpdate, num_receivers: int) -> bool:
-        """Add a node's message to the traffic, and return whether its structure is new.
+        """Add a node's message to the traffic, and return whether its size key is new.
 
-        A message's structure consists of its tensor names, extra bytes and receivers. These
-        determine its size, so the count in `node.traffic` is reused until the structure changes.
+        The size key consists of all that determines a message's size: its tensor names, its further
+        bytes and its receivers. The count in `node.traffic` is reused until that key changes.
         """
         # `links` is None if all neighbours get the same message. If the hook has chosen receivers
         # with `fs.To`, it has three arrays: the receivers, whether each gets the model, and the
         # bytes that are meant for each alone. Unlike arrays, lists can be compared with `!=`.
         links = update.links
         link_lists = None if links is None else [column.tolist() for column in links]
-        sent_names = node.message.names
-        structure = (sent_names, update.correction_bytes, link_lists, num_receivers)
-        is_new = structure != node.structure
+        sent_names = node.message.sent_names
+        size_key = (sent_names, update.correction_bytes, link_lists, num_receivers)
+        is_new = size_key != node.size_key
         if is_new or node.traffic is None:
-            node.structure = structure
+            node.size_key = size_key
             # `Traffic.of` counts the bytes of a group of clients, which here has only one member.
             node.traffic = Traffic.of(
                 self.runner.run,
@@ -233,21 +226,21 @@ class LiveTraining:
         `other_values` holds what the call has sent besides the model, or kept in `client.state`.
         """
         runner = self.runner
-        sent_names = node.message.names
+        sent_names = node.message.sent_names
         has_model = bool(sent_names)
 
         # 1. The hook sends exactly the weights that it received, so it has probably forgotten to
         # train them. This is intended if the hook only computes a gradient for a later step.
-        # `defers_step` recognizes that case, for example if `has_values` finds an array among
-        # `other_values`. Comparing the weights is expensive, so only the watched call does it.
+        # `defers_step` recognizes that case, for example if there is an array among
+        # `other_values`. Comparing the weights is expensive, so only one call per round does it.
         is_unchanged = (
-            client._activity.is_watched
+            client._activity.checks_mistakes
             and has_model
-            and not runner.defers_step(client, has_values(other_values))
+            and not runner.defers_step(client, holds_arrays(other_values))
             and node.message.model.vector.equal(node.weights.vector)
         )
         # A loss of zero would explain the unchanged weights too, so the warning waits for the loss.
-        self.unchecked.append((client, has_model, is_unchanged))
+        self.calls_to_warn_about.append((client, has_model, is_unchanged))
 
         # 2. The loss uses parameters outside the model, such as a projection head, that nothing
         # trains. Parameters from a server's `message` would be exempt, but no server sends one.
@@ -258,9 +251,9 @@ class LiveTraining:
         sends_whole_model = len(sent_names) == len(self.live.layout.names)
         runner.outcomes.record_update(
             client,
-            received=node.weights.views,
+            received=node.weights.state_dict,
             sent=update.model,
-            others=other_values,
+            other_values=other_values,
             is_kept=sends_whole_model,  # If the whole model is sent, no training can be lost.
         )
 
@@ -287,14 +280,14 @@ class LiveTraining:
             report.gradient_steps += activity.gradient_steps
             report.effort.add(activity.effort)  # the samples and weights of its backward passes
             # These are the additional bytes that the hook has declared with `count_bytes`.
-            report.bytes_sent += activity.sent
-            report.bytes_downloaded += activity.received
+            report.bytes_sent += activity.sent_bytes
+            report.bytes_downloaded += activity.received_bytes
         report.losses.append(losses)
 
         # `check_finite` raises an error if a node has diverged. It checks the losses of the nodes
         # that are not idle, and the matrix `outbox`, whose rows `_write_message` has filled.
         check_finite(self.runner.run, self.step, ids, losses, is_idle, {"models": self.live.outbox})
-        for client, has_model, is_unchanged in self.unchecked:
+        for client, has_model, is_unchanged in self.calls_to_warn_about:
             warnings = advice.update_warnings(client, has_model, is_unchanged)
             self.runner.context.warnings.update(warnings)
 

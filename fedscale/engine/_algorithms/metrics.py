@@ -4,7 +4,8 @@ The hook receives a client, its model and a loader of its evaluation samples, an
 name. Each name becomes a column of the results with one value per client.
 
 Often all clients have the same model and test set, and would get the same numbers. The hook is then
-called only once, unless `_WatchedClient` finds that it reads something specific to its client.
+called only once, unless `_IdentityTrackingClient` finds that it reads something specific to its
+client.
 """
 
 from __future__ import annotations
@@ -35,13 +36,13 @@ A client's own methods, such as `loader`, also read them, and are therefore noti
 """
 
 
-class _WatchedClient(Client):
+class _IdentityTrackingClient(Client):
     """A client that records whether a hook's result may depend on which client it is."""
 
     def __getattribute__(self, name: str) -> Any:
         if name in _IDENTIFYING_ATTRIBUTES:
             # `_call_hook` looks for this entry. A `Client` refuses ordinary attribute assignment.
-            vars(self)["_is_identified"] = True
+            vars(self)["_was_identity_read"] = True
         return super().__getattribute__(name)
 
 
@@ -86,11 +87,13 @@ class AlgorithmMetrics:
                 continue
             # `error_context` adds the round and the client to the message of any error.
             with error_context(f"round {self.round}, evaluation", [client_id]):
-                values, is_identified = self._call_hook(client_id, model_of(place), samples, effort)
+                metrics, depends_on_client = self._call_hook(
+                    client_id, model_of(place), samples, effort
+                )
             # If the first call did not depend on its client, all other calls would repeat it.
-            if is_shared and place == 0 and not is_identified:
-                return {name: np.full(len(ids), value, float) for name, value in values.items()}
-            for name, value in values.items():
+            if is_shared and place == 0 and not depends_on_client:
+                return {name: np.full(len(ids), value, float) for name, value in metrics.items()}
+            for name, value in metrics.items():
                 column = columns.setdefault(name, np.full(len(ids), np.nan))
                 column[place] = value
         return columns
@@ -114,8 +117,8 @@ class AlgorithmMetrics:
             y = load_rows(targets, rows)
             return models.factory.inputs(x), as_targets(y.to(models.device))
 
-        client = _WatchedClient(
-            runner.setting,  # what all clients of the run share, such as its configuration
+        client = _IdentityTrackingClient(
+            runner.environment,
             runner.evaluation_step(self.round),  # gives `client.round` its value
             id=client_id,
             hook="metrics",
@@ -126,15 +129,15 @@ class AlgorithmMetrics:
         # `hooks.call` seeds the global random generators by the client ID that it is given. Every
         # client passes the same ID, so that equal models get equal results even from a random hook.
         seed_id = 0
-        values = runner.hooks.call("metrics", client, seed_id, model.eval(), loader)
+        metrics = runner.hooks.call("metrics", client, seed_id, model.eval(), loader)
         effort.add(client._activity.effort)
 
         # Passing the values through `client.log` validates their names and shapes.
-        for name, value in values.items():
+        for name, value in metrics.items():
             try:
                 client.log(name, value)
             except (TypeError, ValueError) as error:
                 raise runner.hooks.error("metrics", str(error)) from None
         logged = client._activity.logged()  # the mean of the logged values, by name, as floats
-        is_identified = "_is_identified" in vars(client)
-        return logged, is_identified
+        depends_on_client = "_was_identity_read" in vars(client)
+        return logged, depends_on_client

@@ -86,11 +86,11 @@ class FlatModel:
         return {name: part.view(shape) for name, part, shape in named}
 
     @cached_property
-    def views(self) -> dict[str, Tensor]:
-        """The same views by key, which form a state dict."""
+    def state_dict(self) -> dict[str, Tensor]:
+        """The same views by state dict key."""
         return {key: self.entries[name] for key, (name, _) in self.layout.keys.items()}
 
-    def hand_out(self, source: FlatModel, names: tuple[str, ...]) -> dict[str, Tensor]:
+    def load_and_view(self, source: FlatModel, names: tuple[str, ...]) -> dict[str, Tensor]:
         """Become a copy of `source`, and return the tensors listed in `names` as a state dict.
 
         This model serves as a buffer, so a hook that changes the result leaves `source` intact.
@@ -109,9 +109,9 @@ class FlatModel:
             if is_whole or name in names
         }
 
-    def holds(self, state: object) -> bool:
+    def is_viewed_by(self, state: object) -> bool:
         """Return whether a state dict consists of exactly this model's views."""
-        views = self.views
+        views = self.state_dict
         if type(state) is not dict or state.keys() != views.keys():
             return False
         for key, value in state.items():
@@ -140,15 +140,15 @@ class Message:
 
     Attributes:
         model: its model, in which the tensors that it does not send are unchanged.
-        names: the names of the tensors that it sends.
-        items: the serialized items other than "model" that `client_update` returned, or None.
-        is_update: whether the node has trained. A custom `aggregate` gets only such messages.
+        sent_names: the names of the tensors that it sends.
+        packed_items: the items other than "model" that `client_update` returned, or None.
+        has_trained: whether the node has trained. A custom `aggregate` gets only such messages.
     """
 
     model: FlatModel
-    names: tuple[str, ...]
-    items: Packed | None = None
-    is_update: bool = False
+    sent_names: tuple[str, ...]
+    packed_items: Packed | None = None
+    has_trained: bool = False
 
 
 @dataclass(slots=True)
@@ -161,8 +161,8 @@ class Node:
         module: the `nn.Module` that its client reuses in every exchange.
         kept: `client.state`, `server.state` and the optimizers' state, which outlast the round.
         logs: the values that the client logged when it last trained, if that was in this round.
-        structure: all that determines the size of its latest message, such as the tensors' names.
-        traffic: the bytes of that message, which are counted again only if `structure` changes.
+        size_key: all that determines the size of its latest message, such as the tensors' names.
+        traffic: the bytes of that message, which are counted again only if `size_key` changes.
     """
 
     id: int
@@ -171,5 +171,5 @@ class Node:
     module: ReusedModule
     kept: dict[str, KeptValue]
     logs: dict[str, float] = field(default_factory=dict)
-    structure: tuple[object, ...] | None = None
+    size_key: tuple[object, ...] | None = None
     traffic: Traffic | None = None

@@ -30,12 +30,12 @@ from fedscale.algorithms._runtime.activity import Activity
 from fedscale.algorithms._runtime.codec import Codec
 from fedscale.algorithms._runtime.effort import Effort
 from fedscale.algorithms._runtime.entries import CLIENT, FIXED, OPTIMIZERS, SERVER, WEIGHTS
+from fedscale.algorithms._runtime.environment import Environment
 from fedscale.algorithms._runtime.hooks import HookCaller
 from fedscale.algorithms._runtime.loader import samples_of
 from fedscale.algorithms._runtime.models import Models
 from fedscale.algorithms._runtime.outcomes import OutcomeChecker
 from fedscale.algorithms._runtime.parties import Client, Party, Server
-from fedscale.algorithms._runtime.setting import Setting
 from fedscale.algorithms._runtime.values import EMPTY
 from fedscale.config import RunConfig
 from fedscale.engine._algorithms.unreached import UnreachedTransforms
@@ -79,14 +79,13 @@ class AlgorithmRunner:
         self.algorithm = run.algorithm
         # `models` converts between blocks and state dicts, and creates copies of the model.
         self.models = Models(context.learner, initial)
-        # `setting` is the environment that all parties of the run share.
-        self.setting = Setting(
+        self.environment = Environment(
             run=run,
             models=self.models,
             public=samples_of(public_samples(run, context.problem), context, self.models),
-            reserved=_reserved_columns(run),
+            reserved_columns=_reserved_columns(run),
             num_classes=run.task.output_shape(context.problem.dataset)[0],
-            train=context.unshifted_samples,  # the training set before shifts such as label noise
+            train_split=context.unshifted_samples,
             warnings=context.warnings,
             context=context,
         )
@@ -94,7 +93,7 @@ class AlgorithmRunner:
         self.outcomes = OutcomeChecker(run, self.models)
         self.codec = Codec(self.algorithm, self.models)  # It checks and encodes the hooks' values.
         self.hooks = HookCaller(
-            self.setting,
+            self.environment,
             self.codec,
             seed_generators=_seed_generators,
             preserve_generators=_preserve_generators,
@@ -119,7 +118,7 @@ class AlgorithmRunner:
         )
         # This lists the run's aggregation rule, unless it is the weighted mean, and any server
         # optimizer. A custom `aggregate` must call `super().aggregate()` if the list is not empty.
-        self.default_aggregation = conflicts.default_aggregation(run)
+        self.components_needing_super = conflicts.default_aggregation(run)
 
     def _prepare_updates(self) -> None:
         """Set the attributes with which the results of `client_update` are stored and checked."""
@@ -174,13 +173,12 @@ class AlgorithmRunner:
         """
         # A party builds its model only if the hook reads it, so it gets a function for the weights.
         weights = partial(self.models.state_dict, block)
-        server = Server(self.setting, step, np.asarray(block[SERVER]), weights)
+        server = Server(self.environment, step, np.asarray(block[SERVER]), weights)
         if node is not None:
             state = np.asarray(block.get(CLIENT, EMPTY))
-            create_client = partial(Client, self.setting, step, node, hook, state, weights)
-            # The property `server.client` calls `server._node()` when a hook first reads it. The
-            # assignment goes through `vars`, because a party refuses to have attributes set.
-            vars(server)["_node"] = create_client
+            create_client = partial(Client, self.environment, step, node, hook, state, weights)
+            # A party refuses to have attributes set, so the assignment goes through `vars`.
+            vars(server)["_create_client"] = create_client
         return server
 
     def client(
@@ -189,26 +187,27 @@ class AlgorithmRunner:
         id: int,
         hook: str,
         block: Mapping[str, Any],
-        weights: dict[str, Tensor],
-        encoded: np.ndarray | None,
+        default_weights: dict[str, Tensor],
+        custom_message: np.ndarray | None,
     ) -> tuple[Client, dict[str, Any], dict[str, Tensor]]:
         """Return a client, its message, and the weights with which its model starts.
 
         Args:
             step, id, hook: the exchange, the client's ID and the name of the hook that will run.
             block: the client's stored entries.
-            weights: the model that the default `broadcast` sends. It is unused if `encoded` is set.
-            encoded: the message of a custom `broadcast`, or None for the default one.
+            default_weights: the model that the default `broadcast` sends. It is unused if
+                `custom_message` is set.
+            custom_message: the message of a custom `broadcast`, or None for the default one.
         """
-        if encoded is None:
-            start_weights = weights
-            delivered = weights
+        if custom_message is None:
+            start_weights = default_weights
+            delivered = default_weights
             if not self.ignores_message[hook]:  # The hook may change these tensors in place.
-                delivered = {key: value.clone() for key, value in weights.items()}
+                delivered = {key: value.clone() for key, value in default_weights.items()}
             # The engine stores frozen weights separately, but a message has the whole state dict.
             message = {"model": self.models.with_frozen(delivered)}
         else:
-            message = self.codec.decode(encoded)
+            message = self.codec.decode(custom_message)
             received = self.codec.checked_state_dict("broadcast", message.get("model", {}), like={})
             start_weights = {key: value.clone() for key, value in received.items()}
             if step._position.exchange > 1:
@@ -218,19 +217,20 @@ class AlgorithmRunner:
 
         # The client calls `start_weights.copy` when the hook first reads `client.model`.
         client = Client(
-            self.setting, step, id, hook, state=block[CLIENT], weights=start_weights.copy
+            self.environment, step, id, hook, state=block[CLIENT], weights=start_weights.copy
         )
         # The next two attributes are set through `vars`, because a party refuses assignments.
-        # `_delivered` remembers the message's tensors. If the hook replaces some of them and then
-        # calls `super().client_update`, the client loads the replacements into its model.
-        vars(client)["_delivered"] = dict(message.get("model", {}))
-        # `_moments` is a dict with the states of the previous call's optimizers, from which this
-        # call's optimizers continue. The block has the entry OPTIMIZERS only if the run keeps them.
+        # If the hook replaces some of the message's tensors and then calls `super().client_update`,
+        # the client finds the replacements by comparing them with the delivered ones.
+        vars(client)["_delivered_tensors"] = dict(message.get("model", {}))
+        # The block has the entry OPTIMIZERS only if the run keeps the states of optimizers.
         if hook == "client_update" and OPTIMIZERS in block:
             states = self.codec.decode(block[OPTIMIZERS])
             # With one exchange per round, the states are stored as a list, in the order in which
             # the optimizers were created. Their keys are then their positions in that list.
-            vars(client)["_moments"] = states if type(states) is dict else dict(enumerate(states))
+            vars(client)["_optimizer_states"] = (
+                states if type(states) is dict else dict(enumerate(states))
+            )
         return client, message, start_weights
 
     def restore(self, shared: Block) -> None:
@@ -239,34 +239,37 @@ class AlgorithmRunner:
         Every model that this worker builds afterwards has these parameters frozen.
         """
         if FIXED in shared:
-            self.setting.fixed.update(self.codec.decode(shared[FIXED]))
+            self.environment.fixed.update(self.codec.decode(shared[FIXED]))
 
-    def check_transforms(self, step: Step, update: Mapping[Any, Any], model: list[str]) -> None:
+    def check_transforms(
+        self, step: Step, update: Mapping[Any, Any], tensor_names: list[str]
+    ) -> None:
         """Refuse an update that privacy, an attack or compression cannot act on.
 
-        `update` is the dict that `client_update` has returned. `model` has the names of its model
-        tensors, and is empty if it has no model.
+        `update` is the dict that `client_update` has returned. `tensor_names` has the names of its
+        model tensors, and is empty if it has no model.
         """
         # In the second of a round's three exchanges, `exchange` is 2 and `exchanges` is 3.
         position = step._position
-        has_model = self.exchanges_with_model
-        has_model[position.exchange] = bool(model)
+        has_model_by_exchange = self.exchanges_with_model
+        has_model_by_exchange[position.exchange] = bool(tensor_names)
         # One exchange with a model is enough for the transforms. An update without a model is
         # therefore checked only once all exchanges of a round have turned out to lack one.
-        has_seen_all_exchanges = len(has_model) == position.exchanges
-        if model or (has_seen_all_exchanges and not any(has_model.values())):
+        has_seen_all_exchanges = len(has_model_by_exchange) == position.exchanges
+        if tensor_names or (has_seen_all_exchanges and not any(has_model_by_exchange.values())):
             # This raises a ConfigError if, for example, privacy would leave an item such as
             # "control" unprotected, or an attack on prompts finds no prompts.
-            conflicts.check_upload(self.run, update, model)
+            conflicts.check_upload(self.run, update, tensor_names)
 
-    def defers_step(self, client: Client, keeps_values: bool) -> bool:
+    def defers_step(self, client: Client, keeps_other_arrays: bool) -> bool:
         """Return whether a client that sent unchanged weights may take its gradient step later.
 
         If `client_update` returns the weights that it has received, the engine normally warns that
         the model is unchanged. It first calls this method, and omits the warning if the result is
-        True. `keeps_values` says whether the client has stored or sent tensors besides its model.
+        True. `keeps_other_arrays` says whether the client has stored or sent tensors besides its
+        model.
         """
-        if keeps_values:  # These tensors may be a gradient that a later hook applies.
+        if keeps_other_arrays:  # These tensors may be a gradient that a later hook applies.
             return True
         # A client without a backward pass may leave all its training to a custom `aggregate`.
         backward_passes = client._activity.meter.passes
@@ -320,17 +323,20 @@ class AlgorithmRunner:
                     # A central server is created once and reused, whereas every node has its own.
                     if server is None or not self.run.regime.server:
                         server = self.server(step, block, "broadcast", node=client_id)
-                    encoded, _ = self.hooks.call_broadcast(server, client_id)
+                    custom_message, _ = self.hooks.call_broadcast(server, client_id)
                     weights = {}
                 else:
-                    encoded = None
+                    custom_message = None
                     weights = self.models.state_dict(block)
                 client, message, _ = self.client(
-                    step, client_id, "eval_model", block=block, weights=weights, encoded=encoded
+                    step,
+                    client_id,
+                    "eval_model",
+                    block=block,
+                    default_weights=weights,
+                    custom_message=custom_message,
                 )
-                # This flag enables the expensive checks for mistakes in the hook's code, which most
-                # calls during training skip.
-                client._activity.is_watched = True
+                client._activity.checks_mistakes = True
                 module = self.hooks.call("eval_model", client, client_id, message)
                 return module, client._activity
 
@@ -352,8 +358,8 @@ def _reserved_columns(run: RunConfig) -> frozenset[str]:
 
 @contextmanager
 def _counting_operations(activity: Activity) -> Iterator[None]:
-    """Count the FLOPs of the `with` block, and leave the counter in `activity.operations`."""
-    with count_operations() as activity.operations:
+    """Count the FLOPs of the `with` block, and leave the counter in `activity.flop_counter`."""
+    with count_operations() as activity.flop_counter:
         yield
 
 

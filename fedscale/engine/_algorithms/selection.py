@@ -68,12 +68,12 @@ def _with_chosen_neighbours(workers: Workers, step: Step, reports: list[Future])
         reports.append(report)
 
     # Together, the masks have one element per stored weight, in the order of `matrix.data`.
-    kept = matrix.copy()
-    kept.data *= np.concatenate([pool.get(mask) for mask in masks])
+    chosen_links = matrix.copy()
+    chosen_links.data *= np.concatenate([pool.get(mask) for mask in masks])
     # A node whose row is now zero gets the weight 1 for itself, so that it keeps its model.
-    has_no_weights = kept.sum(axis=1) == 0
-    kept = kept + diags_array(has_no_weights.astype(float))
-    weights = Mixing.of(diags_array(1 / kept.sum(axis=1)) @ kept)  # Each row sums to 1 again.
+    has_no_weights = chosen_links.sum(axis=1) == 0
+    links = chosen_links + diags_array(has_no_weights.astype(float))
+    weights = Mixing.of(diags_array(1 / links.sum(axis=1)) @ links)  # Each row sums to 1 again.
     # `client.neighbours` reads `_position.graph`, so it still lists the links before the choice.
     position = step._position._replace(graph=step.mixing)
     return step.replace(weights=weights, _position=position)
@@ -99,12 +99,13 @@ def _with_chosen_clients(workers: Workers, step: Step, reports: list[Future]) ->
 
 
 def _call_select(
-    worker: ClientWorker, step: Step, id: int, candidates: np.ndarray, report: StageReport
+    worker: ClientWorker, step: Step, chooser_id: int, candidates: np.ndarray, report: StageReport
 ) -> tuple[np.ndarray, Block]:
     """Call `select` on the candidates with samples; return its choice and the state it changed.
 
-    In gossip, every node acts as the server of its neighbours, and `id` is the node that chooses.
-    For a central server, `id` is 0. The changed state is a `Block`, a dict of arrays by name.
+    In gossip, every node acts as the server of its neighbours, and `chooser_id` is the node that
+    chooses. For a central server, `chooser_id` is 0. The changed state is a `Block`, a dict of
+    arrays by name.
     """
     # These modules import torch, which only the workers need.
     from fedscale.algorithms._runtime import advice
@@ -118,19 +119,19 @@ def _call_select(
         return candidates, {}
     # A worker may keep its nodes' state on the device between the exchanges of a round. The hook
     # then changes that state directly, so there is nothing to write back to `worker.state`.
-    on_device = worker.nodes
-    if on_device is not None and on_device.nodes:
-        return on_device.select(step, id, candidates.tolist(), report), {}
+    live_nodes = worker.nodes
+    if live_nodes is not None and live_nodes.nodes:
+        return live_nodes.select(step, chooser_id, candidates.tolist(), report), {}
 
-    stored_state = worker.state.read(np.array([id]))
-    server = runner.server(step, stored_state, hook="select", node=id)  # The hook's `fs.Server`
+    stored_state = worker.state.read(np.array([chooser_id]))
+    server = runner.server(step, stored_state, hook="select", node=chooser_id)
     with runner.counting_operations(server):  # The operations may count as simulated time.
-        chosen = runner.hooks.call_select(server, id, candidates.tolist())
+        chosen = runner.hooks.call_select(server, chooser_id, candidates.tolist())
     # `select` may read the model, but must not change it.
     if runner.codec.changed_server_tensors("select", server, before=stored_state):
         raise runner.hooks.error("select", advice.CHANGED_IN_SELECT)
     # This adds the hook's logs to `report`, and returns the state that the hook has changed.
-    changed_state = finish_server_hook(runner, "select", server, id, report)
+    changed_state = finish_server_hook(runner, "select", server, chooser_id, report)
     return chosen, changed_state
 
 
@@ -158,7 +159,7 @@ def choose_neighbours(
     """
     assert worker.algorithm is not None
     report = StageReport()
-    kept = np.ones(len(rows.data), bool)
+    is_kept = np.ones(len(rows.data), bool)
     # A session restores the global random generators once at its end, not after every hook call.
     with worker.algorithm.hooks.session():
         for row, node_id in enumerate(worker.context.clients):
@@ -173,5 +174,5 @@ def choose_neighbours(
                 chosen, state = _call_select(worker, step, node_id, senders[~is_self], report)
             # `as_rows` labels each array with the node's ID, so that only its state is replaced.
             worker.state.write(as_rows(state, np.array([node_id])))
-            kept[links] = np.isin(senders, chosen) | is_self
-    return kept, report
+            is_kept[links] = np.isin(senders, chosen) | is_self
+    return is_kept, report

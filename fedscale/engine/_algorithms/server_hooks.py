@@ -51,11 +51,11 @@ def record_server_hook(
     # These are the bytes that the hook has declared with `count_bytes`. The report takes the
     # clients' point of view, so what a central server receives counts as sent.
     if runner.run.regime.server:
-        report.bytes_sent += activity.received
-        report.bytes_downloaded += activity.sent
+        report.bytes_sent += activity.received_bytes
+        report.bytes_downloaded += activity.sent_bytes
     else:
-        report.bytes_sent += activity.sent
-        report.bytes_downloaded += activity.received
+        report.bytes_sent += activity.sent_bytes
+        report.bytes_downloaded += activity.received_bytes
 
     # The effort is the number of samples and of weights in the hook's backward passes.
     report.effort.add(activity.effort)
@@ -73,10 +73,10 @@ def record_server_hook(
         _warn_about_training(runner, server, has_state)
 
     # If nodes mix after every mini-batch, the hook is called once per mini-batch, and `batch`
-    # counts these calls from 1. `has_new_moments` says that the hook has built an optimizer
+    # counts these calls from 1. `has_new_optimizer_state` says that the hook has built an optimizer
     # itself, whose momentum has started from nothing. That is expected in the first call, but
     # in a later one it means that the momentum of the previous mini-batch was lost.
-    optimizer_started_empty = activity.has_new_moments
+    optimizer_started_empty = activity.has_new_optimizer_state
     if optimizer_started_empty and server._step._position.batch > 1:
         runner.context.warnings.add(advice.LOST_MOMENTUM)
     if runner.run.devices is not None:
@@ -103,11 +103,11 @@ def _record_delay(
     """Add the bytes and operations of a server's hook to the inputs of the simulated clock."""
     activity = server._activity
     flops = 0.0
-    if activity.operations:  # `runner.counting_operations` has measured them.
-        flops = activity.operations.total
+    if activity.flop_counter:  # `runner.counting_operations` has measured them.
+        flops = activity.flop_counter.total
     elif "client" in vars(server):  # Estimate them from the samples that the node has loaded.
         training_flops, _ = runner.context.flops_per_sample
         flops = activity.samples * training_flops
-    if activity.sent or activity.received or flops:
+    if activity.sent_bytes or activity.received_bytes or flops:
         party = CENTRAL_SERVER if runner.run.regime.server else node_id
-        report.delays.append((party, activity.sent, activity.received, flops))
+        report.delays.append((party, activity.sent_bytes, activity.received_bytes, flops))

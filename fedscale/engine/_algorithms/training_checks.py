@@ -15,7 +15,7 @@ from torch import Tensor
 
 from fedscale.algorithms._runtime import advice
 from fedscale.algorithms._runtime.entries import CLIENT, WEIGHTS
-from fedscale.algorithms._runtime.outcomes import has_values
+from fedscale.algorithms._runtime.outcomes import holds_arrays
 from fedscale.algorithms._runtime.parties import Client
 from fedscale.algorithms._runtime.values import is_empty
 from fedscale.engine import blocks
@@ -35,9 +35,9 @@ def warn_if_model_was_missed(
     is_later_exchange = client._step._position.exchange > 1
     if received or not is_later_exchange:
         return
-    # `client._stored` is the encoded `client.state` from before the call. Unless it is empty,
-    # the client may have kept a model there.
-    if is_empty(client._stored):
+    # `client._encoded_state` is the encoded `client.state` from before the call. Unless it is
+    # empty, the client may have kept a model there.
+    if is_empty(client._encoded_state):
         runner.context.warnings.add(advice.MISSED_MODEL)
 
 
@@ -54,9 +54,9 @@ def check_training_is_used(
     `received` is the state dict with which the client has started, and `sent` is the update's.
     """
     other_values = _values_besides_model(call, client, update)
-    # `has_values` looks for arrays. Single numbers, such as a loss, cannot carry any training.
-    _check_change(runner, call, client, keeps_values=has_values(other_values))
-    sends_whole_model = len(call.written) == len(runner.models.names)
+    # `holds_arrays` looks for arrays. Single numbers, such as a loss, cannot carry any training.
+    _check_change(runner, call, client, keeps_values=holds_arrays(other_values))
+    sends_whole_model = len(call.sent_tensors) == len(runner.models.names)
     # The entry WEIGHTS keeps the client's whole model for the round's next exchange.
     is_kept = WEIGHTS in call.result.changed or sends_whole_model
     # `record_update` notes whether the hook has trained parameters that it has neither sent nor
@@ -71,18 +71,18 @@ def _check_change(
 
     `keeps_values` is whether the client has stored or sent arrays besides its model.
     """
-    parameters = blocks.trained(call.written)  # the sent parameters, without the buffers
+    parameters = blocks.trained(call.sent_tensors)  # the sent parameters, without the buffers
     has_same_parameters = _equals_start(parameters, call.result.start)
     # Unchanged parameters are no mistake if the gradient step is deferred to a later hook.
     # `defers_step` assumes so if the client keeps other arrays, which may be a gradient, or if
     # it has run no backward pass and a custom `aggregate` may train instead.
     is_deferred = has_same_parameters and runner.defers_step(client, keeps_values)
-    sends_model = bool(call.written)
+    sends_model = bool(call.sent_tensors)
     is_unchanged = (
         sends_model
         and has_same_parameters
         and not is_deferred
-        and _equals_start(call.written, call.result.start)  # This includes the buffers.
+        and _equals_start(call.sent_tensors, call.result.start)  # This includes the buffers.
     )
     # `update_warnings` returns the warnings about this call, which are normally none.
     runner.context.warnings.update(advice.update_warnings(client, sends_model, is_unchanged))

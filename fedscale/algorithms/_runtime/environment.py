@@ -1,7 +1,7 @@
 """The environment in which the hooks of an `Algorithm` run.
 
-The engine creates one `Setting` per run and worker process, and passes it to every `Client` and
-`Server`. It is not one of the run's settings, such as `local.lr`, which are in its field `run`.
+The engine creates one `Environment` per run and worker process, and passes it to every `Client` and
+`Server`.
 """
 
 from __future__ import annotations
@@ -18,15 +18,16 @@ from fedscale.part import RunSettings, overrides_hook
 
 
 @dataclass(frozen=True)
-class Setting:
+class Environment:
     """The objects and caches that all clients and servers of a run share on one worker process.
 
     Attributes:
         run: the run's configuration. Hooks see a copy of it as `client.config` or `server.config`.
         models: builds the parties' modules. Its `factory` knows how to call them on a batch.
         public: the samples of `data.public`, or None.
-        reserved: the result columns that `log` must not overwrite.
-        train: the training set, before any distribution shift is applied to the clients' samples.
+        reserved_columns: the result columns that `log` must not overwrite.
+        train_split: the training set, before any distribution shift is applied to the clients'
+            samples.
         warnings: the run's warnings.
         context: the worker's `RunContext`, which has the clients' data. For example,
             `context.client_stats["samples"]` is an array with every client's number of samples.
@@ -37,8 +38,8 @@ class Setting:
     models: Models
     num_classes: int
     public: Samples | None
-    reserved: frozenset[str]
-    train: Any
+    reserved_columns: frozenset[str]
+    train_split: Any
     warnings: set[str]
     context: Any
     fixed: set[str] = field(default_factory=set)
