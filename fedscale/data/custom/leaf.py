@@ -2,9 +2,12 @@
 
     {"users": ["a", …], "user_data": {"a": {"x": [sample, …], "y": [label, …]}, …}}
 
-Each LEAF user becomes a client. `read` first assigns each file to the training or the test split.
-`_read_users` then turns each split's files into a `RawSplit`, which holds the samples, labels and
-client IDs. The samples are numbers, windows for next-character prediction, texts or images.
+Each LEAF user becomes a client. The samples are numbers, windows for next-character prediction,
+texts or images. `read` first assigns each file to the training or the test split, and `_read_split`
+then joins the users in each split's files.
+
+LEAF's preprocessing scripts leave a copy of the samples after each of their stages (`STAGES`): in
+the folders all_data, sampled_data and rem_user_data, and finally in train and test.
 """
 
 from __future__ import annotations
@@ -14,12 +17,12 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from fedscale.data.custom import _next_character, delimited
-from fedscale.data.custom._layout import CLIENT, Assignment, Layout
+from fedscale.data.custom._layout import CLIENT, Layout
 from fedscale.data.custom._leaf_splits import STAGES, folders_of, guess_splits, split_of
 from fedscale.data.custom._roles import assign_roles
 from fedscale.data.custom.listing import (
@@ -49,6 +52,17 @@ _SPECIAL_TOKENS = {"<BOS>", "<EOS>", "<PAD>"}
 """The tokens of LEAF's Reddit data that are not words."""
 
 
+class _User(NamedTuple):
+    """One user's entry in a LEAF file. It has either string samples or numeric batches."""
+
+    client_id: Any
+    labels: list[Any]
+    string_samples: list[Any]
+    """The samples, if they are strings or lists of strings."""
+    numeric_batches: list[np.ndarray]
+    """The samples as arrays (batch size, …), if they are numbers."""
+
+
 def read(
     files: Sequence[File], beside: Sequence[File] = (), layout: Layout | None = None
 ) -> tuple[RawSplit, RawSplit | None]:
@@ -71,20 +85,35 @@ def read(
     }
     if layout and layout.has(CLIENT):
         raise BadDataError(f"LEAF files name their own clients; remove {CLIENT} from data.layout")
-    # Like tables, LEAF files hold many samples each, so the same rules check their roles.
-    assignment = assign_roles(files, "tables", layout, lambda: guess_splits(files))
+    assignment = assign_roles(
+        files,
+        kind="tables",  # Like a table, a LEAF file holds many samples with their labels.
+        layout=layout,
+        guess=lambda: guess_splits(files),
+    )
     train_entries, test_entries = assignment.splits()
     train_files = [entry.file for entry in train_entries]
     test_files = [entry.file for entry in test_entries]
     if test_files:
-        train, _ = _read_users(train_files, images, hold_out=False)
-        test, _ = _read_users(test_files, images, hold_out=False)
-        return _with_source(train, assignment, beside, has_images=bool(images)), test
-    train, held_out = _read_users(train_files, images, hold_out=True)
-    return _with_source(train, assignment, beside, has_images=bool(images)), held_out
+        train, _ = _read_split(train_files, images, hold_out=False)
+        test, _ = _read_split(test_files, images, hold_out=False)
+    else:
+        train, test = _read_split(train_files, images, hold_out=True)
+
+    train_with_layout = assignment.describe(train)
+    # A positive revision changes the dataset's hash, so that results from the releases that misread
+    # the folder are not reused. They misread every LEAF folder with images.
+    revision = LAYOUT_REVISION if images else assignment.revision
+    paths_without_warning = train_with_layout.files | _intermediate_paths(beside)
+    return replace(train_with_layout, revision=revision, files=paths_without_warning), test
 
 
-def _read_users(
+def _intermediate_paths(files: Sequence[File]) -> frozenset[str]:
+    """Return the paths of the intermediate files of LEAF's scripts, which need not be read."""
+    return paths_of(file for file in files if folders_of(file) & set(_INTERMEDIATE_FOLDERS))
+
+
+def _read_split(
     files: Sequence[File], images: Mapping[str, File], hold_out: bool
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read one split's files, and return that split and a held-out test split or None.
@@ -92,49 +121,28 @@ def _read_users(
     Only next-character samples yield a test split, and only with `hold_out`. `images` has the
     folder's image files by their base names.
     """
-    samples, labels, clients, ignored_keys = _join_users(files)
-    test = None
-    are_numeric = all(isinstance(sample, np.ndarray) for sample in samples)
-    if are_numeric:
-        split = _from_numbers(samples, labels, clients)
-    elif _next_character.are_windows(samples, labels):
-        # As in LEAF's Shakespeare, each sample is a window of a text, and its label is the next
-        # character. `read` joins the windows into texts again. With `hold_out`, the end of each
-        # client's text becomes the test split.
-        _check_strings([*samples, *labels])
-        split, test = _next_character.read(zip(clients, samples, labels, strict=True), hold_out)
-    else:
-        split = _from_strings(samples, labels, np.array(clients), images)
+    users, ignored_keys = _read_users(files)
+    split, test = _join_users(users, images, hold_out)
     warning = ignored_note("keys", dict.fromkeys(ignored_keys))  # It lists each ignored key once.
-    split = split.with_notes(warning)
-    return replace(split, files=split.files | paths_of(files)), test
+    return replace(split.with_notes(warning), files=split.files | paths_of(files)), test
 
 
-def _join_users(files: Sequence[File]) -> tuple[list[Any], list[Any], list[Any], list[str]]:
-    """Return the samples, labels and client IDs of all users, and the JSON keys that were ignored.
-
-    The labels and client IDs have one element per sample, and so do samples that consist of
-    strings. Numeric samples are converted user by user, so their list holds arrays of samples.
-    """
-    samples: list[Any] = []
-    labels: list[Any] = []
-    clients: list[Any] = []
-    ignored: list[str] = []
+def _read_users(files: Sequence[File]) -> tuple[list[_User], list[str]]:
+    """Return the users that have samples, and the JSON keys that were ignored."""
+    users = []
+    ignored_keys: list[str] = []
     for file in files:
-        name = os.path.basename(file.path)
+        file_name = os.path.basename(file.path)
         text, _ = delimited.read_text(file.path)
-        content = _parse_file(text, name)
-        ignored += _ignored_keys(content)
-        for user in content["users"]:
-            record = content["user_data"].get(str(user))
-            _check_record(record, user, name)
-            ignored += [f"{key} of the users" for key in record if key not in ("x", "y")]
+        content = _parse_file(text, file_name)
+        ignored_keys += _ignored_keys(content)
+        for user_id in content["users"]:
+            record = content["user_data"].get(str(user_id))
+            _check_record(record, user_id, file_name)
+            ignored_keys += [f"{key} of the users" for key in record if key not in ("x", "y")]
             if record["x"]:
-                has_strings = isinstance(_first_value(record["x"]), str)
-                samples += record["x"] if has_strings else _numeric_arrays(record["x"], user)
-                labels += record["y"]
-                clients += [user] * len(record["y"])
-    return samples, labels, clients, ignored
+                users.append(_to_user(user_id, samples=record["x"], labels=record["y"]))
+    return users, ignored_keys
 
 
 def _parse_file(text: str, file_name: str) -> Any:
@@ -183,6 +191,13 @@ def _check_record(record: Any, user: object, file_name: str) -> None:
         )
 
 
+def _to_user(user_id: Any, samples: list[Any], labels: list[Any]) -> _User:
+    if isinstance(_first_value(samples), str):
+        return _User(user_id, labels, string_samples=samples, numeric_batches=[])
+    batches = _numeric_batches(samples, user_id)
+    return _User(user_id, labels, string_samples=[], numeric_batches=batches)
+
+
 def _first_value(value: Any) -> Any:
     """Return the first innermost element of nested lists."""
     while isinstance(value, list) and value:
@@ -190,12 +205,8 @@ def _first_value(value: Any) -> Any:
     return value
 
 
-def _numeric_arrays(samples: Any, user: str) -> list[np.ndarray]:
-    """Convert the samples of one LEAF user (client) to a list of numeric arrays.
-
-    The first axis of each array runs over samples. The list holds one array with all samples or, if
-    they differ in length, one array per sample.
-    """
+def _numeric_batches(samples: Any, user: str) -> list[np.ndarray]:
+    """Return a user's samples as one batch or, if they differ in length, as one batch each."""
     try:
         arrays = [np.asarray(samples)]
     except ValueError:  # The samples differ in length.
@@ -215,21 +226,44 @@ def _numeric_arrays(samples: Any, user: str) -> list[np.ndarray]:
         return [array.astype(np.float32) if array.dtype.kind == "f" else array for array in arrays]
 
 
-def _from_numbers(samples: list[np.ndarray], labels: list[Any], clients: list[Any]) -> RawSplit:
-    """Join the users' numeric samples. Flattened FEMNIST images become 28 × 28 bytes again."""
-    if not samples:
+def _join_users(
+    users: Sequence[_User], images: Mapping[str, File], hold_out: bool
+) -> tuple[RawSplit, RawSplit | None]:
+    """Join the users' samples according to their form; return a split and any held-out split."""
+    labels = [label for user in users for label in user.labels]
+    clients = [user.client_id for user in users for _ in user.labels]
+    if not any(user.string_samples for user in users):
+        batches = [batch for user in users for batch in user.numeric_batches]
+        return _from_numbers(batches, labels, clients), None
+
+    # If some users have numbers instead, those are included, so that the checks below report them.
+    samples: list[Any] = [
+        sample for user in users for sample in user.string_samples or user.numeric_batches
+    ]
+    if _next_character.are_windows(samples, labels):
+        # As in LEAF's Shakespeare, each sample is a window of a text, and its label is the next
+        # character. The windows are joined into texts again. With `hold_out`, the end of each
+        # client's text becomes the test split.
+        _check_strings([*samples, *labels])
+        return _next_character.read(zip(clients, samples, labels, strict=True), hold_out)
+    return _from_strings(samples, labels, np.array(clients), images), None
+
+
+def _from_numbers(batches: list[np.ndarray], labels: list[Any], clients: list[Any]) -> RawSplit:
+    """Join the users' numeric samples."""
+    if not batches:
         raise BadDataError(
             "the dataset has no samples; check that user_data in the LEAF files has non-empty x "
             "and y lists"
         )
-    shapes = {array.shape[1:] for array in samples}
+    shapes = {batch.shape[1:] for batch in batches}
     note = ""
     are_tokens = False
     if len(shapes) == 1:
-        items = np.concatenate(samples)
-    elif all(array.dtype.kind in "iu" and array.ndim == 2 for array in samples):
+        items = np.concatenate(batches)
+    elif all(batch.dtype.kind in "iu" and batch.ndim == 2 for batch in batches):
         # Integer sequences of different lengths are token IDs. The note reports their padding.
-        items, note = pad_tokens([row for array in samples for row in array])
+        items, note = pad_tokens([row for batch in batches for row in batch])
         are_tokens = True
     else:
         raise BadDataError(
@@ -238,14 +272,22 @@ def _from_numbers(samples: list[np.ndarray], labels: list[Any], clients: list[An
         )
     if items.dtype.kind == "f":
         items = items.astype(np.float32, copy=False)
-    if items.shape[1:] == (FEMNIST_PIXELS,) and items.min() >= 0:
-        maximum = items.max()
-        are_fractions = maximum <= 1
-        are_bytes = items.dtype.kind in "iu" and maximum <= 255
-        if are_fractions or are_bytes:
-            items = np.rint(items * 255 if are_fractions else items).astype(np.uint8)
-            items = items.reshape(-1, 28, 28)
-    return RawSplit(items, _targets(labels), np.array(clients), note=note, tokens=are_tokens)
+    samples = _restore_femnist_images(items)
+    return RawSplit(samples, _label_array(labels), np.array(clients), note=note, tokens=are_tokens)
+
+
+def _restore_femnist_images(samples: np.ndarray) -> np.ndarray:
+    """Return flattened FEMNIST images as uint8 (N, 28, 28), and other samples unchanged."""
+    may_be_pixels = samples.shape[1:] == (FEMNIST_PIXELS,) and samples.min() >= 0
+    if not may_be_pixels:
+        return samples
+    maximum = samples.max()
+    are_fractions = maximum <= 1
+    are_bytes = samples.dtype.kind in "iu" and maximum <= 255
+    if not (are_fractions or are_bytes):
+        return samples
+    pixels: np.ndarray = np.rint(samples * 255 if are_fractions else samples).astype(np.uint8)
+    return pixels.reshape(-1, 28, 28)
 
 
 def _from_strings(
@@ -253,39 +295,49 @@ def _from_strings(
 ) -> RawSplit:
     """Read texts, or the names of image files as in LEAF's CelebA."""
     if isinstance(labels[0], Mapping):  # In LEAF's Reddit data, a label holds the next words.
-        texts = [
-            " ".join(word for word in _words(sample) if word not in _SPECIAL_TOKENS)
-            for sample in samples
-        ]
-        # These texts have no classes, so the labels are zeros. The split's field `lacks` marks them
-        # as placeholders, and holds the error message for a use that needs real labels.
-        missing_labels_error = "next-word samples have no classes"
-        return RawSplit(
-            Texts.of(texts), np.zeros(len(texts), np.int64), clients, lacks=missing_labels_error
-        )
-    note = ""  # A split's note tells the user how its samples were read.
+        return _from_word_sequences(samples, clients)
     if all(map(_is_tweet, samples)):
-        samples = [sample[4] for sample in samples]
-        # `Info` is a string that is only printed, whereas a plain string would become a warning.
-        note = Info("each sample's fifth field is its text")
+        texts = [sample[4] for sample in samples]
+        # `Info` is a message that is only printed, whereas a plain string would become a warning.
+        note: str = Info("each sample's fifth field is its text")
     elif any(isinstance(sample, list) for sample in samples):
         raise BadDataError(
             f"the samples are lists of strings, such as {str(samples[0])[:60]}; make each sample "
             "one text or a list of numbers"
         )
-    _check_strings(samples)
-    are_image_names = all(sample.lower().endswith(IMAGE_EXTENSIONS) for sample in samples)
-    if not are_image_names:
-        return RawSplit(Texts.of(samples), _targets(labels), clients, note=note)
-    if missing := [name for name in samples if os.path.basename(name) not in images]:
+    else:
+        texts = samples
+        note = ""
+    _check_strings(texts)
+    are_image_names = all(text.lower().endswith(IMAGE_EXTENSIONS) for text in texts)
+    if are_image_names:
+        return _from_image_names(texts, labels, clients, images)
+    return RawSplit(Texts.of(texts), _label_array(labels), clients, note=note)
+
+
+def _from_image_names(
+    names: list[str], labels: list[Any], clients: np.ndarray, images: Mapping[str, File]
+) -> RawSplit:
+    """Return the split of the named image files, which are decoded later."""
+    if missing := [name for name in names if os.path.basename(name) not in images]:
         raise BadDataError(
             f"the LEAF files name images that the folder lacks ({join_first(missing)}); set "
             "data.name to a folder that contains both"
         )
-    files = [images[os.path.basename(name)] for name in samples]
-    # The images are decoded later. The two functions give the path and the name of image n.
-    encoded = EncodedImages(len(files), lambda n: files[n].path, lambda n: files[n].name)
-    return RawSplit(encoded, _targets(labels), clients, files=paths_of(files))
+    files = [images[os.path.basename(name)] for name in names]
+    encoded = EncodedImages(len(files), get=lambda n: files[n].path, name=lambda n: files[n].name)
+    return RawSplit(encoded, _label_array(labels), clients, files=paths_of(files))
+
+
+def _from_word_sequences(samples: list[Any], clients: np.ndarray) -> RawSplit:
+    """Join each sample's words into an unlabelled text."""
+    texts = [
+        " ".join(word for word in _words(sample) if word not in _SPECIAL_TOKENS)
+        for sample in samples
+    ]
+    placeholder_labels = np.zeros(len(texts), np.int64)
+    error_if_labels_needed = "next-word samples have no classes"
+    return RawSplit(Texts.of(texts), placeholder_labels, clients, lacks=error_if_labels_needed)
 
 
 def _words(sample: Any) -> list[str]:
@@ -316,30 +368,13 @@ def _check_strings(values: Sequence[Any]) -> None:
         )
 
 
-def _targets(labels: list[Any]) -> np.ndarray:
+def _label_array(labels: list[Any]) -> np.ndarray:
     try:
         return np.array(labels)
     except ValueError:
         raise BadDataError(
             "the labels differ in shape; use one label per sample in the y lists of the LEAF files"
         ) from None
-
-
-def _with_source(
-    train: RawSplit, assignment: Assignment, beside: Sequence[File], has_images: bool
-) -> RawSplit:
-    """Return the training split with a record of how the dataset's folder was read."""
-    # The user is later warned about the folder's files that are missing from the split's `files`.
-    # The intermediate files of LEAF's scripts are added there, because they need no warning.
-    intermediate_files = paths_of(
-        file for file in beside if folders_of(file) & set(_INTERMEDIATE_FOLDERS)
-    )
-    # A revision number enters the dataset's hash. It is positive for folders that an earlier
-    # release read wrongly, so that their old results are not reused, and 0 for all other folders.
-    # Every LEAF folder with images is affected by the fix with the number `LAYOUT_REVISION`.
-    revision = LAYOUT_REVISION if has_images else assignment.revision
-    described = assignment.describe(train)  # This adds the path pattern that the files follow.
-    return replace(described, revision=revision, files=described.files | intermediate_files)
 
 
 def is_dataset(files: Sequence[File], beside_images: bool) -> bool:
