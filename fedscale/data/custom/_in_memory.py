@@ -96,12 +96,12 @@ def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
 
     @cache
     def as_regression() -> str:
-        return _hold(_convert(train, test, is_regression=True))
+        return _hash_and_hold(_convert(train, test, is_regression=True))
 
     @cache
     def as_masks(encoding: MaskEncoding) -> str:
         data, _ = convert_splits(train, test, _keep_in_memory, encoding=encoding)
-        return _hold(data, np.array(encoding))  # The hash also covers the encoding.
+        return _hash_and_hold(data, np.array(encoding))  # The hash also covers the encoding.
 
     sha = _register_first_reading(train, test, as_regression)
     _regression_loaders[sha] = as_regression
@@ -119,7 +119,7 @@ def _register_first_reading(
     that are not known yet. In the two such cases, a substitute is registered and the error is kept.
     """
     try:
-        return _hold(_convert(train, test))
+        return _hash_and_hold(_convert(train, test))
     except AmbiguousMasksError as error:
         # `data.mask_classes` or `data.mask_ignore` may still explain the masks' pixel values.
         sha = _register_ambiguous_masks(train, test)
@@ -156,7 +156,7 @@ def _register_ambiguous_masks(train: RawSplit, test: RawSplit | None) -> str:
     # `ANY_VALUE` accepts all masks by merging their nonzero values into one class. Different masks
     # can thereby become equal, so the hash must also cover the original masks.
     data, _ = convert_splits(train, test, _keep_in_memory, encoding=ANY_VALUE)
-    sha = _hold(data, _hash_masks(train, test))
+    sha = _hash_and_hold(data, _hash_masks(train, test))
     # The notes would tell the user about a reading that no run uses.
     held[sha] = replace(held[sha], metadata=replace(held[sha].metadata, notes=()))
     return sha
@@ -170,14 +170,16 @@ def _hash_masks(*splits: RawSplit | None) -> np.ndarray:
     return np.array([hashing.hash_splits((split, None)) for split in mask_splits])
 
 
-def _hold(data: UserData, *more: np.ndarray) -> str:
-    """Add a dataset to `held` and return its hash, which also covers the arrays in `more`."""
+def _hash_and_hold(data: UserData, *extra_hashed_arrays: np.ndarray) -> str:
+    """Add a dataset to `held` and return its hash, which also covers the extra arrays."""
     targets = () if data.targets is None else (data.targets,)
     arrays = list(hashing.content_arrays(data.items))
     # Samples with several inputs are packed into rows, whose layout is part of the content.
     if layout := InputLayout.read(data.metadata.preprocessing):
         arrays.append(np.array([repr(layout.entries)]))
-    sha = hashing.hash_arrays(*arrays, data.labels, data.testing, data.clients, *targets, *more)
+    sha = hashing.hash_arrays(
+        *arrays, data.labels, data.testing, data.clients, *targets, *extra_hashed_arrays
+    )
     held[sha] = replace(data, metadata=replace(data.metadata, sha256=sha))
     return sha
 
@@ -263,9 +265,8 @@ def _resized(data: UserData, sha: str, options: ReadOptions) -> UserData:
         metadata = replace(
             data.metadata, shape=items.shape[1:], dtype=str(items.dtype), in_scale=True
         )
-        held[key] = replace(data, items=items, metadata=metadata)
-        if data.targets is not None and metadata.labels_are == "masks":
-            held[key] = replace(
-                held[key], targets=fit_masks(data.targets, options.side, options.side)
-            )
+        targets = data.targets
+        if targets is not None and metadata.labels_are == "masks":
+            targets = fit_masks(targets, options.side, options.side)
+        held[key] = replace(data, items=items, targets=targets, metadata=metadata)
     return held[key]

@@ -53,41 +53,18 @@ class InputLayout:
         Raises:
             BadDataError: the arrays do not match the layout, or a value is not finite.
         """
-        columns = []
+        packed_inputs = []
         for name, dtype, shape in self.entries:
-            array = arrays.get(name, np.empty(0))
-            # The dtype kinds "b", "u" and "i" are Booleans, unsigned integers and signed integers.
-            are_integer_sequences = (
-                array.ndim == 2 and len(shape) == 1 and array.dtype.kind in "bui"
-            )
-            if are_integer_sequences:
-                missing_length = max(0, shape[0] - array.shape[1])
-                array = _pad_rows(array, missing_length)
-
+            array = _padded_to_shape(arrays.get(name, np.empty(0)), shape)
             fits = array.shape[1:] == shape and np.can_cast(array.dtype, dtype, "same_kind")
             if not (fits and array.size):  # An input that was not passed has the size 0.
                 found = f"{array.dtype} {array.shape[1:]}" if array.size else "missing"
                 raise BadDataError(f"input {name} is {found}; pass these inputs: {self}")
-
-            # Convert the input to the layout's dtype, with one flat row per sample.
-            with np.errstate(over="ignore"):  # An overflow gives infinity, which is refused below.
-                array = np.ascontiguousarray(array, dtype).reshape(len(array), -1)
-            finite = np.isfinite(array).all(1)
-            if not finite.all():
-                raise BadDataError(
-                    f"input {name} has missing or infinite values, the first in sample "
-                    f"{finite.argmin()}; replace them with finite numbers"
-                )
-
-            # Reinterpret each row as bytes, fill up its last word, and reinterpret it as words. A
-            # row of 12 bytes needs −12 % 8 = 4 more.
-            row_bytes = array.view(np.uint8)
-            missing_bytes = -row_bytes.shape[1] % _WORD_BYTES
-            columns.append(_pad_rows(row_bytes, missing_bytes).view(np.int64))
-        lengths = sorted({len(column) for column in columns})
-        if len(lengths) > 1:
-            raise BadDataError(f"the inputs have {lengths} samples; give all the same number")
-        return np.concatenate(columns, axis=1)
+            packed_inputs.append(_as_words(_finite_rows(name, array, dtype)))
+        sample_counts = sorted({len(packed) for packed in packed_inputs})
+        if len(sample_counts) > 1:
+            raise BadDataError(f"the inputs have {sample_counts} samples; give all the same number")
+        return np.concatenate(packed_inputs, axis=1)
 
     def unpack(self, rows: Tensor) -> tuple[Tensor, ...] | dict[str, Tensor]:
         """Return new tensors with the inputs of the batch `rows`, as a tuple or a dictionary."""
@@ -99,15 +76,44 @@ class InputLayout:
         inputs: dict[Any, Tensor] = {}
         start = 0
         for name, dtype, shape in self.entries:
-            size = math.prod(shape)
-            words = math.ceil(size * np.dtype(dtype).itemsize / _WORD_BYTES)
+            num_values = math.prod(shape)
+            num_words = math.ceil(num_values * np.dtype(dtype).itemsize / _WORD_BYTES)
             # Copy this input's words, reinterpret them as its dtype, and cut off the padding.
-            raw = rows[:, start : start + words].clone(memory_format=torch.contiguous_format)
-            values = raw.view(getattr(torch, dtype))[:, :size]
+            raw = rows[:, start : start + num_words].clone(memory_format=torch.contiguous_format)
+            values = raw.view(getattr(torch, dtype))[:, :num_values]
             inputs[name] = values.reshape(len(rows), *shape).contiguous()
-            start += words
+            start += num_words
         is_tuple = list(inputs) == list(range(len(inputs)))  # The names are 0, 1, …
         return tuple(inputs.values()) if is_tuple else inputs
+
+
+def _padded_to_shape(array: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
+    """Pad integer sequences with zeros to the sample `shape`; return other arrays unchanged."""
+    # The dtype kinds "b", "u" and "i" are Booleans, unsigned integers and signed integers.
+    are_integer_sequences = array.ndim == 2 and len(shape) == 1 and array.dtype.kind in "bui"
+    if not are_integer_sequences:
+        return array
+    return _pad_rows(array, max(0, shape[0] - array.shape[1]))
+
+
+def _finite_rows(name: str | int, array: np.ndarray, dtype: str) -> np.ndarray:
+    """Convert an input to `dtype`, with one flat row per sample, and refuse non-finite values."""
+    with np.errstate(over="ignore"):  # An overflow gives infinity, which is refused below.
+        rows = np.ascontiguousarray(array, dtype).reshape(len(array), -1)
+    is_finite = np.isfinite(rows).all(1)
+    if not is_finite.all():
+        raise BadDataError(
+            f"input {name} has missing or infinite values, the first in sample "
+            f"{is_finite.argmin()}; replace them with finite numbers"
+        )
+    return rows
+
+
+def _as_words(rows: np.ndarray) -> np.ndarray:
+    """Reinterpret each row's bytes as int64 words, filling up the last word with zeros."""
+    row_bytes = rows.view(np.uint8)
+    missing_bytes = -row_bytes.shape[1] % _WORD_BYTES  # A row of 12 bytes needs −12 % 8 = 4 more.
+    return _pad_rows(row_bytes, missing_bytes).view(np.int64)
 
 
 class InputArrays:

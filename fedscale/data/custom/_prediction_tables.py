@@ -132,9 +132,8 @@ class TableReader:
         """Convert a table of prediction inputs to model inputs, ignoring unneeded columns."""
         if not len(table):
             raise BadDataError("the table has no rows; pass at least one row to predict on")
-        # "parts" names the columns from which training has read sentence pairs or conversations.
-        if parts := self.settings.get("parts"):
-            return _sentence_pairs(table, parts)
+        if conversation_columns := self.settings.get("parts"):
+            return _sentence_pairs(table, conversation_columns)
         if texts:  # The model is a language model.
             return self._texts(table)
         # "sample" names the column that has held a whole sample, such as an image, in each cell.
@@ -142,8 +141,10 @@ class TableReader:
             return _whole_samples(table, name)
 
         # `name_key` normalizes a name, so that "Blood Type" matches "blood_type".
-        given = {name_key(name) for name in table.column_names}
-        has_training_columns = any(name_key(encoder.name) in given for encoder in self.encoders)
+        given_keys = {name_key(name) for name in table.column_names}
+        has_training_columns = any(
+            name_key(encoder.name) in given_keys for encoder in self.encoders
+        )
         if has_training_columns:
             return self._encode_columns(table)
         return self._as_features(table)
@@ -185,12 +186,12 @@ class TableReader:
         separator = parsing.FileFormat.of(table).separator  # "" unless read from a text file
         if separator in ("", self.file_format.separator):
             return self.file_format.decimal
-        numeric = {  # Only the encoder of a categorical column has `categories`.
+        numeric_columns = {  # Only the encoder of a categorical column has `categories`.
             encoder.name: _column(table, encoder.name)
             for encoder in self.encoders
             if encoder.categories is None
         }
-        mark, _ = parsing.detect_decimal_mark(numeric, semicolons=separator == ";")
+        mark, _ = parsing.detect_decimal_mark(numeric_columns, semicolons=separator == ";")
         return mark
 
 
@@ -264,14 +265,14 @@ def _encode_numbers_or_dates(
     expects_dates = encoder.origin is not None  # Only the encoder of a date column has an origin.
     if pa.types.is_dictionary(column.type):  # Arrow's dictionary encoding is undone first.
         column = column.cast(column.type.value_type)
-    strings = (pa.string(), pa.large_string())
-    if column.type in strings:
+    string_types = (pa.string(), pa.large_string())
+    if column.type in string_types:
         text = parsing.to_strings(column)
         dates = parsing.parse_dates(text, encoder.date_format) if expects_dates else None
         column = parsing.parse_column(name, text, decimal_mark) if dates is None else dates
 
     # A column that still has strings could not be parsed. One with only nulls may have any type.
-    is_unparsed = column.type in strings or pa.types.is_nested(column.type)
+    is_unparsed = column.type in string_types or pa.types.is_nested(column.type)
     has_wrong_type = is_unparsed or pa.types.is_temporal(column.type) != expects_dates
     if has_wrong_type and len(column.drop_null()):
         first_values = [str(value)[:40] for value in column.drop_null()[:3].to_pylist()]

@@ -104,23 +104,23 @@ def compare_sites(
         yield from _compare_columns(samples, site_rows)
 
 
-def _rows_by_site(clients: np.ndarray, names: np.ndarray) -> dict[str, np.ndarray]:
+def _rows_by_site(clients: np.ndarray, client_names: np.ndarray) -> dict[str, np.ndarray]:
     """Return the sample indices of each client that is large enough to compare, by its name."""
     owned = np.flatnonzero(clients >= 0)  # The samples of a shared test set have no client.
     site_rows = {}
     for group in partitioning.group_rows(clients[owned]):  # one client's positions in `owned`
         rows = owned[group]
         if len(rows) >= _MIN_ROWS:
-            name = names[clients[rows[0]]]
+            name = client_names[clients[rows[0]]]
             site_rows[str(name)] = rows
     return site_rows
 
 
-def _different_codes(values: dict[str, frozenset[str]]) -> str:
+def _different_codes(codes_by_site: dict[str, frozenset[str]]) -> str:
     """Describe two sites whose sets of values look like two codings of the same thing, or ""."""
     # Map each distinct set of values to the first site that has it. The sites are visited in
     # reverse, so that an earlier site overwrites a later one.
-    first_site_with = {codes: site for site, codes in reversed(values.items())}
+    first_site_with = {codes: site for site, codes in reversed(codes_by_site.items())}
     value_sets = list(reversed(first_site_with))  # Reversing again restores the forward direction.
     # A site with only {0, 1} beside one with {0, 1, 2} merely lacks a value, so a proper subset of
     # another set does not count as a coding.
@@ -151,23 +151,25 @@ def _compare_columns(samples: Samples, site_rows: dict[str, np.ndarray]) -> Iter
     differences = []
     # Each column of the user's table is described by a dict with the fields of `ColumnEncoder`. A
     # numeric column has become one feature, and a categorical column one feature per category.
-    start = 0  # The index of the column's first feature
-    for column in samples.preprocessing.get("columns", ()):
-        categories = column["categories"]
+    first_feature = 0
+    for encoder_fields in samples.preprocessing.get("columns", ()):
+        categories = encoder_fields["categories"]
         if categories is None:
-            findings = _compare_numeric(column, start, samples, site_rows, site_features)
-            start += 1
+            findings = _compare_numeric(
+                encoder_fields, first_feature, samples, site_rows, site_features
+            )
+            first_feature += 1
         else:
-            findings = _compare_categorical(categories, start, site_features)
-            start += len(categories)
+            findings = _compare_categorical(categories, first_feature, site_features)
+            first_feature += len(categories)
 
         is_constant_per_site = all(len(found) == 1 for found in findings.distinct)
         differs_at_every_site = len(set(findings.distinct)) == len(site_rows)
         identifies_sites = is_constant_per_site and differs_at_every_site
         if findings.is_id or identifies_sites:
-            identifiers.append(column["name"])
+            identifiers.append(encoder_fields["name"])
         elif findings.difference:
-            differences.append(f"{column['name']} ({findings.difference})")
+            differences.append(f"{encoder_fields['name']} ({findings.difference})")
     if identifiers:
         yield (
             f"these columns identify rows or clients, but are used as features: "
@@ -179,37 +181,40 @@ def _compare_columns(samples: Samples, site_rows: dict[str, np.ndarray]) -> Iter
 
 
 def _compare_numeric(
-    column: dict[str, Any],
-    feature: int,
+    encoder_fields: dict[str, Any],
+    feature_index: int,
     samples: Samples,
     site_rows: dict[str, np.ndarray],
     site_features: dict[str, np.ndarray],
 ) -> _Findings:
-    """Compare the numeric column at the index `feature`, as a measurement or as a code."""
-    values = {site: features[:, feature] for site, features in site_features.items()}
+    """Compare the numeric column at `feature_index`, as a measurement or as a code."""
+    values_by_site = {site: features[:, feature_index] for site, features in site_features.items()}
     # A date column counts the days since its "origin". Consecutive days are not row numbers.
-    is_date = column["origin"] is not None
+    is_date = encoder_fields["origin"] is not None
     # This test reads all of a site's rows, because `site_features` may skip some.
     counts_rows = not is_date and all(
-        _are_row_numbers(samples.items[rows, feature]) for rows in site_rows.values()
+        _are_row_numbers(samples.items[rows, feature_index]) for rows in site_rows.values()
     )
-    distinct = [frozenset(numbers.tolist()) for numbers in values.values()]
+    distinct = [frozenset(numbers.tolist()) for numbers in values_by_site.values()]
     is_measurement = max(map(len, distinct)) > _MAX_CODES
     if is_measurement:
-        is_named_like_id = bool(_RECORD_NUMBER.fullmatch(column["name"]))
-        return _Findings(counts_rows or is_named_like_id, _different_units(values), distinct)
-    codes = {site: _integers(numbers) for site, numbers in values.items()}
+        is_named_like_id = bool(_RECORD_NUMBER.fullmatch(encoder_fields["name"]))
+        return _Findings(
+            counts_rows or is_named_like_id, _different_units(values_by_site), distinct
+        )
+    codes = {site: _integers(numbers) for site, numbers in values_by_site.items()}
     non_empty_codes = {site: found for site, found in codes.items() if found}
     return _Findings(counts_rows, _different_codes(non_empty_codes), distinct)
 
 
 def _compare_categorical(
-    categories: list[str], start: int, site_features: dict[str, np.ndarray]
+    categories: list[str], first_feature: int, site_features: dict[str, np.ndarray]
 ) -> _Findings:
-    """Compare the column whose one-hot features begin at the index `start`."""
+    """Compare the column whose one-hot features begin at the index `first_feature`."""
     present: dict[str, frozenset[str]] = {}
     for site, features in site_features.items():
-        occurs = features[:, start : start + len(categories)].any(0)  # one flag per category
+        one_hot = features[:, first_feature : first_feature + len(categories)]
+        occurs = one_hot.any(0)  # one flag per category
         present[site] = frozenset(np.compress(occurs, categories))
     distinct = list(present.values())
     return _Findings(is_id=False, difference=_different_codes(present), distinct=distinct)
@@ -231,9 +236,11 @@ def _are_row_numbers(values: np.ndarray) -> bool:
     return is_consecutive and len(distinct) >= max(_MIN_ROWS, 0.7 * len(values))
 
 
-def _different_units(columns: dict[str, np.ndarray]) -> str:
+def _different_units(values_by_site: dict[str, np.ndarray]) -> str:
     """Describe two sites whose values of a column are on different scales, or return ""."""
-    varying = {site: values for site, values in columns.items() if len(np.unique(values)) > 2}
+    varying = {
+        site: values for site, values in values_by_site.items() if len(np.unique(values)) > 2
+    }
     if len(varying) < 2:
         return ""
     pair = _sites_far_apart(varying) or _sites_with_unequal_spreads(varying)
@@ -244,19 +251,19 @@ def _different_units(columns: dict[str, np.ndarray]) -> str:
     )
 
 
-def _sites_far_apart(columns: dict[str, np.ndarray]) -> tuple[str, str] | None:
+def _sites_far_apart(values_by_site: dict[str, np.ndarray]) -> tuple[str, str] | None:
     """Return two sites whose ranges are separated by more than the narrower range, or None."""
-    low = min(columns, key=lambda site: columns[site].max())  # Its values end first.
-    high = max(columns, key=lambda site: columns[site].min())  # Its values begin last.
-    gap = columns[high].min() - columns[low].max()
-    narrower_range = min(np.ptp(columns[low]), np.ptp(columns[high]))
-    return None if gap <= narrower_range else (low, high)
+    lowest_site = min(values_by_site, key=lambda site: values_by_site[site].max())
+    highest_site = max(values_by_site, key=lambda site: values_by_site[site].min())
+    gap = values_by_site[highest_site].min() - values_by_site[lowest_site].max()
+    narrower_range = min(np.ptp(values_by_site[lowest_site]), np.ptp(values_by_site[highest_site]))
+    return None if gap <= narrower_range else (lowest_site, highest_site)
 
 
-def _sites_with_unequal_spreads(columns: dict[str, np.ndarray]) -> tuple[str, str] | None:
+def _sites_with_unequal_spreads(values_by_site: dict[str, np.ndarray]) -> tuple[str, str] | None:
     """Return two sites whose interquartile ranges differ by more than `_SCALE_RATIO`, or None."""
     spreads = {}
-    for site, values in columns.items():
+    for site, values in values_by_site.items():
         lower, upper = np.percentile(values, [25, 75])
         spreads[site] = upper - lower
     narrowest = min(spreads, key=spreads.__getitem__)

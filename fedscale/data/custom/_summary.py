@@ -85,8 +85,8 @@ def _test_clients_note(train: RawSplit, test: RawSplit | None, clients: np.ndarr
     if clients is None:
         return "the test set's client IDs are ignored, because the training set has none"
     test_clients = clients[len(train.labels) :]
-    unknown = test_clients < 0
-    if unknown.all() and len(unknown):
+    is_unknown = test_clients < 0
+    if is_unknown.all() and len(is_unknown):
         cause = (
             "some test samples have no client ID"
             if labels.count_missing(np.asarray(test.clients))
@@ -96,15 +96,15 @@ def _test_clients_note(train: RawSplit, test: RawSplit | None, clients: np.ndarr
             f"{cause}, so local scores do not use each client's own test samples, but the whole "
             "test set weighted by its labels; for own samples, set data.local_test=0.25"
         )
-    if not unknown.any():
+    if not is_unknown.any():
         return ""
     # Unknown IDs suggest a misspelling only if some clients have no test samples.
-    untested = np.setdiff1d(clients, test_clients)
-    if len(untested):
+    untested_clients = np.setdiff1d(clients, test_clients)
+    if len(untested_clients):
         return (
-            f"{unknown.sum():,} test samples have client IDs that the training set lacks, such as "
-            f"{test.clients[unknown.argmax()]}, and {len(untested):,} clients have no test "
-            "samples; check the spelling of the IDs"
+            f"{is_unknown.sum():,} test samples have client IDs that the training set lacks, such "
+            f"as {test.clients[is_unknown.argmax()]}, and {len(untested_clients):,} clients have "
+            "no test samples; check the spelling of the IDs"
         )
     return ""
 
@@ -127,7 +127,10 @@ def _client_names(train: RawSplit, clients: np.ndarray) -> np.ndarray:
 
 
 def _metadata(
-    splits: Sequence[RawSplit], samples: Samples, encoded: labels.EncodedLabels, testing: np.ndarray
+    splits: Sequence[RawSplit],
+    samples: Samples,
+    encoded_labels: labels.EncodedLabels,
+    testing: np.ndarray,
 ) -> DatasetMetadata:
     """Summarize a converted dataset: its classes, split sizes, sample shape and warnings.
 
@@ -135,13 +138,13 @@ def _metadata(
     """
     train = splits[0]
     items = samples.items
-    notes = _all_notes(splits, samples, encoded, testing)
+    notes = _all_notes(splits, samples, encoded_labels, testing)
     about = _describe_columns(train, samples)
-    in_scale = _is_in_scale(items, testing, is_regression=encoded.labels_are == "numbers")
+    in_scale = _is_in_scale(items, testing, is_regression=encoded_labels.labels_are == "numbers")
     preprocessing = {"sample": train.sample, **train.preprocessing, **samples.preprocessing}
     return DatasetMetadata(
         sha256="",
-        classes=encoded.names,
+        classes=encoded_labels.names,
         train=int((~testing).sum()),
         test=int(testing.sum()),
         clients=0,
@@ -151,7 +154,7 @@ def _metadata(
         about=about,
         black_white=samples.black_white,  # the original pixel range of images
         in_scale=in_scale,
-        labels_are=encoded.labels_are,
+        labels_are=encoded_labels.labels_are,
         # An `Info` is only printed, whereas other notes are also saved with a run's results.
         warnings=tuple(note for note in notes if not isinstance(note, Info)),
         preprocessing=json.dumps(preprocessing),
@@ -165,13 +168,16 @@ def _metadata(
 
 
 def _all_notes(
-    splits: Sequence[RawSplit], samples: Samples, encoded: labels.EncodedLabels, testing: np.ndarray
+    splits: Sequence[RawSplit],
+    samples: Samples,
+    encoded_labels: labels.EncodedLabels,
+    testing: np.ndarray,
 ) -> list[str]:
     """Check the converted data; return all notes about it, in order and without repeats."""
     train = splits[0]
-    label_values = encoded.numbers
-    if encoded.targets is not None and encoded.labels_are == "numbers":  # regression
-        label_values = encoded.targets
+    label_values = encoded_labels.numbers
+    if encoded_labels.targets is not None and encoded_labels.labels_are == "numbers":  # regression
+        label_values = encoded_labels.targets
 
     notes: list[str] = []
     if train.layout:
@@ -183,7 +189,7 @@ def _all_notes(
         notes += map(Info, samples.notes)
         notes += find_duplicates(samples.items, testing)
     else:
-        notes += [*samples.notes, *encoded.notes, labels.similar_clients(train.clients)]
+        notes += [*samples.notes, *encoded_labels.notes, labels.similar_clients(train.clients)]
         notes += find_problems(samples.items, label_values, testing, samples.names)
     return list(dict.fromkeys(filter(None, notes)))
 

@@ -56,23 +56,27 @@ def entry_path(sha: str, options: ReadOptions) -> Path:
 
     The entry's actual folder has a name of the same form, but ends in ".files" or ".natural".
     """
-    # `label` and `text` are the column names that the user has chosen, or "".
-    columns = f"{options.label}\n{options.text}" if options.text else options.label
-    columns_tag = hashing.hash_text(columns)[:8] if columns else ""
-    option_tags = ""
-    if options.amounts:  # Integer labels are regression targets.
-        option_tags += "amounts"
-    if options.masks:  # The labels are segmentation masks.
-        option_tags += "masks"
-    if any(options._encoding):  # The user has set `data.mask_classes` or `data.mask_ignore`.
-        option_tags += hashing.hash_text("\n".join(options._encoding))[:16]
-    if options.client:  # The user has named the column or folder level of the client IDs.
-        option_tags += f"client{hashing.hash_text(options.client)[:8]}"
-    if options.layout:  # The user has given the pattern of the folder's paths.
-        option_tags += f"layout{hashing.hash_text(options.layout)[:16]}"
+    column_names = f"{options.label}\n{options.text}" if options.text else options.label
+    columns_tag = hashing.hash_text(column_names)[:8] if column_names else ""
     image_size_tag = str(options.side or "")  # `side` is 0 if images keep their size.
-    tags = [CACHE_VERSION, sha[:32], columns_tag, image_size_tag, option_tags]
+    tags = [CACHE_VERSION, sha[:32], columns_tag, image_size_tag, _other_options_tag(options)]
     return root() / "-".join(filter(None, tags))
+
+
+def _other_options_tag(options: ReadOptions) -> str:
+    """Return the end of an entry's name, which covers the options for labels, clients and paths."""
+    tag = ""
+    if options.amounts:  # Integer labels are regression targets.
+        tag += "amounts"
+    if options.masks:  # The labels are segmentation masks.
+        tag += "masks"
+    if options.mask_classes or options.mask_ignore:
+        tag += hashing.hash_text("\n".join(options._encoding))[:16]
+    if options.client:
+        tag += f"client{hashing.hash_text(options.client)[:8]}"
+    if options.layout:
+        tag += f"layout{hashing.hash_text(options.layout)[:16]}"
+    return tag
 
 
 def ensure_cached(
@@ -102,7 +106,7 @@ def ensure_cached(
     usual_entry = Path(f"{entry_path(sha, options)}.files")
     natural_entry = Path(f"{entry_path(sha, options)}.natural")
     if existing := _existing_entry(usual_entry, natural_entry, natural):
-        return _link_by_hash(existing, options)
+        return _link_and_read_metadata(existing, options)
 
     train, test = read()
     folder = natural_entry if natural and train.two_readings else usual_entry
@@ -131,7 +135,7 @@ def ensure_cached(
             f"cannot write the cache of decoded datasets in {folder.parent} "
             f"({error.strerror or error}); set XDG_CACHE_HOME to a writable folder"
         ) from None
-    return _link_by_hash(folder, options)
+    return _link_and_read_metadata(folder, options)
 
 
 def _existing_entry(usual_entry: Path, natural_entry: Path, natural: bool) -> Path | None:
@@ -177,7 +181,7 @@ def _reject_unused_options(options: ReadOptions, train: RawSplit) -> None:
         )
 
 
-def _link_by_hash(folder: Path, options: ReadOptions) -> DatasetMetadata:
+def _link_and_read_metadata(folder: Path, options: ReadOptions) -> DatasetMetadata:
     """Return a cached dataset's metadata, and make `folder` findable by `data.sha256`.
 
     The symbolic link for that hash replaces any link to an older folder, whose warnings about
@@ -188,10 +192,9 @@ def _link_by_hash(folder: Path, options: ReadOptions) -> DatasetMetadata:
     for sha in metadata._hashes:
         link = entry_path(sha, options)
         if not link.is_symlink() or link.readlink().name != folder.name:
-            # The link is created under a temporary name and renamed, which is atomic.
-            new = link.with_name(f".{link.name}.{uuid.uuid4().hex}")
-            new.symlink_to(folder.name)
-            new.replace(link)
+            temporary_link = link.with_name(f".{link.name}.{uuid.uuid4().hex}")
+            temporary_link.symlink_to(folder.name)
+            temporary_link.replace(link)  # Renaming is atomic.
     return metadata
 
 
@@ -206,7 +209,7 @@ def _write(
     sha_of_all_files: str,
 ) -> None:
     """Convert the parsed splits, and write the three files of a cache entry into `folder`."""
-    rows: dict[str, Any] = {}  # the arrays of rows.npz
+    sample_arrays: dict[str, Any] = {}  # the contents of rows.npz
 
     def store(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
         """Write the samples to items.npy. `convert_splits` calls this and keeps the result."""
@@ -216,7 +219,7 @@ def _write(
             if options.side:
                 raise BadDataError(TEXT_NOT_IMAGES.format(options.side))
             np.save(folder / "items.npy", items.content)
-            rows["ends"] = items.ends  # where each text ends in the concatenated bytes
+            sample_arrays["ends"] = items.ends  # where each text ends in the concatenated bytes
             return items
         np.save(
             folder / "items.npy", resize_to_square(items, options.side) if options.side else items
@@ -236,16 +239,18 @@ def _write(
     # New runs store `sha` as their `data.sha256`. Runs of earlier releases stored a hash that also
     # covered the skipped files, so the metadata keeps that one too if it differs.
     sha = _corrected_hash(sha_of_read_files, corrected, data.revision)
-    earlier = _corrected_hash(sha_of_all_files, corrected, data.revision)
+    earlier_sha = _corrected_hash(sha_of_all_files, corrected, data.revision)
 
     # `testing` is a Boolean mask that marks the test samples.
-    rows |= {"labels": data.labels, "testing": data.testing}
+    sample_arrays |= {"labels": data.labels, "testing": data.testing}
     if data.clients is not None:
-        rows |= {"clients": data.clients, "client_names": data.client_names}
+        sample_arrays |= {"clients": data.clients, "client_names": data.client_names}
     if data.targets is not None:  # regression targets, multi-label indicators or masks
-        rows["targets"] = data.targets
-    np.savez(folder / "rows.npz", **rows)
-    metadata = replace(data.metadata, sha256=sha, earlier_sha256="" if earlier == sha else earlier)
+        sample_arrays["targets"] = data.targets
+    np.savez(folder / "rows.npz", **sample_arrays)
+    metadata = replace(
+        data.metadata, sha256=sha, earlier_sha256="" if earlier_sha == sha else earlier_sha
+    )
     (folder / "facts.json").write_text(json.dumps(asdict(metadata)), "utf-8")
 
 
@@ -264,26 +269,27 @@ def _corrected_hash(sha: str, corrected: bool, revision: int) -> str:
 
 def _decode_to_file(file: Path, name: str, decoder: Decoder) -> np.ndarray:
     """Decode images into a .npy file in batches, and return the memory-mapped array."""
-    count = len(decoder.encoded)
+    num_images = len(decoder.encoded)
     width, height = decoder.size
-    channels = 1 if decoder.grey and count > MANY_IMAGES else 3
-    shape = (count, height, width, channels)
-    size = int(np.prod(shape))
-    free = shutil.disk_usage(file.parent).free
-    if size > free:
+    channels = 1 if decoder.grey and num_images > MANY_IMAGES else 3
+    shape = (num_images, height, width, channels)
+    needed_bytes = int(np.prod(shape))
+    free_bytes = shutil.disk_usage(file.parent).free
+    if needed_bytes > free_bytes:
         raise BadDataError(
-            f"the decoded images need {size / 1e9:.1f} GB but {root()} has {free / 1e9:.1f} GB "
-            "free; shrink them with data.image_size=64, or set XDG_CACHE_HOME to another disk"
+            f"the decoded images need {needed_bytes / 1e9:.1f} GB but {root()} has "
+            f"{free_bytes / 1e9:.1f} GB free; shrink them with data.image_size=64, or set "
+            "XDG_CACHE_HOME to another disk"
         )
-    if size > address_space():
+    if needed_bytes > address_space():
         raise BadDataError(
-            f"the decoded images need {size / 1e9:.1f} GB, more than the limit on address space "
-            "(ulimit -v) allows; shrink them with data.image_size=64"
+            f"the decoded images need {needed_bytes / 1e9:.1f} GB, more than the limit on address "
+            "space (ulimit -v) allows; shrink them with data.image_size=64"
         )
-    if count > MANY_IMAGES:
+    if num_images > MANY_IMAGES:
         log.warning(
             "data.name=%s: decoding %s images once into the cache (%.1f GB in %s)",
-            name, f"{count:,}", size / 1e9, root(),
+            name, f"{num_images:,}", needed_bytes / 1e9, root(),
         )  # fmt: skip
     if width * height > LARGE_IMAGE_PIXELS and not decoder.side:
         advice = (
@@ -312,14 +318,14 @@ def _read_client_names(folder: Path) -> list[str]:
 def read(folder: Path) -> UserData:
     """Load a decoded dataset from its cache folder, memory-mapping the samples."""
     with np.load(folder / "rows.npz", allow_pickle=False) as file:
-        rows = dict(file)
+        sample_arrays = dict(file)
     items = map_array(folder / "items.npy")
     return UserData(
         metadata=read_metadata(folder),
-        items=Texts(items, rows["ends"]) if "ends" in rows else items,
-        labels=rows["labels"],
-        clients=rows.get("clients"),
-        testing=rows["testing"],
-        targets=rows.get("targets"),
-        client_names=rows.get("client_names", ()),
+        items=Texts(items, sample_arrays["ends"]) if "ends" in sample_arrays else items,
+        labels=sample_arrays["labels"],
+        clients=sample_arrays.get("clients"),
+        testing=sample_arrays["testing"],
+        targets=sample_arrays.get("targets"),
+        client_names=sample_arrays.get("client_names", ()),
     )

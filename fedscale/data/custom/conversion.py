@@ -4,7 +4,12 @@ A reader returns each split as a `RawSplit`. The entry point, `convert_splits`, 
 chooses the test set, converts the inputs and summarizes the result. All the arrays that it builds
 cover both splits, with the training split first.
 
-Along the way, it collects notes, which are messages for the user. An empty note is ignored.
+A split's samples, its `items`, are an array or one of four containers: undecoded image files
+(`EncodedImages`), a table's input columns (`Frame`), one array per model input (`InputArrays`), or
+`Texts`. `convert_samples` has a case for each.
+
+Along the way, the conversion collects notes, which are messages for the user. An empty note is
+ignored.
 """
 
 from __future__ import annotations
@@ -66,37 +71,40 @@ def convert_splits(
         side: side length to which image files are resized; 0 keeps their size.
         encoding: the stated meaning of the values in segmentation masks.
     """
-    # The reader has stored each split's samples in `items`. A `Frame` holds a table's columns.
     for split in _existing_splits(train, test):
         if isinstance(split.items, Frame):
             _check_text_sizes(split.items.columns, text)  # It rejects texts that are too long.
 
-    # Encode the labels. `encoded.numbers` has a class index per sample. `encoded.targets` has the
-    # regression targets, multi-label indicators or masks, and is None for classification.
+    # Encode the labels. Each sample gets a class index. Regression targets, multi-label indicators
+    # and masks are also kept, as `targets`.
     has_masks = are_masks(train.labels)
     if has_masks:
-        encoded = encode_masks(_existing_splits(train, test), side, encoding)
+        encoded_labels = encode_masks(_existing_splits(train, test), side, encoding)
     else:
-        encoded = _encode_labels(train, test, regression=amounts)
+        encoded_labels = _encode_labels(train, test, regression=amounts)
 
-    # Choose the test set. `owners` has the index of each sample's client, or is None without client
-    # IDs. A client may end up without training samples, so `clients` renumbers those that train.
-    owners = labels.encode_clients(train.clients, None if test is None else test.clients)
-    testing = choose_test_set(train, test, encoded.numbers, owners)
-    clients = None if owners is None else training_clients(owners, testing)
+    # Choose the test set. It may take all samples of a client, so the clients that train are
+    # renumbered. Both arrays have each sample's client index, or are None without client IDs.
+    original_clients = labels.encode_clients(train.clients, None if test is None else test.clients)
+    is_test = choose_test_set(train, test, encoded_labels.numbers, original_clients)
+    clients = None if original_clients is None else training_clients(original_clients, is_test)
 
-    # Convert the inputs. A table's encoders are fitted only to the training rows, `~testing`.
-    samples = convert_samples(train, test, ~testing, text)
+    # Convert the inputs. A table's encoders are fitted only to the training rows.
+    samples = convert_samples(train, test, ~is_test, text)
     if not isinstance(samples.items, Texts):  # Only texts can be trained on without labels.
         _require_labels(train, test)
-    if encoded.targets is not None and has_masks and isinstance(samples.items, np.ndarray):
+    if encoded_labels.targets is not None and has_masks and isinstance(samples.items, np.ndarray):
         # `match_images` checks that the masks have the images' size, and resizes them to `side`.
-        encoded = replace(encoded, targets=match_images(encoded.targets, samples.items, side))
-    samples = _store(samples, store=keep, side=side)
+        encoded_labels = replace(
+            encoded_labels, targets=match_images(encoded_labels.targets, samples.items, side)
+        )
+    samples = _decode_and_store(samples, store=keep, side=side)
 
-    data = build_dataset(train, test, samples, encoded, testing, owners=owners, clients=clients)
+    data = build_dataset(
+        train, test, samples, encoded_labels, is_test, owners=original_clients, clients=clients
+    )
     # A conversion step sets `corrected` if the earliest releases read its data differently.
-    was_misread = samples.corrected or encoded.corrected or train.corrected
+    was_misread = samples.corrected or encoded_labels.corrected or train.corrected
     return data, was_misread
 
 
@@ -147,11 +155,8 @@ def convert_samples(
     Raises:
         BadDataError: the splits differ in sample type or shape, or a value is missing.
     """
-    # A split's `items` are an array or one of four containers: undecoded image files
-    # (`EncodedImages`), a table's input columns (`Frame`), one array per model input
-    # (`InputArrays`), or `Texts`.
-    kinds = {type(split.items) for split in (train, test) if split is not None}
-    if len(kinds) > 1 and kinds & {EncodedImages, Frame, InputArrays, Texts}:
+    container_types = {type(split.items) for split in (train, test) if split is not None}
+    if len(container_types) > 1 and container_types & {EncodedImages, Frame, InputArrays, Texts}:
         raise BadDataError(
             "the training and test samples have different types, such as images and table rows; "
             "store both sets in the same format"
@@ -162,13 +167,15 @@ def convert_samples(
         test_items: Any = test.items if test else ()
         return _texts([*train.items, *test_items])
     if isinstance(train.items, InputArrays):
-        splits = [split.items for split in (train, test) if split is not None]
+        inputs_by_split = [split.items for split in (train, test) if split is not None]
         # The layout packs all inputs of a sample into one row.
-        layout = common_layout(splits)
-        rows = np.concatenate([layout.pack(split.arrays) for split in splits])
+        layout = common_layout(inputs_by_split)
+        packed_rows = np.concatenate([layout.pack(split.arrays) for split in inputs_by_split])
         # `about` has lines for the dataset's summary, and `preprocessing` has the settings that are
         # needed to convert new inputs in the same way.
-        return Samples(rows, about=(f"inputs {layout}",), preprocessing={"layout": layout.entries})
+        return Samples(
+            packed_rows, about=(f"inputs {layout}",), preprocessing={"layout": layout.entries}
+        )
     if isinstance(train.items, EncodedImages):
         return Samples(_join_images(train.items, test.items) if test else train.items)
     if isinstance(train.items, Frame):
@@ -189,20 +196,23 @@ def _convert_table(
         "file": vars(FileFormat.of(frame.columns)),
     }
     has_labels = _have_labels(train)
-    # `parts` names the columns of conversations, prompts and responses, or sentence pairs.
-    if parts := conversations.choose_columns(frame, text, labelled=has_labels):
-        return _conversations(frame, parts, table_settings)
-    if name := frame.text(text):  # the single text column, or "" for tabular data
-        texts = _texts(frame.columns[name].to_pylist(), name, frame.columns.column_names)
+    # Prompts with responses and sentence pairs also count as conversations.
+    if conversation_columns := conversations.choose_columns(frame, text, labelled=has_labels):
+        return _conversations(frame, conversation_columns, table_settings)
+    if text_column := frame.text(text):  # It is "" for tabular data.
+        strings = frame.columns[text_column].to_pylist()
+        texts = _texts(strings, text_column, frame.columns.column_names)
         # This adds a warning if the rows are overlapping windows for next-character prediction.
         notes = texts.notes + _next_character.overlap_warning(texts.items, train.labels)
-        return replace(texts, notes=notes, preprocessing={**table_settings, "text": name})
+        return replace(texts, notes=notes, preprocessing={**table_settings, "text": text_column})
 
-    prose = [name for name in frame.columns.column_names if is_prose(name, frame.columns[name])]
-    if prose and not has_labels:
+    prose_columns = [
+        name for name in frame.columns.column_names if is_prose(name, frame.columns[name])
+    ]
+    if prose_columns and not has_labels:
         raise BadDataError(
             f"the table has no label column, and it is unclear how to use its texts "
-            f"({join_first(prose)}); set data.text=NAME for plain text, "
+            f"({join_first(prose_columns)}); set data.text=NAME for plain text, "
             "data.text=PROMPT+RESPONSE for instruction data, or data.label=NAME for labels"
         )
     return _table_features(frame, training, table_settings)
@@ -228,36 +238,44 @@ def _table_features(frame: Frame, training: np.ndarray, table_settings: dict[str
     )
 
 
-def _conversations(frame: Frame, parts: list[str], table_settings: dict[str, Any]) -> Samples:
-    """Convert each table row to one JSON conversation, using the columns named in `parts`.
+def _conversations(
+    frame: Frame, conversation_columns: list[str], table_settings: dict[str, Any]
+) -> Samples:
+    """Convert each table row to one JSON conversation, using only `conversation_columns`.
 
     The result includes warnings about ignored columns and missing responses.
     """
-    texts = conversations.encode_examples(frame.columns.select(parts))
-    notes = conversations.describe_columns(frame.columns, parts)
-    about = (f"texts: {' + '.join(parts)}",)
-    settings = {**table_settings, "parts": parts}
+    texts = conversations.encode_examples(frame.columns.select(conversation_columns))
+    notes = conversations.describe_columns(frame.columns, conversation_columns)
+    about = (f"texts: {' + '.join(conversation_columns)}",)
+    settings = {**table_settings, "parts": conversation_columns}
     # Bug fix number 2 changed how conversations are read. Recording it as the `revision` changes
     # the dataset's hash, so that results from before that fix are not reused.
     return Samples(Texts.of(texts), tuple(notes), about, preprocessing=settings, revision=2)
 
 
-def _texts(texts: list[str | None], column: str = "", columns: Sequence[str] = ()) -> Samples:
+def _texts(
+    texts: list[str | None], text_column: str = "", input_columns: Sequence[str] = ()
+) -> Samples:
     """Store the strings of a text dataset, with warnings about empty texts and unused columns.
 
-    For a table, `column` is the name of the text column and `columns` lists all input columns.
+    The two arguments with column names are given only if the texts come from a table.
     """
     notes = []
-    if unused := [name for name in columns if name != column]:
-        notes.append(f"only column {column} is used as input; ignored: {join_first(unused, 8)}")
-    if name_key(column) in ("instruction", "prompt"):
+    if unused := [name for name in input_columns if name != text_column]:
         notes.append(
-            f"column {column} is read as plain text, without responses; for instruction tuning, "
-            f"set data.text={column}+RESPONSE_COLUMN"
+            f"only column {text_column} is used as input; ignored: {join_first(unused, 8)}"
         )
-    if empty := [row + 1 for row, text in enumerate(texts) if not (text or "").strip()]:
-        notes.append(f"{len(empty):,} of {len(texts):,} texts are empty (first: row {empty[0]:,})")
-    about = (f"texts: {column}",) if column else ()
+    if name_key(text_column) in ("instruction", "prompt"):
+        notes.append(
+            f"column {text_column} is read as plain text, without responses; for instruction "
+            f"tuning, set data.text={text_column}+RESPONSE_COLUMN"
+        )
+    if empty_rows := [row + 1 for row, text in enumerate(texts) if not (text or "").strip()]:
+        notes.append(
+            f"{len(empty_rows):,} of {len(texts):,} texts are empty (first: row {empty_rows[0]:,})"
+        )
+    about = (f"texts: {text_column}",) if text_column else ()
     return Samples(Texts.of(texts), tuple(notes), about)
 
 
@@ -280,37 +298,43 @@ def _join_arrays(train: RawSplit, test: RawSplit) -> Samples:
     If both have the same dtype and a similar value range, they are converted together, so that
     their pixels are rescaled identically.
     """
-    splits = [np.asarray(train.items), np.asarray(test.items)]
-    if train.tokens and all(split.ndim == 2 for split in splits):
-        longest = max(split.shape[1] for split in splits)
-        splits = [
-            np.pad(split, ((0, 0), (0, longest - split.shape[1])), constant_values=PAD)
-            for split in splits
-        ]
-    train_items, test_items = splits
+    arrays = [np.asarray(train.items), np.asarray(test.items)]
+    are_token_sequences = train.tokens and all(array.ndim == 2 for array in arrays)
+    train_items, test_items = _pad_to_longest(arrays) if are_token_sequences else arrays
     same_format = _have_same_format(train_items, test_items)
 
     # Large feature matrices are not copied, because a `Concatenation` only refers to both.
     are_features = same_format and train_items.dtype == np.float32 and train_items.ndim == 2
     if are_features and train_items.nbytes > MAX_COPIED_BYTES:
-        first = read_array(train_items)
-        second = read_array(test_items)
-        return replace(first, items=Concatenation(first.items, second.items))
+        train_samples = read_array(train_items)
+        test_samples = read_array(test_items)
+        return replace(train_samples, items=Concatenation(train_samples.items, test_samples.items))
 
-    if same_format and _have_similar_range(splits):
-        return read_array(np.concatenate(splits), train.tokens)
+    if same_format and _have_similar_range([train_items, test_items]):
+        return read_array(np.concatenate([train_items, test_items]), train.tokens)
 
     # Otherwise, each split is converted alone, and the results must have the same format.
-    first = read_array(train_items, train.tokens)
-    second = read_array(test_items, train.tokens)
-    if not _have_same_format(first.items, second.items):
+    train_samples = read_array(train_items, train.tokens)
+    test_samples = read_array(test_items, train.tokens)
+    if not _have_same_format(train_samples.items, test_samples.items):
         raise BadDataError(
-            f"training samples are {first.items.dtype} {first.items.shape[1:]} but test samples "
-            f"are {second.items.dtype} {second.items.shape[1:]}; give both sets the same dtype and "
-            "sample shape"
+            f"training samples are {train_samples.items.dtype} {train_samples.items.shape[1:]} but "
+            f"test samples are {test_samples.items.dtype} {test_samples.items.shape[1:]}; give "
+            "both sets the same dtype and sample shape"
         )
-    joined = np.concatenate([first.items, second.items])
-    return replace(first, items=joined, corrected=first.corrected or second.corrected)
+    joined = np.concatenate([train_samples.items, test_samples.items])
+    return replace(
+        train_samples, items=joined, corrected=train_samples.corrected or test_samples.corrected
+    )
+
+
+def _pad_to_longest(token_arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
+    """Pad arrays of token IDs (N, length) on the right to a common length."""
+    longest = max(array.shape[1] for array in token_arrays)
+    return [
+        np.pad(array, ((0, 0), (0, longest - array.shape[1])), constant_values=PAD)
+        for array in token_arrays
+    ]
 
 
 def _have_same_format(first: np.ndarray, second: np.ndarray) -> bool:
@@ -328,7 +352,7 @@ def _have_similar_range(splits: Sequence[np.ndarray]) -> bool:
     return larger <= 4 * smaller
 
 
-def _store(samples: Samples, store: StoreSamples, side: int) -> Samples:
+def _decode_and_store(samples: Samples, store: StoreSamples, side: int) -> Samples:
     """Save samples in memory or in the disk cache by calling `store`; return the saved samples.
 
     Image files are decoded first, and resized to `side` pixels unless that is 0.

@@ -32,6 +32,17 @@ _COLOUR16 = re.compile(r"(RGB[AX]?|LA);16([BLN])")
 """Pillow's raw modes for 16-bit multi-channel pixels: the channels, then the byte order."""
 
 
+class _ImageProperties(NamedTuple):
+    """What `_inspect` finds in one image file."""
+
+    size: tuple[int, int]
+    """(width, height) after EXIF rotation."""
+    brightest: int
+    """The largest value of a 16-bit image, and 0 for an 8-bit image."""
+    is_colour16: bool
+    has_frames: bool
+
+
 class _Scan(NamedTuple):
     """What a pass over all files has found.
 
@@ -68,11 +79,11 @@ class Decoder:
         """
         self.encoded = encoded
         self.threads = cpu_count()
-        # `_plain` is the header that all files share if the fast PNG decoder applies, or else None.
-        self._plain = _plain_png.common_header(map(encoded.get, range(len(encoded))))
-        if self._plain and side and self._plain.size != (side, side):
-            self._plain = None  # The fast decoder cannot resize.
-        self.grey = self._plain is not None and self._plain.mode == "L"
+        # This is the header that all files share if the fast PNG decoder applies, or else None.
+        self._png_header = _plain_png.common_header(map(encoded.get, range(len(encoded))))
+        if self._png_header and side and self._png_header.size != (side, side):
+            self._png_header = None  # The fast decoder cannot resize.
+        self.grey = self._png_header is not None and self._png_header.mode == "L"
         scan = self._scan()
 
         # 16-bit grey and colour images each need some shift to fit into 8 bits, and all images use
@@ -105,12 +116,11 @@ class Decoder:
 
     def _scan(self) -> _Scan:
         """Count the images of each size, and find the brightest 16-bit values."""
-        if self._plain:  # The common header already describes all files.
-            return _Scan(Counter({self._plain.size: len(self.encoded)}))
+        if self._png_header:  # The common header already describes all files.
+            return _Scan(Counter({self._png_header.size: len(self.encoded)}))
         sizes: Counter[tuple[int, int]] = Counter()
         brightest_grey = brightest_colour = multi_frame_count = 0
-        # `_blocks` applies `_inspect` to every file, and yields the results in lists.
-        for block in self._blocks(_inspect, "Checking images"):
+        for block in self._map_in_blocks(_inspect, "Checking images"):
             for size, brightest, is_colour16, has_frames in block:
                 multi_frame_count += has_frames
                 sizes[size] += 1
@@ -130,19 +140,19 @@ class Decoder:
         Raises:
             BadDataError: some files are truncated.
         """
-        if self._plain is None:
+        if self._png_header is None:
             decode = partial(decode_image, size=self.size, shift=self.shift, shrink=bool(self.side))
-            yield from map(np.stack, self._blocks(decode, "Decoding images"))
+            yield from map(np.stack, self._map_in_blocks(decode, "Decoding images"))
             return
         # The fast PNG decoder returns the bytes of each image's grey or RGB pixels.
         width, height = self.size
         threaded = width * height >= _MIN_THREADED_PIXELS
-        for block in self._blocks(self._plain.decode, "Decoding images", threaded):
+        for block in self._map_in_blocks(self._png_header.decode, "Decoding images", threaded):
             images = np.frombuffer(b"".join(block), np.uint8).reshape(len(block), height, width, -1)
             repeats = channels // images.shape[3]  # 3 if grey images are requested as RGB, else 1
             yield np.concatenate([images] * repeats, axis=3)
 
-    def _starts(self, title: str) -> Iterable[int]:
+    def _block_starts(self, title: str) -> Iterable[int]:
         """Return the first index of each block, with a progress bar in a terminal."""
         from rich.console import Console
         from rich.progress import track
@@ -153,34 +163,34 @@ class Decoder:
             return starts
         return track(starts, title, console=console, transient=True)
 
-    def _blocks(self, work: Any, title: str, threaded: bool = True) -> Iterator[list[Any]]:
+    def _map_in_blocks(self, work: Any, title: str, threaded: bool = True) -> Iterator[list[Any]]:
         """Apply `work` to each file's path or bytes, and yield the results in lists of `BLOCK`.
 
         Raises:
             BadDataError: `work` has failed on some files. All files are tried before this is
                 raised, so that the message can count them.
         """
-        broken: list[str] = []
+        broken_names: list[str] = []
 
-        def process(number: int) -> Any:
+        def process(index: int) -> Any:
             try:
-                return work(self.encoded.get(number))
+                return work(self.encoded.get(index))
             except MemoryError:
                 raise
             except Exception:  # decoders raise OSError, SyntaxError, struct.error, ...
-                broken.append(self.encoded.name(number))
+                broken_names.append(self.encoded.name(index))
                 return None
 
         with ThreadPoolExecutor(self.threads) as pool:
-            for start in self._starts(title):
-                numbers = range(start, min(start + BLOCK, len(self.encoded)))
-                results = list(pool.map(process, numbers) if threaded else map(process, numbers))
-                if not broken:  # After a failure, the loop only collects the other broken files.
+            for start in self._block_starts(title):
+                indices = range(start, min(start + BLOCK, len(self.encoded)))
+                results = list(pool.map(process, indices) if threaded else map(process, indices))
+                if not broken_names:  # After a failure, the loop only finds other broken files.
                     yield results
-        if broken:
+        if broken_names:
             raise BadDataError(
-                f"{len(broken):,} of {len(self.encoded):,} files are not readable 8-bit or 16-bit "
-                f"images: {join_first(sorted(broken))}; replace or remove them"
+                f"{len(broken_names):,} of {len(self.encoded):,} files are not readable 8-bit or "
+                f"16-bit images: {join_first(sorted(broken_names))}; replace or remove them"
             )
 
 
@@ -210,17 +220,11 @@ def decode_image(
         if shrink and size:  # `draft` lets the JPEG decoder scale down to at least this size.
             image.draft(None, (2 * max(size), 2 * max(size)))
 
-        # Rotate the image upright and reduce it to 8 bits. `_values16` returns the rotated pixels
-        # of a 16-bit image, as (H, W) for grey or (H, W, channels), and None for an 8-bit image.
-        values = _values16(image)
-        if values is None:
+        pixels16 = _upright_16_bit_pixels(image)  # It is None for an 8-bit image.
+        if pixels16 is None:
             image = ImageOps.exif_transpose(image)
         else:
-            reduced = np.minimum(values >> shift, 255).astype(np.uint8)
-            has_alpha = values.shape[2:] == (4,)
-            if has_alpha:  # Alpha always spans the full 16 bits, even if the colours do not.
-                reduced[..., 3] = values[..., 3] >> 8
-            image = Image.fromarray(reduced)
+            image = Image.fromarray(_to_8_bits(pixels16, shift))
 
         if image.has_transparency_data:
             image = image.convert("RGBA")
@@ -229,6 +233,15 @@ def decode_image(
     if size and colour.size != size:
         colour = ImageOps.fit(colour, size, Image.Resampling.BICUBIC)
     return np.asarray(colour)
+
+
+def _to_8_bits(pixels: np.ndarray, shift: int) -> np.ndarray:
+    """Reduce 16-bit pixels, (H, W) or (H, W, channels), to uint8 by dropping `shift` low bits."""
+    reduced: np.ndarray = np.minimum(pixels >> shift, 255).astype(np.uint8)
+    has_alpha = pixels.shape[2:] == (4,)
+    if has_alpha:  # Alpha always spans the full 16 bits, even if the colours do not.
+        reduced[..., 3] = pixels[..., 3] >> 8
+    return reduced
 
 
 def _file(source: str | bytes) -> Any:
@@ -240,33 +253,29 @@ def inspect_image(source: str | bytes) -> tuple[tuple[int, int], int]:
 
     The pixel value is measured only for 16-bit images; it is 0 for 8-bit images.
     """
-    size, brightest, _, _ = _inspect(source)
-    return size, brightest
+    properties = _inspect(source)
+    return properties.size, properties.brightest
 
 
-def _inspect(source: str | bytes) -> tuple[tuple[int, int], int, bool, bool]:
-    """Return an image file's (size, brightest value, is 16-bit colour, has several frames).
-
-    The size is (width, height) after EXIF rotation, and the brightest value is 0 for 8-bit files.
-    """
+def _inspect(source: str | bytes) -> _ImageProperties:
     from PIL import ExifTags, Image
 
     with Image.open(_file(source)) as image:
         width, height = image.size
         # These two calls need an undecoded image, so they precede `getexif`, which may decode it.
-        is_colour16 = bool(_colour16(image))
+        is_colour16 = bool(_match_colour16_mode(image))
         brightest = brightest_value(image)
         # These EXIF orientations turn the image by 90 degrees.
         is_rotated = image.getexif().get(ExifTags.Base.Orientation, 1) in (5, 6, 7, 8)
         size = (height, width) if is_rotated else (width, height)
         # The further frames of a camera's JPEG file (MPO) are only previews.
         has_frames = image.format != "MPO" and getattr(image, "is_animated", False)
-        return size, brightest, is_colour16, has_frames
+        return _ImageProperties(size, brightest, is_colour16, has_frames)
 
 
 def brightest_value(image: Any) -> int:
     """Return the brightest value of a 16-bit PIL image, or 0 for any other image."""
-    values = _values16(image)
+    values = _upright_16_bit_pixels(image)
     if values is None:
         return 0
     return int(np.atleast_3d(values)[..., :3].max())  # The slice leaves out an alpha channel.
@@ -283,13 +292,13 @@ def bits_to_drop(most: int) -> int:
 # Pillow reduces 16-bit colour images to 8 bits. The functions below read their full depth.
 
 
-def _values16(image: Any) -> np.ndarray | None:
+def _upright_16_bit_pixels(image: Any) -> np.ndarray | None:
     """Return a 16-bit image's full-depth pixels after EXIF rotation; None for other images."""
     from PIL import ImageOps
 
     if _is_grey16(image):
         return np.asarray(ImageOps.exif_transpose(image))
-    match = _colour16(image)
+    match = _match_colour16_mode(image)
     if not match:
         return None
 
@@ -315,7 +324,7 @@ def _is_grey16(image: Any) -> bool:
     return bool(image.mode.startswith("I;16") or (image.mode == "I" and image.format == "PNG"))
 
 
-def _colour16(image: Any) -> re.Match[str] | None:
+def _match_colour16_mode(image: Any) -> re.Match[str] | None:
     """Detect a 16-bit colour PNG or TIFF image that Pillow has opened but not yet decoded.
 
     Return a regex match of its raw pixel format, such as "RGB;16B", or None for other images.
@@ -336,7 +345,7 @@ def lossless_source(image: Any) -> Any:
     Pillow would reduce such an image to 8 bits, whereas the bytes can be decoded at full depth.
     """
     # The method `getbands` identifies a PIL image.
-    if not hasattr(image, "getbands") or not _colour16(image):
+    if not hasattr(image, "getbands") or not _match_colour16_mode(image):
         return image
     image.fp.seek(0)
     return image.fp.read()

@@ -11,6 +11,7 @@ import hashlib
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -38,22 +39,24 @@ def hash_files(
     The hash is cached under `root` and recomputed only if a name, size or change time differs.
     `known` collects the hash of each file by path, so that a second call need not read it again.
     """
-    # The stamp covers only the dataset's location (`place`) and the files' metadata. It names the
-    # file that caches the content hash.
-    stamp = hashlib.sha256(place.encode())
+    # The hash of the dataset's location (`place`) and its files' metadata names the file that
+    # caches the content hash.
+    metadata_hash = hashlib.sha256(place.encode())
     for file in files:
-        stamp.update(
+        metadata_hash.update(
             f"\0{file.name}\0{file.size}\0{file.changed}".encode("utf-8", "surrogateescape")
         )
-    cache_file = root / "seen" / stamp.hexdigest()
+    cache_file = root / "seen" / metadata_hash.hexdigest()
     try:
         return cache_file.read_text("ascii")
     except OSError:
         pass
     file_hashes = {} if known is None else known
-    missing = [file.path for file in files if file.path not in file_hashes]
+    unhashed_paths = [file.path for file in files if file.path not in file_hashes]
     with ThreadPoolExecutor(min(8, 2 * cpu_count())) as pool:
-        file_hashes.update(zip(missing, pool.map(hash_file, missing, chunksize=64), strict=True))
+        file_hashes.update(
+            zip(unhashed_paths, pool.map(hash_file, unhashed_paths, chunksize=64), strict=True)
+        )
     combined = hashlib.sha256()
     for file in files:
         combined.update(_encode_name(file.name) + file_hashes[file.path])
@@ -111,26 +114,30 @@ def content_arrays(items: np.ndarray | Frame | Texts) -> Iterator[np.ndarray]:
 def hash_splits(tables: tuple[RawSplit, RawSplit | None]) -> str:
     """Return the content hash of a dataset's training and test data, without decoding images."""
     content = hashlib.sha256()
-    for table in tables:
-        if table is None:
+    for split in tables:
+        if split is None:
             content.update(b"none")
             continue
-        # Segmentation masks are hashed like samples, and other labels as strings, like client IDs.
-        has_masks = isinstance(table.labels, EncodedImages) or table.labels.ndim > 2
-        like_samples = (table.items, table.labels) if has_masks else (table.items,)
-        like_strings = (table.clients,) if has_masks else (table.labels, table.clients)
-        for part in like_samples:
-            if isinstance(part, EncodedImages):
-                for source in map(part.get, range(len(part))):  # an image's path, or its bytes
-                    if isinstance(source, str):
-                        content.update(hash_file(source))
-                    else:
-                        content.update(source or b"none")
-            else:
-                for array in content_arrays(part):
-                    content.update(hash_arrays(array).encode())
-        for column in like_strings:
-            content.update(
-                b"none" if column is None else "\0".join(map(str, column.tolist())).encode()
-            )
+        has_masks = isinstance(split.labels, EncodedImages) or split.labels.ndim > 2
+        label_chunks = _sample_bytes(split.labels) if has_masks else _string_bytes(split.labels)
+        for chunk in chain(_sample_bytes(split.items), label_chunks, _string_bytes(split.clients)):
+            content.update(chunk)
     return content.hexdigest()
+
+
+def _sample_bytes(samples: np.ndarray | EncodedImages | Frame | Texts) -> Iterator[bytes]:
+    """Yield the bytes that stand for a split's samples or segmentation masks in its hash."""
+    if not isinstance(samples, EncodedImages):
+        for array in content_arrays(samples):
+            yield hash_arrays(array).encode()
+        return
+    for path_or_bytes in map(samples.get, range(len(samples))):
+        if isinstance(path_or_bytes, str):
+            yield hash_file(path_or_bytes)
+        else:
+            yield path_or_bytes or b"none"
+
+
+def _string_bytes(column: np.ndarray | None) -> Iterator[bytes]:
+    """Yield the bytes that stand for a split's labels or client IDs in its hash."""
+    yield b"none" if column is None else "\0".join(map(str, column.tolist())).encode()

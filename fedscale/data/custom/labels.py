@@ -4,6 +4,9 @@ Every sample gets a class index, because partitioning among clients needs one. R
 multi-label data get stand-in classes for this purpose, and keep their true labels as `targets`.
 `encode_labels` decides which kind of labels a dataset has, and calls the encoder for that kind.
 
+The later sections encode client IDs, hold out a test set, align the class indices of different
+splits, and compare the spellings of names.
+
 The code tests NumPy's `dtype.kind`: "b" is Boolean, "i" and "u" are signed and unsigned integers,
 "f" is floating point, "U" is a string, "S" a byte string and "O" a Python object.
 """
@@ -12,7 +15,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
 from unicodedata import normalize
@@ -87,10 +90,10 @@ def encode_labels(
             set, or a regression target is not a number.
     """
     splits = [train] if test is None else [train, test]
-    # A one-hot matrix is not multi-label data; `_validate_labels` converts it to class indices.
+    # A one-hot matrix is not multi-label data; `_to_label_vector` converts it to class indices.
     if all(map(_is_binary_matrix, splits)) and not all(map(_is_one_hot, splits)):
         return encode_multilabel(train, test, known)
-    all_labels = np.concatenate([_validate_labels(split) for split in splits])
+    all_labels = np.concatenate([_to_label_vector(split) for split in splits])
     if amounts:
         return encode_regression(all_labels, len(train))
     if all_labels.dtype.kind == "f":
@@ -100,8 +103,8 @@ def encode_labels(
     return _encode_classes(all_labels, len(train), known)
 
 
-def _validate_labels(column: Any) -> np.ndarray:
-    """Return one split's labels as a vector of signed integers, floats or strings."""
+def _to_label_vector(column: Any) -> np.ndarray:
+    """Return one split's labels as a vector, and check that none is missing."""
     labels = _decode_bytes(np.asarray(column))
     if labels.ndim == 2 and labels.shape[1] == 1:
         labels = labels[:, 0]
@@ -120,6 +123,11 @@ def _validate_labels(column: Any) -> np.ndarray:
             f"the labels have shape {labels.shape}; use one label per sample, or an (N, K) matrix "
             "of zeros and ones for multi-label data (pass several inputs as ((a, b), labels))"
         )
+    return _with_supported_dtype(labels)
+
+
+def _with_supported_dtype(labels: np.ndarray) -> np.ndarray:
+    """Convert a vector of labels to signed integers, floats or strings."""
     if labels.dtype.kind == "O":
         if all(isinstance(label, str) for label in labels):
             labels = labels.astype(str)
@@ -148,9 +156,9 @@ def _is_binary_matrix(column: np.ndarray) -> bool:
     return wide and bool(((column == 0) | (column == 1)).all())
 
 
-def _is_one_hot(flags: np.ndarray) -> bool:
+def _is_one_hot(indicators: np.ndarray) -> bool:
     """Return whether every row of a binary matrix contains exactly one 1."""
-    return bool((flags.sum(1) == 1).all())
+    return bool((indicators.sum(1) == 1).all())
 
 
 def _is_numeric(column: np.ndarray) -> bool:
@@ -189,41 +197,58 @@ def _encode_classes(all_labels: np.ndarray, train_size: int, known: Sequence[str
             "non-negative integers or strings as class labels, or set task.name=regression"
         )
 
-    names = [str(name) for name in classes]
-    if has_negatives and len(known) == 2:  # The two names belong to −1 and +1.
-        names = list(known)
-    elif known and are_integers and len(known) > classes[-1]:  # Even the largest label has a name.
-        names = [known[label] for label in classes]
+    names = _class_names(classes, known, are_integers, is_plus_minus_one=bool(has_negatives))
+    merged = _merge_duplicate_classes(names, indices, are_strings=all_labels.dtype.kind == "U")
+    _check_classes(merged.names, merged.numbers[:train_size])
+    return replace(
+        merged,
+        names=tuple(normalize_name(name) for name in merged.names),
+        notes=(*merged.notes, *_label_warnings(merged.names, merged.numbers, are_integers)),
+    )
 
-    # Two kinds of duplicate names are merged. The first are equal after Unicode normalization.
-    has_unicode_duplicates = all_labels.dtype.kind == "U" and _has_equal_spellings(names)
+
+def _class_names(
+    classes: np.ndarray, known: Sequence[str], are_integers: bool, is_plus_minus_one: bool
+) -> list[str]:
+    """Name the sorted distinct labels by `known` if it covers them all, or else by value."""
+    if is_plus_minus_one and len(known) == 2:
+        return list(known)
+    if known and are_integers and len(known) > classes[-1]:  # Even the largest label has a name.
+        return [known[label] for label in classes]
+    return [str(label) for label in classes]
+
+
+def _merge_duplicate_classes(
+    names: list[str], indices: np.ndarray, are_strings: bool
+) -> EncodedLabels:
+    """Merge classes whose names are equal in Unicode, and then those that differ by a final dot.
+
+    `indices` has each sample's position in `names`.
+    """
+    has_unicode_duplicates = are_strings and _has_equal_spellings(names)
     if has_unicode_duplicates:
         names, merged_index = merge_spellings(names)
         indices = merged_index[indices]
 
-    # The second differ only by a final dot.
-    notes = []
     normalized = [normalize_name(name) for name in names]
     dotted = _dotted_duplicates(normalized)
-    if dotted:
-        undotted = [name.rstrip(".") if name in dotted else name for name in normalized]
-        names, merged_index = merge_spellings(undotted)
-        indices = merged_index[indices]
-        listed = join_first([repr(name) for name in dotted])
-        notes.append(
-            f"the labels {listed} are merged with the same labels without the final dot; rename "
-            "them if they are different classes"
-        )
-
-    _check_classes(names, indices[:train_size])
-    notes += _label_warnings(names, indices, are_integers)
+    # Earlier releases did not merge. The first merge is a fix without a number (`corrected`), and
+    # the second is the fix with the number 1 (`revision`).
+    if not dotted:
+        return EncodedLabels(tuple(names), indices, corrected=has_unicode_duplicates)
+    undotted = [name.rstrip(".") if name in dotted else name for name in normalized]
+    merged_names, merged_index = merge_spellings(undotted)
+    listed = join_first([repr(name) for name in dotted])
+    note = (
+        f"the labels {listed} are merged with the same labels without the final dot; rename "
+        "them if they are different classes"
+    )
     return EncodedLabels(
-        names=tuple(normalize_name(name) for name in names),
-        numbers=indices,
-        notes=tuple(notes),
-        # Both merges are bug fixes: the first has no number, and the second has the number 1.
+        names=tuple(merged_names),
+        numbers=merged_index[indices],
+        notes=(note,),
         corrected=has_unicode_duplicates,
-        revision=1 if dotted else 0,
+        revision=1,
     )
 
 
@@ -284,13 +309,13 @@ def _check_classes(names: Sequence[str], training_indices: np.ndarray) -> None:
         )
 
 
-def _label_warnings(names: Sequence[str], indices: np.ndarray, integers: bool) -> Iterator[str]:
+def _label_warnings(names: Sequence[str], indices: np.ndarray, are_integers: bool) -> Iterator[str]:
     """Warn about labels that look like regression targets, typos or inconsistent spellings.
 
-    `indices` has each sample's class index, and `integers` says whether the labels were integers.
+    `indices` has each sample's class index. `are_integers` describes the original labels.
     """
     # Integers look like quantities if there are many, with fewer than 20 samples each on average.
-    if integers and len(names) > max(MANY_CLASSES, len(indices) / 20):
+    if are_integers and len(names) > max(MANY_CLASSES, len(indices) / 20):
         yield (
             f"the labels are {len(names):,} distinct integers, each treated as a class; set "
             "task.name=regression if they are quantities"
@@ -299,7 +324,7 @@ def _label_warnings(names: Sequence[str], indices: np.ndarray, integers: bool) -
         rare = [names[n] for n in np.flatnonzero(np.bincount(indices) == 1).tolist()]
         if rare:
             yield f"these classes have a single sample: {join_first([repr(name) for name in rare])}"
-    if not integers and all(map(_is_number, names)):
+    if not are_integers and all(map(_is_number, names)):
         yield (
             f"the labels {join_first([repr(name) for name in names])} are treated as classes; set "
             "task.name=regression if they are quantities"
@@ -367,8 +392,8 @@ def _quantile_edges(targets: np.ndarray) -> np.ndarray:
     """
     ordered = np.sort(targets)
     # A small training set gets fewer bins, so that each has about `QUANTILE_BINS` samples or more.
-    bins = max(2, min(QUANTILE_BINS, len(ordered) // QUANTILE_BINS))
-    bin_ends = (np.arange(1, bins) * len(ordered)) // bins
+    num_bins = max(2, min(QUANTILE_BINS, len(ordered) // QUANTILE_BINS))
+    bin_ends = (np.arange(1, num_bins) * len(ordered)) // num_bins
     edges = ordered[bin_ends - 1]
     # With ties, edges may repeat or equal the maximum. Either would leave a bin empty.
     edges = np.unique(edges[edges < ordered[-1]])
@@ -396,22 +421,29 @@ def encode_multilabel(
             f"the multi-label training labels have shape {train.shape} but the test labels have "
             f"shape {test.shape}; give the two matrices the same number of columns"
         )
-    flags = (train if test is None else np.concatenate([train, test])).astype(np.float32)
-    width = train.shape[1]
-    names = tuple(known) if len(known) == width else tuple(str(label) for label in range(width))
-    counts = flags[: len(train)].sum(0)
-    if np.isin(counts, (0, len(train))).all():  # Each label is on no sample or on all of them.
+    indicators = (train if test is None else np.concatenate([train, test])).astype(np.float32)
+    num_labels = train.shape[1]
+    names = (
+        tuple(known)
+        if len(known) == num_labels
+        else tuple(str(label) for label in range(num_labels))
+    )
+    training_counts = indicators[: len(train)].sum(0)
+    is_on_none_or_all = np.isin(training_counts, (0, len(train)))  # one value per label
+    if is_on_none_or_all.all():
         raise BadDataError(
             "all training samples have the same labels: there is nothing to predict; check that "
             "the right label columns were selected"
         )
-    absent = [repr(names[label]) for label in np.flatnonzero(counts == 0)]
-    notes = (f"no training sample has the label {join_first(absent)}",) if absent else ()
+    absent_names = [repr(names[label]) for label in np.flatnonzero(training_counts == 0)]
+    notes = (
+        (f"no training sample has the label {join_first(absent_names)}",) if absent_names else ()
+    )
     # With the columns sorted from rare to frequent, a row's first 1 is its rarest label.
-    order = np.argsort(counts, kind="stable")
-    first_present = flags[:, order].argmax(1)
-    rarest = np.where(flags.any(1), order[first_present], order[-1])
-    return EncodedLabels(names, rarest.astype(np.int64), notes, targets=flags)
+    rare_to_frequent = np.argsort(training_counts, kind="stable")
+    first_present = indicators[:, rare_to_frequent].argmax(1)
+    rarest = np.where(indicators.any(1), rare_to_frequent[first_present], rare_to_frequent[-1])
+    return EncodedLabels(names, rarest.astype(np.int64), notes, targets=indicators)
 
 
 def encode_unlabelled(train: np.ndarray, test: np.ndarray | None) -> EncodedLabels:
@@ -434,10 +466,10 @@ def encode_clients(train: np.ndarray | None, test: np.ndarray | None) -> np.ndar
     """
     if train is None:
         return None
-    parts = [_decode_client_ids(train)]
+    ids_by_split = [_decode_client_ids(train)]
     if test is not None and not count_missing(np.asarray(test)):
-        parts.append(_decode_client_ids(test))
-    names, indices = _factorize(np.concatenate(parts))
+        ids_by_split.append(_decode_client_ids(test))
+    names, indices = _factorize(np.concatenate(ids_by_split))
     if names.dtype.kind == "U" and _has_equal_spellings(names):
         _, merged_index = merge_spellings(names.tolist())
         indices = merged_index[indices]
@@ -466,13 +498,13 @@ def hold_out(labels: np.ndarray) -> np.ndarray:
     Raises:
         BadDataError: every class has fewer than five samples.
     """
-    chosen = partitioning.stratified_holdout(labels, lambda count: count // HELD_OUT)
-    if not chosen.any():
+    is_test = partitioning.stratified_holdout(labels, lambda count: count // HELD_OUT)
+    if not is_test.any():
         raise BadDataError(
             f"no class has {HELD_OUT} samples or more, so a test set cannot be held out "
             "automatically; add more samples or provide a separate test set"
         )
-    return chosen
+    return is_test
 
 
 # Splits, files or clients that number their classes differently
@@ -498,11 +530,13 @@ def match_classes(
         return tuple(reference or other), None, ""
     names = list(reference)
     # Each name is looked up as it is, and then by its `name_key`, which ignores case and spacing.
-    # A name that the reference lacks gets the code −1 for now.
-    index = {name_key(name): number for number, name in enumerate(names)}
-    index |= {name: number for number, name in enumerate(names)}
-    codes = np.array([index.get(name, index.get(name_key(name), -1)) for name in other], np.int64)
-    shares_no_name = (codes < 0).all()
+    # A name that the reference lacks gets the index −1 for now.
+    index_by_name = {name_key(name): number for number, name in enumerate(names)}
+    index_by_name |= {name: number for number, name in enumerate(names)}
+    new_indices = np.array(
+        [index_by_name.get(name, index_by_name.get(name_key(name), -1)) for name in other], np.int64
+    )
+    shares_no_name = (new_indices < 0).all()
     may_all_be_new = disjoint and len(other) > 0
     if shares_no_name and not may_all_be_new:
         note = (
@@ -510,13 +544,13 @@ def match_classes(
             f"{join_first(names)}, so classes are matched by index; check that they correspond"
         )
         return tuple(names), None, note
-    for position in np.flatnonzero(codes < 0).tolist():
-        codes[position] = len(names)
+    for position in np.flatnonzero(new_indices < 0).tolist():
+        new_indices[position] = len(names)
         names.append(other[position])
-    if (codes == np.arange(len(codes))).all():
+    if (new_indices == np.arange(len(new_indices))).all():
         return tuple(names), None, ""
     note = "the splits or files number their classes differently; classes are matched by name"
-    return tuple(names), codes, note
+    return tuple(names), new_indices, note
 
 
 def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.ndarray:

@@ -7,6 +7,9 @@ Data passed as Python objects stays in this process, in `held`.
 The setting `data.name` is a path, a Hugging Face ID, the name of a built-in table or text dataset,
 or the name that `register_dataset` gave to Python objects. Inspection yields the SHA-256 hash of
 the dataset's content, `sha`. A run records that hash, and `load` later finds the data by it.
+
+Earlier releases gave some folders another hash, which also covered the files that they did not
+read. Stored runs may have either hash, so `DatasetMetadata._hashes` has both.
 """
 
 from __future__ import annotations
@@ -80,8 +83,7 @@ class _Inspection(NamedTuple):
 _checked: dict[tuple[str, ReadOptions, bool], _Inspection] = {}
 """The latest inspection of each (path, options, natural) that `inspect_dataset` has been given."""
 _earlier_hashes: dict[str, str] = {}
-"""Maps the hash that earlier releases gave an inspected folder to its current hash. The two differ
-because those releases also hashed the files that they did not read."""
+"""Maps the hash that earlier releases gave an inspected folder to its current hash."""
 _logged: set[tuple[str, str]] = set()
 """The (dataset hash, note) pairs that have already been logged."""
 
@@ -126,18 +128,15 @@ def inspect_dataset(
     """
     if name.startswith(ARRAYS_PREFIX):
         return _inspect_in_memory(name, options)
-    is_on_hub = name.startswith(HUB_PREFIX)
-    # `_named.find` returns the built-in dataset of this name, unless a local path hides it. Such a
-    # name and a Hugging Face ID stay as they are, and any other name becomes an absolute path.
-    path = name if is_on_hub or _named.find(name) else resolve_path(name)
-    if (path, options, natural) in _checked:
-        expiry, unchanged, metadata = _checked[path, options, natural]
+    location = _location(name)
+    if (location, options, natural) in _checked:
+        expiry, unchanged, metadata = _checked[location, options, natural]
         is_up_to_date = time.monotonic() < expiry and unchanged()
         # The decoded dataset may have been deleted from the disk cache in the meantime.
         if is_up_to_date and cached_metadata(metadata.sha256, options):
             return metadata
 
-    source = open_source(path, options, natural)
+    source = open_source(location, options, natural)
     try:
         # This calls `source.read` and decodes the data only if the disk cache does not have it.
         metadata = cached.ensure_cached(
@@ -147,14 +146,22 @@ def inspect_dataset(
         raise BadDataError(_OUT_OF_MEMORY) from None
     # The next complete check is due after 20 times its duration, so it takes about 5 % of the time.
     expiry = time.monotonic() + 20 * source.seconds
-    _checked[path, options, natural] = _Inspection(expiry, source.unchanged, metadata)
-    if metadata.earlier_sha256:  # Earlier releases recorded this hash instead of `metadata.sha256`.
+    _checked[location, options, natural] = _Inspection(expiry, source.unchanged, metadata)
+    if metadata.earlier_sha256:
         _earlier_hashes[metadata.earlier_sha256] = metadata.sha256
     notes = []
-    if name in _named.NAMED and os.path.isabs(path):
-        notes.append(f"{path} is read instead of the built-in dataset of this name")
+    path_hides_built_in = name in _named.NAMED and os.path.isabs(location)
+    if path_hides_built_in:
+        notes.append(f"{location} is read instead of the built-in dataset of this name")
     report_once(name, metadata, *notes, *metadata.notes)
     return metadata
+
+
+def _location(name: str) -> str:
+    """Return a Hugging Face ID or a built-in dataset's name as it is, and a path as absolute."""
+    is_on_hub = name.startswith(HUB_PREFIX)
+    # `_named.find` returns the built-in dataset of this name, unless a local path hides it.
+    return name if is_on_hub or _named.find(name) else resolve_path(name)
 
 
 def _inspect_in_memory(name: str, options: ReadOptions) -> DatasetMetadata:
@@ -225,8 +232,6 @@ def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> Dataset
         metadata = cached.read_metadata(cached.entry_path(sha, options))
     except (OSError, ValueError):
         return None
-    # A run may have recorded either `metadata.sha256` or the hash that an earlier release gave the
-    # same dataset. `_hashes` has both.
     return metadata if sha in metadata._hashes else None
 
 
@@ -294,11 +299,11 @@ def with_earlier_hashes(settings: Mapping[str, Any]) -> list[dict[str, Any]]:
     # Each replacement is applied to all forms so far. If the hashes A and B were earlier a and b,
     # the list grows from [AB] to [AB, aB] and then to [AB, aB, Ab, ab]. AB is not returned.
     forms = [dict(settings)]
-    for earlier, current in _earlier_hashes.items():
+    for earlier_sha, current_sha in _earlier_hashes.items():
         keys = [
-            key for key in ("data.sha256", "data.public_sha256") if settings.get(key) == current
+            key for key in ("data.sha256", "data.public_sha256") if settings.get(key) == current_sha
         ]
-        forms += [{**form, key: earlier} for form in forms for key in keys]
+        forms += [{**form, key: earlier_sha} for form in forms for key in keys]
     return forms[1:]
 
 

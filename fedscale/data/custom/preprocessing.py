@@ -66,9 +66,10 @@ class Preprocessor:
 
         The metadata of models from older releases has no `preprocessing` key.
         """
-        # "kinds" lists the dtype and the shape of one training sample, for each source dataset. The
-        # dtype is uint8 for images (H, W, 3), float32 for features, and int64 for token IDs.
-        dtype, shape = description["kinds"][0]
+        # There is one (dtype, shape) of a training sample per source dataset. The dtype is uint8
+        # for images (H, W, 3), float32 for features, and int64 for token IDs.
+        sample_formats = description["kinds"]
+        dtype, shape = sample_formats[0]
         self.dtype = np.dtype(dtype)
         self.shape = tuple(shape)
         # Training has converted the user's images to uint8. The pixel range is the pair of values
@@ -108,8 +109,8 @@ class Preprocessor:
         """
         if self.layout:
             # Each entry of the layout is the (name, dtype, shape) of one of the model's inputs.
-            names = [name for name, _, _ in self.layout.entries]
-            return self.layout.pack(input_arrays(samples, names).arrays)
+            input_names = [name for name, _, _ in self.layout.entries]
+            return self.layout.pack(input_arrays(samples, input_names).arrays)
         samples = self._extract_samples(samples, tokenize)
         return self._convert_samples(samples, tokenize)
 
@@ -121,7 +122,7 @@ class Preprocessor:
         # For a language model, a string is a text and not a path.
         is_path = isinstance(source, os.PathLike) or (isinstance(source, str) and not tokenize)
         if is_path:
-            source = self._read(os.path.expanduser(source))
+            source = self._read_path(os.path.expanduser(source))
 
         reader = TableReader(
             self.inputs, self.encoders, self.file_format, self.settings, self.shape
@@ -140,10 +141,10 @@ class Preprocessor:
         if tokenize and not _is_numeric_array(samples):
             return tokenize(samples if isinstance(samples, str) else list(samples))
         if torch_datasets.is_image(samples):  # a single PIL image, or the bytes of one file
-            return self._decode([samples])
+            return self._decode_images([samples])
         if _is_image_list(samples):
-            return self._decode(samples)
-        array = self._from_array(objects.to_array(samples))
+            return self._decode_images(samples)
+        array = self._match_training_arrays(objects.to_array(samples))
 
         takes_token_ids = self.dtype.kind == "i" and not tokenize
         if takes_token_ids and isinstance(samples, list) and array.ndim == 2:
@@ -159,7 +160,7 @@ class Preprocessor:
         padding = max(0, self.shape[0] - token_ids.shape[1])
         return np.pad(token_ids, ((0, 0), (0, padding)), constant_values=values.PAD)
 
-    def _read(self, path: str) -> Any:
+    def _read_path(self, path: str) -> Any:
         """Read prediction inputs from a path, as a table, named arrays or a list of image paths."""
         if not os.path.exists(path):
             raise BadDataError(
@@ -183,9 +184,8 @@ class Preprocessor:
             log.warning("%s: %s", path, note)
         return table
 
-    # The remaining methods convert images and other arrays. New images must get the same brightness
-    # and size as the training images did. `_decode` handles files and PIL images, and `_from_array`
-    # handles arrays.
+    # The remaining methods give new images the same brightness and size as the training images.
+    # Files and PIL images go to `_decode_images`, and all arrays to `_match_training_arrays`.
 
     @property
     def _was_standardized(self) -> bool:
@@ -212,7 +212,7 @@ class Preprocessor:
             return decoding.bits_to_drop(white)
         return 8  # Training saw only 8-bit images, so the new image is assumed to use all 16 bits.
 
-    def _decode(self, images: Sequence[Any]) -> np.ndarray:
+    def _decode_images(self, images: Sequence[Any]) -> np.ndarray:
         """Decode images with the size and the bit depth of the training images."""
         if self.dtype != np.uint8:
             raise BadDataError(
@@ -222,13 +222,15 @@ class Preprocessor:
             )
         white = self._training_white()
         dropped_bits = self._dropped_bits(white)
-        size = (self.shape[1], self.shape[0])  # (width, height)
+        width_and_height = (self.shape[1], self.shape[0])
         shrink = self.settings.get("shrink", False)  # whether to decode JPEGs at reduced resolution
         decoded = []
         for index, image in enumerate(images):
             try:
                 source = decoding.lossless_source(image)  # This preserves 16-bit colour.
-                decoded.append(decoding.decode_image(source, size, dropped_bits, shrink))
+                decoded.append(
+                    decoding.decode_image(source, width_and_height, dropped_bits, shrink)
+                )
             except (OSError, ValueError, SyntaxError) as error:
                 raise BadDataError(
                     f"image {index} cannot be read ({error}); pass a valid image, such as a PNG or "
@@ -236,10 +238,11 @@ class Preprocessor:
                 ) from None
         array = np.stack(decoded)
         if _needs_brightening(array, white):
-            return self._from_array(array)  # This maps the training images' white to 255.
+            # This maps the training images' white to 255.
+            return self._match_training_arrays(array)
         return array
 
-    def _from_array(self, array: np.ndarray) -> np.ndarray:
+    def _match_training_arrays(self, array: np.ndarray) -> np.ndarray:
         """Convert an array to the training data's dtype, layout, pixel range and image size.
 
         If training has resized its images, new ones are resized too. `_resizes_as_floats` selects

@@ -100,16 +100,16 @@ def find_duplicates(items: np.ndarray | Texts, testing: np.ndarray) -> Iterator[
     if items.nbytes > MAX_SEARCHED_BYTES:
         return
     hashes = np.fromiter(map(hash, _contents(items)), np.int64, len(items))
-    train = np.sort(hashes[~testing])
-    test = np.sort(hashes[testing])
+    train_hashes = np.sort(hashes[~testing])
+    test_hashes = np.sort(hashes[testing])
     # A binary search looks up each test hash among the training hashes. Leaving out the last of
-    # these keeps every position a valid index of `train`.
-    positions = np.searchsorted(train[:-1], test)
-    count = int((train[positions] == test).sum())
-    if count > TOLERATED_DUPLICATES * len(test):
+    # these keeps every position a valid index of `train_hashes`.
+    positions = np.searchsorted(train_hashes[:-1], test_hashes)
+    num_duplicates = int((train_hashes[positions] == test_hashes).sum())
+    if num_duplicates > TOLERATED_DUPLICATES * len(test_hashes):
         yield (
-            f"{count:,} of {len(test):,} test samples are among the training samples too, which "
-            "may inflate test scores"
+            f"{num_duplicates:,} of {len(test_hashes):,} test samples are among the training "
+            "samples too, which may inflate test scores"
         )
 
 
@@ -118,11 +118,11 @@ def _contents(items: np.ndarray | Texts) -> Iterator[str | bytes]:
     if isinstance(items, Texts):
         yield from items
         return
-    size = items[:1].nbytes
-    step = max(1, 4 * 2**20 // size)  # 4 MiB at a time
-    for start in range(0, len(items), step):
-        chunk = items[start : start + step].tobytes()
-        yield from np.frombuffer(chunk, f"V{size}").tolist()  # one `bytes` per sample
+    sample_bytes = items[:1].nbytes
+    samples_per_chunk = max(1, 4 * 2**20 // sample_bytes)  # 4 MiB at a time
+    for start in range(0, len(items), samples_per_chunk):
+        chunk = items[start : start + samples_per_chunk].tobytes()
+        yield from np.frombuffer(chunk, f"V{sample_bytes}").tolist()  # one `bytes` per sample
 
 
 def _leaks_label(train: np.ndarray, labels: np.ndarray) -> np.ndarray:
@@ -153,14 +153,14 @@ def _leaks_label(train: np.ndarray, labels: np.ndarray) -> np.ndarray:
 
 def _has_outlier(train: np.ndarray, mean: np.ndarray, std: np.ndarray) -> np.ndarray:
     """Return a mask of the features whose variance comes almost entirely from a single outlier."""
-    count = len(train)
-    deviation = np.abs(train - mean).max(0)
+    num_rows = len(train)
+    max_deviation = np.abs(train - mean).max(0)
     # The variance without each feature's most extreme value. Rounding can make it zero or negative.
-    remaining = std**2 - deviation**2 / max(1, count - 1)
-    suspects = (remaining < 0.01 * std**2) & (std > 0)
+    remaining_variance = std**2 - max_deviation**2 / max(1, num_rows - 1)
+    is_suspect = (remaining_variance < 0.01 * std**2) & (std > 0)
     # A rare value is normal in a sparse feature, where at least half of the values are equal.
-    for feature in np.flatnonzero(suspects):
+    for feature in np.flatnonzero(is_suspect):
         first_values = train[:1000, feature]
         _, value_counts = np.unique(first_values, return_counts=True)
-        suspects[feature] = value_counts.max() < len(first_values) / 2
-    return suspects
+        is_suspect[feature] = value_counts.max() < len(first_values) / 2
+    return is_suspect

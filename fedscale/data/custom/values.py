@@ -92,27 +92,27 @@ def read_array(samples: Any, tokens: bool = False) -> Samples:
     if array.dtype.kind == "f":
         _check_finite(array)
     if as_images := to_images(array):
-        images, black_white = as_images
-        return _image_samples(array, images, black_white)
+        images, pixel_range = as_images
+        return _image_samples(array, images, pixel_range)
     if array.dtype.kind in "ui":
         return _integer_samples(array, tokens)
     return _feature_samples(array)
 
 
-def _image_samples(original: np.ndarray, images: np.ndarray, black_white: PixelRange) -> Samples:
+def _image_samples(original: np.ndarray, images: np.ndarray, pixel_range: PixelRange) -> Samples:
     """Wrap the `images` converted from `original`, with a note if its pixel range is unusual."""
-    black, white = black_white
+    black, white = pixel_range
     if original.dtype.kind == "f":
         has_channel_axis = original.ndim == 4
-        has_usual_range = black_white == (0, 1) and has_channel_axis
+        has_usual_range = pixel_range == (0, 1) and has_channel_axis
     else:
         is_binary = white == 1
-        has_usual_range = black_white == UINT8_RANGE or is_binary
+        has_usual_range = pixel_range == UINT8_RANGE or is_binary
     if has_usual_range:
-        return Samples(images, black_white=black_white)
+        return Samples(images, black_white=pixel_range)
     note = Info(f"the samples are read as images: {black:g} is black, {white:g} is white")
     # The earliest releases read images with an unusual range differently, hence `corrected`.
-    return Samples(images, (note,), corrected=True, black_white=black_white)
+    return Samples(images, (note,), corrected=True, black_white=pixel_range)
 
 
 def _integer_samples(array: np.ndarray, tokens: bool) -> Samples:
@@ -149,11 +149,12 @@ def _feature_samples(array: np.ndarray) -> Samples:
 
 def _check_finite(array: np.ndarray) -> None:
     if array.size and not np.isfinite([array.min(), array.max()]).all():
-        broken = ~np.isfinite(array)
-        rows = np.unique(np.nonzero(broken)[0])
+        is_invalid = ~np.isfinite(array)
+        invalid_rows = np.unique(np.nonzero(is_invalid)[0])
         raise BadDataError(
-            f"{int(broken.sum()):,} values are missing or infinite, the first in sample {rows[0]}; "
-            f"replace them with finite numbers or remove the {len(rows):,} affected samples"
+            f"{int(is_invalid.sum()):,} values are missing or infinite, the first in sample "
+            f"{invalid_rows[0]}; replace them with finite numbers or remove the "
+            f"{len(invalid_rows):,} affected samples"
         )
 
 
@@ -183,46 +184,59 @@ def to_images(
         array: integers or floats.
         black_white: the pixel range; None to detect it.
     """
-    if array.dtype.kind == "b" or array.ndim not in (3, 4):
+    pixels = _as_channels_last(array)
+    if pixels is None:
         return None
-    if array.ndim == 4 and array.shape[3] not in CHANNELS:
-        if array.shape[1] not in CHANNELS:
-            return None
-        array = array.transpose(0, 2, 3, 1)  # The channels move from axis 1 to the end.
-    # The array is now (N, H, W) or (N, H, W, channels).
-    has_four_channels = array.shape[3:] == (4,)
-    if has_four_channels and array[..., 3].min() != array[..., 3].max():
-        return None  # A fourth channel that varies is data, not alpha.
-
-    low = float(array.min())
-    high = float(array.max())
-    if not black_white:
-        detect_range = _float_range if array.dtype.kind == "f" else _integer_range
-        black_white = detect_range(array, low, high)
-    if black_white is None:
+    low = float(pixels.min())
+    high = float(pixels.max())
+    detect_range = _float_range if pixels.dtype.kind == "f" else _integer_range
+    pixel_range = black_white or detect_range(pixels, low, high)
+    if pixel_range is None:
         return None
-    black, white = black_white
+    black, white = pixel_range
     # A detected range covers all values. A given one comes from the training images, and new images
     # may be brighter. Values up to twice `white` are accepted and clipped, unless `white` is 1, in
     # which case any larger value is rejected.
     limit = white if white == 1 else 2 * white
     if low < black or high > limit:
         return None
-
     if high > white:
-        array = np.minimum(array, array.dtype.type(white))
-    needs_rescaling = black_white != UINT8_RANGE or array.dtype.kind == "f"
+        pixels = np.minimum(pixels, pixels.dtype.type(white))
+    return _as_rgb(_to_uint8(pixels, pixel_range)), pixel_range
+
+
+def _as_channels_last(array: np.ndarray) -> np.ndarray | None:
+    """Return an array as (N, H, W) or (N, H, W, channels), or None if it cannot hold images."""
+    if array.dtype.kind == "b" or array.ndim not in (3, 4):
+        return None
+    if array.ndim == 4 and array.shape[3] not in CHANNELS:
+        if array.shape[1] not in CHANNELS:
+            return None
+        array = array.transpose(0, 2, 3, 1)
+    has_four_channels = array.shape[3:] == (4,)
+    if has_four_channels and array[..., 3].min() != array[..., 3].max():
+        return None  # A fourth channel that varies is data, not alpha.
+    return array
+
+
+def _to_uint8(pixels: np.ndarray, pixel_range: PixelRange) -> np.ndarray:
+    """Map the pixel range linearly to the integers from 0 to 255."""
+    black, white = pixel_range
+    needs_rescaling = pixel_range != UINT8_RANGE or pixels.dtype.kind == "f"
     if needs_rescaling:
         if black:
-            array = array - np.float32(black)
-        array = np.rint(array * np.float32(255 / (white - black)))
-    images = array.astype(np.uint8, copy=False)
-    # Greyscale images get three equal channels, and an alpha channel is dropped.
+            pixels = pixels - np.float32(black)
+        pixels = np.rint(pixels * np.float32(255 / (white - black)))
+    return pixels.astype(np.uint8, copy=False)
+
+
+def _as_rgb(images: np.ndarray) -> np.ndarray:
+    """Give greyscale images three equal channels, and drop an alpha channel."""
     if images.ndim == 3:
         images = images[..., None]
     if images.shape[3] == 1:
         images = np.repeat(images, 3, axis=3)
-    return images[..., :3], black_white
+    return images[..., :3]
 
 
 def _integer_range(array: np.ndarray, low: float, high: float) -> PixelRange | None:
@@ -406,11 +420,11 @@ def fit_images(items: np.ndarray, height: int, width: int) -> np.ndarray:
         return np.asarray(ImageOps.fit(image, (width, height), Image.Resampling.BICUBIC))
 
     bytes_per_position = items[:, :1, :1].nbytes  # the size of one pixel of every image
-    size = bytes_per_position * height * width
-    if size > process_memory():
+    needed_bytes = bytes_per_position * height * width
+    if needed_bytes > process_memory():
         raise BadDataError(
-            f"{len(items):,} images of {width}x{height} need {size / 1e9:,.1f} GB, more than this "
-            "machine's memory; lower data.image_size"
+            f"{len(items):,} images of {width}x{height} need {needed_bytes / 1e9:,.1f} GB, more "
+            "than this machine's memory; lower data.image_size"
         )
     resized = np.empty((len(items), height, width, items.shape[3]), items.dtype)
     for index, item in enumerate(items):
@@ -479,15 +493,15 @@ class Concatenation:
 
     def __getitem__(self, rows: slice | np.ndarray) -> np.ndarray:
         """Index the training and test samples as one array, by a slice or by sorted indices."""
-        count = len(self.train)
+        num_train = len(self.train)
         if isinstance(rows, slice):
             start, stop, _ = rows.indices(len(self))
-            if stop <= count:
+            if stop <= num_train:
                 return self.train[start:stop]
             rows = np.arange(start, stop)
-        first = rows[rows < count]
-        second = rows[rows >= count] - count
-        return np.concatenate([self.train[first], self.test[second]])
+        train_rows = rows[rows < num_train]
+        test_rows = rows[rows >= num_train] - num_train
+        return np.concatenate([self.train[train_rows], self.test[test_rows]])
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
         """Copy the training and test samples into one array."""
