@@ -21,23 +21,27 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 
-def is_scalar_type(kind: pa.DataType) -> bool:
+def is_scalar_type(column_type: pa.DataType) -> bool:
     """Return whether a column type holds scalars rather than lists or encoded images."""
     import pyarrow as pa
     import pyarrow.types as kinds
 
     return not (
-        kinds.is_nested(kind)
-        or kinds.is_binary(kind)
-        or kinds.is_large_binary(kind)
-        or isinstance(kind, pa.BaseExtensionType)
+        kinds.is_nested(column_type)
+        or kinds.is_binary(column_type)
+        or kinds.is_large_binary(column_type)
+        or isinstance(column_type, pa.BaseExtensionType)
     )
 
 
-def is_number_type(kind: pa.DataType) -> bool:
+def is_number_type(column_type: pa.DataType) -> bool:
     import pyarrow.types as kinds
 
-    return bool(kinds.is_integer(kind) or kinds.is_floating(kind) or kinds.is_boolean(kind))
+    return bool(
+        kinds.is_integer(column_type)
+        or kinds.is_floating(column_type)
+        or kinds.is_boolean(column_type)
+    )
 
 
 def holds_images(column: pa.ChunkedArray) -> bool:
@@ -150,12 +154,12 @@ def stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
     return values.to_numpy(zero_copy_only=False).reshape(shape), ""
 
 
-def _padded(values: pa.Array, longest: int) -> np.ndarray:
+def _padded(token_lists: pa.Array, longest: int) -> np.ndarray:
     """Return lists of token IDs as a matrix whose shorter rows end with `PAD`."""
     import pyarrow.compute as pc
 
-    lengths = pc.list_value_length(values).to_numpy(zero_copy_only=False)
-    numbers = np.full((len(values), longest), PAD, np.int64)
+    lengths = pc.list_value_length(token_lists).to_numpy(zero_copy_only=False)
+    tokens = np.full((len(token_lists), longest), PAD, np.int64)
     is_token = np.arange(longest) < lengths[:, None]  # (rows, longest)
-    numbers[is_token] = values.flatten().to_numpy(zero_copy_only=False)
-    return numbers
+    tokens[is_token] = token_lists.flatten().to_numpy(zero_copy_only=False)
+    return tokens

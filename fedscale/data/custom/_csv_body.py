@@ -44,53 +44,63 @@ def parse_body(body: str, separator: str, names: Sequence[str]) -> ParsedBody:
         raise BadDataError(
             "the file has a header but no rows; add one row per sample below the header"
         )
-    # The names may be empty or repeated, so the columns are first named by their positions.
-    positions = [str(number) for number in range(len(names))]
-    table = _parse(body, separator, positions)
-    quotes_were_misread = False
-    if separator == "\t" and _has_literal_quotes(body, table):
-        if not _is_ragged(body, separator, len(names)):
-            table = _parse(body, separator, positions, quotes=False)
-        elif not _is_validly_quoted(body, separator):
-            # A quoted cell with a tab or a line break also makes the lines look ragged, so here the
-            # marks count as text only if they break the rules of quoting.
-            literal = _parse(body, separator, positions, quotes=False)
-            quotes_were_misread = not literal.equals(table)  # Earlier releases kept `table`.
-            table = literal
+    # The names may be empty or repeated, so the columns first get their positions as keys.
+    column_keys = [str(number) for number in range(len(names))]
+    table, quotes_were_misread = _parse_with_best_quoting(body, separator, column_keys)
     columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
 
     # Copies of the header cannot be told from data if it has a single name or only numbers.
-    repeats = 0
+    num_repeated_headers = 0
     if len(names) > 1 and not is_numbering(names):
         is_header = _equals_header(columns, names)
-        repeats = pc.sum(is_header).as_py() or 0
-        if repeats:
+        num_repeated_headers = pc.sum(is_header).as_py() or 0
+        if num_repeated_headers:
             columns = [column.filter(pc.invert(is_header)) for column in columns]
-    return ParsedBody(_named_table(columns, names), repeats, quotes_were_misread)
+    return ParsedBody(_named_table(columns, names), num_repeated_headers, quotes_were_misread)
 
 
-def _parse(body: str, separator: str, positions: Sequence[str], quotes: bool = True) -> pa.Table:
-    """Parse CSV text into string columns named `positions`, with Arrow's fast parser if it can."""
+def _parse_with_best_quoting(
+    body: str, separator: str, column_keys: Sequence[str]
+) -> tuple[pa.Table, bool]:
+    """Parse quotation marks as delimiters of cells, unless they are text in a TSV file.
+
+    Also return whether earlier releases read the marks differently.
+    """
+    with_quoting = _parse(body, separator, column_keys)
+    if separator != "\t" or not _has_literal_quotes(body, with_quoting):
+        return with_quoting, False
+    if not _is_ragged(body, separator, len(column_keys)):
+        return _parse(body, separator, column_keys, quotes=False), False
+    # A quoted cell with a tab or a line break also makes the lines look ragged, so here the marks
+    # count as text only if they break the rules of quoting.
+    if _is_validly_quoted(body, separator):
+        return with_quoting, False
+    without_quoting = _parse(body, separator, column_keys, quotes=False)
+    return without_quoting, not without_quoting.equals(with_quoting)
+
+
+def _parse(body: str, separator: str, column_keys: Sequence[str], quotes: bool = True) -> pa.Table:
+    """Parse CSV text into string columns, with Arrow's fast parser if it can."""
     import pyarrow as pa
     import pyarrow.csv as pcsv
 
     quotes = quotes and '"' in body
     if quotes and f'{separator} "' in body:  # Arrow cannot skip spaces before quotes.
-        return _parse_ragged(body, separator, positions, quotes)
+        return _parse_ragged(body, separator, column_keys, quotes)
     try:
         return pcsv.read_csv(
             pa.BufferReader(body.encode()),
-            pcsv.ReadOptions(column_names=positions, block_size=1 << 24),
+            pcsv.ReadOptions(column_names=column_keys, block_size=1 << 24),
             pcsv.ParseOptions(
                 delimiter=separator, quote_char='"' if quotes else False, newlines_in_values=quotes
             ),
-            pcsv.ConvertOptions(column_types=dict.fromkeys(positions, pa.string())),
+            pcsv.ConvertOptions(column_types=dict.fromkeys(column_keys, pa.string())),
         )
     except pa.ArrowInvalid:  # Arrow rejects rows with too few or too many cells.
-        return _parse_ragged(body, separator, positions, quotes)
+        return _parse_ragged(body, separator, column_keys, quotes)
 
 
-def _parse_ragged(body: str, separator: str, positions: Sequence[str], quotes: bool) -> pa.Table:
+def _parse_ragged(body: str, separator: str, column_keys: Sequence[str], quotes: bool) -> pa.Table:
     """Parse CSV text with Python's slower parser, padding short rows with empty cells."""
     import pyarrow as pa
 
@@ -103,20 +113,20 @@ def _parse_ragged(body: str, separator: str, positions: Sequence[str], quotes: b
     )
     try:
         for row in reader:
-            if any(cell.strip() for cell in row[len(positions) :]):
+            if any(cell.strip() for cell in row[len(column_keys) :]):
                 raise BadDataError(
-                    f"row {len(rows) + 1} has {len(row)} values for {len(positions)} columns "
+                    f"row {len(rows) + 1} has {len(row)} values for {len(column_keys)} columns "
                     f"({separator.join(row)[:60]!r}); put double quotes around values that contain "
                     "the delimiter"
                 )
-            padded = row + [""] * len(positions)
-            rows.append(padded[: len(positions)])
+            padded = row + [""] * len(column_keys)
+            rows.append(padded[: len(column_keys)])
     except csv.Error as error:
         raise BadDataError(
             f"row {len(rows) + 1} cannot be parsed ({error}); check that row for unbalanced quotes"
         ) from None
     columns = [pa.array(column) for column in zip(*rows, strict=True)]
-    return pa.table(dict(zip(positions, columns, strict=True)))
+    return pa.table(dict(zip(column_keys, columns, strict=True)))
 
 
 def _has_literal_quotes(body: str, table: pa.Table) -> bool:

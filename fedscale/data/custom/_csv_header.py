@@ -1,6 +1,6 @@
 """Find the delimiter and the header row of a CSV file, and the text below the header.
 
-A table may start below some titles, and may have no header at all. The set `known` holds the column
+A table may start below some titles, and may have no header at all. The known names are the column
 names that are expected in the header, such as "label". Names are compared by their `name_key`,
 which ignores case and spacing.
 """
@@ -55,40 +55,37 @@ def detect_structure(text: str, known: set[str], sniff_length: int) -> Structure
     separator = excel_hint[1] if excel_hint else _detect_separator(beginning)
     rows, last_lines = _split_rows(beginning, separator)
 
-    top, below = _find_top_row(rows, known)
-    top_row = rows[top]
+    top_index, below = _find_top_row(rows, known)
+    top_row = rows[top_index]
     widths = Counter(len(row) for row in below or [top_row])
     width = max(len(top_row), _most_common(widths))
     if _is_data(top_row, below, known):  # There is no header, so the columns are numbered.
         names = [str(number + 1) for number in range(width)]
-        first_data_row = top
+        first_data_row = top_index
     else:
         names = _padded_names(top_row, below, width)
-        first_data_row = top + 1
+        first_data_row = top_index + 1
 
     # The body begins after the line on which the preceding row ends.
     lines_above_body = last_lines[first_data_row - 1] if first_data_row else 0
     body = _drop_first_lines(text + "\n", lines_above_body)
 
-    title_count = sum(any(row) for row in rows[:top])
+    title_count = sum(any(row) for row in rows[:top_index])
     if excel_hint:  # The hint was counted, but it is not a title.
         title_count -= 1
     return Structure(separator, names, body, title_count)
 
 
-def _detect_separator(start: str) -> str:
-    """Return the delimiter that splits the most rows into the same number of columns.
-
-    `start` is the beginning of the CSV file.
-    """
-    if name_key(start.partition("\n")[0]) in conversations.CHAT_COLUMNS:
+def _detect_separator(beginning: str) -> str:
+    """Return the delimiter that splits the most rows into the same number of columns."""
+    if name_key(beginning.partition("\n")[0]) in conversations.CHAT_COLUMNS:
         return "\t"  # The only column holds lists of messages, whose commas are not delimiters.
     best = ","
     best_share = 0.0
     for candidate in "\t;|,":
         # Count how many rows have each number of columns if `candidate` is the delimiter.
         rows_by_width = Counter(
-            len(row) for row in csv.reader(StringIO(start), delimiter=candidate) if row
+            len(row) for row in csv.reader(StringIO(beginning), delimiter=candidate) if row
         )
         row_count = rows_by_width.total()
         rows_by_width.pop(1, None)  # Rows with one column do not contain the candidate.
@@ -115,58 +112,60 @@ def _split_rows(text: str, separator: str) -> tuple[list[list[str]], list[int]]:
     return rows, last_lines
 
 
-def _find_top_row(rows: list[list[str]], known: set[str]) -> tuple[int, list[list[str]]]:
+def _find_top_row(rows: list[list[str]], known_names: set[str]) -> tuple[int, list[list[str]]]:
     """Return the index in `rows` at which the table starts, and the table's rows below that one.
 
     Rows that fill only a few cells, as titles do, are ignored. The first 20 other rows are searched
-    for a `known` column name. If none of them has one, the table starts at the first of them.
+    for a known column name. If none of them has one, the table starts at the first of them.
     """
-    table_indices = _find_table_rows(rows, known)
+    table_indices = _find_table_rows(rows, known_names)
 
     def rows_below(top: int) -> list[list[str]]:
         return [rows[index] for index in table_indices if index > top]
 
     for index in table_indices[:20]:
         below = rows_below(index)
-        if _is_known_header(rows[index], below, known):
+        if _is_known_header(rows[index], below, known_names):
             return index, below
     return table_indices[0], rows_below(table_indices[0])
 
 
-def _find_table_rows(rows: list[list[str]], known: set[str]) -> list[int]:
+def _find_table_rows(rows: list[list[str]], known_names: set[str]) -> list[int]:
     """Return the indices of the table's rows, which fill more cells than titles and footnotes."""
-    filled = [sum(bool(cell) for cell in row) for row in rows]  # each row's non-empty cells
-    fill_counts = Counter(count for count in filled if count)
-    if not fill_counts:
+    num_filled_by_row = [sum(bool(cell) for cell in row) for row in rows]
+    rows_by_num_filled = Counter(count for count in num_filled_by_row if count)
+    if not rows_by_num_filled:
         raise BadDataError("the file is empty; provide a header row and one row per sample")
     # A row of the table fills at least two cells, and at least 60 % as many as a typical row.
-    min_filled = max(2, 0.6 * _most_common(fill_counts))
-    if table_rows := [number for number, count in enumerate(filled) if count >= min_filled]:
-        return table_rows
+    min_filled = max(2, 0.6 * _most_common(rows_by_num_filled))
+    table_indices = [index for index, count in enumerate(num_filled_by_row) if count >= min_filled]
+    if table_indices:
+        return table_indices
     # A single column is a table only if its name is recognized.
-    first = next(row for row in rows if any(row))
-    if name_key(first[0]) in {*TEXT_COLUMNS, *conversations.CHAT_COLUMNS, *known}:
-        return [number for number, count in enumerate(filled) if count]
+    first_row = next(row for row in rows if any(row))
+    if name_key(first_row[0]) in {*TEXT_COLUMNS, *conversations.CHAT_COLUMNS, *known_names}:
+        return [index for index, count in enumerate(num_filled_by_row) if count]
     raise BadDataError(
-        f"the file has only one column ({join_first(first)[:60]!r}); separate the columns with "
-        "commas, tabs or semicolons, or name the column 'text' if it holds plain texts"
+        f"the file has only one column ({join_first(first_row)[:60]!r}); separate the columns "
+        "with commas, tabs or semicolons, or name the column 'text' if it holds plain texts"
     )
 
 
-def _is_known_header(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
-    """Return whether the row `cells` is recognized as the header by a `known` column name."""
+def _is_known_header(
+    cells: Sequence[str], below: Sequence[Sequence[str]], known_names: set[str]
+) -> bool:
+    """Return whether the row `cells` is recognized as the header by a known column name."""
     # A column name must not recur below the header. Concatenated files repeat their whole header,
     # however, so the exact copies of a row are disregarded if that row has no numbers.
     has_numbers = any(map(NUMBER.fullmatch, cells))
     other_rows = below if has_numbers else _without_copies(cells, below)
-    return _has_known_name(cells, other_rows, known)
+    return _has_known_name(cells, other_rows, known_names)
 
 
-def _is_data(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
+def _is_data(cells: Sequence[str], below: Sequence[Sequence[str]], known_names: set[str]) -> bool:
     """Return whether a table's top row, `cells`, holds data rather than column names.
 
-    `below` holds the following rows, and `known` the column names that identify a header. The first
-    of the numbered rules that applies decides.
+    `below` holds the following rows. The first of the numbered rules that applies decides.
     """
     numbers = [cell for cell in cells if _PLAIN_NUMBER.fullmatch(cell)]
     words = [cell for cell in cells if cell not in numbers]
@@ -177,7 +176,7 @@ def _is_data(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[st
 
     # The later rules look for cells that recur below the row. If the row has a recognized column
     # name, its exact copies are the headers of concatenated files, and so do not count.
-    has_column_name = any(name_key(word) in {*known, *TEXT_COLUMNS} for word in words)
+    has_column_name = any(name_key(word) in {*known_names, *TEXT_COLUMNS} for word in words)
     other_rows = _without_copies(cells, below) if has_column_name else below
     recurring = [
         cell for column, cell in enumerate(cells) if cell and _recurs(cell, column, other_rows)
@@ -192,7 +191,7 @@ def _is_data(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[st
     if not numbers:
         return False
     # 4. A row with a known name, such as "2019,2020,label", is a header.
-    if _has_known_name(cells, other_rows, known):
+    if _has_known_name(cells, other_rows, known_names):
         return False
     # 5. A row such as "5.1,setosa" is data if one of its words recurs, as a class name does.
     if any(cell in words for cell in recurring):
@@ -201,14 +200,16 @@ def _is_data(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[st
     return len(numbers) > len(cells) / 2
 
 
-def _has_known_name(cells: Sequence[str], below: Sequence[Sequence[str]], known: set[str]) -> bool:
-    """Return whether a row has a `known` column name, such as "label", that is not a value.
+def _has_known_name(
+    cells: Sequence[str], below: Sequence[Sequence[str]], known_names: set[str]
+) -> bool:
+    """Return whether a row has a known column name, such as "label", that is not a value.
 
     A cell is a value if it recurs in its column in the rows `below`. For example, "y" may be the
     name of the labels, but it is a value in a column that is full of "y" and "n".
     """
     return any(
-        name_key(cell) in known and not _recurs(cell, column, below)
+        name_key(cell) in known_names and not _recurs(cell, column, below)
         for column, cell in enumerate(cells)
     )
 

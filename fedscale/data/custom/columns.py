@@ -3,6 +3,9 @@
 Columns are recognized by name, ignoring case. For example, `LABELS` lists the usual names of the
 label column. A table of texts may have no labels, because a language model can train without them.
 
+The argument `columns` is always a whole Arrow table. `label` and `client` are the settings
+`data.label` and `data.client`, which name a column, or are "" to use the recognized names.
+
 `to_splits` divides a table by its split column, and `to_split` converts each part to a `RawSplit`.
 It finds the label and client columns with `find_optional_label`. The remaining columns are the
 inputs: either one column whose cells are entire samples, which `read_samples` decodes, or several
@@ -68,12 +71,15 @@ def to_splits(
         BadDataError: no row belongs to the training split.
     """
     check_client(columns.column_names, client)
-    name = find_column(columns.column_names, ("split",))
+    split_column = find_column(columns.column_names, ("split",))
     # A column named "split" is an ordinary one if it holds numbers or was chosen as the label.
-    if name is None or is_number_type(columns[name].type) or (label and name_key(label) == "split"):
+    is_split_the_label = bool(label) and name_key(label) == "split"
+    if split_column is None or is_number_type(columns[split_column].type) or is_split_the_label:
         return to_split(columns, label, client), None
-    row_splits = np.array([str(value).strip().lower() for value in columns[name].to_pylist()])
-    columns = columns.drop_columns([name])
+    row_splits = np.array(
+        [str(value).strip().lower() for value in columns[split_column].to_pylist()]
+    )
+    columns = columns.drop_columns([split_column])
 
     def rows_of(split_names: Sequence[str]) -> np.ndarray | None:
         """Return the row mask of the first of these splits that has rows, or None if none has."""
@@ -83,18 +89,18 @@ def to_splits(
     is_test = rows_of(TESTS)
     if is_train is None:
         raise BadDataError(
-            f"column {name} marks no training rows (its values are "
+            f"column {split_column} marks no training rows (its values are "
             f"{', '.join(sorted(set(row_splits))[:6])}); write 'train' in it for training rows and "
             "'test' for test rows"
         )
     train = to_split(columns.filter(is_train), label, client)
     test = None if is_test is None else to_split(columns.filter(is_test), label, client)
-    unused = ~is_train if is_test is None else ~(is_train | is_test)
-    if unused.any():
-        other_splits = ", ".join(sorted(set(row_splits[unused]))[:3])
+    is_unused = ~is_train if is_test is None else ~(is_train | is_test)
+    if is_unused.any():
+        other_splits = ", ".join(sorted(set(row_splits[is_unused]))[:3])
         train = train.with_notes(
-            f"{int(unused.sum()):,} rows are ignored ({name}={other_splits}), because they belong "
-            "to neither the training nor the test set"
+            f"{int(is_unused.sum()):,} rows are ignored ({split_column}={other_splits}), because "
+            "they belong to neither the training nor the test set"
         )
     return train, test
 
@@ -115,11 +121,11 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     # Instruction data may nest several (input, output) pairs in a cell. Each pair becomes a row.
     columns = flatten_instances(columns)
     index_names = _index_columns(columns, client)
-    names = [name for name in columns.column_names if name not in index_names]
+    regular_names = [name for name in columns.column_names if name not in index_names]
     label_name, client_name, no_label_error = find_optional_label(
-        columns.select(names), label, client
+        columns.select(regular_names), label, client
     )
-    input_names = [name for name in names if name not in (label_name, client_name)]
+    input_names = [name for name in regular_names if name not in (label_name, client_name)]
 
     # The sample column is "" if the inputs are separate columns, as they are in unlabelled chats.
     is_unlabelled = bool(no_label_error)
@@ -156,17 +162,17 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     return replace(split, revision=FileFormat.of(columns).revision, client=client_name or "")
 
 
-def _index_columns(frame: pa.Table, client: str = "") -> list[str]:
+def _index_columns(columns: pa.Table, client: str = "") -> list[str]:
     """Return the names of the columns that store a pandas index.
 
     These are excluded from the features, because row order can leak the label.
 
     An index named like a sample, label or client column counts as a regular column.
     """
-    declared_index = (frame.schema.pandas_metadata or {}).get("index_columns", [])
+    declared_index = (columns.schema.pandas_metadata or {}).get("index_columns", [])
     regular_keys = {*SAMPLES, *LABELS, *client_keys(client)}
     index_names = []
-    for name in frame.column_names:
+    for name in columns.column_names:
         is_declared = name in declared_index and name_key(name) not in regular_keys
         if is_declared or name.startswith(_ROW_NUMBERS):
             index_names.append(name)
@@ -182,18 +188,18 @@ def _sample_column(columns: pa.Table, names: Sequence[str]) -> str:
     Raises:
         BadDataError: several columns could hold the samples.
     """
-    sample = find_column(names, SAMPLES)
-    if sample is not None and not is_scalar_type(columns[sample].type):
-        return sample
+    usual_name = find_column(names, SAMPLES)
+    if usual_name is not None and not is_scalar_type(columns[usual_name].type):
+        return usual_name
     if conversations.has_conversations(columns.select(names)):
         return ""
-    nested = [name for name in names if not is_scalar_type(columns[name].type)]
-    if len(nested) > 1:
+    non_scalar_names = [name for name in names if not is_scalar_type(columns[name].type)]
+    if len(non_scalar_names) > 1:
         raise BadDataError(
-            f"several columns could hold the samples ({join_first(nested)}); rename the column "
-            "that the model should read to 'image', 'x' or 'tokens'"
+            f"several columns could hold the samples ({join_first(non_scalar_names)}); rename the "
+            "column that the model should read to 'image', 'x' or 'tokens'"
         )
-    return nested[0] if nested else ""
+    return non_scalar_names[0] if non_scalar_names else ""
 
 
 def _read_sample_column(
@@ -293,9 +299,9 @@ def _label_and_client_candidates(columns: pa.Table, label: str) -> list[str]:
     names = columns.column_names
     # `find_layout` returns the columns that make up a conversation. If "user" is among them, it
     # holds the user's messages, not client IDs.
-    user = find_column(names, ["user"])
-    if user and user in conversations.find_layout(columns):
-        names.remove(user)
+    user_column = find_column(names, ["user"])
+    if user_column and user_column in conversations.find_layout(columns):
+        names.remove(user_column)
 
     # The responses of instruction data may be in a column with a usual label name, like "target".
     label_name = find_column(names, [name_key(label)] if label else LABELS) or ""
@@ -390,21 +396,27 @@ def align_class_columns(
 
     aligned = list(tables)
     notes = []
-    shared: dict[str, tuple[str, ...]] = {}
-    for position, rows in enumerate(tables):
-        for name, classes in names[position].items():
-            if name not in rows.column_names or not pa.types.is_integer(rows[name].type):
+    shared_classes: dict[str, tuple[str, ...]] = {}
+    for table_index, table in enumerate(tables):
+        for column_name, class_names in names[table_index].items():
+            if column_name not in table.column_names:
+                continue
+            if not pa.types.is_integer(table[column_name].type):
                 continue
             # `match_classes` extends the names from the earlier tables by this table's new ones. It
             # also returns the new code of each of this table's classes, or None if none changes.
-            shared[name], new_codes, note = match_classes(shared.get(name, ()), classes)
+            shared_classes[column_name], new_codes, note = match_classes(
+                shared_classes.get(column_name, ()), class_names
+            )
             if note:
-                notes.append(f"column {name}: {note}")
+                notes.append(f"column {column_name}: {note}")
             if new_codes is not None:
-                renumbered = _renumber_column(rows[name], new_codes)
-                place = rows.column_names.index(name)
-                aligned[position] = aligned[position].set_column(place, name, renumbered)
-    return aligned, shared, notes
+                renumbered = _renumber_column(table[column_name], new_codes)
+                column_index = table.column_names.index(column_name)
+                aligned[table_index] = aligned[table_index].set_column(
+                    column_index, column_name, renumbered
+                )
+    return aligned, shared_classes, notes
 
 
 def _renumber_column(column: pa.ChunkedArray, new_codes: np.ndarray) -> pa.ChunkedArray:
@@ -412,8 +424,8 @@ def _renumber_column(column: pa.ChunkedArray, new_codes: np.ndarray) -> pa.Chunk
     import pyarrow as pa
     import pyarrow.compute as pc
 
-    old = column.cast(pa.int64())
+    old_codes = column.cast(pa.int64())
     # `index_in` keeps the codes 0, 1, … that have a new code, and turns all others into nulls.
     # `take` passes the nulls through, and `coalesce` fills them with the old codes.
-    valid_codes = pc.index_in(old, pa.array(range(len(new_codes))))
-    return pc.coalesce(pc.take(new_codes, valid_codes), old)
+    valid_codes = pc.index_in(old_codes, pa.array(range(len(new_codes))))
+    return pc.coalesce(pc.take(new_codes, valid_codes), old_codes)

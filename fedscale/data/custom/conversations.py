@@ -3,6 +3,10 @@
 `find_layout` and `choose_columns` decide which columns of a user's table hold the examples. A
 layout is a known combination of column names, such as instruction, input and output.
 
+Three tests recognize a column of language. `_holds_messages` accepts chats. `is_prose` accepts
+strings that average over three words, or that have a column name such as "text". `_is_free_text`
+also accepts shorter strings, such as one-word answers, if they vary.
+
 `encode_examples` then stores each example as one JSON text: a list of messages with a `role` and a
 `content`. A sentence pair is a user message followed by an assistant message.
 """
@@ -26,15 +30,14 @@ if TYPE_CHECKING:
 Message = dict[str, str]
 
 CHAT_COLUMNS = ("messages", "conversations", "conversation")
+_INSTRUCTION_LAYOUTS = tuple(
+    ("instruction", *context, response)
+    for context in (("context", "input"), ("input",), ("context",), ())
+    for response in ("output", "response", "answer", "completion")
+)
+# The first layout that matches a table is used, so those with more columns come first.
 LAYOUTS = (
-    # The generator yields 16 layouts, from ("instruction", "context", "input", "output") to
-    # ("instruction", "completion"). The first layout that matches a table is used, so those with
-    # more columns come first.
-    *(
-        ("instruction", *context, response)
-        for context in (("context", "input"), ("input",), ("context",), ())
-        for response in ("output", "response", "answer", "completion")
-    ),
+    *_INSTRUCTION_LAYOUTS,
     ("prompt", "context", "completion"),
     ("prompt", "completion"),
     ("sentence1", "sentence2"),
@@ -84,28 +87,27 @@ def find_layout(table: pa.Table, generic: bool = True) -> list[str]:
     `generic` also accepts names that ordinary tables may have, such as input and output.
     """
     # Names are compared by their keys: `name_key` turns "System Prompt" into "system_prompt".
-    names = {name_key(name): name for name in table.column_names}
-    system = [names[key] for key in SYSTEM_COLUMNS if key in names][:1]  # at most one column
+    name_by_key = {name_key(name): name for name in table.column_names}
+    system_keys = [key for key in SYSTEM_COLUMNS if key in name_by_key]
+    system_names = [name_by_key[system_keys[0]]] if system_keys else []
     for key in CHAT_COLUMNS:
-        if key in names and _holds_messages(table[names[key]]):
-            return [*system, names[key]]
+        if key in name_by_key and _holds_messages(table[name_by_key[key]]):
+            return [*system_names, name_by_key[key]]
 
     layouts = list(LAYOUTS)
-    if generic and "text" not in names:
+    if generic and "text" not in name_by_key:
         layouts += GENERIC_LAYOUTS
     for layout in layouts:
-        if not all(key in names for key in layout):
+        if not all(key in name_by_key for key in layout):
             continue
-        columns = [names[key] for key in layout]
-        if any(_holds_language(name, table[name]) for name in columns):
-            return [*system, *columns]
+        layout_names = [name_by_key[key] for key in layout]
+        if any(_holds_language(name, table[name]) for name in layout_names):
+            return [*system_names, *layout_names]
     return []
 
 
 def _holds_language(name: str, column: pa.ChunkedArray) -> bool:
     """Return whether a column holds texts or chats rather than numbers or categories."""
-    # `is_prose` accepts strings that average over three words, or that have a column name such as
-    # "text". `_is_free_text` also accepts shorter strings, such as one-word answers, if they vary.
     return is_prose(name, column) or _holds_messages(column) or _is_free_text(column)
 
 
@@ -193,13 +195,15 @@ def choose_columns(frame: Frame, requested: str, labelled: bool) -> list[str]:
         return []
 
     # Without a layout, a column of chats under any name counts if it is the table's only text.
-    chats = [name for name in table.column_names if _holds_messages(table[name])]
-    prose = [
-        name for name in table.column_names if name not in chats and is_prose(name, table[name])
+    chat_names = [name for name in table.column_names if _holds_messages(table[name])]
+    prose_names = [
+        name
+        for name in table.column_names
+        if name not in chat_names and is_prose(name, table[name])
     ]
-    if len(chats) == 1 and not prose:
-        return chats
-    _check_no_response_is_dropped(frame, prose)
+    if len(chat_names) == 1 and not prose_names:
+        return chat_names
+    _check_no_response_is_dropped(frame, prose_names)
     return []  # The table is read as plain text.
 
 
@@ -222,36 +226,34 @@ def _is_tabular_data(frame: Frame, layout: list[str], labelled: bool) -> bool:
 
 def _requested_columns(table: pa.Table, requested: str) -> list[str]:
     """Return the columns that `data.text=A+B` names. A single one counts only if it holds chats."""
-    names = {name_key(name): name for name in table.column_names}
-    if name := names.get(name_key(requested)):
+    name_by_key = {name_key(name): name for name in table.column_names}
+    if name := name_by_key.get(name_key(requested)):
         return [name] if _holds_messages(table[name]) else []
     keys = [name_key(part) for part in requested.split("+")]
-    if any(key not in names for key in keys):
+    if any(key not in name_by_key for key in keys):
         raise BadDataError(
             f"no column matches data.text={requested}; the columns are "
             f"{join_first(table.column_names, 30)}, apart from labels and client IDs; name one "
             "of them, or join several with +"
         )
-    return [names[key] for key in keys]
+    return [name_by_key[key] for key in keys]
 
 
-def _check_no_response_is_dropped(frame: Frame, prose: Sequence[str]) -> None:
-    """Raise BadDataError if reading one column as plain text would ignore a likely response.
-
-    `prose` names the columns that hold natural language.
-    """
-    names = {name_key(name): name for name in frame.columns.column_names}
-    response = next((names[key] for key in RESPONSE_COLUMNS if key in names), "")
-    if not response:
+def _check_no_response_is_dropped(frame: Frame, prose_names: Sequence[str]) -> None:
+    """Raise BadDataError if reading one column as plain text would ignore a likely response."""
+    name_by_key = {name_key(name): name for name in frame.columns.column_names}
+    response_name = next((name_by_key[key] for key in RESPONSE_COLUMNS if key in name_by_key), "")
+    if not response_name:
         return
     # Find the column that the response may belong to: the first other prose, or else the column
     # that `frame.text()` would read as plain text. Both are "" if there is no such column.
-    first_other_prose = next((name for name in prose if name != response), "")
-    text_column = first_other_prose or frame.text()
-    if text_column and text_column != response:
+    first_other_prose = next((name for name in prose_names if name != response_name), "")
+    text_name = first_other_prose or frame.text()
+    if text_name and text_name != response_name:
         raise BadDataError(
-            f"it is unclear whether column {response} is the response to column {text_column}; set "
-            f"data.text={text_column}+{response} if it is, or data.text={text_column} to ignore it"
+            f"it is unclear whether column {response_name} is the response to column {text_name}; "
+            f"set data.text={text_name}+{response_name} if it is, or data.text={text_name} to "
+            "ignore it"
         )
 
 
@@ -260,25 +262,31 @@ def describe_columns(table: pa.Table, used: Sequence[str]) -> Iterator[str]:
 
     `used` names the columns from which the examples are built, with the response last.
     """
-    if unused := [name for name in table.column_names if name not in used]:
+    if unused_names := [name for name in table.column_names if name not in used]:
         note = (
             f"each example is built from the columns {' + '.join(used)}; these columns are "
-            f"ignored: {join_first(unused, 8)}"
+            f"ignored: {join_first(unused_names, 8)}"
         )
-        loses_text = any(name_key(name) in (*CONTEXT_COLUMNS, *RESPONSE_COLUMNS) for name in unused)
+        loses_text = any(
+            name_key(name) in (*CONTEXT_COLUMNS, *RESPONSE_COLUMNS) for name in unused_names
+        )
         # Ignoring a likely context or response deserves a warning, which is saved with the run's
         # results. The caller treats a plain string as a warning, but only prints an `Info`.
         yield note if loses_text else Info(note)
 
-    response = used[-1]
-    prompt = next((name for name in used if name_key(name) not in SYSTEM_COLUMNS), response)
+    response_name = used[-1]
+    prompt_name = next(
+        (name for name in used if name_key(name) not in SYSTEM_COLUMNS), response_name
+    )
     # A column of chats is both the prompt and the response.
-    checked_columns = [prompt] if prompt == response else [prompt, response]
+    checked_columns = (
+        [prompt_name] if prompt_name == response_name else [prompt_name, response_name]
+    )
     for name in checked_columns:
         values = table[name].to_pylist()
-        empty = sum(value in (None, []) or not str(value).strip() for value in values)
-        if empty:
-            yield f"column {name} is empty in {empty:,} of {len(table):,} examples"
+        num_empty = sum(value in (None, []) or not str(value).strip() for value in values)
+        if num_empty:
+            yield f"column {name} is empty in {num_empty:,} of {len(table):,} examples"
 
 
 def encode_examples(table: pa.Table) -> list[str]:

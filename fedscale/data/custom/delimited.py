@@ -88,13 +88,12 @@ def read(
     label_name, client_name, _ = find_optional_label(table, label, client)
     file_format = parsing.FileFormat.of(table)  # `read_cells` has stored it in the table.
 
-    # `typed` collects the converted columns. Prompts and responses stay strings, and only their
-    # empty cells become nulls.
-    verbatim = set(conversations.verbatim_columns(table, text)) - {label_name}
-    typed = {name: parsing.mask_empty(table[name]) for name in verbatim}
+    # Prompts and responses stay strings, and only their empty cells become nulls.
+    verbatim_names = set(conversations.verbatim_columns(table, text)) - {label_name}
+    typed_columns = {name: parsing.mask_empty(table[name]) for name in verbatim_names}
     if client_name:
         # `ids_revision` is 1 if earlier releases misread these IDs, and otherwise 0.
-        typed[client_name], ids_revision = parsing.parse_clients(table[client_name])
+        typed_columns[client_name], ids_revision = parsing.parse_clients(table[client_name])
         file_format.revision = max(file_format.revision, ids_revision)
     if label_name:
         if parsing.has_decimal_labels(table[label_name]):
@@ -102,18 +101,18 @@ def read(
             # merge two labels, such as 1.1 and 1.10.
             notes += parsing.colliding_labels(table[label_name])
         else:
-            typed[label_name] = parsing.parse_labels(table[label_name])
+            typed_columns[label_name] = parsing.parse_labels(table[label_name])
 
-    remaining = {name: table[name] for name in table.column_names if name not in typed}
-    converted, decimal_note = _convert_columns(remaining, separator, file_format)
-    typed |= converted
-    table = pa.table({name: typed[name] for name in table.column_names})
+    string_columns = {name: table[name] for name in table.column_names if name not in typed_columns}
+    converted, decimal_note = _convert_and_record_formats(string_columns, separator, file_format)
+    typed_columns |= converted
+    table = pa.table({name: typed_columns[name] for name in table.column_names})
     if decimal_note:
         notes.append(decimal_note)
     return file_format.attach(table), notes
 
 
-def _convert_columns(
+def _convert_and_record_formats(
     columns: dict[str, pa.ChunkedArray], separator: str, file_format: parsing.FileFormat
 ) -> tuple[dict[str, pa.ChunkedArray], str]:
     """Convert the string columns that hold numbers or dates, and store their format.
@@ -158,42 +157,43 @@ def read_cells(
     """
     text, notes = _table_text(place)
     structure, header_was_misread = _find_structure(text, label, features)
-    separator, names, body, title_count = structure
+    separator, column_names, body, title_count = structure
     if title_count:
         notes.append(f"{title_count} lines above the header are ignored")
 
-    table, repeats, quotes_were_misread = parse_body(body, separator, names)
+    table, num_repeated_headers, quotes_were_misread = parse_body(body, separator, column_names)
     has_indented_cell = separator == "\t" and "\n\t" in body and any_cell_matches(table, r"\n\t")
-    if repeats:
-        notes.append(f"{repeats:,} repeated header rows are ignored")
+    if num_repeated_headers:
+        notes.append(f"{num_repeated_headers:,} repeated header rows are ignored")
     table, row_notes = drop_non_data_rows(table, _label_keys(label, features))
 
-    revision = _revision(quotes_were_misread, has_indented_cell, header_was_misread or repeats > 0)
-    file_format = parsing.FileFormat(separator, _count_numbered_columns(names), revision)
+    any_header_was_misread = header_was_misread or num_repeated_headers > 0
+    revision = _revision(quotes_were_misread, has_indented_cell, any_header_was_misread)
+    file_format = parsing.FileFormat(separator, _count_numbered_columns(column_names), revision)
     return file_format.attach(table), [*notes, *row_notes], separator
 
 
-def _table_text(place: str) -> tuple[str, list[str]]:
+def _table_text(path: str) -> tuple[str, list[str]]:
     """Read a delimited file's text, converting space-separated columns to comma-separated ones.
 
     Also return messages for the user about how the file was read.
     """
-    text, notes = read_text(place)
-    if file_extension(place) in TEXT_EXTENSIONS and not re.search("[,;\t|]", text[:SNIFF_LENGTH]):
+    text, notes = read_text(path)
+    if file_extension(path) in TEXT_EXTENSIONS and not re.search("[,;\t|]", text[:SNIFF_LENGTH]):
         text = re.sub(r"(?m)^ +| +$", "", text)  # Strip the spaces at both ends of each line.
         text = re.sub(" +", ",", text)
     return text, notes
 
 
-def _find_structure(text: str, label: str, features: Sequence[str]) -> tuple[Structure, bool]:
-    """Detect a file's structure, given the arguments `label` and `features` of `read_cells`.
+def _find_structure(text: str, label: str, feature_names: Sequence[str]) -> tuple[Structure, bool]:
+    """Detect a file's structure, given the column names that `read_cells` expects.
 
     Also return whether earlier releases found a different header.
     """
     # The header is recognized by a column name that is expected in it.
-    feature_keys = {name_key(name) for name in features if name and not name.isdecimal()}
+    feature_keys = {name_key(name) for name in feature_names if name and not name.isdecimal()}
     structure = detect_structure(
-        text, known=_label_keys(label, features) | feature_keys, sniff_length=SNIFF_LENGTH
+        text, known=_label_keys(label, feature_names) | feature_keys, sniff_length=SNIFF_LENGTH
     )
 
     # A `label` such as "3" may be the position of a column instead of its name. The search above
@@ -206,12 +206,12 @@ def _find_structure(text: str, label: str, features: Sequence[str]) -> tuple[Str
     return structure, False
 
 
-def _label_keys(label: str, features: Sequence[str]) -> set[str]:
+def _label_keys(label: str, feature_names: Sequence[str]) -> set[str]:
     """Return the names that the label column may have, given the arguments of `read_cells`.
 
     Column names are always compared by their `name_key`, which ignores case and spacing.
     """
-    if features:  # The file has no labels.
+    if feature_names:  # The file has no labels.
         return set()
     if label:
         return {name_key(label)}

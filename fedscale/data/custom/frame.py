@@ -3,6 +3,10 @@
 A `Frame` holds a table's input columns. `Frame.text` decides whether they are text data, and
 `Frame.features` encodes them otherwise. Only the training rows decide how a column is used. Notes
 are messages for the user: an `Info` is only printed, and a plain string is also saved as a warning.
+
+`_infer_type` first parses a column's strings as numbers or dates where it can. `_reason_to_ignore`
+then rules out the columns that are not features, such as IDs and free text.
+
 `name_key` normalizes the case and spacing of a column name.
 """
 
@@ -26,7 +30,7 @@ if TYPE_CHECKING:
 MAX_CATEGORIES = 100
 """Maximum number of distinct strings in a categorical column."""
 _ID = re.compile(r"(^|[\W_])(id|uid|uuid|guid)$|^(index|idx|nr|no|row|rows|#)\.?$", re.I)
-_CAMEL = re.compile(r"[a-z](ID|Id)$")
+_CAMEL_CASE_ID = re.compile(r"[a-z](ID|Id)$")
 """Together with `_ID`, matches names of identifier columns: PassengerId, customer_id, index."""
 
 
@@ -197,25 +201,25 @@ class Frame:
     def _detect_text_column(self) -> str:
         """Return the column of free text, or "" if there is none or some column is a feature."""
         names = self.columns.column_names
-        texts = []
+        text_names = []
         for name, raw in zip(names, self.columns.columns, strict=True):
             column = _infer_type(name, raw)
-            train = self._training_rows(column)
-            if not _reason_to_ignore(name, column, train):
+            training_rows = self._training_rows(column)
+            if not _reason_to_ignore(name, column, training_rows):
                 return ""
-            if _is_string(column) and not _is_id(name) and _has_high_cardinality(train):
-                texts.append(name)
+            if _is_string(column) and not _is_id(name) and _has_high_cardinality(training_rows):
+                text_names.append(name)
         # A column with one of the usual names in `TEXT_COLUMNS` takes precedence.
-        by_key = {name_key(name): name for name in texts}
+        by_key = {name_key(name): name for name in text_names}
         if match := next((by_key[name] for name in TEXT_COLUMNS if name in by_key), None):
             return match
-        if len(texts) > 1:
+        if len(text_names) > 1:
             raise BadDataError(
-                f"several columns contain text ({join_first(texts)}); set data.text=NAME to use "
-                "one of them, or data.text=FIRST+SECOND for a prompt and its response or for a "
+                f"several columns contain text ({join_first(text_names)}); set data.text=NAME to "
+                "use one of them, or data.text=FIRST+SECOND for a prompt and its response or for a "
                 "sentence pair"
             )
-        return texts[0] if texts else ""
+        return text_names[0] if text_names else ""
 
     def features(self, training: np.ndarray) -> Features:
         """Encode the table's numeric, date and categorical columns as a feature matrix.
@@ -226,13 +230,11 @@ class Frame:
         Raises:
             BadDataError: no column is usable, or a value is infinite.
         """
-        import pyarrow.compute as pc
-
         encoded_columns = []
         encoders = []
-        names: list[str] = []
+        feature_names: list[str] = []
         notes: list[str] = []
-        ignored: dict[str, str] = {}
+        ignored: dict[str, str] = {}  # the reason, by column name
         missing_counts: dict[str, int] = {}
         date_formats = parsing.FileFormat.of(self.columns).dates  # by column, where known
         for name, raw in zip(self.columns.column_names, self.columns.columns, strict=True):
@@ -241,18 +243,19 @@ class Frame:
                 ignored[name or "an unnamed column"] = reason
                 continue
             encoder = ColumnEncoder.fit(name, column, training)
-            if encoder.origin is not None:  # The column holds dates.
+            holds_dates = encoder.origin is not None
+            if holds_dates:
                 date_format = date_formats.get(name) or parsing.date_format(raw)
                 encoder = replace(encoder, date_format=date_format)
             encoders.append(encoder)
             encoded_columns.append(encoder.encode(column))
             if encoder.categories is not None:
-                names += [f"{name}={category}" for category in encoder.categories]
+                feature_names += [f"{name}={category}" for category in encoder.categories]
                 notes += _category_notes(name, column, len(encoder.categories))
             else:
-                names.append(name)
-                if count := pc.sum(pc.is_null(column, nan_is_null=True)).as_py():
-                    missing_counts[name] = count
+                feature_names.append(name)
+                if num_missing := _count_missing(column):
+                    missing_counts[name] = num_missing
         if not encoded_columns:
             raise BadDataError(
                 f"no column is usable as a feature: {format_ignored(ignored)}; add a numeric or "
@@ -262,9 +265,21 @@ class Frame:
             notes.append(_missing_values_note(missing_counts))
         if ignored:
             notes.append(f"ignored columns: {format_ignored(ignored)}")
-        items = np.concatenate(encoded_columns, axis=1)
-        used = tuple(encoder.name for encoder in encoders)
-        return Features(items, tuple(names), used, ignored, tuple(notes), tuple(encoders))
+        return Features(
+            items=np.concatenate(encoded_columns, axis=1),
+            names=tuple(feature_names),
+            used=tuple(encoder.name for encoder in encoders),
+            left=ignored,
+            notes=tuple(notes),
+            encoders=tuple(encoders),
+        )
+
+
+def _count_missing(column: pa.ChunkedArray) -> int:
+    """Count the nulls and NaNs in a column."""
+    import pyarrow.compute as pc
+
+    return int(pc.sum(pc.is_null(column, nan_is_null=True)).as_py() or 0)
 
 
 def _missing_values_note(missing_counts: dict[str, int]) -> str:
@@ -277,12 +292,14 @@ def _missing_values_note(missing_counts: dict[str, int]) -> str:
 def _category_notes(name: str, column: pa.ChunkedArray, count: int) -> Iterator[str]:
     """Yield a message that a column is one-hot encoded, and a warning if spellings vary in it."""
     empty = f"; {column.null_count:,} rows are empty" if column.null_count else ""
-    yield Info(f"column {name} is one-hot encoded as {count} features{empty}{_hint(name, column)}")
+    yield Info(
+        f"column {name} is one-hot encoded as {count} features{empty}{_text_advice(name, column)}"
+    )
     if note := similar_names(column.drop_null().unique().to_pylist(), "categories"):
         yield f"column {name}: {note}"
 
 
-def _hint(name: str, column: pa.ChunkedArray) -> str:
+def _text_advice(name: str, column: pa.ChunkedArray) -> str:
     """Return the advice to append to a message about a column of free text, or else ""."""
     return f"; set data.text={name} to train on its texts" if is_prose(name, column) else ""
 
@@ -336,39 +353,37 @@ def _is_string(column: pa.ChunkedArray) -> bool:
 
 
 def _is_id(name: str) -> bool:
-    return bool(_ID.search(name.strip()) or _CAMEL.search(name.strip()))
+    return bool(_ID.search(name.strip()) or _CAMEL_CASE_ID.search(name.strip()))
 
 
-def _has_high_cardinality(train: pa.ChunkedArray) -> bool:
+def _has_high_cardinality(training_rows: pa.ChunkedArray) -> bool:
     """Return whether a string column has too many distinct values to be categorical."""
     import pyarrow.compute as pc
 
-    limit = min(MAX_CATEGORIES, max(2, len(train) / 2))
-    return bool(pc.count_distinct(train).as_py() > limit)
+    limit = min(MAX_CATEGORIES, max(2, len(training_rows) / 2))
+    return bool(pc.count_distinct(training_rows).as_py() > limit)
 
 
-def _reason_to_ignore(name: str, column: pa.ChunkedArray, train: pa.ChunkedArray) -> str:
-    """Return why a table column is unusable as a feature, such as "an ID"; otherwise "".
-
-    `train` holds the training rows of `column`.
-    """
+def _reason_to_ignore(name: str, column: pa.ChunkedArray, training_rows: pa.ChunkedArray) -> str:
+    """Return why a table column is unusable as a feature, such as "an ID"; otherwise ""."""
     import pyarrow.compute as pc
     import pyarrow.types as kinds
 
-    if train.null_count == len(train):
+    if training_rows.null_count == len(training_rows):
         return "empty"
     if not name.strip() or name.startswith("Unnamed: "):  # pandas' name for a nameless column
         return "row numbers"
     if _is_id(name):
         return "an ID"
     if _is_string(column):
-        distinct = pc.count_distinct(train).as_py()
-        if _has_high_cardinality(train):
-            first = next(filter(None, train[:50].to_pylist()), "")
+        num_distinct = pc.count_distinct(training_rows).as_py()
+        if _has_high_cardinality(training_rows):
+            first = next(filter(None, training_rows[:50].to_pylist()), "")
             if re.match(r"\d{1,2}/\d{1,2}/\d{4}", first):
                 return f"dates like {first} may be day-first or month-first; write 2024-12-31"
-            return f"{distinct:,} distinct strings{_hint(name, column)}"
-        varies = distinct > 1 or train.null_count > 0  # An empty cell counts as another value.
+            return f"{num_distinct:,} distinct strings{_text_advice(name, column)}"
+        # An empty cell counts as another value.
+        varies = num_distinct > 1 or training_rows.null_count > 0
         return "" if varies else "constant"
     if kinds.is_timestamp(column.type) or kinds.is_date(column.type):
         return ""
@@ -376,7 +391,7 @@ def _reason_to_ignore(name: str, column: pa.ChunkedArray, train: pa.ChunkedArray
         return ""
     if not (kinds.is_integer(column.type) or kinds.is_floating(column.type)):
         return f"{column.type}"  # The reason is the unsupported type itself.
-    return "row numbers" if _is_row_number(train) else ""
+    return "row numbers" if _is_row_number(training_rows) else ""
 
 
 def _is_row_number(column: pa.ChunkedArray) -> bool:
@@ -403,9 +418,9 @@ def _to_floats(name: str, column: pa.ChunkedArray) -> np.ndarray:
         if kinds.is_boolean(column.type):
             column = column.cast(pa.uint8())
         values = pc.fill_null(column.cast(pa.float64(), safe=False), np.nan).to_numpy()
-    if infinite := int((np.abs(values) > np.finfo(np.float32).max).sum()):
+    if num_infinite := int((np.abs(values) > np.finfo(np.float32).max).sum()):
         raise BadDataError(
-            f"column {name}: {infinite:,} values are infinite or too large for float32; correct "
-            "them or leave those cells empty"
+            f"column {name}: {num_infinite:,} values are infinite or too large for float32; "
+            "correct them or leave those cells empty"
         )
     return values

@@ -5,7 +5,8 @@ becomes an Arrow table and then a `RawSplit`, which holds its samples, labels an
 notes for the user.
 
 The arguments `label` and `client` name the label column and the client column. If one is "", the
-column is found by its usual names.
+column is found by its usual names. A `ClassLabel` column holds integers, for which the library also
+stores class names. It may hold the labels or a categorical feature.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fedscale.data.custom import columns
 from fedscale.data.custom.table import (
@@ -29,6 +30,9 @@ from fedscale.data.custom.table import (
     name_key,
 )
 from fedscale.install import install_command
+
+if TYPE_CHECKING:
+    import pyarrow as pa
 
 
 def load(name: str) -> Any:
@@ -95,8 +99,8 @@ def _from_cache_if_offline() -> Iterator[None]:
     from huggingface_hub.utils import get_session
 
     # The two libraries each have their own offline flag.
-    before = datasets.config.HF_HUB_OFFLINE, constants.HF_HUB_OFFLINE
-    if not any(before):
+    previous_flags = datasets.config.HF_HUB_OFFLINE, constants.HF_HUB_OFFLINE
+    if not any(previous_flags):
         try:
             get_session().head(constants.ENDPOINT, timeout=5)
         except Exception:  # the HTTP clients raise many unrelated types
@@ -104,7 +108,7 @@ def _from_cache_if_offline() -> Iterator[None]:
     try:
         yield
     finally:
-        datasets.config.HF_HUB_OFFLINE, constants.HF_HUB_OFFLINE = before
+        datasets.config.HF_HUB_OFFLINE, constants.HF_HUB_OFFLINE = previous_flags
 
 
 def read_splits(
@@ -118,32 +122,32 @@ def read_splits(
         BadDataError: there is no training split, or the dataset is streamed.
     """
     splits = _splits_by_name(dataset)
-    train_rows = to_arrow(splits["train"], client)
-    columns.check_client(train_rows.column_names, client)
+    train_table = to_arrow(splits["train"], client)
+    columns.check_client(train_table.column_names, client)
 
     # Try the evaluation splits in order of preference, until one has public labels.
-    examined = ["train"]  # The splits that are not examined are listed in a note as ignored.
+    examined_names = ["train"]  # A note lists all other splits as ignored.
     hidden_note = ""  # This note names the last split that was rejected for its hidden labels.
     for name in TESTS:  # "test", "validation", "dev" and similar names
         if name not in splits:
             continue
-        examined.append(name)
+        examined_names.append(name)
         # The two splits may number their classes differently, so the test table is renumbered to
-        # match the training table. `classes` holds the resulting class names of each column.
-        (_, test_rows), classes, class_notes = columns.align_class_columns(
-            tables=[train_rows, to_arrow(splits[name], client)],
+        # match the training table.
+        (_, test_table), classes_by_column, class_notes = columns.align_class_columns(
+            tables=[train_table, to_arrow(splits[name], client)],
             names=[class_names(splits["train"]), class_names(splits[name])],
         )
-        test = _to_raw_split(test_rows, classes, label, client)
+        test = _to_raw_split(test_table, classes_by_column, label, client)
         if _has_public_labels(test):
-            unused_note = ignored_note("splits", splits, examined)
-            train = _to_raw_split(train_rows, classes, label, client)
+            unused_note = ignored_note("splits", splits, examined_names)
+            train = _to_raw_split(train_table, classes_by_column, label, client)
             return train.with_notes(hidden_note, *class_notes, unused_note), test
         hidden_note = f"the {name} split is ignored because its labels are not public"
 
     # No split can serve for testing.
-    unused_note = ignored_note("splits", splits, examined)
-    train = _to_raw_split(train_rows, class_names(splits["train"]), label, client)
+    unused_note = ignored_note("splits", splits, examined_names)
+    train = _to_raw_split(train_table, class_names(splits["train"]), label, client)
     return train.with_notes(hidden_note, unused_note), None
 
 
@@ -208,33 +212,33 @@ def check_not_streamed(split: Any) -> None:
 def to_arrow(split: Any, client: str = "") -> Any:
     """Convert a Hugging Face dataset to an Arrow table, omitting inputs hidden by `set_format`."""
     check_not_streamed(split)
-    rows = split.with_format("arrow")[:]
+    table = split.with_format("arrow")[:]
     if split.format["output_all_columns"]:
-        return rows
+        return table
     # Label and client columns are kept even if they are hidden. `LABELS` and `client_keys` give
     # their possible names, and `name_key` makes the comparison ignore case and spacing.
-    visible = {*map(name_key, split.format["columns"]), *LABELS, *client_keys(client)}
-    return rows.select([name for name in rows.column_names if name_key(name) in visible])
+    visible_keys = {*map(name_key, split.format["columns"]), *LABELS, *client_keys(client)}
+    return table.select([name for name in table.column_names if name_key(name) in visible_keys])
 
 
 def _to_raw_split(
-    rows: Any, classes: Mapping[str, tuple[str, ...]], label: str, client: str
+    table: pa.Table, classes_by_column: Mapping[str, tuple[str, ...]], label: str, client: str
 ) -> RawSplit:
     """Extract samples and labels from an Arrow table, and attach the names of the classes.
 
-    `classes` holds the class names of each Hugging Face `ClassLabel` column.
+    `classes_by_column` holds the class names of each Hugging Face `ClassLabel` column.
     """
-    split = _find_samples_and_labels(rows, classes, label, client)
+    split = _find_samples_and_labels(table, classes_by_column, label, client)
     if isinstance(split.labels, EncodedImages):  # The labels are segmentation masks.
         return split
     are_class_indices = split.labels.dtype.kind in "iu" and split.labels.min(initial=0) >= 0
     if are_class_indices:  # `split.label` is the name of the label column.
-        return replace(split, classes=classes.get(split.label, ()))
+        return replace(split, classes=classes_by_column.get(split.label, ()))
     return split
 
 
 def _find_samples_and_labels(
-    rows: Any, classes: Mapping[str, tuple[str, ...]], label: str, client: str
+    table: pa.Table, classes_by_column: Mapping[str, tuple[str, ...]], label: str, client: str
 ) -> RawSplit:
     """Convert an Arrow table to a split, guessing the label column if the table seems to lack one.
 
@@ -242,16 +246,18 @@ def _find_samples_and_labels(
     its labels from "species".
     """
     try:
-        return columns.to_split(rows, label, client)
+        return columns.to_split(table, label, client)
     except BadDataError:
-        class_columns = [name for name in classes if name_key(name) not in client_keys(client)]
+        class_columns = [
+            name for name in classes_by_column if name_key(name) not in client_keys(client)
+        ]
         can_guess = (
             not label
             and len(class_columns) == 1
-            and not columns.find_column(rows.column_names, LABELS)
+            and not columns.find_column(table.column_names, LABELS)
         )
         if can_guess:
-            split = columns.to_split(rows, class_columns[0], client)
+            split = columns.to_split(table, class_columns[0], client)
             # `split.sample` names the column that holds whole samples, such as images. Without such
             # a column, the data is tabular, and the `ClassLabel` column may be just a feature.
             if split.sample:

@@ -35,16 +35,16 @@ def read(path: str, lines: bool, text: str = "") -> tuple[pa.Table, list[str]]:
     """
     if lines and (table := _read_with_arrow(path, text)) is not None:
         return table, []
-    content, notes = delimited.read_text(path)
-    check_nesting([content.encode(errors="replace")])
-    values = _parse_values(content)
+    file_text, notes = delimited.read_text(path)
+    check_nesting([file_text.encode(errors="replace")])
+    json_values = _parse_values(file_text)
     # A single object is a row in JSON Lines, but holds the whole table in a JSON document.
-    are_rows = len(values) > 1 or (lines and isinstance(values[0], dict))
+    is_one_value_per_row = len(json_values) > 1 or (lines and isinstance(json_values[0], dict))
     try:
-        columns = _to_columns(values if are_rows else values[0])
+        columns = _to_columns(json_values if is_one_value_per_row else json_values[0])
         table = _to_table(columns, text)
-        if not are_rows:
-            notes = notes + _ignored_keys(values[0])
+        if not is_one_value_per_row:
+            notes = notes + _ignored_keys_notes(json_values[0])
         return table, notes
     except (ValueError, TypeError, AttributeError) as error:
         raise BadDataError(
@@ -75,16 +75,16 @@ def _read_with_arrow(path: str, text_columns: str) -> pa.Table | None:
     return table
 
 
-def _parse_values(content: str) -> list[Any]:
+def _parse_values(file_text: str) -> list[Any]:
     """Parse consecutive JSON values: one for a JSON document, or one per line for JSON Lines."""
     values = []
     end = 0
     decoder = json.JSONDecoder()
-    while start := _NOT_SPACE.search(content, end):
+    while start := _NOT_SPACE.search(file_text, end):
         try:
-            value, end = decoder.raw_decode(content, start.start())
+            value, end = decoder.raw_decode(file_text, start.start())
         except json.JSONDecodeError as error:
-            line = content.split("\n", error.lineno)[error.lineno - 1].strip()
+            line = file_text.split("\n", error.lineno)[error.lineno - 1].strip()
             raise BadDataError(
                 f"the file is not valid JSON ({error}); correct the syntax near the line that "
                 f"starts with {line[:40]!r}"
@@ -100,50 +100,50 @@ def _is_records(value: Any) -> bool:
     return isinstance(value, list) and bool(value) and all(isinstance(row, dict) for row in value)
 
 
-def _to_columns(content: Any) -> dict[str, list[Any]]:
+def _to_columns(document: Any) -> dict[str, list[Any]]:
     """Convert parsed JSON rows, columns or chats to a dictionary with one list per column."""
     import pandas as pd
 
-    if isinstance(content, dict):
-        content = _unwrap(content)
-    elif all(map(_is_records, content)):  # Each row is a bare list of chat messages.
-        content = {"messages": content}
-    frame = pd.DataFrame(content, dtype=object)
+    if isinstance(document, dict):
+        document = _unwrap(document)
+    elif all(map(_is_records, document)):  # Each row is a bare list of chat messages.
+        document = {"messages": document}
+    frame = pd.DataFrame(document, dtype=object)
     # pandas fills absent keys with NaN, where Arrow needs None.
     return {
         str(name): column.where(column.notna(), None).tolist() for name, column in frame.items()
     }
 
 
-def _unwrap(content: dict[str, Any]) -> Any:
+def _unwrap(document: dict[str, Any]) -> Any:
     """Extract the rows or the columns of a table from a file's top-level JSON object."""
-    lists = {name: value for name, value in content.items() if isinstance(value, list)}
-    if lists and all(map(_is_records, lists.values())):
-        if lists.keys() & set(TRAINS):  # {"train": [row, …], "test": [row, …]}
-            return [{**row, "split": name} for name, rows in lists.items() for row in rows]
-        if len(lists) == 1:  # {"version": 1, "data": [row, …]}
-            return next(iter(lists.values()))
-    if any(not isinstance(value, dict) for value in content.values()):
-        return content  # {column: [value, …]}
-    outer_keys_are_numbers = all(key.isdecimal() for key in content)
-    inner_keys = (key for value in content.values() for key in value)
+    lists_by_key = {name: value for name, value in document.items() if isinstance(value, list)}
+    if lists_by_key and all(map(_is_records, lists_by_key.values())):
+        if lists_by_key.keys() & set(TRAINS):  # {"train": [row, …], "test": [row, …]}
+            return [{**row, "split": name} for name, rows in lists_by_key.items() for row in rows]
+        if len(lists_by_key) == 1:  # {"version": 1, "data": [row, …]}
+            return next(iter(lists_by_key.values()))
+    if any(not isinstance(value, dict) for value in document.values()):
+        return document  # {column: [value, …]}
+    outer_keys_are_numbers = all(key.isdecimal() for key in document)
+    inner_keys = (key for value in document.values() for key in value)
     if outer_keys_are_numbers and not all(key.isdecimal() for key in inner_keys):
-        return list(content.values())  # {row number: row}
+        return list(document.values())  # {row number: row}
     # DataFrame.to_json writes {column: {row: value}} by default.
-    return {name: list(column.values()) for name, column in content.items()}
+    return {name: list(column.values()) for name, column in document.items()}
 
 
-def _ignored_keys(content: Any) -> list[str]:
+def _ignored_keys_notes(document: Any) -> list[str]:
     """Return a warning about the objects beside a file's rows that may hold data, if any.
 
     In {"data": [row, …], "extra": {"a": [1, 2]}}, for example, only "data" is read.
     """
-    if not isinstance(content, dict):
+    if not isinstance(document, dict):
         return []
-    rows = _unwrap(content)
+    rows = _unwrap(document)
     if not isinstance(rows, list):
         return []  # Each key is a column.
-    if not any(isinstance(value, list) for value in content.values()):
+    if not any(isinstance(value, list) for value in document.values()):
         return []  # Each object is a row.
 
     def may_hold_data(value: Any) -> bool:
@@ -153,7 +153,7 @@ def _ignored_keys(content: Any) -> list[str]:
         is_nested = any(isinstance(entry, list | dict) for entry in value.values())
         return is_nested or len(value) >= len(rows)
 
-    keys = [name for name, value in content.items() if may_hold_data(value)]
+    keys = [name for name, value in document.items() if may_hold_data(value)]
     return [ignored_note("keys", keys)] if keys else []
 
 

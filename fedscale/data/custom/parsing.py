@@ -25,19 +25,18 @@ MISSING = (
 """Lower-case markers of a missing number. In a categorical column, only "" is missing."""
 
 # The next three patterns are templates for `str.format`, so their literal braces are doubled.
-# `_pattern_for` replaces {0} by the decimal mark and {1} by the other mark. In the examples, {0} is
-# the comma.
+# `_pattern_for` fills in a decimal mark and the other mark. In the examples, {mark} is the comma.
 _UNAMBIGUOUS = (
     r"^[-+]?("
-    r"\d*{0}(\d{{1,2}}|\d{{4,}})"  # 1,5 or 1,2345: a group of thousands would have three digits.
-    r"|0?{0}\d{{3}}"  # 0,123 or ,123: there are no thousands to separate.
-    r"|\d{{1,3}}([{1} '’]\d{{3}})+{0}\d+"  # 1.234,567: another character separates the thousands.
+    r"\d*{mark}(\d{{1,2}}|\d{{4,}})"  # 1,5 or 1,2345: a group of thousands would have three digits.
+    r"|0?{mark}\d{{3}}"  # 0,123 or ,123: there are no thousands to separate.
+    r"|\d{{1,3}}([{other} '’]\d{{3}})+{mark}\d+"  # 1.234,567: the thousands are separated.
     r")$"
 )
-"""Matches numbers in which {0} can only be the decimal mark."""
-_AMBIGUOUS = r"^[-+]?[1-9]\d{{0,2}}{0}\d{{3}}$"
-"""Matches numbers such as 1,234, in which {0} may be a decimal mark or a thousands separator."""
-_GROUPED = r"^[-+]?\d{{1,3}}([{1} '’]\d{{3}})+({0}\d*)?$"
+"""Matches numbers in which {mark} can only be the decimal mark."""
+_AMBIGUOUS = r"^[-+]?[1-9]\d{{0,2}}{mark}\d{{3}}$"
+"""Matches numbers such as 1,234, in which {mark} may be a decimal mark or separate thousands."""
+_GROUPED = r"^[-+]?\d{{1,3}}([{other} '’]\d{{3}})+({mark}\d*)?$"
 """Matches numbers with thousands separators, such as 1.234.567 or 1 234,5."""
 
 _NUMBER = (
@@ -119,7 +118,7 @@ def detect_decimal_mark(
 
 
 def _find_marks(
-    columns: Mapping[str, pa.ChunkedArray], semicolons: bool
+    columns: Mapping[str, pa.ChunkedArray], has_semicolons: bool
 ) -> tuple[dict[str, str], dict[str, str]]:
     """Find numbers with a comma or a point, and describe one of each for messages.
 
@@ -135,7 +134,7 @@ def _find_marks(
         if ambiguous_example:
             ambiguous[mark] = ambiguous_example
         # The point is the default, so it needs to be examined only if the comma competes with it.
-        may_use_commas = semicolons or certain or ambiguous
+        may_use_commas = has_semicolons or certain or ambiguous
         if not may_use_commas:
             break
     return certain, ambiguous
@@ -159,7 +158,7 @@ def _first_examples(columns: Mapping[str, pa.ChunkedArray], mark: str) -> tuple[
     return certain, ambiguous
 
 
-def _guess_mark(ambiguous: Mapping[str, str], semicolons: bool) -> tuple[str, str]:
+def _guess_mark(ambiguous: Mapping[str, str], has_semicolons: bool) -> tuple[str, str]:
     """Return the decimal mark and any warning for a file in which no number proves the mark.
 
     `ambiguous` maps a mark to an example such as "column price: 1,234", which ends with the number.
@@ -170,17 +169,17 @@ def _guess_mark(ambiguous: Mapping[str, str], semicolons: bool) -> tuple[str, st
             "thousands separators from the numbers in the file"
         )
     if "," in ambiguous:
-        value = ambiguous[","].rpartition(" ")[2]
+        number = ambiguous[","].rpartition(" ")[2]
         # Semicolons are the usual delimiter in regions that write decimal commas.
-        if semicolons:
-            return ",", f"{ambiguous[',']} is read as {value.replace(',', '.')}"
-        return ".", f"{ambiguous[',']} is read as {value.replace(',', '')}"
-    if "." in ambiguous and semicolons:
-        value = ambiguous["."].rpartition(" ")[2]
+        if has_semicolons:
+            return ",", f"{ambiguous[',']} is read as {number.replace(',', '.')}"
+        return ".", f"{ambiguous[',']} is read as {number.replace(',', '')}"
+    if "." in ambiguous and has_semicolons:
+        number = ambiguous["."].rpartition(" ")[2]
         raise BadDataError(
-            f"the number in {ambiguous['.']} may mean {value.replace('.', '')} or a decimal "
+            f"the number in {ambiguous['.']} may mean {number.replace('.', '')} or a decimal "
             f"number, because the point could be a thousands separator; write "
-            f"{value.replace('.', '')} or {value.replace('.', ',')} in the file instead"
+            f"{number.replace('.', '')} or {number.replace('.', ',')} in the file instead"
         )
     return ".", ""
 
@@ -226,7 +225,7 @@ def _pattern_for(pattern: str, mark: str) -> str:
     other = "." if mark == "," else ","
     # Only `mark` needs escaping, because the patterns use `other` inside square brackets.
     escaped_mark = r"\." if mark == "." else ","
-    return pattern.format(escaped_mark, other)
+    return pattern.format(mark=escaped_mark, other=other)
 
 
 def _first_match(column: pa.ChunkedArray, pattern: str) -> str:
@@ -266,12 +265,12 @@ def parse_column(name: str, column: pa.ChunkedArray, mark: str = ".") -> pa.Chun
     return mask_empty(column)
 
 
-def _cast(column: pa.ChunkedArray, kind: pa.DataType) -> pa.ChunkedArray | None:
-    """Convert a column to the type `kind`, or return None if any value cannot be converted."""
+def _cast(column: pa.ChunkedArray, arrow_type: pa.DataType) -> pa.ChunkedArray | None:
+    """Convert a column to `arrow_type`, or return None if any value cannot be converted."""
     import pyarrow as pa
 
     try:
-        return column.cast(kind)
+        return column.cast(arrow_type)
     except pa.ArrowInvalid:
         return None
 
@@ -427,9 +426,9 @@ def date_format(column: pa.ChunkedArray, default: str = "") -> str:
     import pyarrow.compute as pc
 
     text = _mask_missing(to_strings(column))
-    for pattern, form in _DATES.items():
+    for pattern, strptime_format in _DATES.items():
         if pc.all(pc.match_substring_regex(text, pattern)).as_py():
-            return form
+            return strptime_format
     if not pc.all(pc.match_substring_regex(text, _SLASHED_DATE)).as_py():
         return ""
 
@@ -447,10 +446,15 @@ def parse_dates(text: pa.ChunkedArray, default: str = "") -> pa.ChunkedArray | N
     import pandas as pd
     import pyarrow as pa
 
-    if not (form := date_format(text, default)):
+    if not (strptime_format := date_format(text, default)):
         return None
     values = _mask_missing(text).to_pandas()
-    for candidate in (form, f"{form} %H:%M", f"{form} %H:%M:%S", "ISO8601"):
+    for candidate in (
+        strptime_format,
+        f"{strptime_format} %H:%M",
+        f"{strptime_format} %H:%M:%S",
+        "ISO8601",
+    ):
         try:
             dates = pd.to_datetime(values, format=candidate)
         except ValueError:

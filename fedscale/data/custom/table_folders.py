@@ -4,6 +4,12 @@
 that its path names. It reads the files and makes their columns agree. If the paths name clients, it
 adds a column of client IDs. Finally, it concatenates the files of each split.
 
+A shard is one file with its roles and, once it is read, its Arrow table.
+
+The paths' clients are either guessed, or stated by the user in one of two ways: with a `layout`,
+which is a pattern such as {client}/{split}.csv, or by setting `client` to a level of the paths, "1"
+or "2".
+
 The arguments `label`, `text` and `client` are the user's settings `data.label`, `data.text` and
 `data.client`. Each names a column, or is "" if that column is to be detected. `client` may also be
 `NO_CLIENTS`, which reads no column as client IDs.
@@ -37,7 +43,7 @@ from fedscale.data.custom.table import (
 if TYPE_CHECKING:
     import pyarrow as pa
 
-_FROM_NAMES = "client (from the file names)"
+_STATED_CLIENT_COLUMN = "client (from the file names)"
 """The name of the added column if the user states that the file names define the clients."""
 
 # A revision is the number of the latest fix to the readers that affects some data. It is part of
@@ -70,24 +76,18 @@ def read_folder(
     Raises:
         BadDataError: the role of a file is unclear, or the files have different columns.
     """
-    # 1. Find the files' roles. The user can state that the paths name the clients in two ways: with
-    # a `layout`, which is a pattern such as {client}/{split}.csv, or by setting `client` to "1" or
-    # "2". That number is then the level of the path that names the client, and not a column.
+    # 1. Find the files' roles.
     level = 0 if layout else _client_level(files, label, text, client)
-    # `roles.entries` has each file with its split, its client and the pattern of its path. They
-    # come from `layout` if there is one, and are guessed otherwise.
-    roles = assign_roles(files, "tables", layout, lambda: _guess(files, level))
+    roles = assign_roles(files, kind="tables", layout=layout, guess=lambda: _guess(files, level))
     clients_are_stated = level > 0 or bool(layout and layout.has(CLIENT))
 
     # 2. Read the files. If the user has stated the clients, no column of a file holds client IDs.
-    column_in_files = NO_CLIENTS if clients_are_stated else client
-    shards, file_notes = _read_shards(to_shards(roles), label, text, column_in_files)
+    client_setting_for_files = NO_CLIENTS if clients_are_stated else client
+    shards, file_notes = _read_shards(to_shards(roles), label, text, client_setting_for_files)
     # Of the splits "train", "val" and "test", for example, "val" is left out with a note.
     train_name, test_name, unused_note = choose_splits({shard.split for shard in shards})
     shards = [shard for shard in shards if shard.split in (train_name, test_name)]
-    # The next three calls make the files' columns agree.
-    shards = _unify_types(shards, label)
-    shards, revision, class_notes = _align_classes(shards)
+    shards, revision, class_notes = _align_classes(_unify_types(shards, label))
     shards, extra_column_notes = _drop_extra_columns(shards)
     file_notes += extra_column_notes
 
@@ -95,14 +95,14 @@ def read_folder(
     if clients_are_stated:
         shards, client_note = _add_stated_clients(shards)
     else:
-        with_clients, client_note = _add_guessed_clients(shards, label, client)
-        if with_clients is None:
+        shards_with_clients, client_note = _add_guessed_clients(shards, label, client)
+        if shards_with_clients is None:
             roles = _without_guessed_clients(roles)
         else:
-            shards = with_clients
+            shards = shards_with_clients
 
     # 4. Concatenate the files of each split.
-    client_column = _FROM_NAMES if clients_are_stated else client
+    client_column = _STATED_CLIENT_COLUMN if clients_are_stated else client
     train, test = _join_shards(shards, train_name, test_name, label, client_column)
 
     # Step 3 has written a note if the paths name clients, even if a column has taken precedence.
@@ -184,9 +184,9 @@ def _read_shards(
     notes: list[str] = []
     spellings: dict[str, str] = {}
 
-    def accept(shard: _Shard, rows: pa.Table, file_notes: Sequence[str]) -> None:
+    def accept(shard: _Shard, table: pa.Table, file_notes: Sequence[str]) -> None:
         """Add a file with its table to the result, together with the reader's warnings."""
-        usable.append(replace(shard, rows=_with_common_spelling(rows, spellings)))
+        usable.append(replace(shard, rows=_with_common_spelling(table, spellings)))
         notes.extend(f"{shard.file.name}: {note}" for note in file_notes)
 
     training_shards = [shard for shard in shards if shard.split in TRAINS]
@@ -195,54 +195,54 @@ def _read_shards(
     training_has_labels = True
     for shard in training_shards:
         try:
-            rows, file_notes = table_files.read_table(shard.file.path, label, text, client)
+            table, file_notes = table_files.read_table(shard.file.path, label, text, client)
             # Only a training file must have the column that `client` names.
-            columns.check_client(rows.column_names, client)
-            training_has_labels = _has_labels(rows, label, client)
+            columns.check_client(table.column_names, client)
+            training_has_labels = _has_labels(table, label, client)
         except BadDataError as error:
             raise BadDataError(f"{shard.file.name}: {error}") from None
-        accept(shard, rows, file_notes)
+        accept(shard, table, file_notes)
 
     test_shards = [shard for shard in shards if shard.split not in TRAINS]
     for shard in test_shards:
         try:
-            rows, file_notes = table_files.read_table(shard.file.path, label, text, client)
+            table, file_notes = table_files.read_table(shard.file.path, label, text, client)
             if training_has_labels:
-                _require_labels(rows, label, client)
-            elif not _has_labels(rows, label, client):
-                _check_has_columns(test=rows, train=usable[0].rows, client=client)
+                _require_labels(table, label, client)
+            elif not _has_labels(table, label, client):
+                _check_has_columns(test=table, train=usable[0].rows, client=client)
         except BadDataError as error:
             # The note omits the error's remedy, which follows a semicolon.
             notes.append(f"{shard.file.name} is ignored: {str(error).partition(';')[0]}")
             continue
-        accept(shard, rows, file_notes)
+        accept(shard, table, file_notes)
     return usable, notes
 
 
-def _with_common_spelling(rows: pa.Table, spellings: dict[str, str]) -> pa.Table:
+def _with_common_spelling(table: pa.Table, spellings: dict[str, str]) -> pa.Table:
     """Rename a table's columns as earlier files spell them, such as "Fine Label" to "fine_label".
 
     `spellings` maps each normalized name to the first spelling that was seen, and is updated here.
     """
-    names = [spellings.setdefault(name_key(column), column) for column in rows.column_names]
+    names = [spellings.setdefault(name_key(column), column) for column in table.column_names]
     if len(set(names)) < len(names):  # Two columns of this table would get the same name.
-        return rows
-    return rows.rename_columns(names).replace_schema_metadata(rows.schema.metadata)
+        return table
+    return table.rename_columns(names).replace_schema_metadata(table.schema.metadata)
 
 
-def _has_labels(rows: pa.Table, label: str, client: str) -> bool:
+def _has_labels(table: pa.Table, label: str, client: str) -> bool:
     """Return True for a table with labels, and False for a table of unlabelled texts.
 
     Raises:
         BadDataError: the table has neither labels nor texts.
     """
-    _, _, no_labels_message = columns.find_optional_label(rows, label, client)
+    _, _, no_labels_message = columns.find_optional_label(table, label, client)
     return not no_labels_message
 
 
-def _require_labels(rows: pa.Table, label: str, client: str) -> None:
+def _require_labels(table: pa.Table, label: str, client: str) -> None:
     """Raise `BadDataError` if a table has no labels, even if it holds texts."""
-    _, _, no_labels_message = columns.find_optional_label(rows, label, client)
+    _, _, no_labels_message = columns.find_optional_label(table, label, client)
     if no_labels_message:
         raise BadDataError(no_labels_message)
 
@@ -268,9 +268,9 @@ def _check_has_columns(test: pa.Table, train: pa.Table, client: str) -> None:
     )
 
 
-def _without_index(rows: pa.Table) -> pa.Table:
+def _without_index(table: pa.Table) -> pa.Table:
     """Return a table without the columns in which pandas has stored its row index."""
-    frame = columns.select_features(rows)  # This drops the index, and wraps the remaining table.
+    frame = columns.select_features(table)  # This drops the index, and wraps the remaining table.
     return frame.columns
 
 
@@ -281,24 +281,24 @@ def _unify_types(shards: Sequence[_Shard], label: str) -> list[_Shard]:
     """
     import pyarrow as pa
 
-    strings = (pa.string(), pa.large_string())
-    textual = {
-        field.name for shard in shards for field in shard.rows.schema if field.type in strings
+    string_types = (pa.string(), pa.large_string())
+    string_column_names = {
+        field.name for shard in shards for field in shard.rows.schema if field.type in string_types
     }
     unified = []
     for shard in shards:
-        rows = shard.rows
+        table = shard.rows
         to_reread = [
             (index, field.name)
-            for index, field in enumerate(rows.schema)
-            if field.name in textual and field.type not in (*strings, pa.null())
+            for index, field in enumerate(table.schema)
+            if field.name in string_column_names and field.type not in (*string_types, pa.null())
         ]
         if to_reread and delimited.file_extension(shard.file.path) in table_files.DELIMITED:
             # `cells` is the same table, with every cell as a string.
             cells, _, _ = delimited.read_cells(shard.file.path, label)
             for index, name in to_reread:
-                rows = rows.set_column(index, name, cells[index])
-        unified.append(replace(shard, rows=rows))
+                table = table.set_column(index, name, cells[index])
+        unified.append(replace(shard, rows=table))
     return unified
 
 
@@ -313,13 +313,13 @@ def _align_classes(shards: Sequence[_Shard]) -> tuple[list[_Shard], int, list[st
         [columns.stored_class_names(shard.rows) for shard in shards],
     )
     # The parser has stored each file's own revision, usually 0, in the metadata of its table.
-    revision = max(parsing.FileFormat.of(rows).revision for rows in tables)
+    revision = max(parsing.FileFormat.of(table).revision for table in tables)
     aligned = []
-    for shard, rows in zip(shards, tables, strict=True):
-        was_renumbered = rows is not shard.rows
+    for shard, table in zip(shards, tables, strict=True):
+        was_renumbered = table is not shard.rows
         if was_renumbered:
             revision = max(revision, _RENUMBERED_CLASSES_REVISION)
-        aligned.append(replace(shard, rows=rows))
+        aligned.append(replace(shard, rows=table))
     return aligned, revision, notes
 
 
@@ -327,12 +327,12 @@ def _drop_extra_columns(shards: Sequence[_Shard]) -> tuple[list[_Shard], list[st
     """Return the files without the columns that only a few of them have, and a warning each."""
     training = [shard for shard in shards if shard.split in TRAINS]
     tables = {shard.file.name: _without_index(shard.rows) for shard in training}
-    extra = extra_columns(tables)  # {column name: warning}
+    warning_by_column = extra_columns(tables)
     reduced = []
     for shard in shards:
-        dropped = [name for name in extra if name in shard.rows.column_names]
+        dropped = [name for name in warning_by_column if name in shard.rows.column_names]
         reduced.append(replace(shard, rows=shard.rows.drop_columns(dropped)))
-    return reduced, list(extra.values())
+    return reduced, list(warning_by_column.values())
 
 
 def _add_stated_clients(shards: Sequence[_Shard]) -> tuple[list[_Shard], str]:
@@ -342,17 +342,19 @@ def _add_stated_clients(shards: Sequence[_Shard]) -> tuple[list[_Shard], str]:
     """
     import pyarrow as pa
 
-    owned = [shard for shard in shards if shard.client]
-    names = [shard.client for shard in owned]
+    shards_with_client = [shard for shard in shards if shard.client]
+    names = [shard.client for shard in shards_with_client]
     # `client_ids` converts the names to integers if all of them are, so that 2 sorts before 10.
-    ids = dict(zip(names, client_ids(names).tolist(), strict=True))
+    id_by_name = dict(zip(names, client_ids(names).tolist(), strict=True))
     with_clients = []
     for shard in shards:
-        rows = shard.rows
+        table = shard.rows
         if shard.client:
-            rows = rows.append_column(_FROM_NAMES, pa.repeat(ids[shard.client], len(rows)))
-        with_clients.append(replace(shard, rows=rows))
-    clients = sorted({shard.client for shard in owned if shard.split in TRAINS})
+            table = table.append_column(
+                _STATED_CLIENT_COLUMN, pa.repeat(id_by_name[shard.client], len(table))
+            )
+        with_clients.append(replace(shard, rows=table))
+    clients = sorted({shard.client for shard in shards_with_client if shard.split in TRAINS})
     # An `Info` is a string that is printed as information, not as a warning.
     note = Info(f"the file names define {len(clients):,} clients: {join_first(clients, 4)}")
     return with_clients, note
@@ -368,13 +370,13 @@ def _add_guessed_clients(
     """
     import pyarrow as pa
 
-    clients = sorted({shard.client for shard in shards if shard.split in TRAINS})
-    if len(clients) < 2 or client == NO_CLIENTS:
+    client_names = sorted({shard.client for shard in shards if shard.split in TRAINS})
+    if len(client_names) < 2 or client == NO_CLIENTS:
         return None, ""
     if column := _client_column(shards[0].rows, label, client):
         return None, Info(f"the clients come from column {column}, not from the file names")
     # The new column must not take the name of the label column.
-    name = "client_id" if name_key(label) == "client" else "client"
+    new_column = "client_id" if name_key(label) == "client" else "client"
     with_clients = []
     for shard in shards:
         # The first file has no client column, so no other file may have one. With `client=""`, the
@@ -385,17 +387,18 @@ def _add_guessed_clients(
                 "not; use the same columns in every file"
             )
         client_id = shard.client or "."  # "." stands for a path that names no client.
-        rows = shard.rows.append_column(name, pa.repeat(client_id, len(shard.rows)))
-        with_clients.append(replace(shard, rows=rows))
-    testing = [shard.file.name for shard in shards if shard.split in TESTS]
-    suffix = f"; the test set is {join_first(testing)}" if testing else ""
-    note = f"the file names define {len(clients):,} clients: {join_first(clients, 4)}{suffix}"
+        table = shard.rows.append_column(new_column, pa.repeat(client_id, len(shard.rows)))
+        with_clients.append(replace(shard, rows=table))
+    test_file_names = [shard.file.name for shard in shards if shard.split in TESTS]
+    suffix = f"; the test set is {join_first(test_file_names)}" if test_file_names else ""
+    examples = join_first(client_names, 4)
+    note = f"the file names define {len(client_names):,} clients: {examples}{suffix}"
     return with_clients, Info(note)
 
 
-def _client_column(rows: pa.Table, label: str, client: str) -> str | None:
+def _client_column(table: pa.Table, label: str, client: str) -> str | None:
     """Return the name of a table's client ID column, or None if it has none."""
-    _, column, _ = columns.find_optional_label(rows, label, client)
+    _, column, _ = columns.find_optional_label(table, label, client)
     return column
 
 
