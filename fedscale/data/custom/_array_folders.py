@@ -45,8 +45,7 @@ class _Group(NamedTuple):
     name: str
     split: str
     client: str
-    members: dict[str, File]
-    """The group's files, by array name."""
+    file_by_array: dict[str, File]
 
 
 _PICKLED = (
@@ -67,8 +66,8 @@ def read_folder(
         client: the value of `data.client`, which names the array with each sample's client.
         layout: the value of `data.layout`, or None to guess the roles of the files.
     """
-    roles, groups = _group_by_layout(files, layout) if layout else _group_by_folder(files)
-    ordered_groups = _training_groups_first(roles, groups)
+    roles, files_by_group = _group_by_layout(files, layout) if layout else _group_by_folder(files)
+    ordered_groups = _training_groups_first(roles, files_by_group)
     # `choose_splits` returns the names of the two splits to use, such as "train" and "test", and a
     # note that tells the user about any others, such as "val".
     train_name, test_name, unused_note = choose_splits({group.split for group in ordered_groups})
@@ -79,7 +78,7 @@ def read_folder(
     train, test = _join_groups(train_by_client, test_by_client, client_setting=client)
 
     # The training set records which files were read, so that the user can be warned about others.
-    paths = paths_of(file for members in groups.values() for file in members.values())
+    paths = paths_of(file for group in files_by_group.values() for file in group.values())
     train = replace(train.with_notes(unused_note), files=paths)
     # `describe` returns a copy that also records the layout, and any warning about the guess.
     return roles.describe(train), test
@@ -140,7 +139,7 @@ def _group_by_folder(files: Sequence[File]) -> tuple[Assignment, _Groups]:
         return _with_real_patterns(_guess_roles(groups), files, inner_files)
 
     # `assign_roles` calls `guess`, and warns or raises an error if the result is doubtful.
-    roles = assign_roles(files, _kind_for_suggestions(files), layout=None, guess=guess)
+    roles = assign_roles(files, kind=_kind_for_suggestions(files), layout=None, guess=guess)
     return roles, groups
 
 
@@ -202,7 +201,7 @@ def _training_groups_first(roles: Assignment, groups: _Groups) -> list[_Group]:
     # `to_shards` returns the entries of `roles` in that order. Each has its group's name as its
     # file name.
     return [
-        _Group(entry.file.name, entry.split, entry.client, members=groups[entry.file.name])
+        _Group(entry.file.name, entry.split, entry.client, file_by_array=groups[entry.file.name])
         for entry in table_folders.to_shards(roles)
     ]
 
@@ -223,7 +222,7 @@ def _read_by_client(
     train_by_client = dict[str, RawSplit]()
     test_by_client = dict[str, RawSplit]()
 
-    def add(by_client: dict[str, RawSplit], group: _Group, samples: RawSplit) -> None:
+    def add(by_client: dict[str, RawSplit], group: _Group, raw_split: RawSplit) -> None:
         """Store samples under the group's client, which must not have any in `by_client` yet."""
         if group.client in by_client:
             # `offer` returns a text such as "; the files fit data.layout={client}.npz", or "".
@@ -231,39 +230,45 @@ def _read_by_client(
                 f"{group.name} repeats the client and split of another file; keep one "
                 f".npz file per client and split{offer(files, 'tables')}"
             )
-        by_client[group.client] = samples
+        by_client[group.client] = raw_split
 
     for group in groups:
         if group.split == train_name:
-            samples, test_samples = _read_group(group.members, label_setting, client_setting)
-            add(train_by_client, group, samples)
+            raw_split, raw_test_split = _read_group(
+                group.file_by_array, label_setting, client_setting
+            )
+            add(train_by_client, group, raw_split)
         else:  # `data.client` applies only to training data.
-            samples, test_samples = _read_group(group.members, label_setting, client_setting="")
-            add(test_by_client, group, samples)
-        if test_samples:  # The group also has arrays such as x_test.
-            add(test_by_client, group, test_samples)
+            raw_split, raw_test_split = _read_group(
+                group.file_by_array, label_setting, client_setting=""
+            )
+            add(test_by_client, group, raw_split)
+        if raw_test_split:  # The group also has arrays such as x_test.
+            add(test_by_client, group, raw_test_split)
     return train_by_client, test_by_client
 
 
 def _read_group(
-    members: Mapping[str, File], label_setting: str, client_setting: str
+    file_by_array: Mapping[str, File], label_setting: str, client_setting: str
 ) -> tuple[RawSplit, RawSplit | None]:
     """Return a group's samples, and those of its test arrays, such as x_test, if it has any."""
     try:
-        return arrays.read_named_arrays(_load(members), label_setting, client=client_setting)
+        return arrays.read_named_arrays(_load(file_by_array), label_setting, client=client_setting)
     except BadDataError as error:
         raise BadDataError(
-            f"{join_first([file.name for file in members.values()])}: {error}"
+            f"{join_first([file.name for file in file_by_array.values()])}: {error}"
         ) from None
 
 
-def _load(members: Mapping[str, File]) -> dict[str, np.ndarray]:
+def _load(file_by_array: Mapping[str, File]) -> dict[str, np.ndarray]:
     """Load one .npz file, or the .npy files with these array names."""
-    files = list(members.values())
+    files = list(file_by_array.values())
     if not _is_npy(files[0]):
         return load_npz(files[0].path)
     try:
-        return {name: np.load(file.path, allow_pickle=False) for name, file in members.items()}
+        return {
+            name: np.load(file.path, allow_pickle=False) for name, file in file_by_array.items()
+        }
     except (OSError, ValueError, EOFError):
         raise BadDataError(
             "a .npy file is damaged or holds pickled objects, which are not loaded; save plain "

@@ -77,18 +77,19 @@ def choose_reading(
             return Reading(client_level=NO_LEVEL)
         return Reading(client_level=OUTER)  # The outer folders below clients/ are the clients.
 
-    # `nested` counts only the training files that lie at least two folders deep, in OUTER/INNER/.
-    nested = Counter(
+    # A path is nested if it is at least two folders deep, as in OUTER/INNER/.
+    nested_counts = Counter(
         {path: count for path, count in training_counts.items() if len(path.folders) > 1}
     )
-    are_most_nested = 2 * nested.total() > training_counts.total()
-    if not (are_most_nested and _may_be_sites_with_classes(nested)):
+    are_most_nested = 2 * nested_counts.total() > training_counts.total()
+    if not (are_most_nested and _may_be_sites_with_classes(nested_counts)):
         return Reading(client_level=NO_LEVEL)
 
     # Three signs suggest that the outer folders are sites.
-    inner_names_recur = _do_inner_names_recur(nested)  # as in north/cat/ and south/cat/
-    named_like_sites = all(map(_SITE.fullmatch, _folder_names(nested, 0)))  # as in site1/cat/
-    above_splits = all(path.split_depth == 1 for path in nested)  # as in north/train/cat/
+    inner_names_recur = _do_inner_names_recur(nested_counts)  # as in north/cat/ and south/cat/
+    outer_names = _folder_names(nested_counts, 0)
+    named_like_sites = all(map(_SITE.fullmatch, outer_names))  # as in site1/cat/
+    above_splits = all(path.split_depth == 1 for path in nested_counts)  # as in north/train/cat/
 
     # The first sign together with another one settles the question.
     if inner_names_recur and named_like_sites:
@@ -126,26 +127,28 @@ def _have_splits_below_clients(paths: set[SamplePath]) -> bool:
     return any(len(path.folders) >= 2 for path in with_split)
 
 
-def _may_be_sites_with_classes(nested: Counter[SamplePath]) -> bool:
+def _may_be_sites_with_classes(nested_counts: Counter[SamplePath]) -> bool:
     """Return whether paths of the form OUTER/INNER/ can mean SITE/CLASS/ at all."""
-    outer_names = _folder_names(nested, 0)
-    inner_names = _folder_names(nested, 1)
+    outer_names = _folder_names(nested_counts, 0)
+    inner_names = _folder_names(nested_counts, 1)
     if len(outer_names) < 2 or len(inner_names) < 2:  # There must be several sites and classes.
         return False
     # If the inner folders are named like sites, as in cat/site1/, the outer ones are the classes.
     return not all(map(_SITE.fullmatch, inner_names))
 
 
-def _do_inner_names_recur(nested: Counter[SamplePath]) -> bool:
+def _do_inner_names_recur(nested_counts: Counter[SamplePath]) -> bool:
     """Return whether at least half of the files have an inner name that several outer folders use.
 
     The name of a class recurs in this way, because several sites have samples of that class.
     """
-    pairs = {path.folders[:2] for path in nested}
+    pairs = {path.folders[:2] for path in nested_counts}
     # For each inner name, this is the number of outer folders that contain it.
     occurrences = Counter(inner_name for _, inner_name in pairs)
-    num_recurring = sum(count for path, count in nested.items() if occurrences[path.folders[1]] > 1)
-    return 2 * num_recurring >= nested.total()
+    num_recurring = sum(
+        count for path, count in nested_counts.items() if occurrences[path.folders[1]] > 1
+    )
+    return 2 * num_recurring >= nested_counts.total()
 
 
 def _folder_names(paths: Iterable[SamplePath], index: int) -> list[str]:
@@ -197,11 +200,11 @@ def _doubtful_classes(training_counts: Counter[SamplePath], has_outer_clients: b
     # the class comes second. In any other layout, it comes first.
     starts_with_client = has_outer_clients or all(path.in_clients for path in training_counts)
     class_index = 1 if starts_with_client else 0
-    deeper = sum(
+    num_deeper_files = sum(
         count for path, count in training_counts.items() if len(path.folders) > class_index + 1
     )
     subfolder_names = _folder_names(training_counts, class_index + 1)
-    if 2 * deeper <= training_counts.total() or len(subfolder_names) < 2:
+    if 2 * num_deeper_files <= training_counts.total() or len(subfolder_names) < 2:
         return ""
     classes = join_first(_folder_names(training_counts, class_index), 4)
     subfolders = join_first(subfolder_names, 4)

@@ -65,7 +65,7 @@ def fitting_layouts(files: Sequence[File], kind: Kind, in_names: bool = False) -
         client_in_name = kind in ("tables", "texts") and not labelled
         # If file names may identify clients, every file must be examined. Otherwise, a few files
         # represent all others in their folder.
-        examples = files if client_in_name else _examples(files, split_in_name=in_names)
+        examples = files if client_in_name else _representative_files(files, split_in_name=in_names)
         groups = _group_paths(examples, client_in_name, split_in_name=in_names)
         for pattern in _candidates(groups, labelled):
             if pattern not in patterns and _fits(pattern, examples, labelled):
@@ -82,7 +82,7 @@ def _label_options(kind: Kind) -> list[bool]:
     return [False]
 
 
-def _examples(files: Sequence[File], split_in_name: bool) -> list[File]:
+def _representative_files(files: Sequence[File], split_in_name: bool) -> list[File]:
     """Return one file per folder, and per split if the files' names may state it."""
     examples: dict[object, File] = {}
     for file in files:
@@ -121,16 +121,16 @@ class _PathGroup:
 
     Attributes:
         skeleton: their common form with `_SLOT` for each slot, such as SLOT/SLOT_{split}.csv.
-        rows: for each path, the texts in its slots, such as ["north", "a"] for north/a_test.csv.
+        slot_texts: each path's texts in the slots, as in ["north", "a"] for north/a_test.csv.
     """
 
     skeleton: str
-    rows: list[list[str]] = field(default_factory=list)
+    slot_texts: list[list[str]] = field(default_factory=list)
 
     def slots(self) -> list[_Slot]:
         """Return the skeleton's slots from left to right."""
         slots = []
-        for column in zip(*self.rows, strict=True):
+        for column in zip(*self.slot_texts, strict=True):
             texts = set(column)
             suffix = _common_suffix(texts)
             slots.append(_Slot({text.removesuffix(suffix) for text in texts}, suffix))
@@ -196,10 +196,10 @@ def _group_paths(
         skeleton, slot_texts = _path_skeleton(path, split_depth, client_in_name)
         if client_in_name:
             skeleton += literal(extension)
-        groups.setdefault(skeleton, _PathGroup(skeleton)).rows.append(slot_texts)
+        groups.setdefault(skeleton, _PathGroup(skeleton)).slot_texts.append(slot_texts)
 
     def slots_and_paths(group: _PathGroup) -> tuple[int, int]:
-        return len(group.rows[0]), len(group.rows)
+        return len(group.slot_texts[0]), len(group.slot_texts)
 
     return sorted(groups.values(), key=slots_and_paths, reverse=True)
 
@@ -239,7 +239,7 @@ def _path_skeleton(
     name_skeletons = []
     slot_texts = []
     for depth, name in enumerate(path):
-        skeleton, texts = _slots(name, has_split=depth == split_depth)
+        skeleton, texts = _name_skeleton(name, has_split=depth == split_depth)
         is_folder = depth < len(path) - 1
         if is_folder or client_in_name:
             name_skeletons.append(skeleton)
@@ -249,7 +249,7 @@ def _path_skeleton(
     return "/".join(name_skeletons), slot_texts
 
 
-def _slots(name: str, has_split: bool) -> tuple[str, list[str]]:
+def _name_skeleton(name: str, has_split: bool) -> tuple[str, list[str]]:
     """Return the skeleton of one folder or file name, and the texts of its slots.
 
     A name without a split is a single slot. Otherwise, the texts before and after the split's word
@@ -289,8 +289,8 @@ def _candidates(groups: Sequence[_PathGroup], labelled: bool) -> Iterator[str]:
     """
     for lead in groups[:_MAX_GROUPS]:
         # A slot that has the same text in all paths can name neither the client nor the label.
-        varying = [index for index, slot in enumerate(lead.slots()) if len(slot.values) > 1]
-        for roles in _role_choices(varying[:_MAX_SLOTS], labelled):
+        varying_slots = [index for index, slot in enumerate(lead.slots()) if len(slot.values) > 1]
+        for roles in _role_choices(varying_slots[:_MAX_SLOTS], labelled):
             yield _pattern_for_all(groups, lead, roles)
 
 
@@ -316,16 +316,16 @@ def _pattern_for_all(groups: Sequence[_PathGroup], lead: _PathGroup, roles: dict
     return join_patterns(patterns)  # They become alternatives, which are separated by |.
 
 
-def _role_choices(varying: Sequence[int], labelled: bool) -> list[dict[int, str]]:
-    """Return the ways to give roles to the `varying` slots, each as {slot index: role}."""
+def _role_choices(varying_slots: Sequence[int], labelled: bool) -> list[dict[int, str]]:
+    """Return the ways to give roles to the slots at these indices, each as {slot index: role}."""
     choices: list[dict[int, str]]
     if labelled:  # One slot names the label, and another one may name the client.
-        pairs = itertools.permutations(varying, 2)
+        pairs = itertools.permutations(varying_slots, 2)
         choices = [{client: CLIENT, label: LABEL} for client, label in pairs]
-        choices += [{label: LABEL} for label in varying]
+        choices += [{label: LABEL} for label in varying_slots]
     else:  # The client is named by one slot, by all of them together, or by none.
-        choices = [{client: CLIENT} for client in varying]
-        choices += [dict.fromkeys(varying, CLIENT), {}]
+        choices = [{client: CLIENT} for client in varying_slots]
+        choices += [dict.fromkeys(varying_slots, CLIENT), {}]
     return choices
 
 

@@ -5,7 +5,9 @@ the `data.layout` pattern that describes its path, such as {client}/{label}/*, s
 show how the path was read.
 
 `guess_samples` first decides which folder level holds the clients: `OUTER` in north/cat/1.png,
-`INNER` in cat/north/1.png, or `NO_LEVEL`. It then gives each file its roles.
+`INNER` in cat/north/1.png, or `NO_LEVEL`. It then gives each file its roles. `_plain_entries`
+does so for the plain layouts, CLASS/FILE and clients/CLIENT/CLASS/FILE, optionally under train/ and
+test/. `_nested_entries` does so for all other layouts.
 
 These guesses exist so that folders are read as in earlier releases. Do not add further guesses:
 for every other layout, `_roles` suggests patterns to the user.
@@ -73,16 +75,16 @@ def guess_samples(
     Raises:
         LayoutError: some files do not fit the layout of the others.
     """
-    inside = strip_enclosing_folders(samples)
-    prefix = enclosing_pattern(samples, inside)
+    stripped_files = strip_enclosing_folders(samples)
+    enclosing_prefix = enclosing_pattern(samples, stripped_files)
     # Some datasets list the samples of each split in text files. For any other dataset, both of
     # these results are empty.
-    split_by_name, list_paths = listed_splits(inside, files)
-    parsed_files = _parse_samples(inside, split_by_name)
+    split_by_name, list_paths = listed_splits(stripped_files, files)
+    parsed_files = _parse_samples(stripped_files, split_by_name)
     training_counts = Counter(path for _, path in parsed_files if path.split not in TESTS)
     is_valid_for_folders = client in ("", *LEVELS, NO_CLIENTS)
     if not training_counts or not is_valid_for_folders:  # There is nothing to guess from.
-        return Assignment(_plain_entries(inside, prefix, texts)), True
+        return Assignment(_plain_entries(stripped_files, enclosing_prefix, texts)), True
 
     # First, decide which folders are the clients.
     if client in LEVELS:
@@ -98,10 +100,10 @@ def guess_samples(
     level = reading.client_level
     is_plain = level == NO_LEVEL and not _have_inner_splits({path for _, path in parsed_files})
     if is_plain:
-        guess = Assignment(_plain_entries(inside, prefix, texts))
+        guess = Assignment(_plain_entries(stripped_files, enclosing_prefix, texts))
     else:
         guess = Assignment(
-            _nested_entries(parsed_files, prefix, level, texts),
+            _nested_entries(parsed_files, enclosing_prefix, level, texts),
             revision=_revision(reading),
             level="" if level == NO_LEVEL else str(level),  # the matching value of `data.client`
             numeric_clients=True,  # Clients that are named by numbers are sorted as numbers.
@@ -145,7 +147,7 @@ def _have_inner_splits(paths: set[SamplePath]) -> bool:
     return are_splits_inside and TRAINS[0] in splits and len(splits) > 1
 
 
-def _plain_entries(files: Sequence[File], prefix: str, texts: bool) -> list[Entry]:
+def _plain_entries(files: Sequence[File], prefix: str, are_texts: bool) -> list[Entry]:
     """Assign the files of a plain layout. Texts may lack the class folder.
 
     `prefix` is the pattern of the enclosing folders, with which each entry's pattern starts.
@@ -158,7 +160,7 @@ def _plain_entries(files: Sequence[File], prefix: str, texts: bool) -> list[Entr
     if were_names_shortened:
         prefix += f"{SPLIT}/"
     # Among images, clients/ is an ordinary class folder unless it holds all training files.
-    may_have_clients = texts or all(file.name.startswith(CLIENTS_FOLDER) for file in train)
+    may_have_clients = are_texts or all(file.name.startswith(CLIENTS_FOLDER) for file in train)
 
     @lru_cache(maxsize=256)
     def roles(folder: str) -> tuple[str, str, str]:
@@ -169,8 +171,8 @@ def _plain_entries(files: Sequence[File], prefix: str, texts: bool) -> list[Entr
             return "", first, (f"{prefix}{LABEL}/*" if first else f"{prefix}*")
         client = others[0] if others else ""
         label = others[1] if len(others) > 1 else ""
-        if not client or not (label or texts):
-            form = "CLIENT/FILE.txt" if texts else "CLIENT/CLASS/FILE.png"
+        if not client or not (label or are_texts):
+            form = "CLIENT/FILE.txt" if are_texts else "CLIENT/CLASS/FILE.png"
             raise LayoutError(
                 f"some files in {folder}/ are misplaced; store every file as clients/{form}"
             )
@@ -186,7 +188,7 @@ def _plain_entries(files: Sequence[File], prefix: str, texts: bool) -> list[Entr
 
 
 def _nested_entries(
-    parsed_files: Sequence[ParsedFile], prefix: str, level: int, texts: bool
+    parsed_files: Sequence[ParsedFile], prefix: str, level: int, are_texts: bool
 ) -> list[Entry]:
     """Assign the files of a layout that is not plain.
 
@@ -194,7 +196,7 @@ def _nested_entries(
     cat/train/1.png at `NO_LEVEL`, which has no clients but has its splits inside the classes.
     """
     # If texts have no folders that could be clients, their names are the clients: CLIENT.txt.
-    if texts and level == OUTER and not any(path.folders for _, path in parsed_files):
+    if are_texts and level == OUTER and not any(path.folders for _, path in parsed_files):
         parsed_files = [(file, _named_after(file, path)) for file, path in parsed_files]
     paths = {path for _, path in parsed_files}
     no_split = [file.name for file, path in parsed_files if not path.split]
@@ -203,25 +205,25 @@ def _nested_entries(
             f"{join_first(no_split)} is in neither a train nor a test folder, although other files "
             "are; give every site the same layout"
         )
-    assigned = _assign_paths(paths, prefix, level, texts)
+    roles_by_path = _assign_paths(paths, prefix, level, are_texts)
 
     # Only one evaluation split is read. If there are both test/ and val/, for example, test/ is
     # read because it comes first in `TESTS`, and val/ is unused.
     splits = {path.split for path in paths}
     evaluation_splits = [split for split in TESTS if split in splits]
-    unused = evaluation_splits[1:]
+    unused_splits = evaluation_splits[1:]
     # A file with too few folders is an error, unless it belongs to an unused split.
     strays = [
         file.name
         for file, path in parsed_files
-        if assigned[path] is None and path.split not in unused
+        if roles_by_path[path] is None and path.split not in unused_splits
     ]
     if strays:
         raise LayoutError(
             f"{join_first(strays)} is not inside both a client folder and a class folder; arrange "
             "the files as CLIENT/CLASS/FILE or CLIENT/train/CLASS/FILE"
         )
-    return [Entry(file, *roles) for file, path in parsed_files if (roles := assigned[path])]
+    return [Entry(file, *roles) for file, path in parsed_files if (roles := roles_by_path[path])]
 
 
 def _named_after(file: File, path: SamplePath) -> SamplePath:
@@ -240,34 +242,38 @@ class _Roles(NamedTuple):
 
 
 def _assign_paths(
-    paths: set[SamplePath], prefix: str, client_level: int, texts: bool
+    paths: set[SamplePath], prefix: str, client_level: int, are_texts: bool
 ) -> dict[SamplePath, _Roles | None]:
     """Return the roles of each path's files, or None if it has too few folders."""
     training = (path for path in paths if path.split not in TESTS)
     # Texts have no classes if no training path has a folder below its client.
-    unlabelled = texts and client_level == OUTER and all(len(path.folders) < 2 for path in training)
-    label_roles = () if unlabelled else (LABEL,)
-    # The roles are the placeholders of a path's `folders`, from the outermost to the innermost.
-    roles_by_level = {
-        NO_LEVEL: label_roles,
-        OUTER: (CLIENT, *label_roles),
-        INNER: (*label_roles, CLIENT),
+    unlabelled = (
+        are_texts and client_level == OUTER and all(len(path.folders) < 2 for path in training)
+    )
+    label_placeholders = () if unlabelled else (LABEL,)
+    # These are the placeholders for a path's `folders`, from the outermost to the innermost.
+    placeholders_by_level = {
+        NO_LEVEL: label_placeholders,
+        OUTER: (CLIENT, *label_placeholders),
+        INNER: (*label_placeholders, CLIENT),
     }
-    all_roles = roles_by_level[client_level]
+    all_placeholders = placeholders_by_level[client_level]
     # A test set may lack the clients' folders, as test/cat/1.png does. Its paths have only a class.
-    shared_splits = _shared_test_splits(paths, num_class_folders=len(label_roles))
-    assigned: dict[SamplePath, _Roles | None] = {}
+    shared_splits = _shared_test_splits(paths, num_class_folders=len(label_placeholders))
+    roles_by_path: dict[SamplePath, _Roles | None] = {}
     for path in paths:
-        roles = label_roles if path.split in shared_splits else all_roles
+        placeholders = label_placeholders if path.split in shared_splits else all_placeholders
         # An example is {CLIENT: "north", LABEL: "cat"}. Any deeper folders get no role.
-        names = dict(zip(roles, path.folders, strict=False))
-        if len(names) < len(roles):
-            assigned[path] = None
+        folder_by_placeholder = dict(zip(placeholders, path.folders, strict=False))
+        if len(folder_by_placeholder) < len(placeholders):
+            roles_by_path[path] = None
             continue
         split = path.split or TRAINS[0]
-        pattern = _pattern(prefix, path.parts, roles)
-        assigned[path] = _Roles(split, names.get(CLIENT, ""), names.get(LABEL, ""), pattern)
-    return assigned
+        pattern = _pattern(prefix, path.parts, placeholders)
+        client = folder_by_placeholder.get(CLIENT, "")
+        label = folder_by_placeholder.get(LABEL, "")
+        roles_by_path[path] = _Roles(split, client, label, pattern)
+    return roles_by_path
 
 
 def _shared_test_splits(paths: set[SamplePath], num_class_folders: int) -> set[str]:
@@ -286,13 +292,13 @@ def _shared_test_splits(paths: set[SamplePath], num_class_folders: int) -> set[s
 
 
 @lru_cache(maxsize=256)
-def _pattern(prefix: str, parts: tuple[str, ...], roles: tuple[str, ...]) -> str:
-    """Return a path's pattern. The gaps in `parts` get the `roles` in order, and then *.
+def _pattern(prefix: str, parts: tuple[str, ...], placeholders: tuple[str, ...]) -> str:
+    """Return a path's pattern. The gaps in `parts` get the `placeholders` in order, and then *.
 
-    For example, the parts ("", "{split}", "", "*") and the roles ("{client}", "{label}") give
-    {client}/{split}/{label}/*.
+    For example, the parts ("", "{split}", "", "*") and the placeholders ("{client}", "{label}")
+    give {client}/{split}/{label}/*.
     """
-    remaining = iter(roles)
+    remaining = iter(placeholders)
     names = [part or next(remaining, "*") for part in parts]
     # A final * also matches folders, so the endings */* and images/* are shortened to *.
     while len(names) > 1 and names[-1] == "*" and names[-2].lower() in ("*", *IMAGE_FOLDERS):

@@ -47,24 +47,24 @@ def join_clients(
         BadDataError: the clients' samples or labels are of different kinds.
     """
     names = list({**train, **test})  # the clients that have either split
-    ids = dict(zip(names, client_ids(names).tolist(), strict=True))
-    if len(set(ids.values())) < len(ids):  # For example, 1 and "1" get the same ID.
+    id_by_name = dict(zip(names, client_ids(names).tolist(), strict=True))
+    if len(set(id_by_name.values())) < len(id_by_name):  # For example, 1 and "1" get the same ID.
         raise BadDataError("several clients have the same name; give each a name of its own")
-    training = _join({ids[name]: split for name, split in train.items()})
+    training = _join_splits({id_by_name[name]: split for name, split in train.items()})
     if not test:
         shared_test = replace(shared, clients=None) if shared else None
         return training, shared_test
-    lacking = [str(name) for name in train if name not in test]
+    untested_names = [str(name) for name in train if name not in test]
     notes = []
-    if lacking:
-        notes.append(f"these clients have no test samples: {join_first(lacking)}")
+    if untested_names:
+        notes.append(f"these clients have no test samples: {join_first(untested_names)}")
     if shared:
         notes.append("the shared test set is ignored, because clients have their own")
-    testing = _join({ids[name]: split for name, split in test.items()})
+    testing = _join_splits({id_by_name[name]: split for name, split in test.items()})
     return training.with_notes(*notes), testing
 
 
-def _join(by_client: Mapping[Any, RawSplit]) -> RawSplit:
+def _join_splits(by_client: Mapping[Any, RawSplit]) -> RawSplit:
     """Concatenate the clients' splits, and record the client of each sample."""
     by_client = _without_extra_columns(by_client)
     splits = list(by_client.values())
@@ -89,8 +89,8 @@ def _join(by_client: Mapping[Any, RawSplit]) -> RawSplit:
     sizes = [len(split.labels) for split in splits]
     joined = replace(
         splits[0],
-        items=_join_samples(samples),
-        labels=_join_samples(client_labels),
+        items=_concatenate(samples),
+        labels=_concatenate(client_labels),
         clients=np.repeat(client_ids(list(by_client)), sizes),
         classes=classes,
         # `tokens` says that the samples are token IDs. `_check_alike` lets only sequences of
@@ -111,12 +111,14 @@ def _without_extra_columns(by_client: Mapping[Any, RawSplit]) -> Mapping[Any, Ra
     # A `Frame` holds tabular samples, as an Arrow table in its attribute `columns`.
     if not all(isinstance(split.items, Frame) for split in by_client.values()):
         return by_client
-    extra = extra_columns({client: split.items.columns for client, split in by_client.items()})
+    warning_by_column = extra_columns(
+        {client: split.items.columns for client, split in by_client.items()}
+    )
     reduced = {}
     for client, split in by_client.items():
-        dropped = [name for name in extra if name in split.items.columns.column_names]
+        dropped = [name for name in warning_by_column if name in split.items.columns.column_names]
         items = Frame(split.items.columns.drop_columns(dropped))
-        notes = [extra[name] for name in dropped]
+        notes = [warning_by_column[name] for name in dropped]
         reduced[client] = replace(split, items=items).with_notes(*notes)
     return reduced
 
@@ -132,12 +134,11 @@ def extra_columns(tables: Mapping[Any, pa.Table]) -> dict[str, str]:
     for client, table in tables.items():
         for name in table.column_names:
             clients_by_column.setdefault(name, []).append(client)
-    extra = {}
+    warning_by_column = {}
     for name, clients in clients_by_column.items():
-        # `LABELS` and `CLIENTS` list the usual names of label and client ID columns.
-        has_role = name_key(name) in (*LABELS, *CLIENTS)
+        is_label_or_client = name_key(name) in (*LABELS, *CLIENTS)
         in_majority = 2 * len(clients) > len(tables)
-        if not name or has_role or in_majority:
+        if not name or is_label_or_client or in_majority:
             continue
         in_minority = 2 * len(clients) < len(tables)
         columns = [tables[client][name] for client in clients]
@@ -146,54 +147,54 @@ def extra_columns(tables: Mapping[Any, pa.Table]) -> dict[str, str]:
         )
         if in_minority or is_text_or_empty:
             client_names = join_first([str(client) for client in clients])
-            extra[name] = f"column {name} is ignored: only {client_names} has it"
+            warning_by_column[name] = f"column {name} is ignored: only {client_names} has it"
     # If every table has an extra column, the clients probably spell one column differently. Nothing
     # is dropped then, so that the mismatch is reported as an error.
-    if all(extra.keys() & set(table.column_names) for table in tables.values()):
+    if all(warning_by_column.keys() & set(table.column_names) for table in tables.values()):
         return {}
-    return extra
+    return warning_by_column
 
 
 def _check_alike(by_client: Mapping[Any, RawSplit]) -> None:
     """Raise `BadDataError` naming two clients whose samples or labels cannot be joined."""
-    for role in ("samples", "labels"):
+    for noun in ("samples", "labels"):
         # The loop runs backwards, so that an earlier client overwrites a later one and each format
         # ends up with the first client that has it.
         client_by_format = {}
         for client, split in reversed(list(by_client.items())):
-            values = split.items if role == "samples" else split.labels
-            client_by_format[_describe(values, role)] = client
+            values = split.items if noun == "samples" else split.labels
+            client_by_format[_describe(values, noun)] = client
         formats = list(client_by_format)
         if len(formats) > 1:
             # Two formats suffice as an example, and the message takes the last two.
             one = formats[-1]
             other = formats[-2]
             raise BadDataError(
-                f"the {role} of client {client_by_format[one]} are {one}, but those of client "
+                f"the {noun} of client {client_by_format[one]} are {one}, but those of client "
                 f"{client_by_format[other]} are {other}; give all clients the same format"
             )
 
 
-def _describe(values: Any, role: str) -> str:
+def _describe(values: Any, noun: str) -> str:
     """Describe the format of one client's samples or labels, for comparison and error messages.
 
-    `role` is "samples" or "labels". The clients can be joined if their descriptions are equal.
+    `noun` is "samples" or "labels". The clients can be joined if their descriptions are equal.
     """
     if isinstance(values, Frame):
         return f"the columns {', '.join(sorted(values.columns.column_names))}"
     if isinstance(values, InputArrays):  # It has one array for each input of the model.
-        return ", ".join(f"{name}: {_describe(v, role)}" for name, v in values.arrays.items())
+        return ", ".join(f"{name}: {_describe(v, noun)}" for name, v in values.arrays.items())
     if isinstance(values, np.ndarray):
-        return _describe_array(values, role)
+        return _describe_array(values, noun)
     return "texts" if isinstance(values, Texts) else "image files"
 
 
-def _describe_array(values: np.ndarray, role: str) -> str:
+def _describe_array(values: np.ndarray, noun: str) -> str:
     may_hold_strings = values.dtype.kind in "OSU"  # objects, bytes or Unicode
     if may_hold_strings and any(isinstance(first, str | bytes) for first in values[:1]):
         return "strings"
     has_integers = values.dtype.kind in "iu"
-    if role == "samples" and values.ndim == 2 and has_integers:
+    if noun == "samples" and values.ndim == 2 and has_integers:
         # The description omits the shape, because each client may pad its tokens to another length.
         return "sequences of integers"
     shape = values.shape[1:]
@@ -204,7 +205,7 @@ def _describe_array(values: np.ndarray, role: str) -> str:
     return f"{dtype} of shape {shape}"
 
 
-def _join_samples(parts: Sequence[Any]) -> Any:
+def _concatenate(parts: Sequence[Any]) -> Any:
     """Concatenate the clients' samples or labels, which are all of one kind."""
     first = parts[0]
     if isinstance(first, Texts):
@@ -212,7 +213,7 @@ def _join_samples(parts: Sequence[Any]) -> Any:
     if isinstance(first, InputArrays):
         arrays = {name: [part.arrays[name] for part in parts] for name in first.arrays}
         # The constructor applies the given function to each input's list of arrays.
-        return InputArrays(arrays, _join_samples)
+        return InputArrays(arrays, _concatenate)
     if isinstance(first, EncodedImages):
         return _join_images(parts)
     if isinstance(first, Frame):

@@ -53,13 +53,13 @@ def read_listed_images(
     Raises:
         BadDataError: there is no usable training table, or a split has several tables.
     """
-    by_name = _index_by_name(images)
+    image_by_name = _index_by_name(images)
     by_split: dict[str, RawSplit] = {}
     notes: list[str] = []
     for file in tables:
         name = os.path.basename(file.name)
         try:
-            listed = _read_label_table(file, by_name, label, client)
+            listed_images = _read_label_table(file, image_by_name, label, client)
         except BadDataError as error:
             if len(tables) == 1:
                 raise BadDataError(f"{name}: {error}") from None
@@ -75,7 +75,7 @@ def read_listed_images(
                 f"({join_first([file.name for file in tables])}); keep one CSV file of labels per "
                 "split"
             )
-        by_split[split] = listed
+        by_split[split] = listed_images
 
     # `choose_splits` prefers "test" to a validation split. Each result is "" if it does not apply.
     train_name, test_name, unused_note = choose_splits(by_split)
@@ -88,9 +88,9 @@ def read_listed_images(
         notes.append(unused_note)
     train = by_split[train_name]
     test = by_split.get(test_name)
-    unlisted = len(images) - sum(len(split.labels) for split in by_split.values())
-    if unlisted > 0:
-        notes.append(f"{unlisted:,} images are not listed in any table and are ignored")
+    num_unlisted = len(images) - sum(len(split.labels) for split in by_split.values())
+    if num_unlisted > 0:
+        notes.append(f"{num_unlisted:,} images are not listed in any table and are ignored")
     return replace(train.with_notes(*notes), files=paths_of([*images, *tables])), test
 
 
@@ -115,20 +115,20 @@ def look_up_labels(entries: Sequence[Entry], tables: Sequence[File], label: str)
     used_tables = []
     label_column = ""
     for table in tables:
-        by_name = _index_by_name(_images_for_table(table, entries))
+        image_by_name = _index_by_name(_images_for_table(table, entries))
         try:
-            listed = _read_label_table(table, by_name, label, NO_CLIENTS)
+            listed_images = _read_label_table(table, image_by_name, label, NO_CLIENTS)
         except BadDataError as error:
             notes.append(_ignored_table_note(table.name, error))
             continue
         # A table's name gives its split, such as "val" for val_labels.csv. The default is "train".
         split_name = split_from_name(os.path.basename(table.name)) or TRAINS[0]
-        table_labels = _labels_by_path(listed)
+        table_labels = _labels_by_path(listed_images)
         label_by_path |= table_labels
         split_by_path |= dict.fromkeys(table_labels, split_name)
-        notes.append(listed.note)
+        notes.append(listed_images.note)
         used_tables.append(table)
-        label_column = listed.label
+        label_column = listed_images.label
     return TableLabels(label_by_path, split_by_path, label_column, used_tables, notes)
 
 
@@ -159,34 +159,35 @@ def _index_by_name(images: Sequence[File]) -> dict[str, File | None]:
     The image Cats/1.png gets the keys cats/1.png, cats/1, 1.png and 1. A key that fits several
     images maps to None.
     """
-    by_name: dict[str, File | None] = {}
+    image_by_name: dict[str, File | None] = {}
     for file in images:
         name = normalize_name(file.name).lower()
-        short = name.rpartition("/")[2]
-        for spelling in {name, os.path.splitext(name)[0], short, os.path.splitext(short)[0]}:
-            by_name[spelling] = None if spelling in by_name else file
-    return by_name
+        base_name = name.rpartition("/")[2]
+        spellings = {name, os.path.splitext(name)[0], base_name, os.path.splitext(base_name)[0]}
+        for spelling in spellings:
+            image_by_name[spelling] = None if spelling in image_by_name else file
+    return image_by_name
 
 
 def _read_label_table(
-    file: File, by_name: dict[str, File | None], label: str, client: str
+    table_file: File, image_by_name: dict[str, File | None], label: str, client: str
 ) -> RawSplit:
     """Return the images that a CSV file lists, with their labels and any clients.
 
-    `by_name` is the result of `_index_by_name` for the images that the file may refer to.
+    `image_by_name` is the result of `_index_by_name` for the images that the file may refer to.
     """
-    cells, notes, _ = delimited.read_cells(file.path, label)  # a PyArrow table of strings
+    cells, notes, _ = delimited.read_cells(table_file.path, label)  # a PyArrow table of strings
     # A `client` of "1" or "2" (`LEVELS`) takes the clients from the folders at that depth, unless
     # the table has a column of that name.
     is_folder_level = client in LEVELS and client not in cells.column_names
     # A training table must have the column that `client` names, but a test table may lack it.
-    is_test_table = split_from_name(os.path.basename(file.name)) in TESTS
+    is_test_table = split_from_name(os.path.basename(table_file.name)) in TESTS
     if not is_folder_level and not is_test_table:
         check_client(cells.column_names, client)
     # `client_column` is None if the table has no such column.
     label_column, client_column = find_label_and_client(cells.column_names, label, client)
 
-    image_column, image_of_row = _find_image_column(cells, label_column, by_name)
+    image_column, image_of_row = _find_image_column(cells, label_column, image_by_name)
     if image_of_row.count(None) >= 0.5 * len(cells):  # At least half of the rows have no image.
         raise BadDataError(
             "no column matches the names of the image files in the label table, whose columns are "
@@ -202,7 +203,7 @@ def _read_label_table(
         )
     # The nameless column "" holds row numbers, and needs no note.
     used_columns = "", image_column, label_column, client_column or ""
-    if note := ignored_note(f"columns of {file.name}", cells.column_names, used_columns):
+    if note := ignored_note(f"columns of {table_file.name}", cells.column_names, used_columns):
         notes.append(note)
 
     images = [image for image in image_of_row if image is not None]
@@ -232,7 +233,7 @@ def _read_label_table(
 
 
 def _find_image_column(
-    cells: pa.Table, label_column: str, by_name: dict[str, File | None]
+    cells: pa.Table, label_column: str, image_by_name: dict[str, File | None]
 ) -> tuple[str, list[File | None]]:
     """Return the column that names the most images, and each row's image or None.
 
@@ -244,7 +245,7 @@ def _find_image_column(
     for column in cells.column_names:
         if column == label_column:
             continue
-        matches = [_find_image(cell, by_name) for cell in cells[column].to_pylist()]
+        matches = [_find_image(cell, image_by_name) for cell in cells[column].to_pylist()]
         count = len(matches) - matches.count(None)
         if count > best_count:
             best_column = column
@@ -253,11 +254,11 @@ def _find_image_column(
     return best_column, best_matches
 
 
-def _find_image(cell: str, by_name: dict[str, File | None]) -> File | None:
+def _find_image(cell: str, image_by_name: dict[str, File | None]) -> File | None:
     """Look up the image file named in a CSV cell, dropping leading folders until it matches."""
     name = normalize_name(cell).replace("\\", "/").removeprefix("./").lower()
     while name:
-        if (image := by_name.get(name)) is not None:
+        if (image := image_by_name.get(name)) is not None:
             return image
         name = name.partition("/")[2]
     return None

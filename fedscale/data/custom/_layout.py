@@ -4,6 +4,9 @@ The roles of a file are its split, client and class. With the pattern above, the
 north/test/cat/1.png is a test sample of the class cat at the client north. A * matches any text
 within a name, a final /* also matches subfolders, and **/ matches any number of folders.
 
+A pattern consists of literal text and tokens. A token is a wildcard, or a field in braces. The
+field {split} accepts the usual names of splits, or states others, as in {split:test=fold5}.
+
 `Layout` parses the patterns of the setting `data.layout` and matches files against them. Each match
 is an `Entry`, and an `Assignment` holds the entries of a whole dataset. Without that setting, other
 modules guess the roles from the folders' names, and build the `Assignment` themselves.
@@ -186,7 +189,7 @@ class _Pattern:
         self.stated_splits: dict[str, str] = {}
         # This has all names that the {split} field accepts. In the same example, they are "fold5"
         # and the usual names of the other two splits, such as "train" and "validation".
-        self._splits: dict[str, str] = {}
+        self._split_by_name: dict[str, str] = {}
 
         literals, tokens = _tokenize(text)
         for token in tokens:
@@ -213,11 +216,11 @@ class _Pattern:
                 f"one {SPLIT}, and * for any other text"
             )
         self.fields.append(SPLIT)
-        self.stated_splits = _split_names(token, statements)
+        self.stated_splits = _parse_stated_splits(token, statements)
         # `ROLES` maps each split to its usual names, which apply unless the field states others.
         unstated_splits = ROLES.keys() - self.stated_splits.values()
         usual_names = {name: split for split in unstated_splits for name in ROLES[split]}
-        self._splits = usual_names | self.stated_splits
+        self._split_by_name = usual_names | self.stated_splits
 
     def _compile(self, literals: Sequence[str], tokens: Sequence[str]) -> re.Pattern[str]:
         """Return the regular expression for the pattern's literal texts and tokens."""
@@ -245,7 +248,7 @@ class _Pattern:
     def _split_group(self, after: str) -> str:
         """Return the expression for the {split} field, which the literal text `after` follows."""
         # Longer names are tried first, so that "validation" is not read as "val".
-        names = "|".join(map(re.escape, sorted(self._splits, key=len, reverse=True)))
+        names = "|".join(map(re.escape, sorted(self._split_by_name, key=len, reverse=True)))
         any_name = f"((?i:{names}))"  # The flag i ignores case.
         if after[:1].isalpha():  # The pattern itself continues with a letter, as in "{split}set".
             return any_name
@@ -270,7 +273,7 @@ class _Pattern:
         parts: dict[str, list[str]] = {CLIENT: [], LABEL: []}
         for field, text in zip(self.fields, found.groups(), strict=True):
             if field == SPLIT:
-                split = self._splits[text.casefold()]
+                split = self._split_by_name[text.casefold()]
             elif field == "*":
                 rest = text
             elif text not in parts[field]:
@@ -310,24 +313,24 @@ def _ends_with_lone_token(literals: Sequence[str]) -> bool:
     return is_whole_pattern or before_last_token.endswith("/")
 
 
-def _split_names(token: str, statements: Sequence[str]) -> dict[str, str]:
+def _parse_stated_splits(token: str, statements: Sequence[str]) -> dict[str, str]:
     """Return the split that each name means; `token` is the whole field, for the error message.
 
     For example, the statement "test=fold5+holdout" gives {"fold5": "test", "holdout": "test"}.
     """
-    stated: dict[str, str] = {}
+    split_by_name: dict[str, str] = {}
     for statement in statements:
         split, _, names = statement.partition("=")
         split = "val" if split == "validation" else split
         for name in names.casefold().split("+"):
-            has_other_meaning = name in stated and stated[name] != split
+            has_other_meaning = name in split_by_name and split_by_name[name] != split
             if split not in ROLES or not name or has_other_meaning:
                 raise BadDataError(
                     f"data.layout has the malformed field {token}; give each name one meaning, as "
                     "in {split:train=fold1+fold2:val=fold3:test=holdout}"
                 )
-            stated[name] = split
-    return stated
+            split_by_name[name] = split
+    return split_by_name
 
 
 def literal(name: str) -> str:

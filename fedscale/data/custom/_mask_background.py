@@ -44,18 +44,18 @@ def check_background(
     )
     border_class = int(border_counts.sum(0).argmax())  # the most common class on the borders
     class_areas = areas.sum(0)
-    present = np.flatnonzero(class_areas).tolist()  # the classes that occur in the masks
+    present_classes = np.flatnonzero(class_areas).tolist()
 
     # 1. If different classes surround the objects in different masks, some masks may be inverted.
     # Scenes with more than three classes are not checked, because they have no common background.
-    if len(present) <= 3:
+    if len(present_classes) <= 3:
         surrounding_class = _surrounding_classes(masks, targets, areas, border_counts)
         if pair := _opposite_masks(surrounding_class):
             contrast = " but ".join(
                 f"{mask.name} is bordered by {class_map.spelled(surrounding_class[mask])}"
                 for mask in pair
             )
-            setting = _setting_with_background(border_class, present, class_map)
+            setting = _setting_with_background(border_class, present_classes, class_map)
             raise AmbiguousMasksError(
                 f"the masks seem to differ in their background: {contrast}; invert the masks of "
                 f"one kind, or set {setting} if all are right"
@@ -64,15 +64,15 @@ def check_background(
     # 2. If the convention for class indices ignores most pixels, 255 is probably the background.
     void_share = sum(mask.counts.get(VOID, 0) for mask in masks) / targets.size
     if _is_void_by_convention(class_map, encoding) and void_share > 0.5:
-        setting = _setting_with_background(NO_LABEL, present, class_map)
+        setting = _setting_with_background(NO_LABEL, present_classes, class_map)
         return (
             f"{void_share:.0%} of the pixels have the value {VOID} and are ignored; if they are "
             f"the background, set {setting}, and otherwise data.mask_ignore={VOID}"
         )
 
     # 3. Class 0 is not the background if it is absent, or if another class looks more like it.
-    if len(present) > 1 and _has_other_background(border_class, border_counts, class_areas):
-        setting = _setting_with_background(border_class, present, class_map)
+    if len(present_classes) > 1 and _has_other_background(border_class, border_counts, class_areas):
+        setting = _setting_with_background(border_class, present_classes, class_map)
         return (
             f"class 0 is taken as the background, which Dice leaves out, but the value "
             f"{class_map.spelled(border_class)} covers most of the masks' border; if it is the "
@@ -137,13 +137,15 @@ def _has_other_background(
     return bool(covers_borders and class_areas[border_class] > class_areas[0])
 
 
-def _setting_with_background(background: int, present: list[int], class_map: ClassMap) -> str:
-    """Return the setting that lists the class `background` first, and then the others `present`.
+def _setting_with_background(
+    background: int, present_classes: list[int], class_map: ClassMap
+) -> str:
+    """Return the setting that lists the class `background` first, and then the other classes.
 
     If the classes 0 and 1 have the values 0 and 255, the background 1 gives
     "data.mask_classes=255+0". The background `NO_LABEL` stands for the ignored values.
     """
-    order = [background, *(label for label in present if label != background)]
+    order = [background, *(label for label in present_classes if label != background)]
     spelled = [class_map.spelled(label) for label in order[:MAX_SPELLED]]
     if len(order) > MAX_SPELLED:
         spelled.append("…")

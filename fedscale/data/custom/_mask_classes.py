@@ -3,6 +3,9 @@
 The user may state the classes of a segmentation dataset's masks in the settings. Otherwise,
 `find_classes` tries three conventions: a few distant grey levels (0, 128, 255), black and white
 with blurred edges, and class indices (0, 1, 2) with 255 for ignored pixels.
+
+Each convention has a function `_read_as_…`, which returns the classes, and a function `_check_…`,
+which refuses masks that contradict it. A site is the set of masks with the same split and client.
 """
 
 from __future__ import annotations
@@ -143,32 +146,32 @@ def find_classes(masks: Sequence[Mask], encoding: MaskEncoding) -> ClassMap:
     return ClassMap(values, classes, conventional.note, conventional.corrected)
 
 
-def _by_convention(masks: Sequence[Mask], values: list[int]) -> ClassMap:
-    """Read the sorted `values` as grey levels, as blurred black and white, or as class indices."""
-    highest = values[-1]
+def _by_convention(masks: Sequence[Mask], all_values: list[int]) -> ClassMap:
+    """Read the sorted values as grey levels, as blurred black and white, or as class indices."""
+    highest = all_values[-1]
     if highest > VOID:  # No convention covers values beyond one byte.
-        example = "+".join(map(spell, values)) if len(values) < MAX_SPELLED else "0+1+2"
+        example = "+".join(map(spell, all_values)) if len(all_values) < MAX_SPELLED else "0+1+2"
         name = next(mask.name for mask in masks if highest in mask.counts)
         kind = "RGB colours" if highest >= COLOUR else f"the value {highest}"
         raise AmbiguousMasksError(
-            f"{name} has {kind}, and the masks have {format_values(values)}; "
+            f"{name} has {kind}, and the masks have {format_values(all_values)}; "
             f"{_REMEDY.format(example)}"
         )
 
-    # `mask_values` holds the set of values in each mask, without those that the user ignores.
-    value_set = set(values)
-    mask_values = {mask: value_set.intersection(mask.counts) for mask in masks}
-    if _are_levels(values):
-        return _read_as_levels(mask_values, values)
+    # The values that the user ignores are left out.
+    value_set = set(all_values)
+    values_by_mask = {mask: value_set.intersection(mask.counts) for mask in masks}
+    if _are_levels(all_values):
+        return _read_as_levels(values_by_mask, all_values)
     # Class indices are rarely this high, whereas a blurred white edge has many such values.
-    looks_blurred = sum(_BRIGHT_FROM <= value < VOID for value in values) > 2
+    looks_blurred = sum(_BRIGHT_FROM <= value < VOID for value in all_values) > 2
     if looks_blurred:
-        return _read_as_black_and_white(mask_values, values, corrected=False)
+        return _read_as_black_and_white(values_by_mask, all_values, corrected=False)
     # JPEG compression blurs a mask even if it leaves few such values. Earlier releases read these
     # masks differently, unlike those above, so this reading counts as corrected.
-    if any(mask.lossy for mask in masks) and len(values) > 1:
-        return _read_as_black_and_white(mask_values, values, corrected=True)
-    return _read_as_indices(mask_values, values)
+    if any(mask.lossy for mask in masks) and len(all_values) > 1:
+        return _read_as_black_and_white(values_by_mask, all_values, corrected=True)
+    return _read_as_indices(values_by_mask, all_values)
 
 
 def _are_levels(values: Sequence[int] | set[int]) -> bool:
@@ -176,27 +179,28 @@ def _are_levels(values: Sequence[int] | set[int]) -> bool:
     return len(values) > 1 and np.diff(sorted(values)).min() >= _MIN_LEVEL_GAP
 
 
-def _read_as_levels(mask_values: dict[Mask, set[int]], values: list[int]) -> ClassMap:
+def _read_as_levels(values_by_mask: dict[Mask, set[int]], all_values: list[int]) -> ClassMap:
     """Give each grey level its own class, in ascending order."""
-    _check_levels(mask_values, background=values[0])
-    note = f"the mask values {', '.join(map(str, values))} become classes 0 to {len(values) - 1}"
-    return ClassMap(np.array(values), np.arange(len(values)), Info(note))
+    _check_levels(values_by_mask, background=all_values[0])
+    levels = ", ".join(map(str, all_values))
+    note = f"the mask values {levels} become classes 0 to {len(all_values) - 1}"
+    return ClassMap(np.array(all_values), np.arange(len(all_values)), Info(note))
 
 
-def _check_levels(mask_values: dict[Mask, set[int]], background: int) -> None:
+def _check_levels(values_by_mask: dict[Mask, set[int]], background: int) -> None:
     """Refuse grey levels that fall into groups that never occur together in a mask.
 
     If some masks have the values {0, 128} and all others {0, 255}, then 128 and 255 may be two
     encodings of one class. A single mask with both levels would show that they are two classes.
     """
     # One mask is kept as an example of each non-empty combination of foreground levels.
-    examples = {frozenset(values - {background}): mask for mask, values in mask_values.items()}
+    examples = {frozenset(values - {background}): mask for mask, values in values_by_mask.items()}
     examples.pop(frozenset(), None)
     first_levels, first_mask = next(iter(examples.items()))
     group = _linked_levels(first_levels, list(examples))
     for levels, mask in examples.items():
         if levels.isdisjoint(group):
-            raise _encoding_error(mask_values, first_mask, mask)
+            raise _encoding_error(values_by_mask, first_mask, mask)
 
 
 def _linked_levels(start: frozenset[int], combinations: list[frozenset[int]]) -> frozenset[int]:
@@ -214,47 +218,50 @@ def _linked_levels(start: frozenset[int], combinations: list[frozenset[int]]) ->
 
 
 def _read_as_black_and_white(
-    mask_values: dict[Mask, set[int]], values: list[int], corrected: bool
+    values_by_mask: dict[Mask, set[int]], all_values: list[int], corrected: bool
 ) -> ClassMap:
     """Put the values below 128 in class 0, and all others in class 1."""
-    _check_black_and_white(mask_values)
-    array = np.array(values)
+    _check_black_and_white(values_by_mask)
+    array = np.array(all_values)
     note = "the masks are blurred black and white, and are thresholded at 128"
     return ClassMap(array, array // 128, note, corrected)
 
 
-def _check_black_and_white(mask_values: dict[Mask, set[int]]) -> None:
+def _check_black_and_white(values_by_mask: dict[Mask, set[int]]) -> None:
     """Refuse blurred masks in which the threshold of 128 would erase a class."""
-    brightest = max(mask_values, key=lambda mask: max(mask_values[mask], default=0))
-    grey_pixels = 0
-    flat_grey_pixels = 0
-    total_pixels = 0
-    for mask, values in mask_values.items():
+    brightest_mask = max(values_by_mask, key=lambda mask: max(values_by_mask[mask], default=0))
+    num_grey_pixels = 0
+    num_flat_grey_pixels = 0
+    num_pixels = 0
+    for mask, values in values_by_mask.items():
         # Even a small white object leaves values of 16 or more. A mask that is darker, but not all
         # black, therefore holds class indices.
         if 0 < max(values, default=0) < _BLACK_BELOW:
-            raise _dark_mask_error(mask_values, mask, brightest)
+            raise _dark_mask_error(values_by_mask, mask, brightest_mask)
         grey_values = [value for value in values if _BLACK_BELOW <= value < _WHITE_FROM]
-        grey_pixels += sum(mask.counts[value] for value in grey_values)
-        total_pixels += mask.pixels.size
-        flat_grey_pixels += _flat_grey_pixels(mask.pixels)
+        num_grey_pixels += sum(mask.counts[value] for value in grey_values)
+        num_pixels += mask.pixels.size
+        num_flat_grey_pixels += _count_flat_grey_pixels(mask.pixels)
     # Blurring makes only thin edges grey. Grey is therefore a class of its own if it covers a
     # quarter of the masks, or if more than 2% of it lies in flat areas of constant brightness.
-    has_grey_class = grey_pixels >= total_pixels / 4 or flat_grey_pixels > grey_pixels / 50
-    if has_grey_class or max(mask_values[brightest]) < _BRIGHT_FROM:
+    has_grey_class = (
+        num_grey_pixels >= num_pixels / 4 or num_flat_grey_pixels > num_grey_pixels / 50
+    )
+    if has_grey_class or max(values_by_mask[brightest_mask]) < _BRIGHT_FROM:
         raise AmbiguousMasksError(
-            f"the masks, such as {brightest.name}, are blurred and have grey areas; store them as "
-            "PNG files and resize them with nearest-neighbour interpolation, or "
+            f"the masks, such as {brightest_mask.name}, are blurred and have grey areas; store "
+            "them as PNG files and resize them with nearest-neighbour interpolation, or "
             f"{_REMEDY.format('0-63+64-191+192-255')}"
         )
 
 
 def _dark_mask_error(
-    mask_values: dict[Mask, set[int]], dark: Mask, brightest: Mask
+    values_by_mask: dict[Mask, set[int]], dark: Mask, brightest_mask: Mask
 ) -> AmbiguousMasksError:
     """Return the error for the mask `dark`, which holds class indices among blurred masks."""
-    if max(mask_values[brightest]) >= 128:  # Another mask has white, so there are two encodings.
-        return _encoding_error(mask_values, dark, brightest)
+    some_mask_has_white = max(values_by_mask[brightest_mask]) >= 128
+    if some_mask_has_white:  # There are two encodings.
+        return _encoding_error(values_by_mask, dark, brightest_mask)
     # No mask has white, so all of them seem to hold class indices that were saved as JPEG files.
     return AmbiguousMasksError(
         f"JPEG compression has changed the class indices of masks such as {dark.name}; "
@@ -262,7 +269,7 @@ def _dark_mask_error(
     )
 
 
-def _flat_grey_pixels(pixels: np.ndarray) -> int:
+def _count_flat_grey_pixels(pixels: np.ndarray) -> int:
     """Count the grey pixels that lie inside a flat area, and so not on a blurred edge."""
     pixels = pixels.astype(np.int16)
     centre = pixels[2:-2, 2:-2]
@@ -274,79 +281,79 @@ def _flat_grey_pixels(pixels: np.ndarray) -> int:
     return int(flat.sum())
 
 
-def _read_as_indices(mask_values: dict[Mask, set[int]], values: list[int]) -> ClassMap:
+def _read_as_indices(values_by_mask: dict[Mask, set[int]], all_values: list[int]) -> ClassMap:
     """Use each value as its own class index, except that 255 is ignored."""
-    _check_indices(mask_values)
-    if VOID - 1 in values and VOID in values:  # The value 254 may be white with noise.
+    _check_indices(values_by_mask)
+    if VOID - 1 in all_values and VOID in all_values:  # The value 254 may be white with noise.
         raise AmbiguousMasksError(
-            f"the masks have the values {format_values(values)}, which may be class indices or "
-            f"black and white with noise; {_REMEDY.format('0-127+128-255')}"
+            f"the masks have the values {format_values(all_values)}, which may be class indices "
+            f"or black and white with noise; {_REMEDY.format('0-127+128-255')}"
         )
-    array = np.array(values)
-    note = Info(f"mask pixels of value {VOID} are ignored" if VOID in values else "")
+    array = np.array(all_values)
+    note = Info(f"mask pixels of value {VOID} are ignored" if VOID in all_values else "")
     return ClassMap(array, np.where(array == VOID, NO_LABEL, array), note)
 
 
-def _check_indices(mask_values: dict[Mask, set[int]]) -> None:
+def _check_indices(values_by_mask: dict[Mask, set[int]]) -> None:
     """Refuse class indices if some masks or sites seem to hold grey levels instead."""
-    suspects = _masks_with_grey_levels(mask_values)
+    suspects = _masks_with_grey_levels(values_by_mask)
     if not suspects:
         return
-    suspect = next(mask for mask in mask_values if mask in suspects)
+    suspect = next(mask for mask in values_by_mask if mask in suspects)
     # The message also names a second mask, preferably with a non-zero value that the suspect lacks.
     contrasting = (
-        mask for mask, values in mask_values.items() if values - mask_values[suspect] - {0}
+        mask for mask, values in values_by_mask.items() if values - values_by_mask[suspect] - {0}
     )
-    raise _encoding_error(mask_values, next(contrasting, suspect), suspect)
+    raise _encoding_error(values_by_mask, next(contrasting, suspect), suspect)
 
 
-def _masks_with_grey_levels(mask_values: dict[Mask, set[int]]) -> set[Mask]:
+def _masks_with_grey_levels(values_by_mask: dict[Mask, set[int]]) -> set[Mask]:
     """Return the masks that seem to hold grey levels, in a dataset of class indices."""
     # A mask is a candidate if its values are far from each other and from 0, as in {0, 255}. That
     # is not yet proof, because a mask with only the classes 0 and 40 is a candidate too.
     candidates = {
         mask
-        for mask, values in mask_values.items()
+        for mask, values in values_by_mask.items()
         if len(values) > 1 and _are_levels({0, *values})
     }
-    if _have_levels_of_their_own(candidates, mask_values):
+    if _have_levels_of_their_own(candidates, values_by_mask):
         return candidates
-    return _in_black_and_white_sites(candidates, mask_values)
+    return _in_black_and_white_sites(candidates, values_by_mask)
 
 
-def _have_levels_of_their_own(candidates: set[Mask], mask_values: dict[Mask, set[int]]) -> bool:
+def _have_levels_of_their_own(candidates: set[Mask], values_by_mask: dict[Mask, set[int]]) -> bool:
     """Return whether the candidates have only a few non-zero values, which no other mask has.
 
     If 40 is a class index, it is likely to occur in other masks too, as in {0, 3, 7, 40}. If it
     occurs only in the candidates, it is taken for a grey level.
     """
-    candidate_values = {value for mask in candidates for value in mask_values[mask]} - {0}
+    candidate_values = {value for mask in candidates for value in values_by_mask[mask]} - {0}
     other_values = {
-        value for mask in mask_values if mask not in candidates for value in mask_values[mask]
+        value for mask in values_by_mask if mask not in candidates for value in values_by_mask[mask]
     }
     max_levels = VOID // _MIN_LEVEL_GAP + 1  # One byte has room for eight distant levels.
     return candidate_values.isdisjoint(other_values) and len(candidate_values) <= max_levels
 
 
 def _in_black_and_white_sites(
-    candidates: set[Mask], mask_values: dict[Mask, set[int]]
+    candidates: set[Mask], values_by_mask: dict[Mask, set[int]]
 ) -> set[Mask]:
     """Return the candidates whose whole site has only the values 0 and 255.
 
     Read as class indices, such a site would have nothing but background and ignored pixels.
     """
     site_values: dict[str, set[int]] = {}
-    for mask, values in mask_values.items():
+    for mask, values in values_by_mask.items():
         site_values.setdefault(mask.site, set()).update(values)
     return {mask for mask in candidates if site_values[mask.site] == {0, VOID}}
 
 
 def _encoding_error(
-    mask_values: dict[Mask, set[int]], first: Mask, second: Mask
+    values_by_mask: dict[Mask, set[int]], first: Mask, second: Mask
 ) -> AmbiguousMasksError:
     """Return the error for two masks that seem to encode their classes differently."""
-    first_values = sorted(mask_values[first])
-    second_values = sorted(mask_values[second])
+    first_values = sorted(values_by_mask[first])
+    second_values = sorted(values_by_mask[second])
     have_equal_counts = len(first_values) == len(second_values)
     is_short = len(first_values) < MAX_SPELLED
     # The lowest value is the background, which the two masks may have in common.

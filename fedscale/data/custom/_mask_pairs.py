@@ -66,8 +66,8 @@ def read_pairs(
         BadDataError: a file has no partner or several.
     """
     images, masks = _group_by_sample(files)
-    recognized = sum(len(group) for group in (*images.values(), *masks.values()))
-    if not images or not masks or 2 * recognized <= len(files):
+    num_recognized = sum(len(group) for group in (*images.values(), *masks.values()))
+    if not images or not masks or 2 * num_recognized <= len(files):
         return None  # Most files lie elsewhere, so the folder names are a coincidence.
     _check_partners(images, masks, kind="images", partner="mask")
     _check_partners(masks, images, kind="masks", partner="image")
@@ -81,10 +81,14 @@ def read_pairs(
 
     def read_split(entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
         """Return the split of the given images, and the index in `entries` of each sample."""
-        inputs = [entry.file for entry in entries]
-        labels = [mask_of_image[file.path] for file in inputs]
-        split = RawSplit(_undecoded(inputs), _undecoded(labels), files=paths_of([*inputs, *labels]))
-        entry_of_sample = range(len(inputs))  # Each image file gives exactly one sample.
+        split_images = [entry.file for entry in entries]
+        split_masks = [mask_of_image[file.path] for file in split_images]
+        split = RawSplit(
+            _undecoded(split_images),
+            _undecoded(split_masks),
+            files=paths_of([*split_images, *split_masks]),
+        )
+        entry_of_sample = range(len(split_images))  # Each image file gives exactly one sample.
         return split, entry_of_sample
 
     return read_samples(assignment, read_split)
@@ -166,14 +170,16 @@ def _guess_entry(file: File, client: str, num_enclosing: int) -> Entry:
     has_role = [key in (*_IMAGE_FOLDERS, CLIENTS_NAME) or bool(whole_split(key)) for key in keys]
     free_depths = [depth for depth in range(num_enclosing, len(folders)) if not has_role[depth]]
     # A free folder starts as * in the pattern, and any other as its own name: */Test/images.
-    pattern = ["*" if depth in free_depths else literal(name) for depth, name in enumerate(folders)]
+    pattern_parts = [
+        "*" if depth in free_depths else literal(name) for depth, name in enumerate(folders)
+    ]
 
     # 2. The outermost folder that names a split decides it, which gives */{split}/images.
     split = TRAINS[0]  # An image outside any split folder belongs to "train".
     split_depths = [depth for depth, key in enumerate(keys) if whole_split(key)]
     if split_depths:
         split = keys[split_depths[0]]
-        pattern[split_depths[0]] = SPLIT
+        pattern_parts[split_depths[0]] = SPLIT
 
     # 3. With `client="1"`, the first free folder is the client: {client}/{split}/images.
     # Otherwise, the client is the folder directly below one that is spelled exactly "clients".
@@ -182,11 +188,11 @@ def _guess_entry(file: File, client: str, num_enclosing: int) -> Entry:
         client_depth = free_depths[0] if free_depths else None
     elif CLIENTS_NAME in folders[:-1]:
         client_depth = folders.index(CLIENTS_NAME) + 1
-    owner = ""
+    client_name = ""
     if client_depth is not None:
-        owner = folders[client_depth]
-        pattern[client_depth] = CLIENT
-    return Entry(file, split, client=owner, label="", pattern="/".join([*pattern, "*"]))
+        client_name = folders[client_depth]
+        pattern_parts[client_depth] = CLIENT
+    return Entry(file, split, client=client_name, label="", pattern="/".join([*pattern_parts, "*"]))
 
 
 def _undecoded(files: Sequence[File]) -> Any:

@@ -82,21 +82,22 @@ def _from_files(splits: Sequence[RawSplit], side: int) -> tuple[list[Mask], Pale
 def _count_sizes(pairs: Sequence[_FilePair]) -> Counter[tuple[int, int]]:
     """Count the images of each (width, height), and check that their masks have the same size."""
     sizes: Counter[tuple[int, int]] = Counter()
-    for images, masks, n in pairs:
+    for image_files, mask_files, n in pairs:
         try:
             # `get` returns a file's path or bytes, or None if it has neither.
-            if images.get(n) is None or masks.get(n) is None:
-                raise _unreadable(images.name(n), masks.name(n)) from None
-            size = inspect_image(images.get(n))[0]
-            mask_size = inspect_image(masks.get(n))[0]
+            if image_files.get(n) is None or mask_files.get(n) is None:
+                raise _unreadable(image_files.name(n), mask_files.name(n)) from None
+            image_size = inspect_image(image_files.get(n))[0]
+            mask_size = inspect_image(mask_files.get(n))[0]
         except (OSError, SyntaxError):  # Pillow raises SyntaxError for some damaged files.
-            raise _unreadable(images.name(n), masks.name(n)) from None
-        if size != mask_size:
+            raise _unreadable(image_files.name(n), mask_files.name(n)) from None
+        if image_size != mask_size:
             raise BadDataError(
-                f"{images.name(n)} is {size[0]}x{size[1]} but {masks.name(n)} is "
-                f"{mask_size[0]}x{mask_size[1]}; give each mask the size of its image"
+                f"{image_files.name(n)} is {image_size[0]}x{image_size[1]} but "
+                f"{mask_files.name(n)} is {mask_size[0]}x{mask_size[1]}; give each mask the size "
+                "of its image"
             )
-        sizes[size] += 1
+        sizes[image_size] += 1
     return sizes
 
 
@@ -113,24 +114,24 @@ def _decode_masks(
 
     decoded: list[Mask] = []
     palettes = {}
-    for (images, masks, n), site in zip(pairs, sites, strict=True):
+    for (image_files, mask_files, n), site in zip(pairs, sites, strict=True):
         try:
-            with Image.open(_file(masks.get(n))) as file:
-                mask = np.atleast_3d(np.asarray(ImageOps.exif_transpose(file)))  # (H, W, channels)
+            with Image.open(_file(mask_files.get(n))) as file:
+                array = np.atleast_3d(np.asarray(ImageOps.exif_transpose(file)))  # (H, W, C)
                 palette = file.getpalette()
                 lossy = file.format == "JPEG"
         except (OSError, SyntaxError):
-            raise _unreadable(images.name(n), masks.name(n)) from None
+            raise _unreadable(image_files.name(n), mask_files.name(n)) from None
         if palette:
             # The palette is a flat list of RGB triples, which is padded to 256 colours.
             colours = np.pad(palette, (0, 256 * 3 - len(palette))).reshape(-1, 3)
             palettes[len(decoded)] = colour_values(colours).tolist()
-        is_rgb = mask.shape[2] > 2  # A second channel is only transparency.
-        values = colour_values(mask) if is_rgb else mask[..., 0]
+        is_rgb = array.shape[2] > 2  # A second channel is only transparency.
+        values = colour_values(array) if is_rgb else array[..., 0]
         if values.dtype.kind == "f":
-            values = _integers(values)
+            values = _to_integers(values)
         pixels = fit_masks(values[None], height, width)[0].copy()
-        decoded.append(Mask(pixels, masks.name(n), site, lossy))
+        decoded.append(Mask(pixels, mask_files.name(n), site, lossy))
     return decoded, palettes
 
 
@@ -151,13 +152,13 @@ def _from_arrays(splits: Sequence[RawSplit]) -> list[Mask]:
         )
     masks = np.concatenate(arrays)
     if masks.dtype.kind == "f":
-        masks = _integers(masks)
+        masks = _to_integers(masks)
     fits_into_bytes = masks.size and masks.min() >= 0 and masks.max() <= 255
     if fits_into_bytes:
         masks = masks.astype(np.uint8, copy=False)
     # Messages call the training masks "mask 0", "mask 1", …, and any test masks "test mask 0", ….
-    kinds = zip(("mask", "test mask"), arrays, strict=False)
-    names = [f"{kind} {n}" for kind, array in kinds for n in range(len(array))]
+    prefixed_arrays = zip(("mask", "test mask"), arrays, strict=False)
+    names = [f"{prefix} {n}" for prefix, array in prefixed_arrays for n in range(len(array))]
     return list(map(Mask, masks, names, _sites(splits)))
 
 
@@ -181,7 +182,7 @@ def _one_channel(masks: np.ndarray) -> np.ndarray:
     return masks
 
 
-def _integers(masks: np.ndarray) -> np.ndarray:
+def _to_integers(masks: np.ndarray) -> np.ndarray:
     """Return the integers that floating-point masks stand for."""
 
     def is_whole(values: np.ndarray) -> bool:

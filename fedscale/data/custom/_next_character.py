@@ -21,7 +21,7 @@ from fedscale.data.custom.texts import Texts
 
 TEST_FRACTION = 0.2
 """The final part of each client's samples that is held out if no test set is given."""
-_PIECE = 10 * 81 - 1
+_PIECE_LENGTH = 10 * 81 - 1
 """The number of characters in each of the pieces into which a client's text is cut.
 
 Partitions and validation sets take whole texts, so a client needs several. The LSTM reads sequences
@@ -62,8 +62,8 @@ class _Stream:
             # If `start` lies in the middle of a text, its window belongs to the preceding samples
             # and is left out. The test set thus does not repeat the end of the training text.
             text = self.contexts.get(begin, "") + "".join(self.characters[begin:end])
-            for offset in range(0, len(text), _PIECE):
-                yield text[offset : offset + _PIECE]
+            for offset in range(0, len(text), _PIECE_LENGTH):
+                yield text[offset : offset + _PIECE_LENGTH]
 
 
 def are_windows(x: Sequence[Any], y: Sequence[Any]) -> bool:
@@ -115,9 +115,10 @@ def read(samples: Iterable[Sample], hold_out: bool) -> tuple[RawSplit, RawSplit 
     streams = _group_by_client(samples)
     sizes = {client: len(stream.characters) for client, stream in streams.items()}
     train_fraction = 1 - TEST_FRACTION if hold_out else 1
-    # A client's training samples are those before its cut.
-    cuts = {client: max(1, int(train_fraction * size)) for client, size in sizes.items()}
-    train = _to_split({client: stream.texts(0, cuts[client]) for client, stream in streams.items()})
+    train_sizes = {client: max(1, int(train_fraction * size)) for client, size in sizes.items()}
+    train = _to_split(
+        {client: stream.texts(0, train_sizes[client]) for client, stream in streams.items()}
+    )
     # A note is a message for the user: an `Info` only informs, and a plain string is a warning.
     train = train.with_notes(
         Info("overlapping windows are joined into each client's text, for task.name=causal_lm")
@@ -133,8 +134,11 @@ def read(samples: Iterable[Sample], hold_out: bool) -> tuple[RawSplit, RawSplit 
             "the windows are not in the order of the text, so test windows may overlap training "
             "windows; sort them, or provide a test set"
         )
-    test = {client: stream.texts(cuts[client], sizes[client]) for client, stream in streams.items()}
-    return train, _to_split(test)
+    test_texts = {
+        client: stream.texts(train_sizes[client], sizes[client])
+        for client, stream in streams.items()
+    }
+    return train, _to_split(test_texts)
 
 
 def _to_split(texts: Mapping[Any, Iterable[str]]) -> RawSplit:
@@ -198,9 +202,9 @@ def read_csv(
         )
 
     def samples() -> Iterator[Sample]:
-        strings = dict.fromkeys(columns, pa.string())
+        column_types = dict.fromkeys(columns, pa.string())
         parse = pyarrow.csv.ParseOptions(newlines_in_values=True)
-        convert = pyarrow.csv.ConvertOptions(column_types=strings, include_columns=columns)
+        convert = pyarrow.csv.ConvertOptions(column_types=column_types, include_columns=columns)
         with pyarrow.csv.open_csv(path, parse_options=parse, convert_options=convert) as batches:
             for batch in batches:
                 yield from zip(*(column.to_pylist() for column in batch.columns), strict=True)

@@ -11,6 +11,9 @@ risk is that test files are read as a client or a class, and trained on. Two sig
   A guess that trains on twins is refused.
 - A name contains a split word, such as "train", "test" or "val". This may be harmless, as in the
   class bullet_train, so the guess only gets a warning.
+
+Errors and warnings offer the user other patterns that fit the files (`offer`, `offering_layouts`).
+Which patterns fit depends on the files' `kind`: "images", "texts", "tables" or "unlabelled".
 """
 
 from __future__ import annotations
@@ -146,13 +149,13 @@ def _doubt_about_splits(
 
 
 def _other_patterns(
-    guess: Assignment, files: Sequence[File], kind: Kind, in_names: bool = False
+    guess: Assignment, files: Sequence[File], kind: Kind, split_in_name: bool = False
 ) -> list[str]:
     """Return patterns that fit the files, apart from the guessed one.
 
-    With `in_names`, a pattern may also take the split from a file's own name.
+    With `split_in_name`, a pattern may also take the split from a file's own name.
     """
-    patterns = fitting_layouts(files, kind, in_names=in_names)
+    patterns = fitting_layouts(files, kind, in_names=split_in_name)
     return [pattern for pattern in patterns if pattern != guess.pattern]
 
 
@@ -169,18 +172,18 @@ def _with_warning(
     guess: Assignment, doubts: Sequence[_Doubt], files: Sequence[File], kind: Kind
 ) -> Assignment:
     """Add a warning (`note`) that states the doubts about a guess and offers other patterns."""
-    in_names = any(doubt.is_about_file_names for doubt in doubts)
-    others = _other_patterns(guess, files, kind, in_names)
+    split_in_name = any(doubt.is_about_file_names for doubt in doubts)
+    other_patterns = _other_patterns(guess, files, kind, split_in_name)
     reasons = ", and ".join(doubt.message for doubt in doubts)
     note = f"{reasons}; {as_settings([guess.pattern])} confirms this"
-    if others:
-        note += f", and the files also fit {as_settings(others)}"
-    warned = replace(_with_client_layouts(guess, others), note=note)
-    return _with_patterns_in_error(warned, others)
+    if other_patterns:
+        note += f", and the files also fit {as_settings(other_patterns)}"
+    warned = replace(_with_client_layouts(guess, other_patterns), note=note)
+    return _with_patterns_in_error(warned, other_patterns)
 
 
-def _with_patterns_in_error(guess: Assignment, others: Sequence[str]) -> Assignment:
-    """Offer the guessed pattern and `others` in the guess's deferred error, if it has one.
+def _with_patterns_in_error(guess: Assignment, other_patterns: Sequence[str]) -> Assignment:
+    """Offer the guessed pattern and `other_patterns` in the guess's deferred error, if it has one.
 
     In north/cat/1.png, the folder north may be a client or a class. If the guess cannot tell,
     `guess.unclear` holds an error message. That error is raised later, unless the run settles the
@@ -188,25 +191,25 @@ def _with_patterns_in_error(guess: Assignment, others: Sequence[str]) -> Assignm
     """
     if not guess.unclear:
         return guess
-    patterns = as_settings([guess.pattern, *others])
+    patterns = as_settings([guess.pattern, *other_patterns])
     return replace(guess, unclear=f"{guess.unclear}, or set {patterns}")
 
 
 def _split_words_warning(train: Sequence[Entry]) -> str:
     """Return a warning about clients, or else classes, with names like bullet_train, or ""."""
     if clients := _with_split_word({entry.client for entry in train}):
-        return _read_as("clients", join_first(clients, most=4))
+        return _trained_on_warning("clients", join_first(clients, most=4))
     if classes := _with_split_word({entry.label for entry in train}):
-        return _read_as("classes", join_first(classes, most=4))
+        return _trained_on_warning("classes", join_first(classes, most=4))
     return ""
 
 
 def _twins_warning(train: Sequence[Entry]) -> str:
     """Return a warning about two clients, or else two classes, that are twins, or ""."""
     if pair := _twin_clients({entry.client for entry in train}):
-        return _read_as("clients", join_first(pair))
+        return _trained_on_warning("clients", join_first(pair))
     if pair := _twin_classes({entry.label for entry in train}):
-        return _read_as("classes", join_first(pair))
+        return _trained_on_warning("classes", join_first(pair))
     return ""
 
 
@@ -226,8 +229,8 @@ def _twin_classes(names: Collection[str]) -> list[str]:
     return _twins(_with_split_word(names)) or twins_within_words(names)
 
 
-def _read_as(role: str, names: str) -> str:
-    return f"these names look like splits, but are read as {role} and trained on: {names}"
+def _trained_on_warning(noun: str, names: str) -> str:
+    return f"these names look like splits, but are read as {noun} and trained on: {names}"
 
 
 def _with_split_word(names: Collection[str]) -> list[str]:
@@ -243,10 +246,10 @@ def _with_split_word(names: Collection[str]) -> list[str]:
 def _twins(names: Collection[str]) -> list[str]:
     """Return a training name and a test name that differ only in their split word, or []."""
     # Each name's stem is what remains without its last split word and without separators. For
-    # example, north, north_train and North-test all have the stem "north". The two dicts map stems
-    # to names, and a name without a split word counts as a training name.
-    training: dict[str, str] = {}
-    testing: dict[str, str] = {}
+    # example, north, north_train and North-test all have the stem "north". A name without a split
+    # word counts as a training name.
+    train_name_by_stem: dict[str, str] = {}
+    test_name_by_stem: dict[str, str] = {}
     for name in sorted(names):
         remainder = name
         is_test_name = False
@@ -257,12 +260,12 @@ def _twins(names: Collection[str]) -> list[str]:
             is_test_name = last.split not in TRAINS  # `TRAINS` has "train" and "training".
         stem = re.sub(r"[\W_]", "", remainder.lower())
         if is_test_name:
-            testing[stem] = name
+            test_name_by_stem[stem] = name
         else:
-            training[stem] = name
-    for stem, test_name in testing.items():
-        if stem in training:
-            return [training[stem], test_name]
+            train_name_by_stem[stem] = name
+    for stem, test_name in test_name_by_stem.items():
+        if stem in train_name_by_stem:
+            return [train_name_by_stem[stem], test_name]
     return []
 
 

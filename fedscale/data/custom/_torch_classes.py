@@ -32,7 +32,7 @@ def align_classes(splits: Sequence[Items], disjoint: bool) -> tuple[str, ...]:
     Renumbering is safe only if the labels are still indices into their dataset's class names. Once
     any dataset has given a reason to doubt that, a need to renumber is therefore an error.
     """
-    shared: tuple[str, ...] = ()
+    shared_names: tuple[str, ...] = ()
     # These are the two reasons for doubt. Labels that have certainly changed also make the class
     # names meaningless. A custom wrapper may have changed them, but the names are then kept.
     any_labels_changed = False
@@ -43,11 +43,11 @@ def align_classes(splits: Sequence[Items], disjoint: bool) -> tuple[str, ...]:
         for dataset, rows in groups:
             names = _class_names(dataset)
             any_labels_changed |= _has_changed_labels(split, dataset, names)
-            # `match_classes` extends `shared` by any new names. `codes` has the index in `shared`
-            # of each of this dataset's classes, [1, 2] in the example, or is None if none changes.
-            shared, codes, note = match_classes(shared, names, disjoint)
-            needs_renumbering = codes is not None
-            is_index_or_one_hot = np.size(split.labels[0]) in (1, len(shared))
+            # `match_classes` appends any new names. `new_indices` is [1, 2] for the example's test
+            # set, and is None if no index changes.
+            shared_names, new_indices, note = match_classes(shared_names, names, disjoint)
+            needs_renumbering = new_indices is not None
+            is_index_or_one_hot = np.size(split.labels[0]) in (1, len(shared_names))
             can_renumber = is_index_or_one_hot and not (any_labels_changed or any_custom_wrapper)
             if needs_renumbering and not can_renumber:
                 raise BadDataError(
@@ -55,9 +55,9 @@ def align_classes(splits: Sequence[Items], disjoint: bool) -> tuple[str, ...]:
                     "differently, and cannot be aligned because a wrapper or transform may change "
                     "the labels; give all of them the same class_to_idx"
                 )
-            split.labels[rows] = renumber(split.labels[rows], codes, len(shared))
+            split.labels[rows] = renumber(split.labels[rows], new_indices, len(shared_names))
             split.notes.append(note)
-    return () if any_labels_changed else shared
+    return () if any_labels_changed else shared_names
 
 
 def _rows_by_base_dataset(split: Items) -> tuple[list[tuple[Any, list[int]]], bool]:
@@ -131,10 +131,10 @@ def _has_changed_labels(split: Items, dataset: Any, names: tuple[str, ...]) -> b
     return is_transformed or split.relabelled
 
 
-def _keeps_labels(dataset: Any, count: int) -> bool:
+def _keeps_labels(dataset: Any, num_classes: int) -> bool:
     """Return whether a dataset's `target_transform` or `set_transform` leaves classes unchanged.
 
-    `count` is the number of classes. One-hot encoding does not count as a change.
+    One-hot encoding does not count as a change.
     """
     try:
         # Transform one label of each class.
@@ -144,10 +144,10 @@ def _keeps_labels(dataset: Any, count: int) -> bool:
             labels, rows = np.unique(stored.to_numpy(), return_index=True)
             results = unzip(dataset, [dataset[row] for row in rows.tolist()]).labels
         else:
-            labels = np.arange(count)
+            labels = np.arange(num_classes)
             # Without a transform, `int` returns each label unchanged.
             transform = getattr(dataset, "target_transform", None) or int
-            results = np.array([to_numpy(transform(label)) for label in range(count)])
+            results = np.array([to_numpy(transform(label)) for label in range(num_classes)])
     except Exception:  # a custom transform may raise anything
         return False
     results = results.reshape(len(labels), -1)

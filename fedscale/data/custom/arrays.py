@@ -20,7 +20,6 @@ from fedscale.data.custom.table import (
     SAMPLES,
     TESTS,
     TOKENS,
-    TRAINS,
     BadDataError,
     RawSplit,
     client_keys,
@@ -60,12 +59,7 @@ def read_named_arrays(
     test = arrays.read_split(test_name, read)
     assert train is not None
 
-    # Warn about the arrays that hold data but were not used. A scikit-learn dataset, which has the
-    # entry DESCR, gets no warning, because its unused entries only describe or repeat its data.
-    data_names = []
-    if "DESCR" not in by_name:
-        data_names = [name for name, value in by_name.items() if _is_data(name, value)]
-    train = train.with_notes(ignored_note("arrays", data_names, arrays.used))
+    train = train.with_notes(ignored_note("arrays", _data_names(by_name), arrays.used_names))
     # Earlier releases read only "test" arrays, and ignored those such as x_val. A nonzero revision
     # changes the dataset's hash, so that their results are not reused.
     revision = 0 if test_name == "test" else REVISION
@@ -87,7 +81,7 @@ class _NamedArrays:
         if label:
             self.words_by_role["labels"] = (name_key(label),)
         self.requires_clients = client not in ("", NO_CLIENTS)
-        self.used: set[str] = set()  # The names of the arrays that `_take` has returned
+        self.used_names: set[str] = set()
 
     def has_split(self, split: str) -> bool:
         """Return whether a split, such as "val", has both samples and labels."""
@@ -95,11 +89,11 @@ class _NamedArrays:
 
     def read_split(self, split: str, read: Callable[[Any], np.ndarray]) -> RawSplit | None:
         """Read the arrays of a split. Return None if the split is "test" and does not exist."""
-        sample_key, samples = self._take("samples", split)
-        label_key, labels = self._take("labels", split)
+        sample_key, samples = self._use("samples", split)
+        label_key, labels = self._use("labels", split)
         if samples is None and labels is None and split == "test":
             return None
-        client_key, clients = self._take("clients", split)
+        client_key, clients = self._use("clients", split)
 
         required = {"samples": samples, "labels": labels}
         if self.requires_clients and split == "train":
@@ -110,25 +104,26 @@ class _NamedArrays:
                 raise _missing_array(f"{split} {role}", found, self.words_by_role[role])
 
         are_tokens = any(word in sample_key for word in TOKENS)  # as in input_ids_train
-        rows = RawSplit(read(samples), read(labels), None if clients is None else read(clients))
-        return replace(rows, label=label_key, tokens=are_tokens, client=client_key)
+        raw_split = RawSplit(
+            read(samples), read(labels), None if clients is None else read(clients)
+        )
+        return replace(raw_split, label=label_key, tokens=are_tokens, client=client_key)
 
     def _key(self, role: str, split: str) -> str:
         """Return the key of the array with a role in a split, or "" if there is none."""
         words = self.words_by_role[role]
         candidates = [f"{word}_{split}" for word in words]
         candidates += [f"{split}_{word}" for word in words]
-        is_training_split = split == TRAINS[0]  # `TRAINS[0]` is "train".
-        if is_training_split:  # An array without a split in its name is training data.
+        if split == "train":  # An array without a split in its name is training data.
             candidates += words
         return next((key for key in candidates if key in self.name_of_key), "")
 
-    def _take(self, role: str, split: str) -> tuple[str, Any]:
+    def _use(self, role: str, split: str) -> tuple[str, Any]:
         """Return the key and the array with a role in a split, or ("", None); mark it as used."""
         if not (key := self._key(role, split)):
             return "", None
         name = self.name_of_key[key]
-        self.used.add(name)
+        self.used_names.add(name)
         return key, self.by_name[name]
 
 
@@ -139,6 +134,14 @@ def _missing_array(content: str, found: list[str], known: tuple[str, ...]) -> Ba
         f"({join_first(found, 12) or 'none'}); name it one of {', '.join(known)}, and append "
         "_test to the names of the test arrays"
     )
+
+
+def _data_names(by_name: Mapping[str, Any]) -> list[str]:
+    """Return the names of the arrays that deserve a warning if they are not used."""
+    is_from_scikit_learn = "DESCR" in by_name
+    if is_from_scikit_learn:  # Its unused entries only describe or repeat its data.
+        return []
+    return [name for name, value in by_name.items() if _is_data(name, value)]
 
 
 def _is_data(name: str, value: Any) -> bool:

@@ -9,6 +9,10 @@
 Every source yields a training set and, if there is one, a test set. Each set is a `RawSplit`, which
 holds the undecoded images with their labels and clients.
 
+An image's roles are its split, client and class. For north/train/cat/1.png, they may be "train",
+"north" and "cat". An `Assignment` has one `Entry` with these roles per image, and `read_samples`
+builds the two sets from it.
+
 A `File` has a full `path`, which identifies it and never changes, and a `name`. The name starts out
 relative to the dataset's folder. Several functions work on copies whose names lack some leading
 folders. For example, pets/train/cat/1.png becomes cat/1.png once its split is known.
@@ -132,73 +136,81 @@ def read(
 def _from_layout(
     images: Sequence[File],
     tables: Sequence[File],
-    files: Sequence[File],
+    all_files: Sequence[File],
     label: str,
     layout: Layout,
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read the images that match a pattern. Without a {label}, tables give their labels."""
     # With the pattern {client}/*, for example, the entry of north/1.png gets the client "north".
-    roles = stated_roles(images, "images", layout)
+    assignment = stated_roles(images, "images", layout)
     if not layout.has(LABEL):
-        return _from_layout_without_label(roles, images, tables, label, layout)
+        return _from_layout_without_label(assignment, images, tables, label, layout)
     if not layout.has(SPLIT):
-        roles = _with_listed_splits(roles, images, files)
-    return read_samples(roles, _read_split)
+        assignment = _with_listed_splits(assignment, images, all_files)
+    return read_samples(assignment, _read_split)
 
 
 def _with_listed_splits(
-    roles: Assignment, images: Sequence[File], files: Sequence[File]
+    assignment: Assignment, images: Sequence[File], all_files: Sequence[File]
 ) -> Assignment:
     """Take the splits from text files such as clipart_train.txt, which list their images.
 
-    Images that are not listed are dropped. Without such lists, `roles` is returned unchanged.
+    Images that are not listed are dropped. Without such lists, `assignment` is returned unchanged.
     """
     stripped_images = strip_enclosing_folders(images)
     # `listed_splits` returns the split of each listed image by name, and the paths of the lists.
-    split_by_name, list_paths = listed_splits(stripped_images, files)
+    split_by_name, list_paths = listed_splits(stripped_images, all_files)
     if not split_by_name:
-        return roles
+        return assignment
     # The entries still have their unstripped names, so they are matched by path.
     split_by_path = {
         file.path: split_by_name[file.name]
         for file in stripped_images
         if file.name in split_by_name
     }
-    listed = (entry for entry in roles.entries if entry.file.path in split_by_path)
+    listed = (entry for entry in assignment.entries if entry.file.path in split_by_path)
     entries = [entry._replace(split=split_by_path[entry.file.path]) for entry in listed]
     # The files in `lists` count as read, so that they are not reported as ignored.
-    return replace(roles, entries=entries, lists=list_paths)
+    return replace(assignment, entries=entries, lists=list_paths)
 
 
 def _from_layout_without_label(
-    roles: Assignment, images: Sequence[File], tables: Sequence[File], label: str, layout: Layout
+    assignment: Assignment,
+    images: Sequence[File],
+    tables: Sequence[File],
+    label: str,
+    layout: Layout,
 ) -> tuple[RawSplit, RawSplit | None]:
     """Read the images that match a pattern without a {label}, such as {client}/*.
 
-    `roles` has what the pattern says about each image. The tables add the labels, and also the
+    `assignment` has what the pattern says about each image. The tables add the labels, and also the
     splits if the pattern has no {split}. Images that no table lists are dropped.
     """
-    listed = look_up_labels(roles.entries, tables, label)
-    label_by_path = listed.label_by_path
-    entries = [entry for entry in roles.entries if entry.file.path in label_by_path]
+    table_labels = look_up_labels(assignment.entries, tables, label)
+    label_by_path = table_labels.label_by_path
+    entries = [entry for entry in assignment.entries if entry.file.path in label_by_path]
     if not layout.has(SPLIT):
-        entries = [entry._replace(split=listed.split_by_path[entry.file.path]) for entry in entries]
+        entries = [
+            entry._replace(split=table_labels.split_by_path[entry.file.path]) for entry in entries
+        ]
     if not any(entry.split in TRAINS for entry in entries):
         raise BadDataError(
             f"data.layout has no {LABEL}, and no table has labels for the training images; add "
             f"the field or a labels.csv{offer(images, 'images')}"
         )
 
-    def read_split(members: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
+    def read_split(split_entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
         """Read a split as `_read_split` does, but with the labels from the tables."""
-        split, entry_indices = _read_split(members)
-        labels = np.array([label_by_path[entry.file.path] for entry in members], object)
-        return replace(split, labels=labels, label=listed.label_column), entry_indices
+        split, entry_indices = _read_split(split_entries)
+        labels = np.array([label_by_path[entry.file.path] for entry in split_entries], object)
+        return replace(split, labels=labels, label=table_labels.label_column), entry_indices
 
     # The files in `lists` count as read, so that they are not reported as ignored.
-    labelled_roles = replace(roles, entries=entries, lists=paths_of(listed.used_tables))
-    train, test = read_samples(labelled_roles, read_split)
-    return train.with_notes(*listed.notes), test
+    labelled_assignment = replace(
+        assignment, entries=entries, lists=paths_of(table_labels.used_tables)
+    )
+    train, test = read_samples(labelled_assignment, read_split)
+    return train.with_notes(*table_labels.notes), test
 
 
 def _read_split(entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
@@ -286,7 +298,7 @@ def _contradicts_folders(split: RawSplit) -> bool:
 def _from_folders(
     image_files: Sequence[File],
     tables: Sequence[File],
-    files: Sequence[File],
+    all_files: Sequence[File],
     client: str,
     natural: bool,
 ) -> tuple[RawSplit, RawSplit | None]:
@@ -294,38 +306,36 @@ def _from_folders(
     # This removes the outer folders that all names share: pets/cat/1.png becomes cat/1.png.
     stripped_images = strip_enclosing_folders(image_files)
     with offering_layouts(image_files, "images"):
-        # `guess` is an `Assignment`, which has one `Entry` per image. An entry holds the image's
-        # roles, which are its split, client and class. For north/train/cat/1.png, these may be
-        # "train", "north" and "cat", and `guess.pattern` is then {client}/{split}/{label}/*.
-        guess, is_simple_layout = guess_samples(image_files, files, client, natural)
+        guess, is_simple_layout = guess_samples(image_files, all_files, client, natural)
         # The simple layouts are CLASS/FILE and clients/CLIENT/CLASS/FILE, each with or without
         # split folders. The first of them needs further checks.
         has_only_class_folders = is_simple_layout and CLIENT not in guess.pattern
         if has_only_class_folders:
-            guess = _check_class_folders(guess, files, stripped_images)
+            _check_class_folders(guess, all_files, stripped_images)
+            guess = _without_unlabelled_test_set(guess)
 
-    roles = review_guess(guess, image_files, kind="images")
-    train, test = read_samples(roles, _read_split)
+    assignment = review_guess(guess, image_files, kind="images")
+    train, test = read_samples(assignment, _read_split)
     if has_only_class_folders and not test:
         return _find_test_set(train, stripped_images, tables)
     return train, test
 
 
 def _check_class_folders(
-    guess: Assignment, files: Sequence[File], images: Sequence[File]
-) -> Assignment:
-    """Check a guess of the form CLASS/FILE and return it. A test set without classes is dropped.
+    guess: Assignment, all_files: Sequence[File], images: Sequence[File]
+) -> None:
+    """Check a guess of the form CLASS/FILE.
 
     Raises:
         BadDataError: a class folder is empty, or an image is outside the class folders.
     """
-    train, test = guess.splits()  # These are the lists of the training and the test entries.
-    if not any(entry.label for entry in train):
-        raise _no_classes(files, images)
+    train_entries, _ = guess.splits()
+    if not any(entry.label for entry in train_entries):
+        raise _no_classes_error(all_files, images)
     # `guess_samples` has shortened each entry's name to CLASS/FILE. If the path is
     # /data/pets/train/cat/1.png, the name is cat/1.png, and `root` is /data/pets/train/.
-    root = train[0].file.path.removesuffix(train[0].file.name)
-    used_folders = {entry.label for entry in train}
+    root = train_entries[0].file.path.removesuffix(train_entries[0].file.name)
+    used_folders = {entry.label for entry in train_entries}
     with os.scandir(root) as children:
         all_folders = {
             child.name
@@ -342,14 +352,18 @@ def _check_class_folders(
             f"some images are in no class folder: {join_first(unlabelled)}; move each one into the "
             "folder of its class, or remove it"
         )
-    # Test images that are only in generic folders, such as test/images/, have no classes.
-    test_folders = {entry.label.lower() for entry in test}
-    if test and test_folders <= GENERIC_FOLDERS:
-        return replace(guess, entries=train)
+
+
+def _without_unlabelled_test_set(guess: Assignment) -> Assignment:
+    """Drop a test set whose images are only in generic folders, such as test/images/."""
+    train_entries, test_entries = guess.splits()
+    test_folders = {entry.label.lower() for entry in test_entries}
+    if test_entries and test_folders <= GENERIC_FOLDERS:
+        return replace(guess, entries=train_entries)
     return guess
 
 
-def _no_classes(files: Sequence[File], images: Sequence[File]) -> BadDataError:
+def _no_classes_error(all_files: Sequence[File], images: Sequence[File]) -> BadDataError:
     """Return the error for a folder without class folders, which says what the folder contains."""
     if images:
         return LayoutError(
@@ -357,8 +371,8 @@ def _no_classes(files: Sequence[File], images: Sequence[File]) -> BadDataError:
             "CLASS/FILE.png or train/CLASS/FILE.png, or add a labels.csv with the columns 'file' "
             "and 'label'"
         )
-    found = f" (only {join_first([file.name for file in files])})" if files else ""
-    pickles = any(file.name.endswith((".pkl", ".pickle", ".pt", ".pth")) for file in files)
+    found = f" (only {join_first([file.name for file in all_files])})" if all_files else ""
+    pickles = any(file.name.endswith((".pkl", ".pickle", ".pt", ".pth")) for file in all_files)
     reason = "pickles are not loaded, because they can run code; " if pickles else ""
     return BadDataError(
         f"the folder contains no supported images, tables or texts{found}; {reason}arrange the "

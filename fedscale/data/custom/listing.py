@@ -87,16 +87,18 @@ def unread_note(files: Sequence[File], read: Container[str]) -> str:
 
     Documentation and programs are not data. Many files of one folder are named together.
     """
-    folders: dict[str, list[str]] = {}
+    unread_by_folder: dict[str, list[str]] = {}
     for file in files:
         if file.path not in read and not is_documentation(file):
             top, slash, _ = file.name.partition("/")  # A file outside any folder is its own group.
-            folders.setdefault(top + slash, []).append(file.name)
-    names = [
-        f"{len(inside):,} in {folder} (such as {inside[0]})" if len(inside) > 1 else inside[0]
-        for folder, inside in folders.items()
+            unread_by_folder.setdefault(top + slash, []).append(file.name)
+    descriptions = [
+        f"{len(file_names):,} in {folder} (such as {file_names[0]})"
+        if len(file_names) > 1
+        else file_names[0]
+        for folder, file_names in unread_by_folder.items()
     ]
-    return ignored_note("files", names)
+    return ignored_note("files", descriptions)
 
 
 def _spot_check(place: str, files: Sequence[File]) -> Callable[[], bool]:
@@ -105,16 +107,18 @@ def _spot_check(place: str, files: Sequence[File]) -> Callable[[], bool]:
     The test reads the size and change time of up to 64 evenly spaced files and all their parents.
     """
     stride = max(1, math.ceil(len(files) / 64))
-    sample = files[::stride]
+    checked_files = files[::stride]
     # A folder's change time reveals files that were added or removed.
-    parents = {parent for file in sample for parent in PurePath(file.name).parents}
+    parents = {parent for file in checked_files for parent in PurePath(file.name).parents}
     folders = [os.path.join(place, parent) for parent in parents]
-    expected = {folder: _stamp(folder) for folder in folders}
-    expected |= {file.path: (file.size, file.changed) for file in sample}
-    return lambda: all(_stamp(path) == stamp for path, stamp in expected.items())
+    expected = {folder: _size_and_change_time(folder) for folder in folders}
+    expected |= {file.path: (file.size, file.changed) for file in checked_files}
+    return lambda: all(
+        _size_and_change_time(path) == recorded for path, recorded in expected.items()
+    )
 
 
-def _stamp(path: str) -> tuple[int, int] | None:
+def _size_and_change_time(path: str) -> tuple[int, int] | None:
     """Return a path's size and change time, or None if it no longer exists."""
     try:
         status = os.stat(path)

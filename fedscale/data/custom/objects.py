@@ -3,6 +3,8 @@
 If `find_clients` finds that the data is given client by client, `read_clients` reads it.
 `read_object` reads all other data. Both return a training split and a test split or None. A split
 is a `RawSplit`, which holds samples, labels and optional client IDs.
+
+The module `hub` reads Hugging Face datasets, and `torch_datasets` reads those of PyTorch.
 """
 
 from __future__ import annotations
@@ -50,35 +52,36 @@ def _is_table(value: Any) -> bool:
 def read_clients(clients: Clients) -> tuple[RawSplit, RawSplit | None]:
     """Read each client's data, and join it into a training split and a test split or None."""
     # `clients.train` and `clients.test` map client IDs to data. `clients.shared` is a test set that
-    # belongs to no client, or None. All of these parts are read as one list.
+    # belongs to no client, or None.
     shared = [] if clients.shared is None else [clients.shared]
-    parts = [*clients.train.values(), *clients.test.values(), *shared]
+    split_pairs = _read_together([*clients.train.values(), *clients.test.values(), *shared])
+
+    # The pairs are consumed in the same order: training sets, test sets, the shared test set.
+    remaining_pairs = iter(split_pairs)
+    train_by_client = {}
+    test_by_client = {}
+    for client_id in clients.train:
+        train_by_client[client_id], marked_test = next(remaining_pairs)
+        if marked_test:
+            test_by_client[client_id] = marked_test
+    for client_id in clients.test:  # A client's own test set replaces any marked rows.
+        test_by_client[client_id], _ = next(remaining_pairs)
+    shared_test = next(remaining_pairs)[0] if shared else None
+    train, test = join_clients(train_by_client, test_by_client, shared_test)
+    return train.with_notes(*clients.notes), test
+
+
+def _read_together(sample_sets: list[Any]) -> list[tuple[RawSplit, RawSplit | None]]:
+    """Return two splits for each sample set: its rows, and those marked as test rows or None."""
     # `as_dataset` turns a list of (sample, label) pairs into a dataset. `simplify` replaces a
     # `DataLoader` over a Hugging Face dataset by the rows that it samples.
-    parts = [torch_datasets.simplify(as_dataset(part)) for part in parts]
-    # Each part gives a pair: its rows, and those that it marks as test rows or else None.
-    split_pairs: list[tuple[RawSplit, RawSplit | None]]
-    if all(map(_is_stored_table, parts)):  # `hub` reads Hugging Face datasets.
-        split_pairs = [hub.read_splits(part) for part in parts]
-    elif all(map(torch_datasets.is_dataset, parts)):
-        # PyTorch datasets are read together, so that their classes and image sizes agree.
-        split_pairs = [(split, None) for split in torch_datasets.read_splits(parts, disjoint=True)]
-    else:
-        split_pairs = [read_object(part) for part in parts]
-
-    # The pairs are consumed in the order of `parts`: training sets, test sets, the shared test set.
-    remaining_pairs = iter(split_pairs)
-    train = {}
-    test = {}
-    for client_id in clients.train:
-        train[client_id], marked_test = next(remaining_pairs)
-        if marked_test:
-            test[client_id] = marked_test
-    for client_id in clients.test:  # A client's own test set replaces any marked rows.
-        test[client_id], _ = next(remaining_pairs)
-    shared_test = next(remaining_pairs)[0] if shared else None
-    training, testing = join_clients(train, test, shared_test)
-    return training.with_notes(*clients.notes), testing
+    sources = [torch_datasets.simplify(as_dataset(sample_set)) for sample_set in sample_sets]
+    if all(map(_is_plain_hub_dataset, sources)):
+        return [hub.read_splits(source) for source in sources]
+    if all(map(torch_datasets.is_dataset, sources)):
+        # PyTorch datasets are read in one call, so that their classes and image sizes agree.
+        return [(split, None) for split in torch_datasets.read_splits(sources, disjoint=True)]
+    return [read_object(source) for source in sources]
 
 
 def read_object(value: Any, client: str = "") -> tuple[RawSplit, RawSplit | None]:
@@ -90,8 +93,8 @@ def read_object(value: Any, client: str = "") -> tuple[RawSplit, RawSplit | None
     Raises:
         BadDataError: the object is invalid or of an unsupported type.
     """
-    if (rows := to_arrow(value)) is not None:
-        return columns.to_splits(rows, client=client)
+    if (table := to_arrow(value)) is not None:
+        return columns.to_splits(table, client=client)
     if isinstance(value, Mapping):
         return _from_mapping(value, client)
     # A short sequence is (train, test) if each member has both samples and labels. Otherwise, it is
@@ -126,7 +129,7 @@ def _is_array_tuple(value: Any) -> bool:
     return all(hasattr(member, "__len__") and not isinstance(member, str) for member in value)
 
 
-def _is_stored_table(value: Any) -> bool:
+def _is_plain_hub_dataset(value: Any) -> bool:
     """Return whether a value is a Hugging Face dataset without on-the-fly transforms."""
     return hub.is_dataset(value) and not hub.is_transformed(value)
 
@@ -172,43 +175,43 @@ def _from_mapping(value: Mapping[Any, Any], client: str) -> tuple[RawSplit, RawS
     The dictionary holds whole splits ({"train": …, "test": …}) or sample and label arrays, as in
     scikit-learn's datasets.
     """
-    named = {
+    by_name = {
         key.decode() if isinstance(key, bytes) else str(key): member
         for key, member in value.items()
     }
-    if named and all(map(_is_stored_table, named.values())):
-        return hub.read_splits(named, client=client)
+    if by_name and all(map(_is_plain_hub_dataset, by_name.values())):
+        return hub.read_splits(by_name, client=client)
     # `choose_splits` returns the keys of the training and the test split, each "" if it is absent,
     # and a note for the user that lists the other keys.
-    train_name, test_name, note = choose_splits(named)
-    if train_name and _is_split(named[train_name]):
-        splits = [named[name] for name in (train_name, test_name) if name]
+    train_name, test_name, note = choose_splits(by_name)
+    if train_name and _is_split(by_name[train_name]):
+        splits = [by_name[name] for name in (train_name, test_name) if name]
         train, test = _from_splits(*splits, client=client)
         return train.with_notes(note), test
     # The members are not whole splits, so they are separate arrays of samples and labels.
-    return arrays.read_named_arrays(named, read=to_array, client=client)
+    return arrays.read_named_arrays(by_name, read=to_array, client=client)
 
 
 def _from_splits(*splits: Any, client: str = "") -> tuple[RawSplit, RawSplit | None]:
     """Extract samples and labels from a training set and an optional test set given in Python."""
     splits = tuple(map(torch_datasets.simplify, splits))
-    if all(map(_is_stored_table, splits)):
+    if all(map(_is_plain_hub_dataset, splits)):
         return hub.read_splits(dict(zip(("train", "test"), splits, strict=False)), client=client)
     if all(map(torch_datasets.is_dataset, splits)):
-        converted = torch_datasets.read_splits(splits)
+        raw_splits = torch_datasets.read_splits(splits)
     else:
-        converted = []
+        raw_splits = []
         for split in splits:
             # The caller has said which split this is, so test rows that a table marks are dropped.
-            rows, marked_test = read_object(split, client)
+            raw_split, marked_test = read_object(split, client)
             if marked_test:
-                rows = rows.with_notes(
+                raw_split = raw_split.with_notes(
                     "a table passed as one split has a split column; "
                     f"{len(marked_test.labels):,} rows marked as test are ignored"
                 )
-            converted.append(rows)
-    test = converted[1] if len(converted) > 1 else None
-    return converted[0], test
+            raw_splits.append(raw_split)
+    test = raw_splits[1] if len(raw_splits) > 1 else None
+    return raw_splits[0], test
 
 
 def to_arrow(value: Any) -> Any:
@@ -218,10 +221,10 @@ def to_arrow(value: Any) -> Any:
     if isinstance(value, pa.Table):
         return value
     # The type is recognized by name, so that neither library has to be imported.
-    kind = type(value).__module__.partition(".")[0], type(value).__name__
-    if kind == ("polars", "DataFrame"):
+    library_and_class = type(value).__module__.partition(".")[0], type(value).__name__
+    if library_and_class == ("polars", "DataFrame"):
         return value.to_arrow()
-    if kind != ("pandas", "DataFrame"):
+    if library_and_class != ("pandas", "DataFrame"):
         return None
     try:
         return pa.Table.from_pandas(value.rename(columns=str))
@@ -246,8 +249,8 @@ def to_texts(samples: Any) -> Texts | None:
 
 def _to_frame(samples: Any) -> Frame | None:
     """Return the feature columns of a table, or None if the value is not a table."""
-    rows = to_arrow(samples)
-    return None if rows is None else columns.select_features(rows)
+    table = to_arrow(samples)
+    return None if table is None else columns.select_features(table)
 
 
 def _check_order(samples: Any, labels: Any) -> None:
@@ -255,9 +258,11 @@ def _check_order(samples: Any, labels: Any) -> None:
     for column in (samples, labels):
         if not hasattr(getattr(column, "index", None), "sort_values"):  # It is not from pandas.
             return
-    rows = samples.index
-    label_rows = labels.index
-    if not rows.equals(label_rows) and rows.sort_values().equals(label_rows.sort_values()):
+    sample_index = samples.index
+    label_index = labels.index
+    if sample_index.equals(label_index):
+        return
+    if sample_index.sort_values().equals(label_index.sort_values()):
         raise BadDataError(
             "the pandas samples and their labels or client IDs have the same index in a different "
             "order, so rows could be mismatched; pass labels.loc[samples.index], or call "

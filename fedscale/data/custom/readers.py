@@ -1,7 +1,7 @@
 """Choose the reader for a file or folder by its extension and contents.
 
-Every reader returns a training split and an optional test split. No reader executes code from a
-file.
+Every reader returns a training split and an optional test split. The type of this pair is called
+`Tables`, whatever the files' format. No reader executes code from a file.
 
 `read_path` handles single files itself. It passes folders to `_read_folder`, and archives to
 `_read_archive`, which unpacks them and calls `read_path` again.
@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from lzma import LZMAError
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from fedscale.data.custom import (
     _array_folders,
@@ -106,20 +106,20 @@ def read_path(  # noqa: PLR0917 (released signature)
         train, test = _read_folder(files, settings)
         read_paths = (train.files | test.files) if test else train.files
         return train.with_notes(unread_note(files, read_paths)), test  # Warn of the other files.
-    ending = delimited.file_extension(place)
-    if ending in (".zip", ".tar", ".tgz"):
+    extension = delimited.file_extension(place)
+    if extension in (".zip", ".tar", ".tgz"):
         return _read_archive(place, settings)
-    if ending == ".npz":
+    if extension == ".npz":
         return named_arrays.read_named_arrays(load_npz(place), label, client=client)
-    if ending == ".csv":
+    if extension == ".csv":
         # A file for next-character prediction has three columns: the client, a window of text, and
         # the next character. `find_columns` returns their names, or None for any other file.
-        names = _next_character.find_columns(place)
-        if names and _label_is_next_character(names, label, text):
-            return _next_character.read_csv(place, names, client)
-    if ending == text_files.EXTENSION and not label and text_files.is_prose(place):
+        column_names = _next_character.find_columns(place)
+        if column_names and _label_is_next_character(column_names, label, text):
+            return _next_character.read_csv(place, column_names, client)
+    if extension == text_files.EXTENSION and not label and text_files.is_prose(place):
         return text_files.read(files)
-    if ending == ".json" and leaf.is_leaf(place):  # the format of the LEAF benchmark
+    if extension == ".json" and leaf.is_leaf(place):  # the format of the LEAF benchmark
         # The file's size and change time are placeholders.
         return leaf.read([File(os.path.basename(place), place, size=0, changed=0)])
     table, notes = table_files.read_table(place, label, text, client)
@@ -127,11 +127,11 @@ def read_path(  # noqa: PLR0917 (released signature)
     return train.with_notes(*notes), test
 
 
-def _read_folder(listed: Sequence[File], settings: _Settings) -> Tables:
+def _read_folder(listed_files: Sequence[File], settings: _Settings) -> Tables:
     """Read a dataset folder as LEAF files, images, tables, texts or arrays, in this order."""
     layout = Layout(settings.layout) if settings.layout else None
     # Excel keeps a lock file such as ~$north.csv beside an open table. Such files are dropped.
-    all_files = [file for file in listed if "/~$" not in f"/{file.name}"]
+    all_files = [file for file in listed_files if "/~$" not in f"/{file.name}"]
     selected = _match_layout(all_files, settings, layout) if layout else all_files
     has_images = any(file.name.lower().endswith(IMAGE_EXTENSIONS) for file in selected)
     non_images = [file for file in selected if not file.name.lower().endswith(IMAGE_EXTENSIONS)]
@@ -204,7 +204,7 @@ def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | No
         return _read_segmentation(images, settings.client, layout)
     # The task is classification. If every image has a mask, however, the user has probably
     # forgotten to choose segmentation, and is told so in one of the two ways below.
-    with_masks = _pairs_or_none(images, settings.client, layout)
+    segmentation_splits = _segmentation_splits_or_none(images, settings.client, layout)
     try:
         train, test = image_folders.read(
             files, label="", client=settings.client, layout=layout, natural=settings.natural
@@ -212,20 +212,20 @@ def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | No
     except BadDataError:
         # The images have no classes. If they have masks, these are returned, so that the task's own
         # check of the labels can tell the user to choose segmentation.
-        if with_masks:
-            return with_masks
+        if segmentation_splits:
+            return segmentation_splits
         raise
     note = (
         "every image has a mask of the same name, but the masks are read as samples; for "
         "segmentation, set task.name=segmentation (data.masks=true in `fedscale data show`)"
     )
-    return train.with_notes(note if with_masks else ""), test
+    return train.with_notes(note if segmentation_splits else ""), test
 
 
 def _read_segmentation(images: list[File], client: str, layout: Layout | None) -> Tables:
     """Read images with their masks. Raise BadDataError if they do not form pairs."""
-    if with_masks := read_pairs(images, client, layout):
-        return with_masks
+    if segmentation_splits := read_pairs(images, client, layout):
+        return segmentation_splits
     folders = sorted({file.name.rpartition("/")[0] or "." for file in images})
     raise BadDataError(
         f"segmentation needs pairs such as images/a.jpg and masks/a.png, but the files are in "
@@ -234,7 +234,9 @@ def _read_segmentation(images: list[File], client: str, layout: Layout | None) -
     )
 
 
-def _pairs_or_none(images: list[File], client: str, layout: Layout | None) -> Tables | None:
+def _segmentation_splits_or_none(
+    images: list[File], client: str, layout: Layout | None
+) -> Tables | None:
     """Read images with their masks, or return None unless they form pairs."""
     try:
         return read_pairs(images, client, layout)  # This is None for a folder without masks.
@@ -346,14 +348,14 @@ def _read_archive(place: str, settings: _Settings) -> Tables:
     return _keep_alive(train, scratch), None if test is None else _keep_alive(test, scratch)
 
 
-def _keep_alive(table: RawSplit, scratch: Any) -> RawSplit:
+def _keep_alive(split: RawSplit, scratch: tempfile.TemporaryDirectory[str]) -> RawSplit:
     """Return the split with a reference to the temporary folder that holds its image files.
 
     The reference keeps the folder from being deleted before the images are decoded.
     """
-    if not isinstance(table.items, EncodedImages):
-        return table
-    return replace(table, items=replace(table.items, folder=scratch))
+    if not isinstance(split.items, EncodedImages):
+        return split
+    return replace(split, items=replace(split.items, folder=scratch))
 
 
 def _label_is_next_character(names: tuple[str, str, str], label: str, text: str) -> bool:

@@ -2,7 +2,10 @@
 
 `read_splits` reads every item once and returns one `RawSplit` of samples and labels per source,
 which is a dataset or a loader. It also collects notes, which are messages for the user; an empty
-note is ignored. The module `hub` handles Hugging Face datasets.
+note is ignored. An item is what a dataset returns for one index, and `unzip` divides a list of
+items into the samples and the labels of an `Items` object.
+
+The module `hub` handles Hugging Face datasets.
 """
 
 from __future__ import annotations
@@ -29,10 +32,10 @@ _RANDOM_PROBLEM = (
     "the dataset applies random transforms, but each sample is read only once and a new process "
     "may get new run IDs"
 )
-_RANDOM = f"{_RANDOM_PROBLEM}; move augmentation into the model's forward method"
-_RANDOM_WITH_MASKS = f"{_RANDOM_PROBLEM}; use local.random_flip and local.random_crop"
+_RANDOM_NOTE = f"{_RANDOM_PROBLEM}; move augmentation into the model's forward method"
+_RANDOM_MASKS_NOTE = f"{_RANDOM_PROBLEM}; use local.random_flip and local.random_crop"
 """The warning for segmentation datasets, in which `forward` could not move the masks."""
-_STACKED = (
+_STACKED_NOTE = (
     "each sample's integer and float arrays have the same shape, and are stacked into one float "
     "input; to keep them apart, return (input, input, label)"
 )
@@ -47,36 +50,10 @@ def read_splits(sources: Sequence[Any], disjoint: bool = False) -> list[RawSplit
     splits = [_read(source) for source in sources]
     # Images are decoded to `size`, and 16-bit pixels are shifted right by `shift` bits.
     size, shift = _common_image_format(splits)
-    has_images = bool(size)
     classes = align_classes(splits, disjoint)
     # The model has several inputs if a sample is, for example, a dictionary of arrays.
     are_multi_input = any(has_several_inputs(split.samples) for split in splits)
-
-    raw_splits = []
-    for split in splits:
-        samples = [
-            decoding.decode_image(x, size, shift) if is_image(x) else x for x in split.samples
-        ]
-        if has_images:
-            split.notes += warn_if_black(samples)
-        inputs, are_tokens = _combine_samples(samples, are_multi_input)
-        raw_split = RawSplit(
-            inputs,
-            split.labels,
-            classes=classes,
-            tokens=are_tokens,
-            indices=_indices_if_repeated(split),
-            # `preprocessing` records the conversions that must also be applied to new inputs.
-            preprocessing={"shift": shift} if has_images else {},
-        )
-        # A tuple of equally shaped arrays has been stacked into a single input.
-        first_sample = samples[0]
-        if not are_multi_input and isinstance(first_sample, tuple):
-            raw_split.preprocessing["stacked"] = True
-            if _mixes_floats_and_integers(first_sample):
-                split.notes.append(_STACKED)
-        raw_splits.append(raw_split.with_notes(*_final_notes(split)))
-    return raw_splits
+    return [_to_raw_split(split, classes, size, shift, are_multi_input) for split in splits]
 
 
 def _read(source: Any) -> Items:
@@ -110,9 +87,9 @@ def _read_indices(dataset: Any, indices: list[Any]) -> Items:
     items.indices = indices
     # A second reading of some items reveals random transforms.
     step = max(1, len(indices) // REREAD_SAMPLES)
-    again = unzip(dataset, [dataset[index] for index in indices[::step]])
-    if not all(map(_equal, items.samples[::step], again.samples)):
-        items.notes.append(_RANDOM)
+    reread_items = unzip(dataset, [dataset[index] for index in indices[::step]])
+    if not all(map(_equal, items.samples[::step], reread_items.samples)):
+        items.notes.append(_RANDOM_NOTE)
     return items
 
 
@@ -124,8 +101,8 @@ def _read_collated(loader: Any, epoch: torch_loaders.Epoch) -> Items:
     items = unzip(dataset, torch_loaders.collate(loader, epoch.batches))
 
     # A second reading of the first batches reveals random transforms.
-    again = unzip(dataset, torch_loaders.collate(loader, epoch.batches[:REREAD_SAMPLES]))
-    is_random = not all(map(_equal, items.samples, again.samples))
+    reread_items = unzip(dataset, torch_loaders.collate(loader, epoch.batches[:REREAD_SAMPLES]))
+    is_random = not all(map(_equal, items.samples, reread_items.samples))
 
     # A collate function may pad each batch to its own longest sample, so that the batches differ in
     # shape. All indices are then read again as a single batch, which is padded to one length.
@@ -134,7 +111,7 @@ def _read_collated(loader: Any, epoch: torch_loaders.Epoch) -> Items:
         items = unzip(dataset, torch_loaders.collate(loader, [indices]))
 
     if is_random:
-        items.notes.append(_RANDOM)
+        items.notes.append(_RANDOM_NOTE)
     # If the collate function drops or adds samples, their indices are unknown.
     items.indices = indices if len(indices) == len(items.samples) else None
     items.relabelled = invalidates_class_names(dataset, indices, items.labels)
@@ -187,6 +164,37 @@ def _inspect(image: Any) -> tuple[tuple[int, int], int]:
         ) from None
 
 
+def _to_raw_split(
+    split: Items,
+    classes: tuple[str, ...],
+    size: tuple[int, int] | None,
+    shift: int,
+    are_multi_input: bool,
+) -> RawSplit:
+    """Decode the images among a split's items, and combine its samples into arrays."""
+    has_images = bool(size)
+    samples = [decoding.decode_image(x, size, shift) if is_image(x) else x for x in split.samples]
+    if has_images:
+        split.notes += warn_if_black(samples)
+    inputs, are_tokens = _combine_samples(samples, are_multi_input)
+    raw_split = RawSplit(
+        inputs,
+        split.labels,
+        classes=classes,
+        tokens=are_tokens,
+        indices=_indices_if_repeated(split),
+        # `preprocessing` records the conversions that must also be applied to new inputs.
+        preprocessing={"shift": shift} if has_images else {},
+    )
+    first_sample = samples[0]
+    was_stacked_from_tuple = not are_multi_input and isinstance(first_sample, tuple)
+    if was_stacked_from_tuple:
+        raw_split.preprocessing["stacked"] = True
+        if _mixes_floats_and_integers(first_sample):
+            split.notes.append(_STACKED_NOTE)
+    return raw_split.with_notes(*_final_notes(split))
+
+
 def _combine_samples(samples: list[Any], are_multi_input: bool) -> tuple[Any, bool]:
     """Return a split's samples as arrays, and whether they are padded token sequences."""
     if are_multi_input:  # `InputArrays` holds one array per input of the model.
@@ -233,7 +241,7 @@ def _final_notes(split: Items) -> list[str]:
     has_masks = split.labels.ndim > 2  # Masks have the shape (samples, height, width).
     if not has_masks:
         return split.notes
-    return [_RANDOM_WITH_MASKS if note == _RANDOM else note for note in split.notes]
+    return [_RANDOM_MASKS_NOTE if note == _RANDOM_NOTE else note for note in split.notes]
 
 
 def is_dataset(value: Any) -> bool:

@@ -79,7 +79,8 @@ def as_pair(item: Any) -> Pair | None:
     if isinstance(item, tuple | list):
         # In (a, b, label), the first entry is a tensor or an array. If it is a plain number, the
         # tuple is a row of features instead. `FlatInputs` is a tuple that marks several inputs.
-        if len(item) > 2 and (hasattr(item[0], "detach") or np.ndim(item[0])):
+        has_several_inputs = len(item) > 2 and (hasattr(item[0], "detach") or np.ndim(item[0]))
+        if has_several_inputs:
             return FlatInputs(item[:-1]), item[-1]
         return (item[0], item[1]) if len(item) == 2 else None
 
@@ -144,26 +145,26 @@ def finite(values: Iterable[Any], name: str) -> Iterator[Any]:
     `name` describes the iterable in the error message.
     """
     try:
-        length = len(values) if isinstance(values, Sized) else 0
+        declared_length = len(values) if isinstance(values, Sized) else 0
     except (TypeError, NotImplementedError):  # a loader of a dataset without a length
-        length = 0
+        declared_length = 0
     # Only the values beyond the declared length count towards the limits.
-    count = 0
+    num_items = 0
     sample_bytes = 0
     for position, value in enumerate(values):
-        if position >= length:
+        if position >= declared_length:
             if pair := as_pair(value):  # A dataset or a loader yields (sample, label) pairs.
-                count += 1
+                num_items += 1
                 sample, _ = pair
                 sample_bytes += getattr(sample, "nbytes", 0)
             elif isinstance(value, list):  # A batch sampler yields lists of indices.
-                count += len(value)
+                num_items += len(value)
             else:
-                count += 1
-            if count > MAX_STREAM_ITEMS or sample_bytes > MAX_STREAM_BYTES:
+                num_items += 1
+            if num_items > MAX_STREAM_ITEMS or sample_bytes > MAX_STREAM_BYTES:
                 raise BadDataError(
-                    f"the {name} did not end after {count:,} items, but all data must be loaded "
-                    "before training; make this iterable finite and give it a __len__ method"
+                    f"the {name} did not end after {num_items:,} items, but all data must be "
+                    "loaded before training; make this iterable finite and give it a __len__ method"
                 )
         yield value
 
@@ -178,33 +179,31 @@ def plan_epoch(loader: Any) -> Epoch:
     sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     with seeded(loader):
         # Two epochs reveal whether the sampler is random.
-        first = _draw(sampler)
-        second = _draw(sampler)
-        if not first.indices:
+        first_epoch = _draw(sampler)
+        second_epoch = _draw(sampler)
+        if not first_epoch.indices:
             raise BadDataError(
                 "the DataLoader yields no samples; check that its sampler is not empty and that "
                 "drop_last=True does not drop its only batch"
             )
-        batch_size = max(len(batch) for batch in first.batches)
-        shuffled = first != second
+        batch_size = max(len(batch) for batch in first_epoch.batches)
+        shuffled = first_epoch != second_epoch
         note = ""
         drops_last_batch = type(sampler) is BatchSampler and sampler.drop_last
-        if drops_last_batch:
-            # The sampler inside the `BatchSampler` also yields the indices of the dropped batch.
-            index_sampler = sampler.sampler
-            if shuffled:
-                # Every epoch drops other samples, so training with this loader would see them all.
-                # Both epochs are therefore drawn again, without dropping any.
-                first = _draw(index_sampler)
-                second = _draw(index_sampler)
-            elif dropped := len(_draw(index_sampler).indices) - len(first.indices):
-                # Every epoch drops the same samples, so they stay omitted.
-                note = f"the DataLoader omits its last {dropped:,} samples (drop_last=True)"
+        if drops_last_batch and shuffled:
+            # Every epoch drops other samples, so training with this loader would see them all. Both
+            # epochs are therefore drawn again from the inner sampler, which drops none.
+            first_epoch = _draw(sampler.sampler)
+            second_epoch = _draw(sampler.sampler)
+        elif drops_last_batch:  # Every epoch drops the same samples, so they stay omitted.
+            num_dropped = len(_draw(sampler.sampler).indices) - len(first_epoch.indices)
+            if num_dropped:
+                note = f"the DataLoader omits its last {num_dropped:,} samples (drop_last=True)"
     # The result of a custom `collate_fn` may depend on which samples share a batch, as with
     # padding. If the batches are the same in every epoch, they are therefore kept.
     if not shuffled and not has_default_collate(loader):
-        return Epoch(first.batches, note)
-    return _sorted_epoch(first, second, batch_size, note)
+        return Epoch(first_epoch.batches, note)
+    return _sorted_epoch(first_epoch, second_epoch, batch_size, note)
 
 
 def _draw(sampler: Any) -> Epoch:
@@ -217,13 +216,13 @@ def _draw(sampler: Any) -> Epoch:
     return Epoch(batches)
 
 
-def _sorted_epoch(first: Epoch, second: Epoch, batch_size: int, note: str) -> Epoch:
-    """Sort the indices of the `first` epoch and divide them into new batches.
+def _sorted_epoch(first_epoch: Epoch, second_epoch: Epoch, batch_size: int, note: str) -> Epoch:
+    """Sort the indices of `first_epoch` and divide them into new batches.
 
-    If the `second` epoch visits other samples, a warning about that replaces `note`.
+    If `second_epoch` visits other samples, a warning about that replaces `note`.
     """
-    indices = sorted(first.indices)
-    if indices != sorted(second.indices):
+    indices = sorted(first_epoch.indices)
+    if indices != sorted(second_epoch.indices):
         note = (
             "the DataLoader's sampler selects different samples in every epoch; one fixed draw of "
             f"{len(indices):,} samples ({len(set(indices)):,} distinct) is used in all rounds"
@@ -239,15 +238,15 @@ def collate(loader: Any, batches: list[list[Any]]) -> list[Any]:
     """
     items = []
     for batch in batches:
-        raw = [loader.dataset[index] for index in batch]
+        batch_items = [loader.dataset[index] for index in batch]
         if has_default_collate(loader):
-            items += raw
+            items += batch_items
         elif loader.batch_sampler is None:  # With batch_size=None, `collate_fn` gets single items.
-            items += map(loader.collate_fn, raw)
+            items += map(loader.collate_fn, batch_items)
         else:
-            collated = loader.collate_fn(raw)
+            collated = loader.collate_fn(batch_items)
             # A function such as `lambda batch: batch` returns the items, which need no splitting.
-            items += raw if collated is raw else unbatch(collated)
+            items += batch_items if collated is batch_items else unbatch(collated)
     return items
 
 
@@ -270,17 +269,18 @@ def unbatch(batch: Any) -> list[Pair]:
     )
 
 
-def _unbatch_inputs(x: Any, count: int) -> Any:
-    """Return the inputs of a batch of `count` samples as an iterable with one item per sample.
+def _unbatch_inputs(inputs: Any, batch_size: int) -> Any:
+    """Return the inputs of a batch as an iterable with one item per sample.
 
     A batch with several inputs is transposed: {"a": [a0, a1], "b": [b0, b1]} becomes
     [{"a": a0, "b": b0}, {"a": a1, "b": b1}], and likewise for tuples. Other batches are unchanged.
     """
-    if isinstance(x, Mapping):
-        return [dict(zip(x, row, strict=True)) for row in zip(*x.values(), strict=True)]
-    if isinstance(x, FlatInputs) or (isinstance(x, tuple | list) and are_columns(x, count)):
-        return list(map(FlatInputs, zip(*x, strict=True)))
-    return x
+    if isinstance(inputs, Mapping):
+        return [dict(zip(inputs, row, strict=True)) for row in zip(*inputs.values(), strict=True)]
+    is_sequence = isinstance(inputs, tuple | list)
+    if isinstance(inputs, FlatInputs) or (is_sequence and are_columns(inputs, batch_size)):
+        return list(map(FlatInputs, zip(*inputs, strict=True)))
+    return inputs
 
 
 def are_columns(values: Sequence[Any], count: int) -> bool:
