@@ -8,9 +8,10 @@ The input format is a dict that describes the training data (their shapes, class
 preprocessing), so that the model can be rebuilt without them. A `Run` and a file's metadata both
 store it under the name "samples".
 
-`pack_models` turns a run into these tensors and metadata, and `save_model` writes them. To load a
-client's model, `_load_client` builds a learner, which is the object that computes the model's
-forward pass in training too. `Model` wraps it together with the client's tensors.
+`pack_models` turns a run into these tensors and metadata, and `save_model` writes them.
+`_load_client` gets them from a run or a file, and rebuilds one client's tensors and the `Learner`,
+which computes the forward pass in training too. `load_model` wraps both in a `Model`, and
+`export_adapter` writes them in PEFT's format.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
@@ -29,18 +30,22 @@ from torch import Tensor, nn
 
 from fedscale._saved._final_models import can_read_alone, model_reader
 from fedscale._saved._model_file import inference_config, read_model_file
+from fedscale._saved._rebuilding import LoadedClient, client_number, rebuild_client
 from fedscale._saved._stand_in import worker_without_data
 from fedscale.config import ConfigError, RunConfig
-from fedscale.data._client_names import MAX_SAVED_NAMES, NameIndex
 from fedscale.data.custom.preprocessing import Preprocessor
 from fedscale.data.scaling import Scale
 from fedscale.engine.api import Run
 from fedscale.lazy import with_float32_default
-from fedscale.models.full.custom import ModuleBackbone
+from fedscale.models.base import Backbone
 from fedscale.models.language.component import Language
 from fedscale.models.language.export import adapter_files
+from fedscale.models.learner import Learner
 from fedscale.payload import Payload
 from fedscale.records import files
+
+if TYPE_CHECKING:
+    from fedscale.models.full.stacked import Stacked
 
 BATCH = 256
 """Batch size for inference."""
@@ -168,16 +173,15 @@ def export_adapter(source: Run | str | Path, folder: str | Path, client: int | s
         fedscale.part.ConfigError: backbone.name=linear: only the LoRA adapters and prompts ...
     """
     loaded = _load_client(source, client, backbone=None, device="cpu")
-    run = loaded.config
-    # A backbone that trains LoRA adapters lists "lora" among its capabilities, `offers`.
-    # `run.prompts.held` is the number of soft prompts per client.
-    has_adapter = "lora" in run.backbone.offers or (run.prompts and run.prompts.held)
-    if not (isinstance(run.backbone, Language) and has_adapter):
+    config = loaded.config
+    trains_lora = "lora" in config.backbone.offers
+    has_soft_prompts = bool(config.prompts and config.prompts.held)
+    if not (isinstance(config.backbone, Language) and (trains_lora or has_soft_prompts)):
         raise ConfigError(
-            f"{run.backbone.as_setting}: only the LoRA adapters and prompts of language models can "
-            "be exported; use fedscale.load_model for other models"
+            f"{config.backbone.as_setting}: only the LoRA adapters and prompts of language models "
+            "can be exported; use fedscale.load_model for other models"
         )
-    _write_adapter(adapter_files(run, loaded.learner, loaded.payload), folder)
+    _write_adapter(adapter_files(config, loaded.learner, loaded.payload), folder)
 
 
 def _write_adapter(contents: Mapping[str, bytes], folder: str | Path) -> None:
@@ -199,92 +203,20 @@ def _write_adapter(contents: Mapping[str, bytes], folder: str | Path) -> None:
         ) from None
 
 
-class _LoadedClient(NamedTuple):
-    """One client's final model."""
-
-    learner: Any
-    """The object that computes the forward pass, with the frozen weights loaded."""
-    payload: Payload
-    """The client's trained tensors, with a leading client axis of length 1."""
-    input_format: dict[str, Any]
-    config: RunConfig
-
-
 def _load_client(
     source: Run | str | Path, client: int | str, backbone: Any, device: str
-) -> _LoadedClient:
+) -> LoadedClient:
     """Load one client's final model from a finished run or from a model file."""
     if isinstance(source, Run):
-        client_id = _client_number(client, input_format=source.samples)
+        client_id = client_number(client, input_format=source.samples)
         config = source.config
         tensors, metadata = pack_models(source, client_id)
     else:
         tensors, metadata = read_model_file(Path(source).expanduser())
         saved_format = json.loads(metadata["samples"])
-        client_id = _client_number(client, saved_format)
+        client_id = client_number(client, saved_format)
         config = inference_config(json.loads(metadata["config"]), backbone, saved_format)
-    row_of_client = tensors.pop("clients")
-    input_format = json.loads(metadata["samples"])
-    if not 0 <= client_id < len(row_of_client):
-        raise ConfigError(
-            f"client={client_id}: no such client; use an ID from 0 to {len(row_of_client) - 1}"
-        )
-
-    needs_pretrained = not _has_all_weights(config, tensors)
-    worker = worker_without_data(
-        config, input_format, device, client_stats={}, loads_pretrained=needs_pretrained
-    )
-    frozen, payload = _frozen_and_trained(tensors, row_of_client[client_id], device)
-    try:
-        # `fix` loads the frozen weights into the learner, and checks the shapes in `payload`.
-        worker.learner.fix(frozen, payload)
-    except (RuntimeError, LookupError, ValueError) as error:
-        mismatch = str(error).partition("\n")[0]
-        raise ConfigError(
-            f"backbone={config.backbone.display_name}: this architecture differs from the saved "
-            f"model: {mismatch}; set the backbone argument to the model definition that was used "
-            "for training"
-        ) from None
-    return _LoadedClient(worker.learner, payload, input_format, config)
-
-
-def _client_number(client: int | str, input_format: Mapping[str, Any]) -> int:
-    """Return the ID of a client that is given by its ID or, as a string, by its name."""
-    if not isinstance(client, str):
-        return client
-    if "client_names" not in input_format:
-        raise ConfigError(
-            f"client={client!r}: this run saved no names, which needs a natural partition of at "
-            f"most {MAX_SAVED_NAMES:,} clients; pass the client's ID as an integer"
-        )
-    try:
-        return NameIndex(input_format["client_names"]).number(client)
-    except ValueError as error:
-        raise ConfigError(f"client={client!r}: {error}") from None
-
-
-def _has_all_weights(config: RunConfig, tensors: Mapping[str, np.ndarray]) -> bool:
-    """Return whether the saved `tensors` make up the whole model, without pretrained weights."""
-    backbone = config.backbone
-    if isinstance(backbone, Language) and backbone.train == "lora":
-        # The language model below the adapters is frozen, and the file may leave it out.
-        return any(name.startswith("fixed.") for name in tensors)
-    # A model that is an ordinary PyTorch module is saved whole, unless only prompts were trained.
-    return isinstance(backbone, ModuleBackbone) and backbone.train != "prompts"
-
-
-def _frozen_and_trained(
-    tensors: Mapping[str, np.ndarray], row: int, device: str
-) -> tuple[dict[str, Tensor], Payload]:
-    """Divide saved tensors into the frozen weights and the trained ones of the model in `row`."""
-    payload = Payload()
-    frozen = {}
-    for name, value in tensors.items():
-        if name.startswith("fixed."):
-            frozen[name.removeprefix("fixed.")] = torch.tensor(value)
-        else:  # The slice keeps the leading client axis, with the length 1.
-            payload[name] = torch.tensor(value[row : row + 1], device=device)
-    return frozen, payload
+    return rebuild_client(config, tensors, json.loads(metadata["samples"]), client_id, device)
 
 
 class Model(nn.Module):
@@ -298,55 +230,94 @@ class Model(nn.Module):
         image_format: for prompt tuning, the transformer's `image_size`, `mean` and `std`.
     """
 
+    # A batch takes one of three paths to its logits:
+    #
+    #     model                             `network`   method
+    #     prompt tuning, the built-in CNN   None        _logits_from_learner
+    #     any other language model          a module    _logits_from_token_ids
+    #     any other model                   a module    _logits_from_module
+    #
+    # A `network` contains the client's trained tensors. Without one, they are this module's
+    # buffers, so that `Module.to` moves them, and `_buffered_payload` collects them for the
+    # learner. The attribute `trained` shows them to the user, and supplies the soft prompts of
+    # text generation.
+
     def __init__(
-        self, learner: Any, payload: Payload, samples: Mapping[str, Any], run: RunConfig
+        self, learner: Learner, payload: Payload, samples: Mapping[str, Any], run: RunConfig
     ) -> None:
         """Build the model from one client's tensors; `samples` describes the input format."""
         super().__init__()
-        input_format = samples  # This is the dict that describes the training data.
+        input_format = samples
         self.backbone = run.backbone.display_name
         self.task = run.task
-        # `run.backbone` is the component that defines the model and how it reads and writes text.
-        # It is kept as `self.part`, whereas `self.backbone` is only its name.
-        self.part = run.backbone
+        self.learner = learner
+        self._source = (run, input_format)  # These rebuild the learner on another device.
         # The tensors of a payload have a leading client axis, whose length is 1 here.
         self.trained = {name: value[0] for name, value in payload.items()}
         self.image_format: dict[str, Any] = _image_format(learner)
-        self.pictures = self.image_format  # This alias is kept for backward compatibility.
-        self.learner = learner
-        self.names = list(payload)  # the names of the trained tensors
-        self._source = (run, input_format)  # These rebuild the learner on another device.
-        self._restore_preprocessing(input_format)
 
-        # `learner.one` returns one client's model as an ordinary module, which then runs the
-        # forward pass. For prompt tuning and the built-in CNN, it returns None, and the learner
-        # itself computes the logits from the client's tensors.
+        # `engine.problems.describe_dataset` has created `input_format` during training.
+        self.classes = tuple(input_format.get("names", ()))
+        sample_dtype, sample_shape = input_format["kinds"][0]  # of the first source dataset
+        feature_scale = input_format.get("scale")
+        self.scale = Scale.read(feature_scale) if feature_scale else None
+        self.preprocessor = Preprocessor(input_format)
+
+        # Released programs may read these attributes. This class reads the first three only through
+        # the properties below, and the others not at all.
+        self.part = run.backbone
+        self.unit = input_format.get("unit")
+        self.names = list(payload)
+        self.kind = np.dtype(sample_dtype)
+        self.shape = tuple(sample_shape)
+        self.black_white = tuple(input_format.get("black_white", (0.0, 1.0)))  # pixel values
+        self.pictures = self.image_format
+
         self.network: nn.Module | None = learner.one(payload)
         if self.network is None:
-            # The tensors become buffers, so that `Module.to` moves them. Their names may contain
-            # dots, which a buffer's name cannot, so the buffers are numbered like `self.names`.
-            for number, value in enumerate(payload.values()):
-                self.register_buffer(f"held{number}", value)
+            for position, value in enumerate(payload.values()):
+                self.register_buffer(_buffer_name(position), value)
 
-    def _restore_preprocessing(self, input_format: Mapping[str, Any]) -> None:
-        """Set the attributes that describe the training data and convert new data in the same way.
+    @property
+    def _backbone_component(self) -> Backbone:
+        """The component that defines the model, and how it tokenizes and generates text."""
+        return self.part
 
-        `engine.problems.describe_dataset` has created `input_format` during training.
-        """
-        self.classes = tuple(input_format.get("names", ()))  # "names" lists the class names.
-        # "kinds" has the dtype and shape of a sample for each source dataset of the run.
-        dtype, shape = input_format["kinds"][0]
-        self.kind = np.dtype(dtype)
-        self.shape = tuple(shape)
-        # These are the pixel values of black and white in the original images.
-        self.black_white = tuple(input_format.get("black_white", (0.0, 1.0)))
-        # If training standardized the features, `scale` is the function that does the same.
-        self.scale = Scale.read(input_format["scale"]) if input_format.get("scale") else None
-        # `preprocessor` converts a user's tables, texts or image paths to an array of samples.
-        self.preprocessor = Preprocessor(input_format)
-        # If training standardized regression targets, `unit` has their mean and standard deviation.
-        # It is None otherwise.
-        self.unit = input_format.get("unit")
+    @property
+    def _target_scale(self) -> Any:
+        """The mean and standard deviation of standardized regression targets, or else None."""
+        return self.unit
+
+    @property
+    def _buffered_payload(self) -> Payload:
+        """The trained tensors of a model without a `network`, with a client axis of length 1."""
+        tensors = {
+            name: self.get_buffer(_buffer_name(position))
+            for position, name in enumerate(self.names)
+        }
+        return Payload(tensors)
+
+    @property
+    def _device(self) -> torch.device:
+        return next(chain(self.parameters(), self.buffers())).device
+
+    @with_float32_default
+    def _follow_device(self) -> Learner:
+        """Bring the learner and `trained` to the device that `to` chose; return the learner."""
+        # A tensor's device includes the index: "cuda" becomes "cuda:0".
+        learner_device = torch.empty(0, device=self.learner.device).device
+        if learner_device != self._device:
+            config, input_format = self._source
+            self.learner = worker_without_data(
+                config, input_format, str(self._device), client_stats={}
+            ).learner
+            self.trained = {name: value.to(self._device) for name, value in self.trained.items()}
+        return self.learner
+
+    def _language_model(self) -> Any:
+        """Return the language model: the client's own, or the frozen one under prompt tuning."""
+        # Only the learner of a language model has `shared_model`, which is the pretrained model.
+        return self.network or getattr(self._follow_device(), "shared_model", None)
 
     def generate(self, text: str, **how: Any) -> str:
         """Return `text` followed by the continuation that a causal language model generates.
@@ -358,7 +329,7 @@ class Model(nn.Module):
         Raises:
             ValueError: the model is not a causal language model.
         """
-        generate_text = self.part.written  # This method of the backbone continues a text.
+        generate_text = self._backbone_component.written
         language_model = self._language_model()
         soft_prompts = self.trained.get("prompts")  # They are None without prompt tuning.
         return generate_text(language_model, soft_prompts, text, **how)
@@ -373,33 +344,12 @@ class Model(nn.Module):
         Raises:
             ValueError: the model is not a pretrained causal language model.
         """
-        if not (isinstance(self.part, Language) and self.part.predicts_tokens):
+        component = self._backbone_component
+        if not (isinstance(component, Language) and component.predicts_tokens):
             raise ValueError(f"{self.backbone} cannot chat; use a pretrained causal language model")
         messages = [{"role": "user", "content": prompt}] if isinstance(prompt, str) else prompt
         language_model = self._language_model()
-        return self.part.respond(language_model, self.trained.get("prompts"), messages, **how)
-
-    def _language_model(self) -> Any:
-        """Return the language model: the client's own, or the frozen one under prompt tuning."""
-        # Only the learner of a language model has `shared_model`, which is the pretrained model.
-        return self.network or getattr(self._moved_learner(), "shared_model", None)
-
-    @property
-    def _device(self) -> torch.device:
-        return next(chain(self.parameters(), self.buffers())).device
-
-    @with_float32_default
-    def _moved_learner(self) -> Any:
-        """Return the learner, rebuilding it if `to` has moved the model to another device."""
-        # A tensor's device includes the index: "cuda" becomes "cuda:0".
-        learner_device = torch.empty(0, device=self.learner.device).device
-        if learner_device != self._device:
-            config, input_format = self._source
-            self.learner = worker_without_data(
-                config, input_format, str(self._device), client_stats={}
-            ).learner
-            self.trained = {name: value.to(self._device) for name, value in self.trained.items()}
-        return self.learner
+        return component.respond(language_model, self.trained.get("prompts"), messages, **how)
 
     @torch.no_grad()
     def forward(self, samples: Any = None, *more: Any, **named: Any) -> Tensor:
@@ -418,55 +368,61 @@ class Model(nn.Module):
             samples = named
         elif more:
             samples = (samples, *more)
-        # If the backbone reads texts, its method `encoded` converts them to token IDs.
-        tokenize = self.part.encoded if self.part.texts else None
+        component = self._backbone_component
+        tokenize = component.encoded if component.texts else None
         array = self.preprocessor(samples, tokenize)
-        if self.scale is not None:
+        if self.scale is not None:  # Training standardized the features.
             array = self.scale(array)
         batches = [array[start : start + BATCH] for start in range(0, len(array), BATCH)]
         outputs = torch.cat([self._logits(batch) for batch in batches])
-        if self.unit is None:
+        if self._target_scale is None:
             return outputs
-        # A regression model has one output, which predicts standardized targets. `in_unit` converts
-        # it back to the labels' units, with the mean and standard deviation in `self.unit`.
-        return self.task.in_unit(outputs[:, 0], self.unit)
+        standardized_predictions = outputs[:, 0]  # A regression model has one output.
+        return self.task.in_unit(standardized_predictions, self._target_scale)
 
-    def _logits(self, samples: np.ndarray) -> Tensor:
-        """Run one batch through the client's own module or, if it has none, through the learner."""
+    def _logits(self, batch: np.ndarray) -> Tensor:
         if self.network is None:
-            # The learner computes the logits from the client's tensors, which are in the buffers.
-            tensors = {
-                name: self.get_buffer(f"held{number}") for number, name in enumerate(self.names)
-            }
-            learner = self._moved_learner()
-            logits_by_client: Tensor = learner.logits(Payload(tensors), learner.inputs(samples))
-            return logits_by_client[0]
+            return self._logits_from_learner(batch)
+        if isinstance(self._backbone_component, Language):
+            return self._logits_from_token_ids(self.network, batch)
+        return self._logits_from_module(self.network, batch)
 
-        if isinstance(self.part, Language):  # A language model takes the token IDs as they are.
-            logits: Tensor = self.network(torch.tensor(samples, device=self._device))
-            return logits
+    def _logits_from_learner(self, batch: np.ndarray) -> Tensor:
+        learner = self._follow_device()
+        logits_by_client: Tensor = learner.logits(self._buffered_payload, learner.inputs(batch))
+        return logits_by_client[0]
 
-        # Any other module must be called as in training, so two helpers of the learner are reused.
-        client_module = self.network
-        input_transform = self.learner.view  # It turns samples into the module's inputs.
+    def _logits_from_token_ids(self, language_model: nn.Module, token_ids: np.ndarray) -> Tensor:
+        logits: Tensor = language_model(torch.tensor(token_ids, device=self._device))
+        return logits
+
+    def _logits_from_module(self, module: nn.Module, batch: np.ndarray) -> Tensor:
+        """Prepare the inputs and call the client's module exactly as the learner does."""
+        learner = cast("Stacked", self.learner)
+        input_transform = learner.view
         device = self._device
-        module_caller = self.learner.network  # It calls a module and extracts its logits.
+        module_caller = learner.network
         # In eval mode, this context disables dropout and seeds any other random numbers.
-        with module_caller.controlled_randomness(device, client_module.training):
-            # `inputs` converts the samples to a tensor, and `ready` resizes and normalizes images.
-            x = input_transform.ready(input_transform.inputs(samples, device))
-            return module_caller.predict(client_module, x)
+        with module_caller.controlled_randomness(device, module.training):
+            raw_inputs = input_transform.inputs(batch, device)
+            normalized_inputs = input_transform.ready(raw_inputs)  # Images are resized too.
+            return module_caller.predict(module, normalized_inputs)
 
 
-def _image_format(learner: Any) -> dict[str, Any]:
+def _buffer_name(position: int) -> str:
+    """Return the buffer name of a trained tensor, whose own name may contain forbidden dots."""
+    return f"held{position}"
+
+
+def _image_format(learner: Learner) -> dict[str, Any]:
     """Return the image size and normalization of prompt tuning's frozen vision transformer.
 
     The result is empty for any other model.
     """
     # Only such a transformer has a `spec`, which describes its inputs. The transformer is either
     # the learner's attribute `model` or the learner itself.
-    model = getattr(learner, "model", learner)
-    spec = getattr(model, "spec", None)
+    transformer = getattr(learner, "model", learner)
+    spec = getattr(transformer, "spec", None)
     if spec is None:
         return {}
     return {"image_size": spec.image_size, "mean": spec.mean, "std": spec.std}
