@@ -2,7 +2,12 @@
 
 A run has M clients that train, and may have N unseen clients, which are only evaluated.
 `partition_clients` sets aside the public samples, divides the rest among these M + N clients, and
-then holds out some of each client's samples for evaluation and for early stopping.
+then holds out some of each client's samples. Three settings hold out samples:
+
+- `data.local_test` gives all M + N clients a held-out set, on which they are evaluated.
+- `data.validation`, for hyperparameter tuning, replaces that set by a second one.
+- Early stopping takes a further set from the M clients that train, to choose a round. This set,
+  and not the previous one, is what the attribute and the argument `validation` refer to.
 
 The samples are described by a `Partition`, which is a sequence of parts. Each part is an array of
 sample indices, and `indices` is the concatenation of all parts. A slice of a `Partition` is another
@@ -63,17 +68,18 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
     Raises:
         ValueError: the settings cannot be satisfied with these samples.
     """
-    # `client_splits` bundles the settings `data.local_test`, `data.unseen_clients` and
-    # `data.public`. `client_shift` bundles those of the distribution shifts.
+    early_stopping_fraction = validation
     splits = data.client_splits
-    holds_out_samples = splits.local_test or splits.public_size or validation
+    holds_out_samples = splits.local_test or splits.public_size or early_stopping_fraction
     if not holds_out_samples and not data.client_shift.active:
         return data.partition_of(train, seed)  # This applies just the scheme `data.partition`.
 
     def all_parts(examples: Split) -> Partition:
         """Return the training, held-out and early-stopping parts, in that order."""
         training_and_held_out = _training_and_held_out_parts(data, examples, seed)
-        return _with_early_stopping_parts(training_and_held_out, data, seed, fraction=validation)
+        return _with_early_stopping_parts(
+            training_and_held_out, data, seed, early_stopping_fraction
+        )
 
     # For most datasets, `train.partition(all_parts)` simply returns `all_parts(train)`. A tokenized
     # dataset instead calls the function on its whole texts, and then replaces each text by its
@@ -82,11 +88,11 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
 
     # `train.partition` handles only a single `Partition`, which is now cut into the three kinds of
     # parts. With M = 3 and N = 1, these are the parts 0 to 3, 4 to 7, and 8 to 10.
-    clients = data.clients + splits.unseen_clients  # M + N
+    all_clients = data.clients + splits.unseen_clients  # M + N
     return ClientPartition(
-        training=parts[:clients],
-        held_out=parts[clients : 2 * clients],
-        validation=parts[2 * clients :],
+        training=parts[:all_clients],
+        held_out=parts[all_clients : 2 * all_clients],
+        validation=parts[2 * all_clients :],
         data=data,
         seed=seed,
     )
@@ -96,13 +102,7 @@ def _training_and_held_out_parts(data: Data, train: Split, seed: int) -> Partiti
     """Return the M + N training parts, followed by the M + N held-out parts."""
     splits = data.client_splits
     parts = _partition_private(data, train, seed)
-    needs_disjoint_parts = splits.local_test or data.client_shift.active
-    is_custom_scheme = bool(data.origin)  # Only a custom scheme can make parts overlap.
-    if needs_disjoint_parts and is_custom_scheme and np.bincount(parts.indices).max(initial=0) > 1:
-        raise ValueError(
-            f"{data.as_setting}: some samples belong to several clients, so they cannot be "
-            "held out or shifted per client; assign each sample to at most one client"
-        )
+    _check_disjoint(data, parts)
     if splits.unseen_clients:
         parts = _move_unseen_last(parts, data, seed)
     if not splits.local_test:
@@ -110,13 +110,21 @@ def _training_and_held_out_parts(data: Data, train: Split, seed: int) -> Partiti
         return Partition.from_sizes(parts.indices, np.pad(parts.sizes, (0, len(parts))))
     _check_sizes(data, parts.sizes)
     rng = seeds.component_stream(seed, "<local test>")
-    parts, held_out = partitioning.hold_out_rows(parts, splits.local_test, rng)
-    if data.validation:
-        # The setting `data.validation` serves hyperparameter tuning, and not early stopping. Tuning
-        # must not see the local test sets. They are discarded, and a second set is held out of the
-        # remaining training samples to take their place.
-        parts, held_out = partitioning.hold_out_rows(parts, data.validation, rng)
-    return _joined(parts, held_out)
+    training, held_out = partitioning.hold_out_rows(parts, splits.local_test, rng)
+    if data.validation:  # Tuning must not see the local test sets, so they are discarded.
+        training, held_out = partitioning.hold_out_rows(training, data.validation, rng)
+    return _joined(training, held_out)
+
+
+def _check_disjoint(data: Data, parts: Partition) -> None:
+    """Reject overlapping parts if samples are held out or shifted per client."""
+    needs_disjoint_parts = data.client_splits.local_test or data.client_shift.active
+    is_custom_scheme = bool(data.origin)  # Only a custom scheme can make parts overlap.
+    if needs_disjoint_parts and is_custom_scheme and np.bincount(parts.indices).max(initial=0) > 1:
+        raise ValueError(
+            f"{data.as_setting}: some samples belong to several clients, so they cannot be "
+            "held out or shifted per client; assign each sample to at most one client"
+        )
 
 
 def _partition_private(data: Data, train: Split, seed: int) -> Partition:
@@ -174,16 +182,16 @@ def _with_early_stopping_parts(
     if not fraction:
         return parts
     rng = seeds.component_stream(seed, "<early stopping>")
-    training, validation = partitioning.hold_out_rows(parts[: data.clients], fraction, rng)
+    training, early_stopping = partitioning.hold_out_rows(parts[: data.clients], fraction, rng)
     is_custom_scheme = bool(data.origin)  # Only a custom scheme can make parts overlap.
-    if is_custom_scheme and np.isin(validation.indices, training.indices).any():
+    if is_custom_scheme and np.isin(early_stopping.indices, training.indices).any():
         raise ValueError(
             f"{data.as_setting}: some samples belong to several clients, so early stopping cannot "
             "hold them out; assign each sample to at most one client"
         )
     # The unseen clients' training parts and all held-out parts stay as they are.
     unchanged = parts[data.clients :]
-    return _joined(training, unchanged, validation)
+    return _joined(training, unchanged, early_stopping)
 
 
 def _joined(*partitions: Partition) -> Partition:
@@ -236,20 +244,22 @@ def client_names(data: Data, dataset: Dataset, parts: Partition) -> list[str]:
     return ["" if index == -1 else texts[index] for index in name_indices.tolist()]
 
 
-def _natural_client_indices(parts: Partition, owners: np.ndarray, num_natural: int) -> np.ndarray:
+def _natural_client_indices(
+    parts: Partition, client_of_sample: np.ndarray, num_natural: int
+) -> np.ndarray:
     """Return the natural client to which each part belongs, or -1 if that is unknown.
 
-    The dataset has `num_natural` clients, and `owners` gives the client of each of its samples.
+    The dataset has `num_natural` clients.
     """
     # A run that uses all natural clients keeps their order, which also identifies the empty parts.
     uses_all_clients = len(parts) == num_natural
-    clients = np.arange(len(parts)) if uses_all_clients else np.full(len(parts), -1)
+    client_of_part = np.arange(len(parts)) if uses_all_clients else np.full(len(parts), -1)
     # A part that has samples belongs to the owner of its first one. `offsets[:-1]` says where each
     # part starts in `indices`.
     has_samples = parts.sizes > 0
     first_samples = parts.indices[parts.offsets[:-1][has_samples]]
-    clients[has_samples] = owners[first_samples]
-    return clients
+    client_of_part[has_samples] = client_of_sample[first_samples]
+    return client_of_part
 
 
 def client_columns(data: Data, parts: Partition, ids: np.ndarray) -> dict[str, np.ndarray]:

@@ -4,7 +4,8 @@ A scheme implements one of three methods of `Data`. `_partition_domain` divides 
 which is one of the source datasets that a dataset may combine. `_partition_samples` divides all
 samples at once, and `_partition_split` also sees their natural clients. Each returns a `Partition`,
 which holds every client's sample indices. Most label-skew schemes first fill a (clients, classes)
-table of sample counts, from which `assign_samples` deals out the samples.
+table of sample counts. `top_up` then moves counts from the largest clients to those below the
+minimum size, `floor`, and `assign_samples` deals out the samples.
 """
 
 from __future__ import annotations
@@ -118,22 +119,22 @@ class Dirichlet(_MayBeEmpty):
         If some clients have too few samples even in the best draw, the largest clients give up the
         missing samples.
         """
-        # `by_class` has the shuffled sample indices of each class. The call raises an error if
-        # there are too few samples to give each client the minimum number, `floor`.
-        by_class, rng = partitioning.shuffle_by_class(labels, clients, self.floor, seed, domain)
-        sizes = np.array([len(rows) for rows in by_class])
-        table, deficit = self._draw_best_counts(sizes, clients, rng)
+        indices_by_class, rng = partitioning.shuffle_by_class(
+            labels, clients, self.floor, seed, domain
+        )
+        class_sizes = np.array([len(indices) for indices in indices_by_class])
+        counts, deficit = self._draw_best_counts(class_sizes, clients, rng)
         if deficit:
             _warn_once(
                 "data.partition=%s: some clients of domain %d fell below data.min_size=%d; "
                 "moved %d of %d samples to them from the largest clients",
                 self.key, domain, self.floor, deficit, len(labels),
             )  # fmt: skip
-        # `top_up` moves counts from the largest clients to those below `floor`.
-        return partitioning.assign_samples(partitioning.top_up(table, self.floor), by_class)
+        counts_with_minimum = partitioning.top_up(counts, self.floor)
+        return partitioning.assign_samples(counts_with_minimum, indices_by_class)
 
     def _draw_best_counts(
-        self, sizes: np.ndarray, clients: int, rng: np.random.Generator
+        self, class_sizes: np.ndarray, clients: int, rng: np.random.Generator
     ) -> tuple[partitioning.Table, int]:
         """Redraw the table of sample counts until every client has at least `floor` samples.
 
@@ -141,27 +142,27 @@ class Dirichlet(_MayBeEmpty):
         which is the total number of samples that the clients lack. For example, clients with 0, 1
         and 9 samples have a deficit of 3 if `floor` is 2.
         """
-        best = self._draw_counts(sizes, clients, rng)
+        best = self._draw_counts(class_sizes, clients, rng)
         deficit = partitioning.count_deficit(best, self.floor)
         redraws = REDRAWS if clients <= MAX_CLIENTS_TO_REDRAW else 0
         for _ in range(redraws):
             if not deficit:
                 break
-            drawn = self._draw_counts(sizes, clients, rng)
+            drawn = self._draw_counts(class_sizes, clients, rng)
             if partitioning.count_deficit(drawn, self.floor) < deficit:
                 best = drawn
                 deficit = partitioning.count_deficit(drawn, self.floor)
         return best, deficit
 
     def _draw_counts(
-        self, sizes: np.ndarray, clients: int, rng: np.random.Generator
+        self, class_sizes: np.ndarray, clients: int, rng: np.random.Generator
     ) -> partitioning.Table:
-        """Draw a table (clients, classes) of sample counts, given the classes' `sizes`.
+        """Draw a table (clients, classes) of sample counts.
 
         Each client draws its weights for all classes from Dirichlet(α). A class is then divided in
         proportion to the weights that the clients have for it.
         """
-        return partitioning.dirichlet_counts(sizes, clients, self.alpha, rng)
+        return partitioning.dirichlet_counts(class_sizes, clients, self.alpha, rng)
 
 
 class DirichletPerClass(Dirichlet):
@@ -173,10 +174,10 @@ class DirichletPerClass(Dirichlet):
     key: ClassVar[str] = "dirichlet_per_class"
 
     def _draw_counts(
-        self, sizes: np.ndarray, clients: int, rng: np.random.Generator
+        self, class_sizes: np.ndarray, clients: int, rng: np.random.Generator
     ) -> partitioning.Table:
         """Draw the table with one Dirichlet(α) draw per class, instead of one per client."""
-        return partitioning.per_class_dirichlet_counts(sizes, clients, self.alpha, rng)
+        return partitioning.per_class_dirichlet_counts(class_sizes, clients, self.alpha, rng)
 
 
 class Extreme(_MayBeEmpty):
@@ -192,33 +193,38 @@ class Extreme(_MayBeEmpty):
         With more clients than classes, several owners share a class equally; with fewer, a client
         owns several classes. The 1 % is divided in proportions drawn from Dirichlet(1).
         """
-        by_class, rng = partitioning.shuffle_by_class(labels, clients, self.floor, seed, domain)
-        order = rng.permutation(clients)
-        classes = rng.permutation(len(by_class))
-        table = np.zeros((clients, len(by_class)), np.int64)
-        for position, column in enumerate(classes):
-            total = len(by_class[column])
+        indices_by_class, rng = partitioning.shuffle_by_class(
+            labels, clients, self.floor, seed, domain
+        )
+        client_order = rng.permutation(clients)
+        class_order = rng.permutation(len(indices_by_class))
+        counts = np.zeros((clients, len(indices_by_class)), np.int64)
+        for position, class_index in enumerate(class_order):
+            class_size = len(indices_by_class[class_index])
             # The shuffled clients and classes are matched round-robin.
-            if clients > len(classes):
-                # With 5 clients and 2 classes, the owners are order[[0, 2, 4]] and order[[1, 3]].
-                owners = order[position :: len(classes)]
+            if clients > len(class_order):
+                # With 5 clients and 2 classes, the owners are at the positions 0, 2, 4 and 1, 3.
+                owners = client_order[position :: len(class_order)]
             else:
-                owners = order[[position % clients]]
+                owners = client_order[[position % clients]]
             others = np.delete(np.arange(clients), owners)
-            for_others = round((1 - OWNER_FRACTION) * total) if len(others) else 0
+            for_others = round((1 - OWNER_FRACTION) * class_size) if len(others) else 0
             # `apportion` divides an integer in proportion to the given weights.
-            table[owners, column] = partitioning.apportion(total - for_others, np.ones(len(owners)))
+            counts[owners, class_index] = partitioning.apportion(
+                class_size - for_others, np.ones(len(owners))
+            )
             if len(others):
-                table[others, column] = partitioning.apportion(
+                counts[others, class_index] = partitioning.apportion(
                     for_others, rng.dirichlet(np.ones(len(others)))
                 )
-        if deficit := partitioning.count_deficit(table, self.floor):
+        if deficit := partitioning.count_deficit(counts, self.floor):
             _warn_once(
                 "data.partition=extreme: some classes of domain %d have too few samples; "
                 "moved %d of %d samples from the largest clients to the empty ones",
                 domain, deficit, len(labels),
             )  # fmt: skip
-        return partitioning.assign_samples(partitioning.top_up(table, self.floor), by_class)
+        counts_with_minimum = partitioning.top_up(counts, self.floor)
+        return partitioning.assign_samples(counts_with_minimum, indices_by_class)
 
 
 class LabelsPerClient(Data):
@@ -258,44 +264,46 @@ class LabelsPerClient(Data):
         A client's shards come from different classes. Larger classes are split into more shards, so
         that the clients get similar numbers of samples.
         """
-        by_class, rng = partitioning.shuffle_by_class(labels, clients, 1, seed, domain)
-        sizes = np.array([len(rows) for rows in by_class])
+        indices_by_class, rng = partitioning.shuffle_by_class(labels, clients, 1, seed, domain)
+        class_sizes = np.array([len(indices) for indices in indices_by_class])
         k = self.labels_per_client
-        self._check_classes(len(sizes), clients)
+        self._check_classes(len(class_sizes), clients)
         # A class has at most one shard per client, and at most one per sample.
-        limits = np.minimum(clients, sizes)
-        if limits.sum() < clients * k:
+        max_shards = np.minimum(clients, class_sizes)
+        if max_shards.sum() < clients * k:
             raise ValueError(
                 f"data.labels_per_client={k}: {clients} clients need {clients * k} shards "
-                f"(non-empty subsets of one class), but the {len(sizes)} classes have enough "
-                f"samples for only {limits.sum()}; increase data.train_size or lower data.clients"
+                f"(non-empty subsets of one class), but the {len(class_sizes)} classes have "
+                f"enough samples for only {max_shards.sum()}; increase data.train_size or lower "
+                "data.clients"
             )
-        shards = _allot_shards(sizes, limits, clients * k)
-        order = rng.permutation(clients)
-        classes = _choose_classes(shards, clients, k, rng)
-        table = np.zeros((clients, len(sizes)), np.int64)
-        # For each class, `group_rows` returns its positions (`slots`) in `classes`. The first k
-        # positions belong to the client order[0], the next k to order[1], and so on.
-        for column, slots in enumerate(partitioning.group_rows(classes)):
-            owners = order[slots // k]
-            table[owners, column] = partitioning.apportion(int(sizes[column]), np.ones(len(slots)))
-        return partitioning.assign_samples(table, by_class)
+        shards_per_class = _allot_shards(class_sizes, max_shards, clients * k)
+        client_order = rng.permutation(clients)
+        # The first k slots belong to client_order[0], the next k to client_order[1], and so on.
+        class_of_slot = _choose_classes(shards_per_class, clients, k, rng)
+        slots_by_class = partitioning.group_rows(class_of_slot)
+        counts = np.zeros((clients, len(class_sizes)), np.int64)
+        for class_index, slots in enumerate(slots_by_class):
+            owners = client_order[slots // k]
+            class_size = int(class_sizes[class_index])
+            counts[owners, class_index] = partitioning.apportion(class_size, np.ones(len(slots)))
+        return partitioning.assign_samples(counts, indices_by_class)
 
 
-def _allot_shards(sizes: np.ndarray, limits: np.ndarray, total: int) -> np.ndarray:
-    """Decide into how many shards each class is split, in proportion to the class `sizes`.
+def _allot_shards(class_sizes: np.ndarray, limits: np.ndarray, total_shards: int) -> np.ndarray:
+    """Decide into how many shards each class is split, in proportion to its size.
 
-    The counts sum to `total`, and class c gets between 1 and `limits[c]`. Rounding follows the
-    D'Hondt (highest averages) method.
+    The counts sum to `total_shards`, and class c gets between 1 and `limits[c]`. Rounding follows
+    the D'Hondt (highest averages) method.
     """
     # Every class starts with one shard. Each further shard goes to the class whose shards are then
     # the largest. The comments below follow an example with the sizes [60, 40], the limits [3, 3]
     # and a total of 5 shards, of which 3 are further shards.
-    further_shards = total - len(sizes)
+    further_shards = total_shards - len(class_sizes)
     # A class that has j shards competes for its next one with the priority size / j. In the
     # example, the priorities are [60, 30] for the first class and [40, 20] for the second.
     priorities_by_class = [
-        size / np.arange(1, limit) for size, limit in zip(sizes, limits, strict=True)
+        size / np.arange(1, limit) for size, limit in zip(class_sizes, limits, strict=True)
     ]
     # The highest priorities win. For [60, 30, 40, 20], the mask is [True, True, True, False].
     wins = partitioning.select_largest(np.concatenate(priorities_by_class), further_shards)
@@ -306,25 +314,25 @@ def _allot_shards(sizes: np.ndarray, limits: np.ndarray, total: int) -> np.ndarr
 
 
 def _choose_classes(
-    shards: np.ndarray, clients: int, k: int, rng: np.random.Generator
+    shards_per_class: np.ndarray, clients: int, k: int, rng: np.random.Generator
 ) -> np.ndarray:
     """Choose k distinct classes per client; return the class indices, flattened to (clients · k,).
 
-    `shards[c]` is the number of clients that must get class c. Each client in turn takes the k
-    classes with the most shards left, with ties broken at random. This always succeeds, because no
-    class ever has more shards left than there are clients left.
+    `shards_per_class[c]` is the number of clients that must get class c. Each client in turn takes
+    the k classes with the most shards left, with ties broken at random. This always succeeds,
+    because no class ever has more shards left than there are clients left.
     """
-    remaining = shards.tolist()
+    shards_left = shards_per_class.tolist()
     chosen = []
-    batch = 256  # Random numbers are drawn for this many clients at a time.
-    for start in range(0, clients, batch):
-        noise = rng.random((min(batch, clients - start), len(shards)))
+    clients_per_draw = 256
+    for start in range(0, clients, clients_per_draw):
+        noise = rng.random((min(clients_per_draw, clients - start), len(shards_per_class)))
         # Sorting a row of noise gives one client a random order of the classes.
-        for classes in np.argsort(noise, axis=1, kind="stable").tolist():
+        for class_order in np.argsort(noise, axis=1, kind="stable").tolist():
             # The sort is stable, so the random order breaks the ties.
-            classes.sort(key=remaining.__getitem__, reverse=True)
-            for label in classes[:k]:
-                remaining[label] -= 1
+            class_order.sort(key=shards_left.__getitem__, reverse=True)
+            for label in class_order[:k]:
+                shards_left[label] -= 1
                 chosen.append(label)
     return np.array(chosen)
 
@@ -339,8 +347,9 @@ class IID(_MayBeEmpty):
         rng = partitioning.shuffle_by_class(labels, self.clients, self.floor, seed, 0)[1]
         size, extra = divmod(len(labels), self.clients)
         # The first `extra` clients get one more sample.
-        sizes = size + (np.arange(self.clients) < extra)
-        return partitioning.sort_rows(Partition.from_sizes(rng.permutation(len(labels)), sizes))
+        client_sizes = size + (np.arange(self.clients) < extra)
+        shuffled_indices = rng.permutation(len(labels))
+        return partitioning.sort_rows(Partition.from_sizes(shuffled_indices, client_sizes))
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
         """Raise a ValueError if there are too few training samples for the number of clients.
@@ -369,11 +378,13 @@ class LogNormal(Data):
     def _partition_samples(self, labels: np.ndarray, domains: np.ndarray, seed: int) -> Partition:
         partitioning.check_enough_samples(len(labels), self.clients, self.min_size)
         rng = seeds.stream(seed, "partition")
-        logs = self.sigma * rng.standard_normal(self.clients)
+        log_weights = self.sigma * rng.standard_normal(self.clients)
         remaining = len(labels) - self.clients * self.min_size
         # Only the weights' ratios matter, so subtracting the maximum merely prevents overflow.
-        sizes = self.min_size + partitioning.apportion(remaining, np.exp(logs - logs.max()))
-        return partitioning.sort_rows(Partition.from_sizes(rng.permutation(len(labels)), sizes))
+        weights = np.exp(log_weights - log_weights.max())
+        client_sizes = self.min_size + partitioning.apportion(remaining, weights)
+        shuffled_indices = rng.permutation(len(labels))
+        return partitioning.sort_rows(Partition.from_sizes(shuffled_indices, client_sizes))
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
         """Check that every client can get `min_size` samples."""
@@ -397,7 +408,7 @@ class Natural(Data):
     # The property `client_splits` of `Data` holds both settings.
 
     @property
-    def _available(self) -> int:
+    def _available_clients(self) -> int:
         """The number of the data's clients that are not test clients; 0 without client IDs."""
         metadata = self.dataset_metadata  # None for built-in images and for unavailable data
         if not metadata:
@@ -405,7 +416,7 @@ class Natural(Data):
         return metadata.clients - len(self.client_splits._test_names)
 
     @model_validator(mode="after")
-    def _count(self) -> Natural:
+    def _derive_clients(self) -> Natural:
         """If the user has asked for all clients, set `clients` to the number that can train."""
         metadata = self.dataset_metadata
         # The synthetic dataset generates as many clients as `clients` asks for.
@@ -416,14 +427,14 @@ class Natural(Data):
         if not asks_for_all:
             return self
         unseen = self.client_splits.unseen_clients
-        if 0 < self._available <= unseen:
+        if 0 < self._available_clients <= unseen:
             raise ValueError(
                 f"data.unseen_clients={unseen}: {self.name} has only "
                 f"{clients_in_data} clients, so none would train; use a smaller number"
             )
         # The settings are frozen, so the count is written to `__dict__`. Pydantic must not list it
         # among the fields that the user has set.
-        self.__dict__["clients"] = max(0, self._available - unseen)
+        self.__dict__["clients"] = max(0, self._available_clients - unseen)
         self.model_fields_set.discard("clients")
         return self
 
@@ -435,23 +446,24 @@ class Natural(Data):
         by default, and `new` holds the overrides. The number of clients also carries over, unless
         the dataset changes.
         """
-        inherited = super().inherit(old, found, new)
-        changes_dataset = "name" in new
+        overrides = new
+        inherited = super().inherit(old, found, overrides)
+        changes_dataset = "name" in overrides
         if changes_dataset or not isinstance(old, Natural) or old._synthetic:
             return inherited
 
         # Suppose that all 100 clients trained, and the user now sets `unseen_clients=10`. Keeping
-        # `clients=100` would need 110 clients. It is reset to 0, which `_count` replaces by 90.
+        # `clients=100` would need 110 clients. It is reset to 0, from which 90 is derived.
         training_and_unseen = old.with_unseen_clients().clients
-        used_all_clients = training_and_unseen == old._available
-        changes_held_out_clients = "unseen_clients" in new or "test_client" in new
+        used_all_clients = training_and_unseen == old._available_clients
+        changes_held_out_clients = "unseen_clients" in overrides or "test_client" in overrides
         if used_all_clients and changes_held_out_clients:
             return {**inherited, "clients": 0}
         return {**inherited, "clients": old.clients}
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
         """Raise a ValueError if the data has too few client IDs or `data.train_size` is set."""
-        available = self._available
+        available = self._available_clients
         if not available:
             remedy = "set data.client to their column"
             if self.name.startswith(ARRAYS_PREFIX):  # The data was passed as Python objects.
@@ -482,15 +494,15 @@ class Natural(Data):
     def _partition_split(self, train: catalogue.Split, seed: int) -> Partition:
         """Group the samples by client, and draw `clients` of the groups if there are more."""
         assert train.clients is not None  # It has the client index of each sample.
-        sizes = np.bincount(train.clients, minlength=self.clients)
+        client_sizes = np.bincount(train.clients, minlength=self.clients)
         # With N samples, each gets the key client · N + row. Sorting these keys orders the rows by
         # client, like a stable argsort but much faster.
         keys = np.multiply(train.clients, len(train), dtype=np.int64)
         keys += np.arange(len(train))
         keys.sort()
         keys %= len(train)  # The remainder of a key is its row.
-        parts = Partition.from_sizes(keys, sizes)
-        if self.clients == len(parts):
-            return parts
+        all_clients = Partition.from_sizes(keys, client_sizes)
+        if self.clients == len(all_clients):
+            return all_clients
         rng = seeds.stream(seed, "partition")
-        return parts[np.sort(rng.choice(len(parts), self.clients, replace=False))]
+        return all_clients[np.sort(rng.choice(len(all_clients), self.clients, replace=False))]

@@ -168,16 +168,16 @@ class Split:
 def _has_equal_channels(images: NDArray[np.uint8]) -> bool:
     """Return whether the channels of every pixel in `images` (N, H, W, C) are equal."""
     # Comparing each value with the next is far faster than comparing strided channels.
-    rows = images.reshape(len(images), math.prod(images.shape[1:]))
-    differs = (rows[:, 1:] != rows[:, :-1]).any(axis=0)
+    flattened = images.reshape(len(images), math.prod(images.shape[1:]))
+    differs = (flattened[:, 1:] != flattened[:, :-1]).any(axis=0)
     channels = images.shape[-1]
     differs[channels - 1 :: channels] = False  # These pairs belong to neighbouring pixels.
     return not differs.any()
 
 
 def _in_chunks(images: NDArray[np.uint8]) -> list[NDArray[np.uint8]]:
-    count = max(1, _CHUNK_BYTES // max(1, images[:1].nbytes))
-    return np.split(images, range(count, len(images), count))
+    images_per_chunk = max(1, _CHUNK_BYTES // max(1, images[:1].nbytes))
+    return np.split(images, range(images_per_chunk, len(images), images_per_chunk))
 
 
 def _take(samples: NDArray[Any], rows: NDArray[np.integer[Any]]) -> NDArray[Any]:
@@ -254,13 +254,14 @@ class Dataset:
                 f"data.scale=center: the images of {self.name} differ in size, so they have no "
                 "mean image; set data.image_size=32, for example"
             )
-        total = np.zeros(shapes.pop(), np.int64)
-        count = len(self.train)
-        chunk_size = max(1, _CHUNK_BYTES // total.size)
-        for rows in np.split(np.arange(count), range(chunk_size, count, chunk_size)):
-            for _, images in self.train.groups(rows):
-                total += images.sum(axis=0, dtype=np.uint32)
-        return replace(self, _mean_image=(total / count).astype(np.float32))
+        pixel_sums = np.zeros(shapes.pop(), np.int64)
+        num_images = len(self.train)
+        images_per_chunk = max(1, _CHUNK_BYTES // pixel_sums.size)
+        chunk_starts = range(images_per_chunk, num_images, images_per_chunk)
+        for indices in np.split(np.arange(num_images), chunk_starts):
+            for _, images in self.train.groups(indices):
+                pixel_sums += images.sum(axis=0, dtype=np.uint32)
+        return replace(self, _mean_image=(pixel_sums / num_images).astype(np.float32))
 
     def _with_splits(self, **fields: Any) -> Dataset:
         """Return a copy in which both splits have the given field values."""
@@ -363,19 +364,19 @@ def load(name: str, train_size: int = 0, test_size: int = 0) -> Dataset:
         DataUnavailableError: the files cannot be found or downloaded.
     """
     domains = _domains(name)
-    train = _load_split(domains, train=True, asked=train_size)
-    test = _load_split(domains, train=False, asked=test_size)
+    train = _load_split(domains, train=True, requested_size=train_size)
+    test = _load_split(domains, train=False, requested_size=test_size)
     names = tuple(domain.name for domain in domains)
     return Dataset(name, names, tuple(domain.classes for domain in domains), train, test)
 
 
-def _load_split(domains: tuple[Domain, ...], train: bool, asked: int) -> Split:
+def _load_split(domains: tuple[Domain, ...], train: bool, requested_size: int) -> Split:
     """Load one split of every domain, and number their classes consecutively."""
     images = []
     labels = []
     first_class = 0
     for domain in domains:
-        domain_images, domain_labels = _load_domain(domain, train, asked)
+        domain_images, domain_labels = _load_domain(domain, train, requested_size)
         images.append(domain_images)
         labels.append(domain_labels + first_class)
         first_class += domain.classes
@@ -384,20 +385,20 @@ def _load_split(domains: tuple[Domain, ...], train: bool, asked: int) -> Split:
 
 
 def _load_domain(
-    domain: Domain, train: bool, asked: int
+    domain: Domain, train: bool, requested_size: int
 ) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
-    """Return the images and labels of one domain, or of a balanced subset of `asked` samples."""
-    size = domain.size(train, asked)
-    split = read(domain, train, size)
-    if shortage := describe_shortage(domain, train, size, split):
+    """Return the images and labels of one domain, or of a balanced subset of them."""
+    size = domain.size(train, requested_size)
+    raw_split = read(domain, train, size)
+    if shortage := describe_shortage(domain, train, size, raw_split):
         raise DataUnavailableError(
             f"{domain.name}: the folder {sources.find(domain.name)} is incomplete (it {shortage}); "
             f"lower data.{_SIZE_SETTINGS[train]}, or complete the files: "
             f"{sources.how_to_get(domain.name)}"
         )
-    if text := describe_imbalance(domain, train, size, split):
-        log.warning("%s: the balanced subset has %s", domain.name, text)
-    images, labels, _ = split
+    if imbalance := describe_imbalance(domain, train, size, raw_split):
+        log.warning("%s: the balanced subset has %s", domain.name, imbalance)
+    images, labels, _ = raw_split
     if domain.whole and len(labels) == size:
         return images, labels
     chosen = balanced_subset(labels, size)

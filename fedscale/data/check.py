@@ -84,23 +84,25 @@ def check(names: Sequence[str]) -> Iterator[CheckResult]:
     Raises:
         ValueError: a name is unknown.
     """
-    for label, domain in domains(names):
-        yield _check_domain(label, domain)
+    for display_name, domain in domains(names):
+        yield _check_domain(display_name, domain)
 
 
-def _check_domain(label: str, domain: Domain) -> CheckResult:
-    """Verify one source dataset, and report the result under the display name `label`."""
+def _check_domain(display_name: str, domain: Domain) -> CheckResult:
+    """Verify one source dataset, and report the result under `display_name`."""
     if domain.name not in SOURCES:  # It is bundled, so it needs no download.
-        return _check_images(label, domain, folder=None)
+        return _check_images(display_name, domain, folder=None)
     folder = sources.find(domain.name)
     if folder is None:
-        return CheckResult(label, ok=False, text=f"missing: {sources.how_to_get(domain.name)}")
+        return CheckResult(
+            display_name, ok=False, text=f"missing: {sources.how_to_get(domain.name)}"
+        )
     if SOURCES[domain.name].read is None:  # Only image datasets have this reader.
-        return _check_files(label, domain.name, folder)
-    return _check_images(label, domain, folder)
+        return _check_files(display_name, domain.name, folder)
+    return _check_images(display_name, domain, folder)
 
 
-def _check_files(label: str, name: str, folder: Path) -> CheckResult:
+def _check_files(display_name: str, name: str, folder: Path) -> CheckResult:
     """Verify the checksums and the number of rows of a dataset of tables or texts."""
     algorithm, wrong_files = _verify_checksums(name, folder)
     has_checksums = bool(algorithm)
@@ -114,10 +116,10 @@ def _check_files(label: str, name: str, folder: Path) -> CheckResult:
         text = "ok: size verified"
     else:
         text = "ok"
-    return CheckResult(label, ok=not problem, text=f"{text}, in {folder}")
+    return CheckResult(display_name, ok=not problem, text=f"{text}, in {folder}")
 
 
-def _check_images(label: str, domain: Domain, folder: Path | None) -> CheckResult:
+def _check_images(display_name: str, domain: Domain, folder: Path | None) -> CheckResult:
     """Read both splits of an image dataset. A bundled dataset has no `folder`."""
     problems: list[str] = []
     summaries = []
@@ -125,45 +127,50 @@ def _check_images(label: str, domain: Domain, folder: Path | None) -> CheckResul
         try:
             split = catalogue.read(domain, train)
         except catalogue.DataUnavailableError as error:
-            return CheckResult(label, ok=False, text=str(error))
-        needed = domain.size(train)  # The number of images that a run uses by default
+            return CheckResult(display_name, ok=False, text=str(error))
+        default_size = domain.size(train)
         summary = _describe_split(domain, train, split)
         # Each of the next three checks returns a message, or "" if it finds nothing.
         if incomplete := _describe_missing_images(domain, train, split):
             problems.append(incomplete)
-        # A shortage means that the split has fewer than `needed` images, or an empty class.
-        if shortage := catalogue.describe_shortage(domain, train, needed, split):
+        # A shortage means that the split has fewer than `default_size` images, or an empty class.
+        if shortage := catalogue.describe_shortage(domain, train, default_size, split):
             problems.append(shortage)
         # Small classes are no failure, but they shrink the class-balanced subset of a run.
-        if not incomplete and (note := catalogue.describe_imbalance(domain, train, needed, split)):
-            summary += f", of which a balanced subset has {note}"
+        imbalance = catalogue.describe_imbalance(domain, train, default_size, split)
+        if imbalance and not incomplete:
+            summary += f", of which a balanced subset has {imbalance}"
         summaries.append(summary)
-    text = f"{', '.join(summaries)}; "
-    if folder is None:
-        text += "ships with fedscale and the packages it depends on"
-    else:
-        algorithm, wrong_files = _verify_checksums(domain.name, folder)
-        has_checksums = bool(algorithm)
-        problems += [f"{file} has the wrong {algorithm}" for file in wrong_files]
-        if has_checksums and not wrong_files:
-            text += f"{algorithm} verified, "
-        text += f"in {folder}"
+    location, checksum_problems = _check_location(domain.name, folder)
+    problems += checksum_problems
+    text = f"{', '.join(summaries)}; {location}"
     if problems:
-        return CheckResult(label, ok=False, text=f"{'; '.join(problems)}: {text}")
-    return CheckResult(label, ok=True, text=f"ok: {text}")
+        return CheckResult(display_name, ok=False, text=f"{'; '.join(problems)}: {text}")
+    return CheckResult(display_name, ok=True, text=f"ok: {text}")
+
+
+def _check_location(name: str, folder: Path | None) -> tuple[str, list[str]]:
+    """Return where an image dataset lies, and a message for each file with a wrong checksum."""
+    if folder is None:
+        return "ships with fedscale and the packages it depends on", []
+    algorithm, wrong_files = _verify_checksums(name, folder)
+    has_checksums = bool(algorithm)
+    if has_checksums and not wrong_files:
+        return f"{algorithm} verified, in {folder}", []
+    return f"in {folder}", [f"{file} has the wrong {algorithm}" for file in wrong_files]
 
 
 def _describe_split(domain: Domain, train: bool, split: RawSplit) -> str:
     """Return a summary such as "train 60,000 (28x28, 10 classes of 6,000)"."""
     images, labels, file_count = split  # `images` has the shape (N, height, width, 3).
-    name = "train" if train else "test"
+    split_name = "train" if train else "test"
     counts = np.bincount(labels, minlength=domain.classes)
     low = int(counts.min())
     high = int(counts.max())
     per_class = f"{low:,}" if low == high else f"{low:,} to {high:,}"
     text = (
-        f"{name} {len(labels):,} ({images.shape[2]}x{images.shape[1]}, {domain.classes} classes of "
-        f"{per_class})"
+        f"{split_name} {len(labels):,} ({images.shape[2]}x{images.shape[1]}, "
+        f"{domain.classes} classes of {per_class})"
     )
     if file_count > len(labels):
         text += f" plus {file_count - len(labels)} unreadable files"
@@ -179,8 +186,8 @@ def _describe_missing_images(domain: Domain, train: bool, split: RawSplit) -> st
     missing = published - len(split.labels)
     if missing <= 0:
         return ""
-    name = "train" if train else "test"
-    return f"{name} lacks {missing:,} of {published:,} images"
+    split_name = "train" if train else "test"
+    return f"{split_name} lacks {missing:,} of {published:,} images"
 
 
 def _verify_checksums(name: str, folder: Path) -> tuple[str, list[str]]:
@@ -189,11 +196,11 @@ def _verify_checksums(name: str, folder: Path) -> tuple[str, list[str]]:
     The algorithm is "SHA256" or "MD5", or "" if the dataset has no known checksums.
     """
     download_name = SOURCES[name].kind
-    known = checksums(download_name)  # This maps file names to their expected digests.
-    if not known:
+    digest_by_file = checksums(download_name)
+    if not digest_by_file:
         return "", []
     # All files use the same algorithm, which `_algorithm` infers from the length of a digest.
-    algorithm = _algorithm(next(iter(known.values())))
+    algorithm = _algorithm(next(iter(digest_by_file.values())))
 
     def digest_of(file: str) -> str:
         """Return a file's digest. A missing file gives "", and so fails its checksum."""
@@ -203,4 +210,4 @@ def _verify_checksums(name: str, folder: Path) -> tuple[str, list[str]]:
             return ""
         return hashlib.new(algorithm.lower(), content, usedforsecurity=False).hexdigest()
 
-    return algorithm, [file for file, digest in known.items() if digest_of(file) != digest]
+    return algorithm, [file for file, digest in digest_by_file.items() if digest_of(file) != digest]

@@ -21,15 +21,14 @@ import numpy as np
 from pydantic import BeforeValidator, Field, model_validator
 
 from fedscale import seeds
-from fedscale.data import _sample_checks, catalogue, partitioning, synthetic
-from fedscale.data._client_names import NameIndex
+from fedscale.data import _sample_checks, _setting_checks, catalogue, partitioning, synthetic
 from fedscale.data._shifts import Shift
 from fedscale.data._split_result import checked_partition
 from fedscale.data.custom import _named, loading
-from fedscale.data.custom._layout import CLIENT
+from fedscale.data.custom._layout import CLIENT as CLIENT_PLACEHOLDER
 from fedscale.data.custom._mask_encoding import as_setting
 from fedscale.data.custom._per_client import lacks_dataset
-from fedscale.data.custom.table import NO_CLIENTS, NOT_A_FOLDER
+from fedscale.data.custom.table import NO_CLIENTS
 from fedscale.data.partitioning import Partition
 from fedscale.part import Part, RunSettings, get_hook
 
@@ -244,8 +243,8 @@ class Data(Part):
         """
         if not self.sha256:
             return None
-        if spec := self._synthetic:
-            return synthetic.describe(spec)
+        if parameters := self._synthetic:
+            return synthetic.describe(parameters)
         return loading.cached_metadata(self.sha256, self.read_options)
 
     @property
@@ -296,56 +295,50 @@ class Data(Part):
     # store computed settings through `self.__dict__`, which does not mark them as set by the user.
 
     @model_validator(mode="after")
-    def _inspect_dataset(self) -> Data:
-        """Determine the kind of data, and record its content hash and feature scaling."""
-        self._check_mask_syntax()
+    def _derive_hash_and_scale(self) -> Data:
+        _setting_checks.check_mask_syntax(self.read_options)
+        metadata = self._record_hash()
+        if self.scale == "auto":
+            self._record_scale(metadata)
+        return self
 
+    def _record_hash(self) -> loading.DatasetMetadata | None:
+        """Determine the kind of data, set `sha256` if it is missing, and return the metadata.
+
+        The metadata is None for built-in images and for data that is not on this machine.
+        """
         # The hash is empty unless these settings are a copy of ones that were already validated,
         # possibly on another machine, or the user has given a hash.
         has_hash = bool(self.sha256)
 
         # A local folder named `synthetic` takes precedence over the generated dataset.
         if self.name == synthetic.NAME and not has_hash and not loading.exists(self.name):
-            self._reject_custom_data_settings()
-            self._inspect_synthetic_dataset()
-            return self._resolve_scale(self.dataset_metadata)
+            _setting_checks.reject_custom_data_settings(self.read_options)
+            self._record_synthetic_clients_and_hash()
+            return self.dataset_metadata
 
         if self.name in catalogue.CATALOGUE:  # built-in images
-            self._reject_custom_data_settings()
+            _setting_checks.reject_custom_data_settings(self.read_options)
             if has_hash:
                 raise ValueError(
                     f"data.sha256={self.sha256}: this hash identifies a custom dataset, but "
                     f"data.name={self.name} is built in; also set data.name to the custom "
                     "dataset, or remove data.sha256"
                 )
-            return self._resolve_scale(None)
+            return None
 
-        if has_hash:
-            # The data need not be read again, because `dataset_metadata` can look it up by its
-            # hash. The result is None if the data is not on this machine.
-            return self._resolve_scale(self.dataset_metadata)
-        return self._resolve_scale(self._inspect_custom_dataset())
+        if has_hash:  # The metadata is looked up by the hash, without reading the data again.
+            return self.dataset_metadata
+        metadata = _setting_checks.inspect_custom_dataset(
+            self.name, self.read_options, self._keeps_natural_clients
+        )
+        self.__dict__["sha256"] = metadata.sha256
+        return metadata
 
-    def _check_mask_syntax(self) -> None:
-        """Raise an error if `mask_classes` or `mask_ignore` is malformed or repeats a value."""
-        self.read_options._encoding.ranges()  # This parses both settings; the result is not needed.
-
-    def _reject_custom_data_settings(self) -> None:
-        """Raise a ValueError if a setting selects a table's column or a folder's layout."""
-        for key in ("label", "text", "client"):
-            if value := getattr(self.read_options, key):
-                raise ValueError(
-                    f"data.{key}={value}: this setting selects a column and applies only to "
-                    "custom tables; remove it, or set data.name to a table such as a CSV file"
-                )
-        if layout := self.read_options.layout:
-            raise ValueError(NOT_A_FOLDER.format(layout))
-
-    def _inspect_synthetic_dataset(self) -> None:
-        """Record the number of clients and the hash of FedProx's synthetic dataset."""
-        if side := self.read_options.side:
+    def _record_synthetic_clients_and_hash(self) -> None:
+        if image_size := self.read_options.side:
             raise ValueError(
-                f"data.image_size={side}: synthetic data has no images; remove the setting"
+                f"data.image_size={image_size}: synthetic data has no images; remove the setting"
             )
         # The subclass for the natural partition redeclares `clients` to allow 0, which leaves the
         # number of clients to the dataset.
@@ -354,90 +347,37 @@ class Data(Part):
         self.__dict__["sha256"] = metadata.sha256
         loading.report_once(self.name, metadata, *metadata.notes)
 
-    def _inspect_custom_dataset(self) -> loading.DatasetMetadata:
-        """Read a custom dataset, record its content hash and return its metadata."""
-        if not loading.exists(self.name):
-            raise ValueError(
-                f"data.name={self.name!r}: this is neither a built-in dataset nor an existing "
-                f"path; choose from {', '.join(catalogue.CATALOGUE)}, {synthetic.NAME}, "
-                f"{', '.join(_named.NAMED)}, or give a "
-                "folder, a .csv, .parquet, .npz or .json file, or hf:NAME for a Hugging Face "
-                "dataset"
-            )
-        try:
-            metadata = loading.inspect_dataset(
-                self.name, self.read_options, self._keeps_natural_clients
-            )
-        except loading.BadDataError as error:
-            raise ValueError(f"data.name={self.name}: {error}") from None
-        self.__dict__["sha256"] = metadata.sha256
-        return metadata
-
-    def _resolve_scale(self, metadata: loading.DatasetMetadata | None) -> Data:
-        """Replace `scale="auto"` by "standard" if the features need standardizing, else "none".
-
-        `metadata` is None for built-in images and for data that is not on this machine. The chosen
-        value is not recorded as set by the user.
-        """
-        if self.scale != "auto":
-            return self
-        # `in_scale` says that the features can be used without standardization.
-        if metadata and not metadata.in_scale:
+    def _record_scale(self, metadata: loading.DatasetMetadata | None) -> None:
+        """Replace `scale="auto"` by "standard" if the features need standardizing, else "none"."""
+        if metadata and not metadata.in_scale:  # The values are very large or very small.
             self.__dict__["scale"] = "standard"
             loading.report_once(self.name, metadata, STANDARDIZATION_NOTE)
         else:
             self.__dict__["scale"] = "none"
         self.model_fields_set.discard("scale")
-        return self
 
     @model_validator(mode="after")
-    def _inspect_public_dataset(self) -> Data:
+    def _derive_public_hash(self) -> Data:
         """Record the content hash of a custom public dataset, so that it is part of the run ID."""
         name = self.client_splits.public_dataset
         is_custom_dataset = bool(name) and name not in catalogue.CATALOGUE
-        if not is_custom_dataset or self.public_sha256:
-            return self
-        if not loading.exists(name):
-            raise ValueError(
-                f"data.public={name}: this is neither a number of samples, a built-in dataset "
-                f"nor an existing path; use 1000, for example, or one of "
-                f"{', '.join(catalogue.CATALOGUE)}"
-            )
-        try:
-            metadata = loading.inspect_dataset(name, loading.ReadOptions())
-        except loading.BadDataError as error:
-            raise ValueError(f"data.public={name}: {error}") from None
-        self.__dict__["public_sha256"] = metadata.sha256
+        if is_custom_dataset and not self.public_sha256:
+            self.__dict__["public_sha256"] = _setting_checks.inspect_public_dataset(name).sha256
         return self
 
     @model_validator(mode="after")
     def _check_test_clients(self) -> Data:
-        """Check that `test_client` names some of the data's clients, but not all."""
         splits = self.client_splits
         if not splits.test_client:
             return self
-        names = self._names_in_data()
-        if names is None:  # The data is not on this machine, so the names cannot be checked.
+        client_names = self._names_in_data()
+        if client_names is None:  # The data is not on this machine, so nothing can be checked.
             return self
-        setting = f"data.test_client={splits.test_client}"
-        if not names:
-            raise ValueError(
-                f"{setting}: data.name={self.name} has no named clients; set data.client or "
-                "data.layout for a custom dataset, or remove the setting"
-            )
-        index = NameIndex(names)  # Its method `number` raises a ValueError for an unknown name.
-        try:
-            numbers = {index.number(name) for name in splits._test_names}
-        except ValueError as error:
-            raise ValueError(f"{setting}: {error}") from None
-        if len(numbers) < len(splits._test_names):
-            raise ValueError(f"{setting}: a client is listed twice; name each one once")
-        if len(numbers) == len(names):
-            raise ValueError(f"{setting}: no client would train; hold out fewer clients")
+        _setting_checks.check_test_names(splits._test_names, client_names, self.name)
         if splits.local_test:
             raise ValueError(
-                f"{setting}: data.local_test would score the training clients instead; set "
-                "data.local_test=0, or use data.unseen_clients"
+                f"data.test_client={splits.test_client}: data.local_test would score the training "
+                "clients instead; set data.local_test=0, or use data.unseen_clients"
             )
         return self
 
@@ -456,15 +396,15 @@ class Data(Part):
         `femnist`, implies {"partition": "natural"}. So do data that is passed client by client,
         `data.client` and a `data.layout` with clients. Otherwise the result is empty.
         """
-        switches_dataset = new.get("name", self.name) != self.name
-        dataset_has_clients = switches_dataset and _defines_clients(str(new["name"]))
-        # `NO_CLIENTS` is "none", and `CLIENT` is the placeholder "{client}".
-        sets_client_column = str(new.get("client", "")) not in ("", NO_CLIENTS)
-        layout_has_clients = CLIENT in str(new.get("layout", ""))
+        overrides = new
+        switches_dataset = overrides.get("name", self.name) != self.name
+        dataset_has_clients = switches_dataset and _defines_clients(str(overrides["name"]))
+        sets_client_column = str(overrides.get("client", "")) not in ("", NO_CLIENTS)
+        layout_has_clients = CLIENT_PLACEHOLDER in str(overrides.get("layout", ""))
         if not (dataset_has_clients or sets_client_column or layout_has_clients):
             return {}
-        # Only a user's own subclass has an `origin`. It is never replaced by another partition.
-        return {} if self.origin else {"partition": "natural"}
+        is_custom_partition = bool(self.origin)  # A user's own subclass is never replaced.
+        return {} if is_custom_partition else {"partition": "natural"}
 
     @classmethod
     def settings_for(cls, value: Any) -> Mapping[str, Any]:
@@ -489,13 +429,14 @@ class Data(Part):
         unchanged. `train_size` and `test_size` are dropped when switching to a custom dataset.
         """
         assert isinstance(old, Data)
-        # `found` has only the settings that the user has set, so it lacks `amounts` and `masks`,
-        # which are derived from the task.
-        kept = old._base_settings(("amounts", "masks")) | found
+        set_by_user = found
+        overrides = new
+        derived_from_task = old._base_settings(("amounts", "masks"))
+        kept = derived_from_task | set_by_user
         # Each case that may change the data omits the hash, so that validation computes it again.
         kept_without_hash = _without(kept, "sha256")
 
-        new_name = new.get("name", old.name)
+        new_name = overrides.get("name", old.name)
         switches_dataset = new_name != old.name
         if switches_dataset and new_name in catalogue.CATALOGUE:  # to built-in images
             return kept_without_hash
@@ -504,11 +445,11 @@ class Data(Part):
 
         if old._synthetic:
             # Synthetic data is generated from the settings, so an override may change it. `clients`
-            # is added because `found` lacks it if validation, and not the user, has chosen it.
+            # is added because validation, and not the user, may have chosen it.
             return kept_without_hash | {"clients": old.clients}
 
         # The same files give other data if they are parsed differently, as with another `label`.
-        changes_parsing = any(key in new for key in _READ_SETTINGS)
+        changes_parsing = any(key in overrides for key in _READ_SETTINGS)
         if changes_parsing or cls._changes_meaning_of_subfolders(old):
             return kept_without_hash
         return {**kept, "sha256": old.sha256}  # The data is unchanged, and is not read again.
@@ -552,26 +493,31 @@ class Data(Part):
         Raises:
             DataUnavailableError: the dataset cannot be found or downloaded.
         """
-        if spec := self._synthetic:
-            dataset = spec.generate(self.train_size, self.test_size)
-        elif self.sha256:  # custom data
-            sizes = self.train_size, self.test_size
-            natural = self._keeps_natural_clients
-            test_clients = self.client_splits._test_names
-            dataset = loading.load(
-                self.name, self.sha256, self.read_options, *sizes, natural, test_clients
-            )
-        else:  # built-in images
-            dataset = catalogue.load(self.name, self.train_size, self.test_size)
-            if image_size := self.read_options.side:
-                dataset = dataset.resized(image_size)
-
+        dataset = self._load_unprocessed()
         if self._global_validation:  # A part of the training set replaces the test set.
             dataset = dataset.validating(self.validation)
         dataset = self.client_shift.apply_to_test_set(dataset)
         if self.scale == "center":
             return dataset._centered()
         return dataset.standardised() if self.scale == "standard" else dataset
+
+    def _load_unprocessed(self) -> catalogue.Dataset:
+        """Generate or read the dataset, before any validation split, shift or scaling."""
+        if parameters := self._synthetic:
+            return parameters.generate(self.train_size, self.test_size)
+        if self.sha256:  # custom data
+            return loading.load(
+                self.name,
+                self.sha256,
+                self.read_options,
+                self.train_size,
+                self.test_size,
+                self._keeps_natural_clients,
+                self.client_splits._test_names,
+            )
+        built_in_images = catalogue.load(self.name, self.train_size, self.test_size)
+        image_size = self.read_options.side
+        return built_in_images.resized(image_size) if image_size else built_in_images
 
     def split(self, labels: np.ndarray, clients: int, rng: np.random.Generator) -> Rows:
         """Divide the training samples of one domain (source dataset) among the clients.
@@ -610,8 +556,8 @@ class Data(Part):
         is_overridden = type(self).of is not Data.of
         partition_split = self.of if is_overridden else self._partition_split
 
-        def divide(samples: catalogue.Split) -> Partition:
-            return Partition.of(partition_split(samples, seed))
+        def divide(train: catalogue.Split) -> Partition:
+            return Partition.of(partition_split(train, seed))
 
         # For most data, this is simply `divide(split)`. A split of tokenized texts calls `divide`
         # with its original texts instead, so that all sequences of a text stay on one client.
@@ -648,23 +594,25 @@ class Data(Part):
         if domains.min() == domains.max():  # There is only one domain.
             labels = labels.copy() if self.origin else labels  # Custom code may modify its input.
             return Partition.of(partition_domain(labels, self.clients, seed, int(domains[0])))
-        by_domain = partitioning.group_rows(domains)  # the sample indices of each domain
-        if self.clients < len(by_domain):
+        indices_by_domain = partitioning.group_rows(domains)
+        num_domains = len(indices_by_domain)
+        if self.clients < num_domains:
             raise ValueError(
-                f"data.clients={self.clients}: the dataset combines {len(by_domain)} domains "
+                f"data.clients={self.clients}: the dataset combines {num_domains} domains "
                 "(source datasets), and each needs at least one client; increase data.clients or "
                 "use data.partition=iid"
             )
-        clients_by_domain = np.array_split(np.arange(self.clients), len(by_domain))
-        indices = []
-        sizes = []
-        for samples, clients in zip(by_domain, clients_by_domain, strict=True):
-            domain = int(domains[samples[0]])
-            parts = Partition.of(partition_domain(labels[samples], len(clients), seed, domain))
-            # `parts.indices` are positions within the domain, which `samples` maps to the split.
-            indices.append(samples[parts.indices])
-            sizes.append(parts.sizes)
-        return Partition.from_sizes(np.concatenate(indices), np.concatenate(sizes))
+        clients_by_domain = np.array_split(np.arange(self.clients), num_domains)
+        client_indices = []
+        client_sizes = []
+        for domain_indices, client_ids in zip(indices_by_domain, clients_by_domain, strict=True):
+            domain = int(domains[domain_indices[0]])
+            within_domain = Partition.of(
+                partition_domain(labels[domain_indices], len(client_ids), seed, domain)
+            )
+            client_indices.append(domain_indices[within_domain.indices])
+            client_sizes.append(within_domain.sizes)
+        return Partition.from_sizes(np.concatenate(client_indices), np.concatenate(client_sizes))
 
     # Level 3 takes the labels of one domain.
 
@@ -680,12 +628,17 @@ class Data(Part):
     ) -> Partition:
         """Call `split` for one domain, and check its result."""
         rng = seeds.component_stream(seed, type(self).__name__, 0, domain)
-        # `get_hook(self, "split")` returns the subclass's `split` method.
-        arrays = [np.asarray(rows) for rows in get_hook(self, "split")(labels, clients, rng)]
+        custom_split = get_hook(self, "split")
+        arrays = [np.asarray(indices) for indices in custom_split(labels, clients, rng)]
         parts = checked_partition(arrays, self.display_name, clients, samples=len(labels))
         return partitioning.sort_rows(parts)
 
     # 6. Checks against the rest of a run
+    #
+    # `check` makes the checks that need the run's model and task. It then calls `check_images` for
+    # those that need only the data settings, so that `fedscale data show` can make them too.
+    # Despite its name, that method applies to every kind of data. It ends with `check_sizes` and,
+    # for each domain, `check_domain`, which the partitioning schemes override.
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Return the settings that have no effect in this run, each with the reason."""
@@ -724,7 +677,7 @@ class Data(Part):
                 "task.name=causal_lm with data.local_test"
             )
         self._check_label_shifts(run)
-        self.check_images()  # This performs the remaining checks, for any kind of data.
+        self.check_images()
 
     def _check_label_shifts(self, run: RunSettings) -> None:
         """Reject settings that change classes, such as `label_noise`, if the run predicts none.
@@ -739,27 +692,25 @@ class Data(Part):
 
     def check_images(self) -> None:
         """Raise a ValueError if a requested split size is invalid or too small for the clients."""
-        # This method checks every kind of data, not only images. It needs no run, so it can also be
-        # called before showing a partition.
         self._check_mask_settings()
         self._check_client_settings()
         metadata = self.dataset_metadata
         if self._is_on_another_machine(metadata):
             return
-        # If a dataset's subfolders may be either clients or classes, `metadata.unclear` holds an
-        # error message that says so. Choosing the natural partition settles that they are clients.
-        if metadata and metadata.unclear and not self._keeps_natural_clients:
-            raise ValueError(f"data.name={self.name}: {metadata.unclear}")
+        # Subfolders may be either clients or classes, unless the natural partition settles it.
+        ambiguous_subfolders = metadata.unclear if metadata else ""
+        if ambiguous_subfolders and not self._keeps_natural_clients:
+            raise ValueError(f"data.name={self.name}: {ambiguous_subfolders}")
         domains = source_domains(self)
         # `domain.size` returns the number of samples that a split gets for a requested size.
         training_share = 1 - self._global_validation
-        sizes = [
+        train_sizes = [
             round(training_share * domain.size(train=True, asked=self.train_size))
             for domain in domains
         ]
         for domain in domains:
             domain.size(train=False, asked=self.test_size)  # This rejects an invalid size.
-        self.with_unseen_clients().check_sizes(domains, sizes)
+        self.with_unseen_clients().check_sizes(domains, train_sizes)
 
     def _check_mask_settings(self) -> None:
         """Raise a ValueError if masks have ambiguous classes, or mask settings have no masks."""
@@ -794,16 +745,16 @@ class Data(Part):
         if self._is_on_another_machine(metadata):
             return
         label_type = self.labels_are
-        classes = 0  # For `Shift.check`, 0 means that the run predicts no classes.
+        predicted_classes = 0
         if classifies and label_type == "classes":
-            classes = sum(domain.classes for domain in source_domains(self))
+            predicted_classes = sum(domain.classes for domain in source_domains(self))
         if metadata:
             # Images can be rotated unless their labels are masks, which would have to rotate too.
             has_label_per_image = label_type in ("classes", "numbers", "several")
             can_rotate = metadata.has_images and has_label_per_image
         else:  # built-in images
             can_rotate = True
-        self.client_shift.check(self.clients, classes, can_rotate, splits.local_test)
+        self.client_shift.check(self.clients, predicted_classes, can_rotate, splits.local_test)
 
     def check_sizes(self, domains: tuple[catalogue.Domain, ...], sizes: list[int]) -> None:
         """Raise a ValueError if there are too many or too few clients for the dataset.

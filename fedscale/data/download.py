@@ -1,4 +1,8 @@
-"""Download, verify and extract the files of public datasets."""
+"""Download, verify and extract the files of public datasets.
+
+The argument `kind` names a download. It is the field `kind` of a dataset's `Source`, or the name of
+a class in `torchvision.datasets`.
+"""
 
 from __future__ import annotations
 
@@ -52,14 +56,14 @@ def _request(address: str, method: str, timeout: float) -> Any:
 
 def download_size(kind: str) -> int:
     """Return the download size of a dataset in bytes, or 0 if the server does not report it."""
-    total = 0
+    total_bytes = 0
     try:
         for _, addresses, _ in remote(kind):
             with _request(addresses[0], "HEAD", HEAD_TIMEOUT) as response:
-                total += int(response.headers["Content-Length"])
+                total_bytes += int(response.headers["Content-Length"])
     except (OSError, http.client.HTTPException, TypeError, ValueError):
         return 0
-    return total
+    return total_bytes
 
 
 def _algorithm(digest: str) -> str:
@@ -75,36 +79,40 @@ def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str]
     """
     failures = []
     for address in addresses:
-        content = hashlib.new(_algorithm(digest).lower(), usedforsecurity=False)
+        hasher = hashlib.new(_algorithm(digest).lower(), usedforsecurity=False)
         try:
             with (
                 _request(address, "GET", DOWNLOAD_TIMEOUT) as response,
                 path.open("wb") as out,
             ):
-                length = response.headers.get("Content-Length") or ""
-                size = f" ({int(length) / 2**20:,.1f} MiB)" if length.isdecimal() else ""
-                tell(f"downloading {path.name}{size}")
-                with _with_progress(response, length) as stream:
+                content_length = response.headers.get("Content-Length") or ""
+                has_length = content_length.isdecimal()
+                size_text = f" ({int(content_length) / 2**20:,.1f} MiB)" if has_length else ""
+                tell(f"downloading {path.name}{size_text}")
+                with _with_progress(response, content_length) as stream:
                     while block := stream.read(1 << 20):
-                        content.update(block)
+                        hasher.update(block)
                         out.write(block)
         # An interrupted chunked response raises HTTPException rather than OSError.
         except (OSError, http.client.HTTPException) as error:
             failures.append(f"{address}: {' '.join(f'{type(error).__name__}: {error}'.split())}")
             continue
-        found = content.hexdigest()
-        received = path.stat().st_size
-        if digest and found != digest:
-            failures.append(f"{address}: {_algorithm(digest)} is {found}, expected {digest}")
-        elif not digest and length.isdecimal() and received != int(length):
-            failures.append(f"{address}: received {received:,} of {int(length):,} bytes")
+        actual_digest = hasher.hexdigest()
+        received_bytes = path.stat().st_size
+        if digest and actual_digest != digest:
+            algorithm = _algorithm(digest)
+            failures.append(f"{address}: {algorithm} is {actual_digest}, expected {digest}")
+        elif not digest and has_length and received_bytes != int(content_length):
+            failures.append(
+                f"{address}: received {received_bytes:,} of {int(content_length):,} bytes"
+            )
         else:
             return
     raise OSError("; ".join(failures))
 
 
 @contextmanager
-def _with_progress(response: Any, length: str) -> Iterator[Any]:
+def _with_progress(response: Any, content_length: str) -> Iterator[Any]:
     """Show a progress bar while an HTTP response is read, if its size is known.
 
     The bar is shown only if stderr is a terminal.
@@ -113,11 +121,11 @@ def _with_progress(response: Any, length: str) -> Iterator[Any]:
     from rich.progress import wrap_file
 
     console = Console(stderr=True)
-    if not length.isdecimal() or not console.is_terminal:
+    if not content_length.isdecimal() or not console.is_terminal:
         yield response
         return
     with wrap_file(
-        response, int(length), description="", console=console, transient=True
+        response, int(content_length), description="", console=console, transient=True
     ) as stream:
         yield stream
 

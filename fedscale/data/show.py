@@ -100,7 +100,7 @@ class PartitionSummary:
         return None
 
     @property
-    def _names(self) -> list[str]:
+    def _listed_client_names(self) -> list[str]:
         """The clients' names, if they are few enough to list and differ from their numbers."""
         if self.parts is None or len(self.parts) > MAX_LISTED_CLIENTS:
             return []
@@ -118,13 +118,13 @@ class PartitionSummary:
 
     def lines(self) -> list[str]:
         """Return a text summary of the dataset and the client sizes."""
-        sizes = self.counts.sum(1)
+        client_sizes = self.counts.sum(1)
         return [
             *self._dataset_lines(),
             self._class_line(),
-            *self._client_lines(sizes),
+            *self._client_lines(client_sizes),
             *self._split_lines(),
-            *sample_warnings(self.data, self.dataset, sizes),
+            *sample_warnings(self.data, self.dataset, client_sizes),
         ]
 
     def _dataset_lines(self) -> list[str]:
@@ -136,15 +136,16 @@ class PartitionSummary:
         shapes = list(dict.fromkeys(samples.shape[1:] for samples in train.images))
         if train.has_images:
             resolutions = [f"{shape[1]}x{shape[0]}" for shape in shapes]
-            kind = f"images of {', '.join(resolutions)}"
+            description = f"images of {', '.join(resolutions)}"
         elif isinstance(train.images[0], Texts):
-            kind = "texts"
+            description = "texts"
         else:
-            kind = f"samples of {train.images[0].dtype} {shapes[0]}"
+            description = f"samples of {train.images[0].dtype} {shapes[0]}"
             if train.scale is not None:
-                kind += ", standardized"
+                description += ", standardized"
         lines = [
-            f"{self.dataset.name}: {len(train):,} {kind} for training, {len(test):,} for testing"
+            f"{self.dataset.name}: {len(train):,} {description} for training, "
+            f"{len(test):,} for testing"
         ]
         metadata = self.data.dataset_metadata
         if metadata and metadata.about:
@@ -159,21 +160,23 @@ class PartitionSummary:
         more = f", … {self.classes[-1]}" if len(self.classes) > MAX_LISTED_CLASSES else ""
         return f"{len(self.classes)} {noun}: {', '.join(self.classes[:MAX_LISTED_CLASSES])}{more}"
 
-    def _client_lines(self, sizes: np.ndarray) -> list[str]:
-        """Summarize the clients' numbers of samples (`sizes`), and list them if they are few."""
+    def _client_lines(self, client_sizes: np.ndarray) -> list[str]:
+        """Summarize the clients' numbers of samples, and list them if they are few."""
         classes_per_client = (self.counts > 0).sum(1)
         summary = (
-            f"{len(sizes):,} clients ({self.how}): {sizes.min():,} to {sizes.max():,} samples "
-            f"each, median {np.median(sizes):g}; "
+            f"{len(client_sizes):,} clients ({self.how}): "
+            f"{client_sizes.min():,} to {client_sizes.max():,} samples each, "
+            f"median {np.median(client_sizes):g}; "
             f"{classes_per_client.min()} to {classes_per_client.max()} classes each"
         )
         # The scheme `Natural` uses the dataset's own clients, though not necessarily all of them.
         if isinstance(self.data, Natural) and self.data.dataset_metadata:
             summary += f"; the dataset has {self.data.dataset_metadata.clients:,} clients"
         lines = [summary]
-        if len(sizes) <= MAX_LISTED_CLIENTS:
-            lines.append(f"samples of each client: {', '.join(f'{size:,}' for size in sizes)}")
-        if names := self._names:
+        if len(client_sizes) <= MAX_LISTED_CLIENTS:
+            listed_sizes = ", ".join(f"{size:,}" for size in client_sizes)
+            lines.append(f"samples of each client: {listed_sizes}")
+        if names := self._listed_client_names:
             numbered = (f"{number} = {name}" for number, name in enumerate(names))
             lines.append(f"names of the clients: {', '.join(numbered)}")
         return lines
@@ -244,16 +247,16 @@ class PartitionSummary:
             draw_bubbles(figure, axes, counts, MAX_BUBBLE_INCHES)
         else:
             draw_heat_map(figure, axes, counts, MAX_COLUMNS)
-        step = math.ceil(classes / 40)  # At most 40 classes are labelled.
-        longest = max(len(name) for name in self.classes)
-        names = [name[:18] for name in self.classes[::step]]
-        axes.set_yticks(range(0, classes, step), names, parse_math=False)
-        axes.set_ylabel("class" if longest <= 3 else "")  # Longer names explain themselves.
+        label_step = math.ceil(classes / 40)  # At most 40 classes are labelled.
+        max_name_length = max(len(name) for name in self.classes)
+        class_labels = [name[:18] for name in self.classes[::label_step]]
+        axes.set_yticks(range(0, classes, label_step), class_labels, parse_math=False)
+        axes.set_ylabel("class" if max_name_length <= 3 else "")  # Longer names explain themselves.
         axes.set_xlabel("client" if clients <= MAX_COLUMNS else f"client ({MAX_COLUMNS:,} shown)")
         if groups is not None:
             label_groups(axes, groups)
-        elif self._names:
-            label_clients(figure, axes, clients, self._names)
+        elif self._listed_client_names:
+            label_clients(figure, axes, clients, self._listed_client_names)
         axes.set_title(f"{self.dataset.name}: {self.how}", fontsize="medium", parse_math=False)
         return figure
 

@@ -89,16 +89,17 @@ class Synthetic(NamedTuple):
             DataUnavailableError: the dataset does not fit in this machine's memory.
         """
         metadata = describe(self)
-        needed = (metadata.train + metadata.test) * _BYTES_PER_SAMPLE
-        if needed > 0.8 * machine.total_memory():
+        needed_bytes = (metadata.train + metadata.test) * _BYTES_PER_SAMPLE
+        if needed_bytes > 0.8 * machine.total_memory():
             raise DataUnavailableError(
-                f"data.clients={self.clients}: the synthetic dataset needs {needed / 1e9:,.1f} GB, "
-                "which does not fit in memory; lower data.clients or data.synthetic_samples"
+                f"data.clients={self.clients}: the synthetic dataset needs "
+                f"{needed_bytes / 1e9:,.1f} GB, which does not fit in memory; lower data.clients "
+                "or data.synthetic_samples"
             )
         train, test = (_allocate(per_client) for per_client in self.sizes())
-        for first, models, centers in self._distributions():
-            _fill(train, first, models, centers, _stream(_TRAIN_SAMPLES, first))
-            _fill(test, first, models, centers, _stream(_TEST_SAMPLES, first))
+        for first_client, models, centers in self._distributions():
+            _fill(train, first_client, models, centers, _stream(_TRAIN_SAMPLES, first_client))
+            _fill(test, first_client, models, centers, _stream(_TEST_SAMPLES, first_client))
         # `size` rounds a request down to a multiple of the number of classes.
         domain = metadata.domain(NAME)
         train = _limit(train, domain.size(train=True, asked=train_size))
@@ -119,19 +120,20 @@ class Synthetic(NamedTuple):
         console = Console(stderr=True)
         if is_slow:  # Show a progress bar.
             first_ids = track(first_ids, "Generating synthetic data", console=console)
-        for first in first_ids:
-            count = min(_BATCH, self.clients - first)
-            shape = count, FEATURES + 1, CLASSES
+        for first_client in first_ids:
+            num_clients = min(_BATCH, self.clients - first_client)
+            shape = num_clients, FEATURES + 1, CLASSES
             if self.iid:
                 shared = _stream(_MODELS).standard_normal(shape[1:])
-                yield first, np.broadcast_to(shared, shape), np.zeros((count, FEATURES))
+                zero_centers = np.zeros((num_clients, FEATURES))
+                yield first_client, np.broadcast_to(shared, shape), zero_centers
                 continue
             # The two columns are u_k / α and B_k / β.
-            shifts = _stream(_SHIFTS, first).standard_normal((count, 2))
-            models = _stream(_MODELS, first).standard_normal(shape)
+            shifts = _stream(_SHIFTS, first_client).standard_normal((num_clients, 2))
+            models = _stream(_MODELS, first_client).standard_normal(shape)
             models += self.alpha * shifts[:, 0, None, None]
-            centers = _stream(_CENTERS, first).standard_normal((count, FEATURES))
-            yield first, models, centers + self.beta * shifts[:, 1:]
+            centers = _stream(_CENTERS, first_client).standard_normal((num_clients, FEATURES))
+            yield first_client, models, centers + self.beta * shifts[:, 1:]
 
 
 @lru_cache(maxsize=256)
@@ -188,16 +190,20 @@ def _limit(split: Split, size: int) -> Split:
 
 
 def _fill(
-    split: Split, first: int, models: np.ndarray, centers: np.ndarray, rng: np.random.Generator
+    split: Split,
+    first_client: int,
+    models: np.ndarray,
+    centers: np.ndarray,
+    rng: np.random.Generator,
 ) -> None:
     """Generate synthetic features and labels for a batch of clients, writing them into `split`.
 
-    `first` is the ID of the batch's first client. Each client's features are sampled around its
-    mean in `centers` and labelled by its linear model in `models`.
+    Each client's features are sampled around its mean in `centers` and labelled by its linear model
+    in `models`.
     """
     assert split.clients is not None
     # The samples of the batch's client k are the rows from `offsets[k]` to `offsets[k + 1]`.
-    offsets = np.searchsorted(split.clients, first + np.arange(len(models) + 1))
+    offsets = np.searchsorted(split.clients, first_client + np.arange(len(models) + 1))
     rows = slice(offsets[0], offsets[-1])
     features: np.ndarray = split.images[0][rows]
     rng.standard_normal(dtype=np.float32, out=features)
