@@ -3,16 +3,17 @@
 Clients are given by number, from 0, or by their names in the dataset. A file may have a header, an
 index column as pandas and R write it, and columns of remarks.
 
-`read_edges` tries `_by_number` and then `_by_name`. Each of them turns the input into a table and
-passes it to `_parse`, which finds the columns of the edges' two ends, sender and receiver, and
-reads them.
+`read_edges` tries `_by_number` and then `_by_name`. Each of them turns the input into a
+`TextTable`, which has a header, rows of (line number, cells), and notes about skipped lines. For a
+file, `split_header` does that: the data starts at the first line with two numbers, and the header
+is above it. `_parse` then finds the columns of an edge's two ends, sender and receiver, and reads
+them.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -51,31 +52,40 @@ def read_edges(path: str, digest: str, text: str, clients: int, names: NodeNames
 
     `digest` is the SHA-256 that the file must have, and `clients` is the number of clients.
     """
-    source = f"graph.file={path}" if path else f"graph.edges={text:.40}"
+    setting = f"graph.file={path}" if path else f"graph.edges={text:.40}"
     try:
         content = read_unchanged(path, digest, comments=True) if path else text
-        pairs, notes = _by_number_or_name(content, clients, names)
+        pairs, warnings = _by_number_or_name(content, clients, names)
     except ValueError as error:
-        raise ValueError(f"{source}: {error}") from None
-    return pairs, [f"{source}: {note}" for note in notes]
+        raise ValueError(f"{setting}: {error}") from None
+    return pairs, [f"{setting}: {warning}" for warning in warnings]
 
 
 def _by_number_or_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edges:
     """Read the clients as numbers if that is possible, and otherwise as names."""
     try:
-        pairs, notes = _by_number(content, clients)
+        pairs, warnings = _by_number(content, clients)
     except ValueError:
         if not names.training:  # The dataset's clients have no names.
             raise
         return _by_name(content, clients, names)
-    # Warn if the IDs can also be read as names, and that reading gives other edges.
-    with suppress(ValueError):
-        if names.training and not np.array_equal(pairs, _by_name(content, clients, names)[0]):
-            notes.append(
-                "the IDs are read as client numbers from 0, although they are also the names of "
-                "other clients; `fedscale data show` lists both"
-            )
-    return pairs, notes
+    if names.training and _names_give_other_edges(pairs, content, clients, names):
+        warnings.append(
+            "the IDs are read as client numbers from 0, although they are also the names of "
+            "other clients; `fedscale data show` lists both"
+        )
+    return pairs, warnings
+
+
+def _names_give_other_edges(
+    pairs: np.ndarray, content: list[Line] | str, clients: int, names: NodeNames
+) -> bool:
+    """Return whether the numbers can also be read as names, which gives other edges."""
+    try:
+        pairs_by_name, _ = _by_name(content, clients, names)
+    except ValueError:
+        return False
+    return not np.array_equal(pairs, pairs_by_name)
 
 
 def _by_number(content: list[Line] | str, clients: int) -> _Edges:
@@ -98,8 +108,7 @@ def _by_number(content: list[Line] | str, clients: int) -> _Edges:
     if isinstance(content, str):
         rows = [(n, edge.split("-")) for n, edge in enumerate(content.split(), 1)]
         return _parse(TextTable(header=[], rows=rows, notes=[]), to_clients, "edge")
-    # `split_header` looks for the header above the first line with two numbers. It prefers a line
-    # in which `_end_columns` finds the sender's and the receiver's title.
+    # The preferred header is a line with the sender's and the receiver's title.
     table = split_header(content, is_header=_end_columns)
     if table.rows or _is_header_alone(table):
         return _parse(table, to_clients, "line")
@@ -141,13 +150,13 @@ def _by_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edge
     def to_clients(end_cells: list[str]) -> list[int]:
         numbers = []
         for cell in end_cells:
-            found = index.find(cell)
-            if found is None:
+            client_id = index.find(cell)
+            if client_id is None:
                 raise ValueError(
                     f"has {cell[:40]!r}, which is no client's name; use only the names "
                     f"({join_first(index.names, 12)}) or only the numbers 0 to {clients - 1}"
                 )
-            numbers.append(found)
+            numbers.append(client_id)
         return numbers
 
     def is_header(cells: list[str]) -> bool:
@@ -155,19 +164,18 @@ def _by_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edge
         return bool(_end_columns(cells)) and all(index.find(cell) is None for cell in cells)
 
     def as_number(cell: str) -> float | None:
-        # `split_header` takes the first line with two numbers for the start of the data. This
-        # function converts names to client numbers, so that a line like "oslo,rome" qualifies too.
-        found = index.find(cell)
-        return to_number(cell) if found is None else found
+        # Names count as numbers, so that the data can start with a line like "oslo,rome".
+        client_id = index.find(cell)
+        return to_number(cell) if client_id is None else client_id
 
     if isinstance(content, str):
         rows = [(n, _split_names(edge, index)) for n, edge in enumerate(content.split(), 1)]
-        pairs, notes = _parse(TextTable(header=[], rows=rows, notes=[]), to_clients, "edge")
+        pairs, warnings = _parse(TextTable(header=[], rows=rows, notes=[]), to_clients, "edge")
     else:
-        pairs, notes = _parse(split_header(content, is_header, as_number), to_clients, "line")
+        pairs, warnings = _parse(split_header(content, is_header, as_number), to_clients, "line")
     if not len(pairs):
         raise ValueError(f"no line names two clients; choose from {join_first(index.names, 12)}")
-    return _among_training_clients(pairs, clients, names), notes
+    return _among_training_clients(pairs, clients, names), warnings
 
 
 def _split_names(edge: str, index: NameIndex) -> list[str]:
@@ -205,15 +213,14 @@ def _parse(table: TextTable, to_clients: Callable[[list[str]], list[int]], row_n
     pairs = []
     understood = {*columns.ends, *columns.ignored}
     for line_number, cells in rows:
-        end_cells = [cells[index] if index < len(cells) else "" for index in columns.ends]
+        end_cells = [cells[position] if position < len(cells) else "" for position in columns.ends]
         try:
             pairs.append(to_clients(end_cells))
         except ValueError as error:
             raise ValueError(f"in the edge list, {row_noun} {line_number} {error}") from None
-        # Any other cell must be empty, NetworkX's empty attributes "{}", or a weight of 1.
-        for index, cell in enumerate(cells):
-            if index not in understood and cell not in ("", "{}") and to_number(cell) != 1:
-                column = f" in the column {header[index]!r}" if index < len(header) else ""
+        for position, cell in enumerate(cells):
+            if position not in understood and not _is_harmless(cell):
+                column = f" in the column {header[position]!r}" if position < len(header) else ""
                 raise ValueError(
                     f"in the edge list, {row_noun} {line_number} has more than two values "
                     f"({cell[:40]!r}{column}); remove weights and attributes, and keep only the "
@@ -223,11 +230,13 @@ def _parse(table: TextTable, to_clients: Callable[[list[str]], list[int]], row_n
     return edges, [*notes, *columns.warnings]
 
 
-def _complete_header(header: list[str], rows: list[Line]) -> tuple[list[str], list[Line]]:
-    """Return the header and the rows of a table, with the titles that pandas and R leave out.
+def _is_harmless(cell: str) -> bool:
+    """Return whether a further cell is empty, NetworkX's empty attributes or a weight of 1."""
+    return cell in ("", "{}") or to_number(cell) == 1
 
-    Each row is a pair of its line number and its cells.
-    """
+
+def _complete_header(header: list[str], rows: list[Line]) -> tuple[list[str], list[Line]]:
+    """Return the header and the rows of a table, with the titles that pandas and R leave out."""
     # pandas writes the header ",0,1" for unnamed columns. That line has two numbers, so it has been
     # taken for the first row of data.
     first_cells = rows[0][1] if rows else []

@@ -1,8 +1,13 @@
 """Communication topologies: the `Graph` component and the built-in graph families.
 
 A built-in family implements `_draw_edges`, which returns an `EdgeList`: an undirected graph as an
-array of node pairs. A custom topology overrides `draw` instead. `sample_graph` calls the right one
-for a round. A class's `key` is its value of `graph.name`, and M is the number of clients.
+array of node pairs. A custom topology overrides `draw` instead, and returns a NetworkX graph, an
+adjacency matrix or a mixing matrix. `EdgeList.of` converts any of these to its edges.
+
+Three functions build on each other: `draw_graph` calls the right method once, `_draw_acceptable`
+repeats that as `graph.connect` requires, and `sample_graph` adds bridges and drops failed links.
+
+A class's `key` is its value of `graph.name`, and M is the number of clients.
 """
 
 from __future__ import annotations
@@ -160,10 +165,7 @@ def sample_graph(graph: Graph, run: RunSettings, round: int) -> Any:
         return EdgeList.of(links).drop_links(graph.link_drop, failure_rng)
 
     if topology.is_mixing_matrix(drawn):
-        # Divide each entry of the CSR matrix by its row's sum, because weights that were computed
-        # in float32 sum to 1 only roughly.
-        entries_per_row = np.diff(drawn.indptr)
-        drawn.data /= np.repeat(drawn.sum(axis=1), entries_per_row)
+        _normalize_rows_in_place(drawn)
         if needs_bridges:
             raise ValueError(
                 f"graph.connect=bridge: the topology {graph.display_name} returned a disconnected "
@@ -173,13 +175,16 @@ def sample_graph(graph: Graph, run: RunSettings, round: int) -> Any:
         # `mask_links` moves the weight of each failed link to the diagonal.
         return topology.mask_links(drawn, surviving_edges(drawn)) if drops_links else drawn
 
-    # The graph is unweighted. `EdgeList.of` accepts each of the types that `draw_graph` returns.
     is_adjacency_matrix = hasattr(drawn, "tocsr")  # SciPy's sparse matrices have this method.
-    if is_adjacency_matrix:
-        drawn = EdgeList.of(drawn)
-    if needs_bridges:
-        drawn = EdgeList.of(drawn).bridged(rng)
-    return surviving_edges(drawn) if drops_links else drawn
+    unweighted = EdgeList.of(drawn) if is_adjacency_matrix else drawn
+    bridged = EdgeList.of(unweighted).bridged(rng) if needs_bridges else unweighted
+    return surviving_edges(bridged) if drops_links else bridged
+
+
+def _normalize_rows_in_place(matrix: Any) -> None:
+    """Divide each row of a CSR matrix by its sum, since float32 weights sum to 1 only roughly."""
+    entries_per_row = np.diff(matrix.indptr)
+    matrix.data /= np.repeat(matrix.sum(axis=1), entries_per_row)
 
 
 def _draw_acceptable(graph: Graph, clients: int, rng: np.random.Generator) -> tuple[Any, bool]:
@@ -361,8 +366,10 @@ class ErdosRenyi(_Degree):
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
         """Report that `degree` is ignored when an edge probability is set."""
-        # The result maps each ignored setting to the setting that causes it to be ignored.
-        return {"degree": f"graph.probability={self.probability:g}"} if self.probability else {}
+        if not self.probability:
+            return {}
+        reason = f"graph.probability={self.probability:g}"
+        return {"degree": reason}
 
     def check(self, run: RunSettings) -> None:
         """Check the graph's size, and that `degree`, if used, is below the number of clients."""

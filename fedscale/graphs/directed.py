@@ -53,14 +53,14 @@ class Directed(Graph):
 
         Push-sum uses this topology's edges as given, so it ignores `resample` and `connect`.
         """
-        names = ("resample", "connect") if run.regime.key == "push_sum" else ()
-        return dict.fromkeys(names, f"{self.as_setting} is not random")
+        ignored = ("resample", "connect") if run.regime.key == "push_sum" else ()
+        return dict.fromkeys(ignored, f"{self.as_setting} is not random")
 
     def check(self, run: RunSettings) -> None:
         """Reject a graph with one-way edges unless the run uses push-sum, which supports them."""
         if run.regime.key != "push_sum" and self.readable:
-            links = _adjacency(run.data.clients, self.arcs(run.data.clients, 1))
-            has_one_way_edge = (links != links.T).nnz > 0
+            adjacency = _adjacency(run.data.clients, self.arcs(run.data.clients, 1))
+            has_one_way_edge = (adjacency != adjacency.T).nnz > 0
             if has_one_way_edge:
                 raise _needs_symmetry(run)
 
@@ -139,19 +139,19 @@ class GivenEdges(Directed):
         """Return this topology with the names of the data's clients; `RunConfig` calls this."""
         # Natural clients are those that the dataset defines, such as hospitals. Clients that come
         # from partitioning a dataset have only IDs.
-        names = data._names_in_data() if data._keeps_natural_clients else []
-        if names is None:  # The data is not on this machine.
-            if self._names == NodeNames():  # This empty default means that no names were found.
-                return self._with_names(None)
-            return self  # The names from the machine that planned the run stay valid.
+        client_names = data._names_in_data() if data._keeps_natural_clients else []
+        if client_names is None:  # The data is not on this machine.
+            # Any names from the machine that planned the run stay valid.
+            has_default_names = self._names == NodeNames()
+            return self._with_names(None) if has_default_names else self
 
         # `data.test_client` names the clients that form the test set instead of training. The
-        # index finds each one's position in `names`, even if its case or punctuation differs.
-        index = NameIndex(names)
-        test_names = data.client_splits._test_names if names else []
-        held_out = tuple(names[index.number(name)] for name in test_names)
-        training = tuple(name for name in names if name not in held_out)
-        return self._with_names(training, held_out)
+        # index finds each one's position, even if its case or punctuation differs.
+        index = NameIndex(client_names)
+        test_names = data.client_splits._test_names if client_names else []
+        held_out_names = tuple(client_names[index.number(name)] for name in test_names)
+        training_names = tuple(name for name in client_names if name not in held_out_names)
+        return self._with_names(training_names, held_out_names)
 
     def _with_names(
         self, training: tuple[str, ...] | None, held_out: tuple[str, ...] = ()
@@ -201,11 +201,11 @@ def push_matrix(run: RunSettings, round: int) -> csr_array:
         arcs = np.unique(arcs, axis=0)
         survives = run.stream("link_drop", round).random(len(arcs)) >= run.graph.link_drop
         arcs = arcs[survives]
-    links = _adjacency(run.data.clients, arcs)
-    senders = links.indices  # In a CSR matrix, this is the column of each stored entry.
+    adjacency = _adjacency(run.data.clients, arcs)
+    senders = adjacency.indices  # In a CSR matrix, this is the column of each stored entry.
     out_degrees = np.bincount(senders)  # These include the self-loops.
-    links.data /= out_degrees[senders]
-    return links
+    adjacency.data /= out_degrees[senders]
+    return adjacency
 
 
 def _directed_arcs(run: RunSettings, round: int) -> np.ndarray | None:
@@ -239,10 +239,10 @@ def _adjacency(clients: int, arcs: np.ndarray) -> csr_array:
 
     self_loops = _hops(clients, [0])
     senders, receivers = np.concatenate([arcs, self_loops]).T
-    links = csr_array((np.ones(len(senders)), (receivers, senders)), shape=(clients, clients))
-    links.sum_duplicates()
-    links.data[:] = 1  # An arc that is listed several times counts once.
-    return links
+    adjacency = csr_array((np.ones(len(senders)), (receivers, senders)), shape=(clients, clients))
+    adjacency.sum_duplicates()
+    adjacency.data[:] = 1  # An arc that is listed several times counts once.
+    return adjacency
 
 
 def require_strongly_connected(run: RunSettings) -> None:
@@ -259,18 +259,18 @@ def require_strongly_connected(run: RunSettings) -> None:
         # The graph is built in and undirected, or its custom `draw` fails, which the run reports.
         return
 
-    # `links` accumulates the arcs of successive rounds, until they connect all clients. That is the
+    # The arcs of successive rounds are added up, until they connect all clients. That is the
     # case once every client has both a path to client 0 and a path from it.
-    links = _adjacency(clients, np.empty((0, 2), np.int64))
+    accumulated = _adjacency(clients, np.empty((0, 2), np.int64))
     for round in range(1, CONNECTING_ROUNDS + 1):
         arcs = _directed_arcs(run, round)
         if arcs is None:  # The custom graph is undirected.
             return
-        links = links + _adjacency(clients, arcs)
-        # The rows of `links` are receivers, so a search of it goes against the direction of the
-        # arcs, and a search of its transpose follows them.
-        no_path_to_0 = _unreachable_from_0(links, clients)
-        no_path_from_0 = _unreachable_from_0(links.T, clients)
+        accumulated = accumulated + _adjacency(clients, arcs)
+        # The rows are receivers, so a search of the matrix goes against the direction of the arcs,
+        # and a search of its transpose follows them.
+        no_path_to_0 = _unreachable_from_0(accumulated, clients)
+        no_path_from_0 = _unreachable_from_0(accumulated.T, clients)
         if len(no_path_to_0) == 0 and len(no_path_from_0) == 0:
             return
     if len(no_path_from_0):
@@ -306,7 +306,8 @@ def require_undirected(run: RunSettings) -> None:
 
     Custom protocols are not checked.
     """
-    if run.regime.origin:  # This is where a custom class was loaded from; None if it is built in.
+    is_custom_protocol = bool(run.regime.origin)
+    if is_custom_protocol:
         return
     # `Graph.network` builds the graph from the result of `draw`. If a topology overrides it, that
     # result may not be the graph that the run uses.

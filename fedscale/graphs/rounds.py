@@ -114,16 +114,19 @@ def topology_warnings(run: RunSettings) -> list[str]:
 
 def _disconnection_warnings(run: RunSettings) -> list[str]:
     """Return a warning if the edges of `graph.name=edge_list` do not connect all clients."""
-    # `regime.cycles` marks the clustered protocols, such as SSD-FL.
-    if run.graph is not None and run.graph.key == "edge_list" and not run.regime.cycles:
-        components = round_edges(run).components()
-        if len(components) > 1:
-            return [
-                f"{run.graph.as_setting}: no path connects client 0 and client {components[1][0]}, "
-                "so their models are never averaged; add edges, check data.clients, or set "
-                "graph.connect=bridge"
-            ]
-    return []
+    if run.graph is None or run.graph.key != "edge_list":
+        return []
+    is_clustered_protocol = bool(run.regime.cycles)  # such as SSD-FL
+    if is_clustered_protocol:
+        return []
+    components = round_edges(run).components()
+    if len(components) <= 1:
+        return []
+    return [
+        f"{run.graph.as_setting}: no path connects client 0 and client {components[1][0]}, "
+        "so their models are never averaged; add edges, check data.clients, or set "
+        "graph.connect=bridge"
+    ]
 
 
 def _conversion_warnings(run: RunSettings) -> list[str]:
