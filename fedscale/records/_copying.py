@@ -31,19 +31,19 @@ from fedscale.records.provenance import OTHER_VERSIONS, versions
 from fedscale.records.schemas import SCHEMAS, STATUSES, update_run_row
 from fedscale.records.tables import concatenate_tables, read, read_file, select_runs
 
-_RunRows = packs.Rows
+_RunResults = packs.Rows
 """One run's results, as a dict from a table's name to a list of Arrow tables with the run's rows.
 
 The list has one Arrow table per file that was read. The `runs` table has a single row per run.
 """
 
 
-def adopt(rows: _RunRows, sweep: str, config: str, label: str, **changes: str) -> pa.Table:
+def adopt(results: _RunResults, sweep: str, config: str, label: str, **changes: str) -> pa.Table:
     """Return a run's row of the `runs` table, changed so that it belongs to the sweep `sweep`.
 
     The row gets the JSON configuration `config`, the baseline label `label`, and any `changes`.
     """
-    (row,) = rows["runs"][0].to_pylist()
+    (row,) = results["runs"][0].to_pylist()
     return update_run_row(row, sweep=sweep, label=label, config=config, **changes)
 
 
@@ -65,14 +65,14 @@ def copy_stopped(
         labels: the labels of the runs that are baselines of the destination sweep, by run ID.
         statuses: the statuses of the runs to copy, such as "diverged".
     """
-    missing = set(configs)
+    missing_ids = set(configs)
     for source in sources:
-        for batch in matching_runs(root, source, configs, missing, statuses):
-            for run_id, rows in batch.items():
-                rows["runs"] = [adopt(rows, sweep, configs[run_id], labels.get(run_id, ""))]
-                _write_unpacked(root, sweep, run_id, rows)
-            missing -= batch.keys()
-    return configs.keys() - missing
+        for batch in matching_runs(root, source, configs, missing_ids, statuses):
+            for run_id, results in batch.items():
+                results["runs"] = [adopt(results, sweep, configs[run_id], labels.get(run_id, ""))]
+                _write_unpacked(root, sweep, run_id, results)
+            missing_ids -= batch.keys()
+    return configs.keys() - missing_ids
 
 
 def copy_checkpoints(
@@ -87,51 +87,51 @@ def copy_checkpoints(
     The arguments are those of `copy_stopped`. If several sources have a run, the checkpoint of the
     latest round wins.
     """
-    unfinished = set(STATUSES) - {"completed"}
+    unfinished_statuses = set(STATUSES) - {"completed"}
     copied_round: dict[str, int] = {}  # The round of each run's checkpoint that was copied last
 
-    def copy_if_later(source: str, run_id: str, rows: _RunRows) -> None:
+    def copy_if_later(source: str, run_id: str, results: _RunResults) -> None:
         saved = checkpoint.read(files.join(root, source), run_id)
         if not saved:
             return
         is_later = saved.round > copied_round.get(run_id, 0)
-        has_results = saved.round <= _num_rounds(rows)
+        has_results = saved.round <= _num_rounds(results)
         if not (is_later and has_results):
             return
-        _drop_rounds_after(rows, saved.round)
+        _drop_rounds_after(results, saved.round)
         config = configs[run_id]
         label = labels.get(run_id, "")
-        rows["runs"] = [adopt(rows, sweep, config, label, status="running", reason="")]
+        results["runs"] = [adopt(results, sweep, config, label, status="running", reason="")]
         checkpoint.write(root, sweep, run_id, saved)
-        _write_unpacked(root, sweep, run_id, rows)
+        _write_unpacked(root, sweep, run_id, results)
         copied_round[run_id] = saved.round
 
     for source in sources:
-        for batch in matching_runs(root, source, configs, set(configs), unfinished):
-            for run_id, rows in batch.items():
+        for batch in matching_runs(root, source, configs, set(configs), unfinished_statuses):
+            for run_id, results in batch.items():
                 # A source that is still running may replace a checkpoint while it is being copied.
                 # That checkpoint is then skipped.
                 with suppress(StoreError):
-                    copy_if_later(source, run_id, rows)
+                    copy_if_later(source, run_id, results)
     return set(copied_round)
 
 
-def _num_rounds(rows: _RunRows) -> int:
+def _num_rounds(results: _RunResults) -> int:
     """Return the number of rounds whose results are stored."""
-    return sum(map(len, rows["rounds"]))
+    return sum(map(len, results["rounds"]))
 
 
-def _drop_rounds_after(rows: _RunRows, last_round: int) -> None:
-    for name in ("rounds", "clients"):
+def _drop_rounds_after(results: _RunResults, last_round: int) -> None:
+    for table in ("rounds", "clients"):
         is_kept = pc.field("round") <= last_round
-        rows[name] = [part.filter(is_kept) for part in rows[name]]
+        results[table] = [part.filter(is_kept) for part in results[table]]
 
 
-def _write_unpacked(root: Place, sweep: str, run_id: str, rows: _RunRows) -> None:
-    """Replace a run's own files in `sweep` with `rows`."""
+def _write_unpacked(root: Place, sweep: str, run_id: str, results: _RunResults) -> None:
+    """Replace a run's own files in `sweep` with `results`."""
     system, folder = folder_of(root, sweep)
     # `SCHEMAS` has the names of the four tables, and `LIVE` is the subfolder of the unpacked runs.
-    tables = {name: concatenate_tables(rows[name]) for name in SCHEMAS if rows[name]}
+    tables = {name: concatenate_tables(results[name]) for name in SCHEMAS if results[name]}
     files.remove_folder(system, f"{folder}/{LIVE}/{run_id}")
     packs.unpack_run(system, f"{folder}/{LIVE}/{run_id}", run_id, tables)
 
@@ -152,7 +152,7 @@ def matching_runs(
     configs: Mapping[str, str],
     wanted: Set[str],
     statuses: Collection[str],
-) -> Iterator[dict[str, _RunRows]]:
+) -> Iterator[dict[str, _RunResults]]:
     """Yield the results of the `wanted` runs that the sweep `source` has stored, in batches.
 
     A batch maps run IDs to their results. A stored run matches if it has the configuration that
@@ -182,28 +182,28 @@ def matching_runs(
                 runs = read_file(listing.system, "runs", listing.packs["runs"][pack_name])
                 if found := matching_ids(runs):
                     pack = packs.read_pack(listing, pack_name)
-                    yield {run_id: _rows_of(pack, run_id) for run_id in found}
+                    yield {run_id: _results_in_pack(pack, run_id) for run_id in found}
         packed_ids: set[str] = set().union(*ids_by_pack.values())
         yield from _unpacked_runs(listing, wanted - packed_ids, matching_ids)
 
 
-def _rows_of(pack: Mapping[str, pa.Table], run_id: str) -> _RunRows:
+def _results_in_pack(pack: Mapping[str, pa.Table], run_id: str) -> _RunResults:
     """Return one run's results, given the tables of a pack by name."""
     return {name: [select_runs(pack[name], [run_id])] if name in pack else [] for name in SCHEMAS}
 
 
 def _unpacked_runs(
-    listing: Listing, wanted: Set[str], matching_ids: Callable[[pa.Table], list[str]]
-) -> Iterator[dict[str, _RunRows]]:
-    """Yield batches of the `wanted` runs that a killed or running sweep has in per-run files.
+    listing: Listing, wanted_ids: Set[str], matching_ids: Callable[[pa.Table], list[str]]
+) -> Iterator[dict[str, _RunResults]]:
+    """Yield batches of the wanted runs that a killed or running sweep has in per-run files.
 
     `matching_ids` returns the IDs of those rows of a `runs` table that may be copied.
     """
-    batch: dict[str, _RunRows] = {}
-    for run_id, files_by_table in _live_files(listing, wanted).items():
+    batch: dict[str, _RunResults] = {}
+    for run_id, files_by_table in _live_files(listing, wanted_ids).items():
         with suppress(StoreError):
-            if rows := _read_if_matching(listing, run_id, files_by_table, matching_ids):
-                batch[run_id] = rows
+            if results := _read_if_matching(listing, run_id, files_by_table, matching_ids):
+                batch[run_id] = results
         if len(batch) == packs.SIZE:  # The batch has as many runs as a full pack.
             yield batch
             batch = {}
@@ -216,47 +216,50 @@ def _read_if_matching(
     run_id: str,
     files_by_table: Mapping[str, list[RunFile]],
     matching_ids: Callable[[pa.Table], list[str]],
-) -> _RunRows | None:
+) -> _RunResults | None:
     """Return the results in an unpacked run's files, or None if they must not be copied."""
     run_tables = (read_file(listing.system, "runs", file) for file in files_by_table["runs"])
     if not any(map(matching_ids, run_tables)):
         return None
     # `without_overlaps` leaves out each file whose rounds are also in another file.
-    rows = {
-        name: read(listing.system, name, without_overlaps(table_files, [run_id]))
-        for name, table_files in files_by_table.items()
+    results = {
+        table: read(listing.system, table, without_overlaps(table_files, [run_id]))
+        for table, table_files in files_by_table.items()
     }
-    (row,) = rows["runs"][0].to_pylist()
+    (run_row,) = results["runs"][0].to_pylist()
     # The column "steps" holds the run's total number of rounds.
-    if row["status"] == "completed" and not _has_all_rounds(rows, row["steps"]):
+    if run_row["status"] == "completed" and not _has_all_rounds(results, run_row["steps"]):
         return None  # The run completed after its files were listed, so the last ones are missing.
-    return rows
+    return results
 
 
-def _live_files(listing: Listing, wanted: Set[str]) -> dict[str, dict[str, list[RunFile]]]:
-    """Return the files under `LIVE` of the `wanted` runs, by run ID and then by table."""
+def _live_files(listing: Listing, wanted_ids: Set[str]) -> dict[str, dict[str, list[RunFile]]]:
+    """Return the files under `LIVE` of the wanted runs, by run ID and then by table."""
     by_run: dict[str, dict[str, list[RunFile]]] = {}
     for table, run_files in listing.run_files.items():
         for file in run_files:
-            if file.run_id in wanted and f"/{LIVE}/" in file.path:
+            if file.run_id in wanted_ids and f"/{LIVE}/" in file.path:
                 by_run.setdefault(file.run_id, {name: [] for name in SCHEMAS})[table].append(file)
     return by_run
 
 
-def _has_all_rounds(rows: _RunRows, total_rounds: int) -> bool:
+def _has_all_rounds(results: _RunResults, total_rounds: int) -> bool:
     """Return whether all rounds of a run are stored, with an evaluation of the last."""
     # The `clients` table has rows only for the rounds that were evaluated.
-    last_round_by_file = [max(part["round"].to_pylist()) for part in rows["clients"]]
+    last_round_by_file = [max(part["round"].to_pylist()) for part in results["clients"]]
     last_evaluated = max(last_round_by_file, default=0)
-    return _num_rounds(rows) == total_rounds and last_evaluated == total_rounds
+    return _num_rounds(results) == total_rounds and last_evaluated == total_rounds
 
 
-def _is_same_run(row: Mapping[str, Any], config: str) -> bool:
+def _is_same_run(run_row: Mapping[str, Any], config: str) -> bool:
     """Return whether a stored run has the JSON configuration `config` and the current versions."""
     # `fill_added_settings` supplies the settings that an older release did not store.
-    wanted = fill_added_settings(json.loads(config))
+    wanted_config = fill_added_settings(json.loads(config))
     # `case` only names the run within its sweep, so it may differ.
-    stored = {**fill_added_settings(json.loads(row["config"])), "case": wanted["case"]}
-    # A run that was resumed after an upgrade has the warning `OTHER_VERSIONS`.
-    is_current = row["versions"] == versions() and OTHER_VERSIONS not in str(row["warnings"])
-    return stored == wanted and is_current
+    stored_config = {
+        **fill_added_settings(json.loads(run_row["config"])),
+        "case": wanted_config["case"],
+    }
+    has_current_versions = run_row["versions"] == versions()
+    was_resumed_after_upgrade = OTHER_VERSIONS in str(run_row["warnings"])
+    return stored_config == wanted_config and has_current_versions and not was_resumed_after_upgrade

@@ -57,20 +57,22 @@ class History:
     """Reads runs by ID, from their own files or from their packs.
 
     A caller first asks `stored` which runs have results, and then calls `read` for each of them.
+    `read` calls `_read_once`, and repeats that if the run was packed meanwhile. All rows come
+    through `_read_parts`, which chooses between `_read_pack` and `_read_own_files`.
     """
 
     def __init__(self, root: str, sweep: str) -> None:
         self.system, self.folder = folder_of(root, sweep)  # `system` is a PyArrow file system.
 
         # `_index_packs` maintains these two, so that a read needs to open only one pack.
-        self.packs: dict[str, _KnownPack] = {}
+        self._known_packs: dict[str, _KnownPack] = {}
         """The packs whose runs have been listed, by file name."""
-        self.pack_of: dict[str, str] = {}
+        self._pack_of_run: dict[str, str] = {}
         """The file name of the pack that holds each run, by run ID."""
 
-        self.cache: dict[str, pa.Table] = {}
+        self._cached_tables: dict[str, pa.Table] = {}
         """The tables of the pack that was read last, by path."""
-        self.older_files: dict[tuple[str, str], list[RunFile]] = {}
+        self._first_release_files: dict[tuple[str, str], list[RunFile]] = {}
         """The files of runs that the first release wrote, by (table, run ID); `stored` finds them.
 
         That release had no packs, and kept each run's own files outside the folder `LIVE`.
@@ -80,12 +82,14 @@ class History:
         """Return those of `run_ids` that have results, in the order that is fastest to read."""
         listing = list_results(self.system, self.folder)
         # For each table, `listing.run_files` lists the files that belong to a single run.
-        self.older_files = _files_outside_live(listing.run_files)
-        unpacked = {file.run_id for file in listing.run_files["runs"]}
+        self._first_release_files = _files_outside_live(listing.run_files)
+        unpacked_ids = {file.run_id for file in listing.run_files["runs"]}
         self._index_packs()
-        found = (run_id for run_id in run_ids if run_id in unpacked or run_id in self.pack_of)
-        # Sorting by pack lets consecutive reads reuse the pack that is in `cache`.
-        return sorted(found, key=lambda run_id: self.pack_of.get(run_id, ""))
+        found = (
+            run_id for run_id in run_ids if run_id in unpacked_ids or run_id in self._pack_of_run
+        )
+        # Sorting by pack lets consecutive reads reuse the pack that is in `_cached_tables`.
+        return sorted(found, key=lambda run_id: self._pack_of_run.get(run_id, ""))
 
     def read(self, run_id: str, after: int = -1) -> StoredRun:
         """Return a stored run with its evaluations of the rounds later than `after` (−1: all).
@@ -93,66 +97,65 @@ class History:
         Raises:
             StoreError: The run is not stored, or a file cannot be read.
         """
-        if run_id in self.pack_of:
-            return self._assemble(run_id, after)
+        if run_id in self._pack_of_run:
+            return self._read_once(run_id, after)
 
         # The run has its own files, but another process may pack it during this read. That process
         # writes the pack first, and then deletes the files.
         try:
-            from_own_files = self._assemble(run_id, after)
+            from_own_files = self._read_once(run_id, after)
         except files.StoreError:
-            if not self._has_been_packed(run_id):
+            self._index_packs()
+            if run_id not in self._pack_of_run:
                 raise
             # A file was deleted before it could be read, so the pack is read instead.
-            return self._assemble(run_id, after)
-        if self._has_been_packed(run_id):
+            return self._read_once(run_id, after)
+        self._index_packs()
+        if run_id in self._pack_of_run:
             # Files that were deleted before they could be listed cause no error, but their rows are
             # missing. The pack has all of them.
-            return self._assemble(run_id, after)
+            return self._read_once(run_id, after)
         return from_own_files
 
-    def _has_been_packed(self, run_id: str) -> bool:
-        """Add any new packs to `pack_of`, and return whether the run is now in a pack."""
-        self._index_packs()
-        return run_id in self.pack_of
-
     def _index_packs(self) -> None:
-        """Bring `pack_of` up to date, reading only the packs that have changed."""
+        """Bring `_pack_of_run` up to date, reading only the packs that have changed."""
         infos = files._list_folder(self.system, f"{self.folder}/runs")
         stamps = {
             info.base_name: (info.size, info.mtime_ns) for info in infos if is_pack(info.base_name)
         }
 
         # Forget the packs that have changed or disappeared.
-        outdated = [name for name, pack in self.packs.items() if stamps.get(name) != pack.stamp]
+        outdated = [
+            name for name, pack in self._known_packs.items() if stamps.get(name) != pack.stamp
+        ]
         for name in outdated:
-            outdated_pack = self.packs.pop(name)
+            outdated_pack = self._known_packs.pop(name)
             for run_id in outdated_pack.run_ids:
-                self.pack_of.pop(run_id, None)
+                self._pack_of_run.pop(run_id, None)
 
         # List the runs of the packs that are new or have changed.
-        for name in stamps.keys() - self.packs.keys():
+        for name in stamps.keys() - self._known_packs.keys():
             file = RunFile(f"{self.folder}/runs/{name}")
             run_ids = read_file(self.system, "runs", file, ["run_id"])["run_id"].to_pylist()
-            self.pack_of.update(dict.fromkeys(run_ids, name))
-            self.packs[name] = _KnownPack(stamps[name], run_ids)
-            self.cache = {}  # It may hold an older version of this pack.
+            self._pack_of_run.update(dict.fromkeys(run_ids, name))
+            self._known_packs[name] = _KnownPack(stamps[name], run_ids)
+            self._cached_tables = {}  # It may hold an older version of this pack.
 
-    def _assemble(self, run_id: str, after: int) -> StoredRun:
-        """Read a run from its pack if `pack_of` has one, and otherwise from its own files."""
+    def _read_once(self, run_id: str, after: int) -> StoredRun:
+        """Read a run from its pack if one is known, and otherwise from its own files."""
         # The status is read first: once it says that the run has ended, all its rounds are stored.
-        records = self._rows("runs", run_id)
-        if not records:
+        run_rows = self._rows("runs", run_id)
+        if not run_rows:
             raise files.MissingResultError(f"{self.folder}: the run {run_id} is not stored")
-        record = records[0]
-        if record["steps"] == 0:  # A run without rounds only groups its clients into clusters.
+        run_row = run_rows[0]
+        if run_row["steps"] == 0:  # A run without rounds only groups its clients into clusters.
             evaluations = self._clustering_evaluations(run_id, after)
         else:
             evaluations = self._round_evaluations(run_id, after)
         # `leaves` flattens the nested configuration into (dotted key, value) pairs.
-        settings = dict(leaves(json.loads(record["config"])))
-        status, reason, start = (record[name] or "" for name in ("status", "reason", "start"))
-        seconds = record["seconds"] or 0.0
+        settings = dict(leaves(json.loads(run_row["config"])))
+        status, reason, start = (run_row[name] or "" for name in ("status", "reason", "start"))
+        seconds = run_row["seconds"] or 0.0
         return StoredRun(run_id, settings, evaluations, status, reason, start, seconds)
 
     def _clustering_evaluations(self, run_id: str, after: int) -> Evaluations:
@@ -184,7 +187,7 @@ class History:
 
         Files that hold no round later than `after` may be skipped. The default skips none.
         """
-        pack_name = self.pack_of.get(run_id)
+        pack_name = self._pack_of_run.get(run_id)
         if not pack_name:
             return self._read_own_files(table, run_id, after)
         rows_of_all_runs = self._read_pack(table, pack_name)
@@ -194,7 +197,7 @@ class History:
 
     def _read_own_files(self, table: str, run_id: str, after: int) -> list[pa.Table]:
         """Read an unpacked run's files of one table, skipping those that end by round `after`."""
-        own_files = self.older_files.get((table, run_id))
+        own_files = self._first_release_files.get((table, run_id))
         if not own_files:
             own_files = list_live_files(self.system, f"{self.folder}/{LIVE}/{run_id}", table)
         # `without_overlaps` drops each file whose rounds are all contained in another file.
@@ -202,17 +205,19 @@ class History:
         # `file.last` is the last round in a file, and is never negative.
         return [read_file(self.system, table, file) for file in distinct_files if file.last > after]
 
-    def _read_pack(self, table: str, name: str) -> pa.Table | None:
-        """Return one table of the pack `name`, or None if the pack has no file for that table."""
-        path = f"{self.folder}/{table}/{name}"
-        if path not in self.cache:
+    def _read_pack(self, table: str, pack_name: str) -> pa.Table | None:
+        """Return one table of a pack, or None if the pack has no file for that table."""
+        path = f"{self.folder}/{table}/{pack_name}"
+        if path not in self._cached_tables:
             with files.as_store_error(path):
                 if not self.system.get_file_info(path).is_file:
                     return None
             # The cache holds one pack at a time, so the tables of any other pack are evicted.
-            self.cache = {key: rows for key, rows in self.cache.items() if key.endswith(name)}
-            self.cache[path] = read_file(self.system, table, RunFile(path))
-        return self.cache[path]
+            self._cached_tables = {
+                key: rows for key, rows in self._cached_tables.items() if key.endswith(pack_name)
+            }
+            self._cached_tables[path] = read_file(self.system, table, RunFile(path))
+        return self._cached_tables[path]
 
 
 def _files_outside_live(

@@ -1,8 +1,13 @@
 """Save and load training checkpoints as safetensors files, which cannot contain code.
 
-The main file, `_state/RUN_ID.safetensors`, holds the tensors that all clients share. For a small
-run it also holds each client's private state, and the "facts", which are the clients' sample and
-label counts. A large run stores those in additional files (shards) under `_state/RUN_ID.shards/`.
+A checkpoint has three kinds of arrays, which its files and the fields below name as follows:
+
+- "shared": the tensors that all clients have in common.
+- "rows": the clients' private state, with one row per client.
+- "facts": the clients' sample and label counts.
+
+The main file, `_state/RUN_ID.safetensors`, holds the shared tensors, and for a small run also the
+other two kinds. A large run stores those in additional files (shards) in `_state/RUN_ID.shards/`.
 
 The main file lists the shards and is replaced last and atomically, so a crash always leaves a
 complete checkpoint.
@@ -99,13 +104,14 @@ def write(
     folder = files.join(root, sweep)
     base = base or Shards()
     shard_folder = _shard_folder(folder, run_id)
-    main = _write_client_data(shard_folder, saved, base)
-    best_files = _keep_best_round(shard_folder, saved, main, base)
-    if best_files:
-        main.metadata["best"] = best_files
-    files.write_bytes(folder, _main_file_name(run_id), _encode(main.arrays, main.metadata))
-    _remove_shards(shard_folder, keep=main.shards.rows | main.shards.facts | best_files)
-    return replace(main.shards, best=best_files)
+    main_file = _offload_to_shards(shard_folder, saved, base)
+    best_shards = _write_best_round(shard_folder, saved, main_file, base)
+    if best_shards:
+        main_file.metadata["best"] = best_shards
+    content = _encode(main_file.arrays, main_file.metadata)
+    files.write_bytes(folder, _main_file_name(run_id), content)
+    _remove_shards(shard_folder, keep=main_file.shards.rows | main_file.shards.facts | best_shards)
+    return replace(main_file.shards, best=best_shards)
 
 
 def read(folder: files.Place, run_id: str) -> Checkpoint | None:
@@ -201,18 +207,19 @@ class _MainFile(NamedTuple):
     shards: Shards
 
 
-def _write_client_data(shard_folder: str, saved: Checkpoint, base: Shards) -> _MainFile:
-    """Write the private state and the facts to shards if they are large; return the main file."""
-    # A `PopulationPayload` separates the values that all clients share (`payload.shared`) from
-    # the private values of single clients.
+def _offload_to_shards(shard_folder: str, saved: Checkpoint, base: Shards) -> _MainFile:
+    """Write the private state and the counts if they are large; return what is left to write."""
     payload = PopulationPayload.of(saved.payload)
-    row_files, unwritten_rows = _write_private_state(shard_folder, payload, base.rows)
-    fact_files, unwritten_facts = _write_facts(shard_folder, saved.facts, base.facts)
+    state_shards, unwritten_state = _write_private_state(shard_folder, payload, base.rows)
+    count_shards, unwritten_counts = _write_counts(shard_folder, saved.facts, base.facts)
 
-    arrays = {f"shared.{name}": value for name, value in payload.shared.items()} | unwritten_rows
-    arrays["round"] = np.array(saved.round)
-    arrays |= unwritten_facts
-    arrays |= {f"{SIMULATION}{name}": value for name, value in saved.simulation.items()}
+    arrays = {
+        **{f"shared.{name}": value for name, value in payload.shared.items()},
+        **unwritten_state,
+        "round": np.array(saved.round),
+        **unwritten_counts,
+        **{f"{SIMULATION}{name}": value for name, value in saved.simulation.items()},
+    }
     metadata = {
         "format": FORMAT,
         "clients": payload.clients,
@@ -220,61 +227,61 @@ def _write_client_data(shard_folder: str, saved: Checkpoint, base: Shards) -> _M
         "order": list(payload),
         "past": {**saved.past},
         "samples": {**saved.samples},
-        "shards": {"rows": row_files, "facts": fact_files},
+        "shards": {"rows": state_shards, "facts": count_shards},
     }
-    return _MainFile(arrays, metadata, Shards(row_files, fact_files))
+    return _MainFile(arrays, metadata, Shards(state_shards, count_shards))
 
 
 def _write_private_state(
-    shard_folder: str, payload: PopulationPayload, earlier_files: Mapping[str, int]
+    shard_folder: str, payload: PopulationPayload, earlier_shards: Mapping[str, int]
 ) -> tuple[dict[str, int], State]:
     """Write the clients' private state to new shards, unless it is small and has no shards yet.
 
     Return the earlier and the new shards, and the arrays that are left for the main file.
     """
-    row_files = dict(earlier_files)
+    state_shards = dict(earlier_shards)
     pending: State = {}  # Arrays collect here until they fill a shard.
-    # Despite its name, `payload.shards()` yields groups of clients and not files. For the tensor
-    # "w" in group 0, "ids.0.w" lists the clients with a private value, and "rows.0.w" has the
-    # values, with one row per client.
-    for index, group in enumerate(payload.shards()):
+    client_groups = payload.shards()
+    # For the tensor "w" in group 0, "ids.0.w" lists the clients with a private value, and
+    # "rows.0.w" has the values, with one row per client.
+    for index, group in enumerate(client_groups):
         for name, (ids, values) in group.items():
             pending |= {f"ids.{index}.{name}": ids, f"rows.{index}.{name}": values}
         if _is_large(pending):
-            row_files |= _write_shard(shard_folder, pending)
+            state_shards |= _write_shard(shard_folder, pending)
             pending = {}
-    if pending and row_files:  # Once the state has shards, all of it is stored in shards.
-        row_files |= _write_shard(shard_folder, pending)
+    if pending and state_shards:  # Once the state has shards, all of it is stored in shards.
+        state_shards |= _write_shard(shard_folder, pending)
         pending = {}
-    return row_files, pending
+    return state_shards, pending
 
 
-def _write_facts(
-    shard_folder: str, counts: State, earlier_files: Mapping[str, int]
+def _write_counts(
+    shard_folder: str, counts: State, earlier_shards: Mapping[str, int]
 ) -> tuple[dict[str, int], State]:
     """Write the clients' sample and label counts to a shard, if they are large and have none yet.
 
     Return the shard, if there is one, and the arrays that are left for the main file.
     """
-    if earlier_files:  # A shard of counts is written only once.
-        return dict(earlier_files), {}
-    facts = {f"{FACTS}{name}": value for name, value in counts.items()}
-    if not _is_large(facts):
-        return {}, facts
+    if earlier_shards:  # A shard of counts is written only once.
+        return dict(earlier_shards), {}
+    arrays = {f"{FACTS}{name}": value for name, value in counts.items()}
+    if not _is_large(arrays):
+        return {}, arrays
     # Encoding copies the arrays twice, so the counts get the narrowest type that holds them.
-    narrow = {name: value.astype(np.min_scalar_type(value.max())) for name, value in facts.items()}
+    narrow = {name: value.astype(np.min_scalar_type(value.max())) for name, value in arrays.items()}
     return _write_shard(shard_folder, narrow), {}
 
 
-def _keep_best_round(
-    shard_folder: str, saved: Checkpoint, main: _MainFile, base: Shards
+def _write_best_round(
+    shard_folder: str, saved: Checkpoint, main_file: _MainFile, base: Shards
 ) -> dict[str, int]:
     """Write the best round's files if they are new, and return the value of `Shards.best`."""
     if saved.is_best:
-        best = main
+        best = main_file
     elif saved.read_best:
         # `saved` is being copied from another folder or run, so its best round is copied too.
-        best = _write_client_data(shard_folder, saved.read_best(), Shards())
+        best = _offload_to_shards(shard_folder, saved.read_best(), Shards())
     else:
         return base.best  # An earlier best round, if there is one, remains the best.
     best_main_file = _write_shard(shard_folder, best.arrays, best.metadata)
@@ -282,12 +289,12 @@ def _keep_best_round(
 
 
 def _write_shard(
-    folder: str, arrays: State, metadata: Mapping[str, Any] | None = None
+    shard_folder: str, arrays: State, metadata: Mapping[str, Any] | None = None
 ) -> dict[str, int]:
     """Write `arrays` to a new file, and return {its name: its size in bytes}."""
     name = f"{uuid.uuid4().hex}{EXTENSION}"
     content = _encode(arrays, metadata or {"format": FORMAT})
-    files.write_bytes(folder, name, content)
+    files.write_bytes(shard_folder, name, content)
     return {name: len(content)}
 
 
@@ -301,9 +308,9 @@ def _encode(arrays: State, metadata: Mapping[str, Any]) -> bytes:
     return save(contiguous, {key: json.dumps(value) for key, value in metadata.items()})
 
 
-def _remove_shards(folder: str, keep: Iterable[str] = ()) -> None:
-    for name in _file_sizes(folder).keys() - keep:
-        files.remove(folder, name)
+def _remove_shards(shard_folder: str, keep: Iterable[str] = ()) -> None:
+    for name in _file_sizes(shard_folder).keys() - keep:
+        files.remove(shard_folder, name)
 
 
 def _file_sizes(place: str) -> dict[str, int]:
@@ -333,24 +340,26 @@ def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
     for name in shards.facts:  # The counts were stored in a narrower type.
         arrays |= {k: v.astype(np.int64) for k, v in _read_shard(shard_folder, name).items()}
 
-    def private_rows() -> Iterator[Rows]:
+    def read_private_state() -> Iterator[Rows]:
         """Read the private state; the payload calls this function only when it needs that state."""
         for name in shards.rows:
-            yield from _rows_in(_read_shard(shard_folder, name))
-        yield from _rows_in(arrays)
+            yield from _private_state_in(_read_shard(shard_folder, name))
+        yield from _private_state_in(arrays)
 
     payload: Mapping[str, np.ndarray]
     stores_shared_tensors_once = "format" in metadata
     if stores_shared_tensors_once:
         shared = {name: arrays[f"shared.{name}"] for name in metadata["order"]}
-        payload = PopulationPayload(metadata["clients"], shared, private_rows)
+        payload = PopulationPayload(metadata["clients"], shared, read_private_state)
     else:  # Older files have no format number, and store every tensor once per client.
         payload = {name: arrays[name] for name in metadata["order"]}
-    facts = _with_prefix(arrays, FACTS)
+    counts = _with_prefix(arrays, FACTS)
     simulation = _with_prefix(arrays, SIMULATION)
-    past = metadata["past"]
-    samples = metadata.get("samples", {})
-    saved = Checkpoint(int(arrays["round"]), payload, past, samples, facts, shards, simulation)
+    history = metadata["past"]
+    input_format = metadata.get("samples", {})
+    saved = Checkpoint(
+        int(arrays["round"]), payload, history, input_format, counts, shards, simulation
+    )
     if shards.best:
         best_main_file = next(iter(shards.best))
         saved = replace(saved, read_best=lambda: _read_best(shard_folder, best_main_file))
@@ -359,11 +368,11 @@ def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
 
 def _has_all_shards(shard_folder: str, shards: Shards) -> bool:
     """Return whether every listed shard exists and has its recorded size."""
-    recorded_sizes = shards.rows | shards.facts | shards.best
-    if not recorded_sizes:
+    recorded_bytes = shards.rows | shards.facts | shards.best
+    if not recorded_bytes:
         return True
-    actual_sizes = _file_sizes(shard_folder)
-    return recorded_sizes.items() <= actual_sizes.items()  # This is a subset test.
+    actual_bytes = _file_sizes(shard_folder)
+    return recorded_bytes.items() <= actual_bytes.items()  # This is a subset test.
 
 
 def _with_prefix(arrays: State, prefix: str) -> State:
@@ -371,7 +380,7 @@ def _with_prefix(arrays: State, prefix: str) -> State:
     return {k.removeprefix(prefix): v for k, v in arrays.items() if k.startswith(prefix)}
 
 
-def _rows_in(arrays: State) -> list[Rows]:
+def _private_state_in(arrays: State) -> list[Rows]:
     """Extract the per-client state from a checkpoint file's arrays, in the order written.
 
     Each item of the result maps tensor names to (client IDs, an array with one row per client).
@@ -385,11 +394,11 @@ def _rows_in(arrays: State) -> list[Rows]:
     return [groups[index] for index in sorted(groups)]
 
 
-def _read_shard(folder: str, name: str) -> State:
+def _read_shard(shard_folder: str, name: str) -> State:
     try:  # A missing file gives None, and then fails to load like a damaged one.
-        return load(files.read_bytes(folder, name) or b"")
+        return load(files.read_bytes(shard_folder, name) or b"")
     except SafetensorError:
-        raise _damaged_shard(folder) from None
+        raise _damaged_shard(shard_folder) from None
 
 
 def _read_best(shard_folder: str, name: str) -> Checkpoint:
@@ -400,8 +409,8 @@ def _read_best(shard_folder: str, name: str) -> Checkpoint:
     return best
 
 
-def _damaged_shard(folder: str) -> files.StoreError:
+def _damaged_shard(shard_folder: str) -> files.StoreError:
     return files.StoreError(
-        f"{files.display_path(folder)}: a checkpoint shard is damaged, or a running sweep just "
-        "replaced it; try again, or delete this folder to restart the run"
+        f"{files.display_path(shard_folder)}: a checkpoint shard is damaged, or a running sweep "
+        "just replaced it; try again, or delete this folder to restart the run"
     )

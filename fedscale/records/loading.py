@@ -74,15 +74,15 @@ def load(
     # Reruns can exist only if there is custom code, or if the evaluation settings vary. A custom
     # component has a column with the hash of its source code, such as "merge.code".
     has_custom_code = any(name.endswith(".code") for name in records.columns)
-    evaluation_keys = [key for key in ("eval_every", "data.eval_size") if key in records.columns]
-    evaluation_varies = (records[evaluation_keys].nunique() > 1).any()
+    evaluation_columns = [key for key in ("eval_every", "data.eval_size") if key in records.columns]
+    evaluation_varies = (records[evaluation_columns].nunique() > 1).any()
     may_have_reruns = has_custom_code or evaluation_varies
     if replaced or not may_have_reruns:
         return records
-    content = files.read_bytes(path_or_uri, PREFERRED)  # None if the file does not exist
+    versions_json = files.read_bytes(path_or_uri, PREFERRED)  # None if the file does not exist
     all_runs = reading.load(path_or_uri, "runs")
-    preferred = json.loads(content) if content else ()
-    current_runs = drop_superseded(all_runs, preferred)
+    preferred_versions = json.loads(versions_json) if versions_json else ()
+    current_runs = drop_superseded(all_runs, preferred_versions)
     return records[records["run_id"].isin(current_runs["run_id"])].reset_index(drop=True)
 
 
@@ -99,7 +99,7 @@ def prefer_code(folder: Place, configs: Iterable[str]) -> None:
     for config in configs:
         code_version = RerunKey.of(config).code
         versions.add(code_version)
-        evaluation_version = _evaluation(config)
+        evaluation_version = _evaluation_version(config)
         versions.add(evaluation_version)
     if not versions:
         return
@@ -123,24 +123,28 @@ def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.D
     """
     import pandas as pd
 
-    # `keys` has the same index as `runs`, and the columns "settings", "seed" and "code".
-    keys = pd.DataFrame(
+    # This frame has the same index as `runs`, and the columns "settings", "seed" and "code".
+    rerun_keys = pd.DataFrame(
         map(RerunKey.of, runs["config"]), index=runs.index, columns=RerunKey._fields
     )
     # A more recently used version has a higher rank. Versions that are not listed rank as -1.
-    rank = {version: number for number, version in enumerate(preferred)}
-    with_latest_code = _keep_latest_code(keys, runs, rank)
-    kept = _keep_one_run_per_seed(with_latest_code, runs, rank)
+    version_ranks = {version: number for number, version in enumerate(preferred)}
+    with_latest_code = _keep_latest_code(rerun_keys, runs, version_ranks)
+    kept = _keep_one_run_per_seed(with_latest_code, runs, version_ranks)
     return runs[runs.index.isin(kept.index)]
 
 
-def _keep_latest_code(keys: pd.DataFrame, runs: pd.DataFrame, rank: dict[str, int]) -> pd.DataFrame:
-    """Return the rows of `keys` that have the latest code among the runs with equal settings.
+def _keep_latest_code(
+    rerun_keys: pd.DataFrame, runs: pd.DataFrame, version_ranks: dict[str, int]
+) -> pd.DataFrame:
+    """Return the rows of `rerun_keys` that have the latest code among the runs with equal settings.
 
-    The latest code has the highest `rank`, and ties go to the run that started last. The result
+    The latest code has the highest rank, and ties go to the run that started last. The result
     gains the column "start", the time at which each run started.
     """
-    ranked = keys.assign(code_rank=keys["code"].map(rank).fillna(-1), start=runs["start"])
+    ranked = rerun_keys.assign(
+        code_rank=rerun_keys["code"].map(version_ranks).fillna(-1), start=runs["start"]
+    )
     oldest_first = ranked.sort_values(["code_rank", "start"], kind="stable")
     # For every row, this is the code of the last row that has the same settings.
     latest_code = oldest_first.groupby("settings")["code"].transform("last")
@@ -148,22 +152,26 @@ def _keep_latest_code(keys: pd.DataFrame, runs: pd.DataFrame, rank: dict[str, in
 
 
 def _keep_one_run_per_seed(
-    keys: pd.DataFrame, runs: pd.DataFrame, rank: dict[str, int]
+    rerun_keys: pd.DataFrame, runs: pd.DataFrame, version_ranks: dict[str, int]
 ) -> pd.DataFrame:
-    """Return one row of `keys` for each combination of settings and seed.
+    """Return one row of `rerun_keys` for each combination of settings and seed.
 
-    Completed runs take precedence. Ties go to the evaluation settings with the highest `rank`, and
+    Completed runs take precedence. Ties go to the evaluation settings with the highest rank, and
     then to the run that started last.
     """
-    # `keys` has only some rows of `runs`, in another order, and `reindex` selects the same rows.
-    complete = runs["status"].eq("completed").reindex(keys.index)
-    evaluation_rank = runs["config"].map(lambda text: rank.get(_evaluation(text), -1))
-    ranked = keys.assign(complete=complete, evaluation_rank=evaluation_rank.reindex(keys.index))
+    # `reindex` selects the rows of `runs` that `rerun_keys` has, in the same order.
+    complete = runs["status"].eq("completed").reindex(rerun_keys.index)
+    evaluation_rank = runs["config"].map(
+        lambda text: version_ranks.get(_evaluation_version(text), -1)
+    )
+    ranked = rerun_keys.assign(
+        complete=complete, evaluation_rank=evaluation_rank.reindex(rerun_keys.index)
+    )
     best_last = ranked.sort_values(["complete", "evaluation_rank", "start"], kind="stable")
     return best_last.drop_duplicates(["settings", "seed"], keep="last")
 
 
-def _evaluation(config: str) -> str:
+def _evaluation_version(config: str) -> str:
     """Return, as text, how often and on how many samples a JSON run configuration evaluates."""
     tree = json.loads(config)
     return f"eval_every={tree.get('eval_every')} eval_size={tree.get('data', {}).get('eval_size')}"

@@ -60,29 +60,30 @@ def hold_lock(place: files.Place, give_way: Callable[[], None]) -> Iterator[None
         SweepLockedError: Another process is writing there, or the lock file cannot be opened.
         StoreError: A lease cannot be written, or an expired one cannot be deleted.
     """
-    patience = LEASE_SECONDS + RENEW_SECONDS if os.environ.get("SLURM_JOB_ID") else 0.0
-    deadline = time.monotonic() + patience
+    max_wait_seconds = LEASE_SECONDS + RENEW_SECONDS if os.environ.get("SLURM_JOB_ID") else 0.0
+    deadline = time.monotonic() + max_wait_seconds
     with contextlib.ExitStack() as held:
         for attempt in count():
             is_last_attempt = time.monotonic() >= deadline
             try:
-                held.enter_context(_hold(place, give_way))
+                held.enter_context(_hold_file_lock_or_lease(place, give_way))
                 break
             except _LeaseHeldError:
                 if is_last_attempt:
                     raise
             if attempt == 0:
                 name = files.display_path(place)
-                print(f"waiting up to {patience:.0f} s for the lock on {name} ...", flush=True)
+                message = f"waiting up to {max_wait_seconds:.0f} s for the lock on {name} ..."
+                print(message, flush=True)
             time.sleep(RENEW_SECONDS / 2)
         yield
 
 
 @contextlib.contextmanager
-def _hold(place: files.Place, give_way: Callable[[], None]) -> Iterator[None]:
+def _hold_file_lock_or_lease(place: files.Place, give_way: Callable[[], None]) -> Iterator[None]:
     """Hold the file lock or, where file locks are not supported, a lease."""
     system, folder = files.locate(place)
-    handle = _lock(folder) if system.type_name == "local" else None
+    handle = _acquire_file_lock(folder) if system.type_name == "local" else None
     if handle is None:
         with _hold_lease(system, folder, files.display_path(place), give_way):
             yield
@@ -115,16 +116,16 @@ def _has_lock(path: str) -> bool:
         os.close(handle)
 
 
-def _try_lock(handle: int, kind: int) -> Literal["acquired", "busy", "unsupported"]:
+def _try_lock(handle: int, lock_type: int) -> Literal["acquired", "busy", "unsupported"]:
     """Try to lock a file without waiting."""
     try:
-        fcntl.flock(handle, kind | fcntl.LOCK_NB)
+        fcntl.flock(handle, lock_type | fcntl.LOCK_NB)
     except OSError as error:
         return "busy" if error.errno in (errno.EAGAIN, errno.EACCES) else "unsupported"
     return "acquired"
 
 
-def _lock(folder: str) -> int | None:
+def _acquire_file_lock(folder: str) -> int | None:
     """Lock a local folder. Return the lock's file descriptor, or None if locks are unsupported."""
     path = f"{folder}/_lock"
     try:
@@ -178,17 +179,17 @@ def _hold_lease(
     lease = f"{folder}/_writer-{uuid.uuid4().hex}"
     files.put(system, lease, _holder_name())
     try:
-        ages = _lease_ages(system, folder, lease)  # of the other processes' leases
-        if active := {path: age for path, age in ages.items() if age < LEASE_SECONDS}:
-            newest = min(active, key=active.__getitem__)
+        rival_ages = _lease_ages(system, folder, lease)
+        if active_ages := {path: age for path, age in rival_ages.items() if age < LEASE_SECONDS}:
+            newest = min(active_ages, key=active_ages.__getitem__)
             process_and_host = _process_and_host(files.get(system, newest))
-            idle_seconds = max(0.0, active[newest])
+            idle_seconds = max(0.0, active_ages[newest])
             raise _LeaseHeldError(
                 f"another sweep is writing to {folder_name}{process_and_host} (last active "
                 f"{idle_seconds:.0f} s ago); wait for it or choose another folder; if it was "
                 f"killed, its lock expires after {LEASE_SECONDS:.0f} s"
             )
-        for expired in ages:  # None of them is active.
+        for expired in rival_ages:  # None of them is active.
             with contextlib.suppress(files.MissingResultError), files.as_store_error(expired):
                 system.delete_file(expired)
         with _keep_renewing(system, lease, give_way):
@@ -199,16 +200,16 @@ def _hold_lease(
 
 
 def _lease_times(system: fs.FileSystem, folder: str) -> dict[str, datetime]:
-    """Return when each writer last renewed its lease (an expiring lock file), by path."""
+    """Return when each writer last renewed its lease, by path."""
     infos = files._list_folder(system, folder)
     return {info.path: info.mtime for info in infos if info.base_name.startswith("_writer-")}
 
 
 def _lease_ages(system: fs.FileSystem, folder: str, lease: str) -> dict[str, float]:
-    """Return the seconds since each other process renewed its lock file in `folder`, by path.
+    """Return the seconds since each other process renewed its lease in `folder`, by path.
 
-    The timestamp of this process's lock file, `lease`, serves as the current time, so the machines'
-    clocks need not agree.
+    The timestamp of this process's own `lease` serves as the current time, so the machines' clocks
+    need not agree.
     """
     times = _lease_times(system, folder)
     if lease not in times:
@@ -242,14 +243,14 @@ def _keep_renewing(
 
     def renew() -> None:
         # The other writers' unexpired leases at each of the latest renewals.
-        rivals: list[set[str]] = []
+        recent_rivals: list[set[str]] = []
         while not stopped.wait(RENEW_SECONDS):
             try:
-                ages = _lease_ages(system, folder, lease)
-                live = {path for path, age in ages.items() if age < LEASE_SECONDS}
-                rivals = [*rivals, live][-MAX_CONTESTED_RENEWALS:]
-                persistent_rivals: set[str] = set.intersection(*rivals)
-                if len(rivals) == MAX_CONTESTED_RENEWALS and persistent_rivals:
+                rival_ages = _lease_ages(system, folder, lease)
+                active_rivals = {path for path, age in rival_ages.items() if age < LEASE_SECONDS}
+                recent_rivals = [*recent_rivals, active_rivals][-MAX_CONTESTED_RENEWALS:]
+                persistent_rivals: set[str] = set.intersection(*recent_rivals)
+                if len(recent_rivals) == MAX_CONTESTED_RENEWALS and persistent_rivals:
                     give_way()
                     return
                 _renew(system, lease)

@@ -8,6 +8,11 @@ lock.
 Each file is written atomically and `runs` is written last, so a run is packed exactly when a pack
 of `runs` lists it. Until then its per-run files are authoritative, which makes a crash at any point
 safe. `clean_up` removes the leftovers.
+
+`pack` appends runs to numbered packs through a `Packer`, or gives each run a pack of its own
+through `_pack_alone`. Both read the runs with `_read_finished` and store them with `write_pack`.
+They find files in a `Listing`: `listing.run_files[table]` lists a table's per-run files, and
+`listing.packs[table]` maps file names to its packs. `system` is always an Arrow filesystem.
 """
 
 from __future__ import annotations
@@ -72,20 +77,18 @@ def pack(
     Raises:
         StoreError: A read or write failed. No results are lost.
     """
-    system, folder = folder_of(root, sweep)  # `system` is the Arrow filesystem of the folder.
-    # `listing.run_files[table]` lists a table's per-run files, and `listing.packs[table]` maps file
-    # names to its packs.
+    system, folder = folder_of(root, sweep)
     listing = list_results(system, folder)
-    unpacked = {file.run_id for file in listing.run_files["runs"] if _is_live(file)}
+    unpacked_ids = {file.run_id for file in listing.run_files["runs"] if _is_live(file)}
     if run_ids is not None:
-        unpacked &= set(run_ids)
+        unpacked_ids &= set(run_ids)
     if alone:
-        for run_id in unpacked:
+        for run_id in unpacked_ids:
             _pack_alone(system, folder, listing, run_id)
-        return len(unpacked)
-    if not unpacked:
+        return len(unpacked_ids)
+    if not unpacked_ids:
         return 0
-    return Packer(listing).add(listing, unpacked)
+    return Packer(listing).add(listing, unpacked_ids)
 
 
 def _is_live(file: RunFile) -> bool:
@@ -106,9 +109,8 @@ def _pack_alone(system: fs.FileSystem, folder: str, listing: Listing, run_id: st
     if not results_by_run:  # The run is still in progress, or one of its files is damaged.
         return
     earlier_has_completed = _holds_completed_run(system, listing, pack_name)
-    new_tables = results_by_run[run_id]["runs"]
-    # A run has a single file of the `runs` table, so `new_tables` has one element.
-    if earlier_has_completed and _status(*new_tables) != "completed":
+    run_rows = results_by_run[run_id]["runs"]  # A run has a single file of the `runs` table.
+    if earlier_has_completed and _status(*run_rows) != "completed":
         _remove(system, [f"{folder}/{LIVE}/{run_id}"])  # This discards the new attempt.
         return
     kept_ids: set[str] = set()  # The new pack keeps none of the earlier attempt's rows.
@@ -135,12 +137,12 @@ class Packer:
     def __init__(self, listing: Listing) -> None:
         self.system = listing.system
         self.folder = listing.folder
-        runs_by_pack = members(listing)  # This maps each pack's file name to its run IDs.
-        self.packed = set[str]().union(*runs_by_pack.values())
+        ids_by_pack_name = members(listing)
+        self.packed = set[str]().union(*ids_by_pack_name.values())
         """The IDs of the runs in all packs."""
-        self.number = last_number(runs_by_pack)
+        self.number = last_number(ids_by_pack_name)
         """The number of the last pack, to which runs are appended."""
-        self.last = runs_by_pack.get(f"pack-{self.number:05d}.parquet", set())
+        self.last = ids_by_pack_name.get(_numbered_pack(self.number), set())
         """The IDs of the runs in that pack."""
 
     def add_live(self, run_ids: Collection[str]) -> int:
@@ -154,17 +156,21 @@ class Packer:
         results_by_run = _read_finished(listing, sorted(run_ids - self.packed))
         if not results_by_run:
             return 0
-        # `self.last` is empty if the sweep has no numbered pack yet.
-        needs_new_pack = not self.last or len(self.last) >= SIZE
-        if needs_new_pack:
+        has_numbered_pack = bool(self.last)
+        last_pack_is_full = len(self.last) >= SIZE
+        if not has_numbered_pack or last_pack_is_full:
             self.number += 1
             self.last = set()
-        pack_name = f"pack-{self.number:05d}.parquet"
-        # The pack keeps the runs in `self.last`, and gains those in `results_by_run`.
-        write_pack(self.system, self.folder, pack_name, self.last, results_by_run)
+        pack_name = _numbered_pack(self.number)
+        kept_ids = self.last
+        write_pack(self.system, self.folder, pack_name, kept_ids, results_by_run)
         self.last.update(results_by_run.keys())
         self.packed.update(results_by_run.keys())
         return len(results_by_run)
+
+
+def _numbered_pack(number: int) -> str:
+    return f"pack-{number:05d}.parquet"
 
 
 def write_pack(
@@ -179,13 +185,15 @@ def write_pack(
             dropped, such as those that an interrupted write has left.
         ended: The results of the finished runs to add, by run ID.
     """
-    if not ended:
+    kept_ids = there
+    results_by_run = ended
+    if not results_by_run:
         return 0
     for table in ORDER:
-        new_rows = [part for results in ended.values() for part in results[table]]
-        _write_pack_file(system, folder, table, name, kept_ids=there, new_rows=new_rows)
-    _remove(system, (f"{folder}/{LIVE}/{run_id}" for run_id in ended))
-    return len(ended)
+        new_rows = [part for results in results_by_run.values() for part in results[table]]
+        _write_pack_file(system, folder, table, name, kept_ids, new_rows)
+    _remove(system, (f"{folder}/{LIVE}/{run_id}" for run_id in results_by_run))
+    return len(results_by_run)
 
 
 def _write_pack_file(
@@ -229,30 +237,30 @@ def _read_finished(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows
         return _read_if_finished(listing.system, run_id, files_by_run[run_id])
 
     with ThreadPoolExecutor(8) as pool:
-        rows_of_runs = zip(run_ids, pool.map(read_run, run_ids), strict=True)
-        return {run_id: tables for run_id, tables in rows_of_runs if tables}
+        ids_and_results = zip(run_ids, pool.map(read_run, run_ids), strict=True)
+        return {run_id: results for run_id, results in ids_and_results if results}
 
 
 def _read_if_finished(
     system: fs.FileSystem, run_id: str, files_by_table: dict[str, list[RunFile]]
 ) -> Rows:
     """Return a run's results, or {} if it is in progress or one of its files is damaged."""
-    tables: Rows = {}
+    results: Rows = {}
     try:
         for table, run_files in files_by_table.items():
             # A file is left out if another file also contains its rounds.
             distinct_files = without_overlaps(run_files, [run_id])
-            tables[table] = [read_file(system, table, file) for file in distinct_files]
+            results[table] = [read_file(system, table, file) for file in distinct_files]
     except (DamagedFileError, files.MissingResultError):
         return {}
     # A run has at most one file of the `runs` table.
-    has_ended = tables["runs"] and _status(*tables["runs"]) != "running"
-    return tables if has_ended else {}
+    has_ended = results["runs"] and _status(*results["runs"]) != "running"
+    return results if has_ended else {}
 
 
-def _status(runs: pa.Table) -> str:
+def _status(run_row: pa.Table) -> str:
     """Return a run's status, such as "completed", given its single row of the `runs` table."""
-    return str(runs["status"][0].as_py())
+    return str(run_row["status"][0].as_py())
 
 
 def last_number(packs: Collection[str]) -> int:
@@ -264,10 +272,10 @@ def last_number(packs: Collection[str]) -> int:
 def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
     """Return the run IDs in each pack of a result table, by the pack's file name."""
     packs = listing.packs[table]
-    rows = read(listing.system, table, list(packs.values()), ["run_id"])
+    id_tables = read(listing.system, table, list(packs.values()), ["run_id"])
     return {
-        name: set(part["run_id"].unique().to_pylist())
-        for name, part in zip(packs, rows, strict=True)
+        name: set(id_table["run_id"].unique().to_pylist())
+        for name, id_table in zip(packs, id_tables, strict=True)
     }
 
 
@@ -282,17 +290,17 @@ def clean_up(root: Place, sweep: str) -> set[str]:
     system, folder = folder_of(root, sweep)
     files.remove_partial(system, folder)
     listing = list_results(system, folder)
-    packed = members(listing)
+    committed_ids_by_pack = members(listing)
     # An interrupted `write_pack` may have written a run's rows to the other tables, but not yet to
     # `runs`. These orphaned rows are dropped; the run still has its per-run files.
     tables_except_runs = ORDER[:-1]
     for table in tables_except_runs:
-        for name, run_ids in members(listing, table).items():
-            if orphans := run_ids - packed.get(name, set()):
-                file = listing.packs[table][name]
-                _drop_runs(system, file.path, read_file(system, table, file), orphans)
+        for pack_name, run_ids in members(listing, table).items():
+            if orphaned_ids := run_ids - committed_ids_by_pack.get(pack_name, set()):
+                file = listing.packs[table][pack_name]
+                _drop_runs(system, file.path, read_file(system, table, file), orphaned_ids)
     unpacked_ids = {file.run_id for run_files in listing.run_files.values() for file in run_files}
-    return unpacked_ids.union(*packed.values())
+    return unpacked_ids.union(*committed_ids_by_pack.values())
 
 
 def remove_or_unpack(
@@ -303,27 +311,28 @@ def remove_or_unpack(
     The results of the run IDs in `delete` are deleted. Those of the run IDs in `reopen` are moved
     from their packs back to per-run files, so that further rounds can be added.
     """
-    deleted = set(delete)
-    reopened = set(reopen)
-    if not (dropped := deleted | reopened):
+    deleted_ids = set(delete)
+    reopened_ids = set(reopen)
+    if not (dropped_ids := deleted_ids | reopened_ids):
         return
     system, folder = folder_of(root, sweep)
     listing = list_results(system, folder)
-    for name, run_ids in members(listing).items():
-        if not run_ids & dropped:
+    for pack_name, run_ids in members(listing).items():
+        if not run_ids & dropped_ids:
             continue
-        rows = read_pack(listing, name)
-        for run_id in sorted(run_ids & reopened):
-            unpack_run(system, f"{folder}/{LIVE}/{run_id}", run_id, rows)
+        pack_tables = read_pack(listing, pack_name)
+        for run_id in sorted(run_ids & reopened_ids):
+            unpack_run(system, f"{folder}/{LIVE}/{run_id}", run_id, pack_tables)
         # In the reversed order, the `runs` table is rewritten first. After a crash, the runs thus
         # count as unpacked, and `clean_up` drops their rows from the other tables.
         for table in reversed(ORDER):
-            if table in rows:
-                _drop_runs(system, listing.packs[table][name].path, rows[table], dropped)
+            if table in pack_tables:
+                path = listing.packs[table][pack_name].path
+                _drop_runs(system, path, pack_tables[table], dropped_ids)
     # A deleted run that was not packed has a folder of per-run files, which is removed.
     unpacked_files = (file for run_files in listing.run_files.values() for file in run_files)
     run_folders = (
-        file.path.rpartition("/")[0] for file in unpacked_files if file.run_id in deleted
+        file.path.rpartition("/")[0] for file in unpacked_files if file.run_id in deleted_ids
     )
     _remove(system, run_folders)
 
@@ -352,8 +361,9 @@ def unpack_run(
         rows: The pack's Arrow tables by table name, as `read_pack` returns them.
         name: A new ID under which the run is written. By default, it keeps `run_id`.
     """
+    pack_tables = rows
     new_id = name
-    for table, packed_rows in rows.items():
+    for table, packed_rows in pack_tables.items():
         run_rows = select_runs(packed_rows, [run_id])
         if not len(run_rows):
             continue

@@ -64,28 +64,39 @@ def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:
     Raises:
         ValueError: A field is missing, unknown or of the wrong type.
     """
-    schema = SCHEMAS[table]
-    # Fill in None for the optional columns and the custom metrics that a row omits.
-    if defaults := {column.name: None for column in COLUMNS[table] if column.optional}:
-        rows = [{**defaults, **row} for row in rows]
-    if "round" in ROW_KEYS[table]:  # `rounds` and `clients` accept custom metrics.
-        built_in = set(schema.names)
-        extra = dict.fromkeys(name for row in rows for name in row if name not in built_in)
-        for name in extra:
-            schema = schema.append(pa.field(name, FLOAT))
-        rows = [{**extra, **row} for row in rows]
-
+    schema, rows = _with_optional_columns(table, rows)
     _check_field_names(table, rows, schema)
     columns = [[_checked_value(table, field, row[field.name]) for row in rows] for field in schema]
     try:
-        return pa.table(
-            [pa.array(c, f.type) for c, f in zip(columns, schema, strict=True)], schema=schema
-        )
+        arrays = [
+            pa.array(column, field.type) for column, field in zip(columns, schema, strict=True)
+        ]
+        return pa.table(arrays, schema=schema)
     except (pa.ArrowException, OverflowError) as error:
         raise ValueError(
             f"the rows cannot be saved in the {table} result table ({one_line(error)}); check that "
             "their values fit the column types"
         ) from None
+
+
+def _with_optional_columns(
+    table: str, rows: Sequence[Mapping[str, Any]]
+) -> tuple[pa.Schema, Sequence[Mapping[str, Any]]]:
+    """Return the schema with the rows' custom metrics, and the rows with None for omitted values.
+
+    A row may omit the optional columns and the custom metrics.
+    """
+    schema = SCHEMAS[table]
+    if defaults := {column.name: None for column in COLUMNS[table] if column.optional}:
+        rows = [{**defaults, **row} for row in rows]
+    accepts_custom_metrics = "round" in ROW_KEYS[table]  # as `rounds` and `clients` do
+    if not accepts_custom_metrics:
+        return schema, rows
+    built_in = set(schema.names)
+    custom_metrics = dict.fromkeys(name for row in rows for name in row if name not in built_in)
+    for name in custom_metrics:
+        schema = schema.append(pa.field(name, FLOAT))
+    return schema, [{**custom_metrics, **row} for row in rows]
 
 
 def _check_field_names(table: str, rows: Sequence[Mapping[str, Any]], schema: pa.Schema) -> None:
@@ -110,26 +121,26 @@ def run_table(record: Mapping[str, Any]) -> pa.Table:
     Raises:
         ValueError: A field or the status is invalid, or a setting is not a bool, int, float or str.
     """
-    table = to_table("runs", [record])
+    without_settings = to_table("runs", [record])
     if record["status"] not in STATUSES:
         raise ValueError(
             f"runs.status={record['status']!r}: a run cannot be saved with this status; use one of "
             f"{', '.join(STATUSES)}"
         )
-    built_in = SCHEMAS["runs"].names
+    built_in_names = SCHEMAS["runs"].names
     # No setting may share its name with a column of another result table.
-    reserved = {
-        name for schema in SCHEMAS.values() for name in schema.names if name not in built_in
+    reserved_names = {
+        name for schema in SCHEMAS.values() for name in schema.names if name not in built_in_names
     }
-    columns = dict(zip(table.schema, table.columns, strict=True))
+    columns = dict(zip(without_settings.schema, without_settings.columns, strict=True))
     # `leaves` flattens the nested settings into (dotted key, value) pairs.
     for key, value in leaves(_parse_config(record["config"])):
-        if key in reserved:
+        if key in reserved_names:
             raise ValueError(
                 f"{key}={value!r}: this setting cannot be saved because a result column has the "
                 "same name; rename the setting"
             )
-        if key not in built_in:  # Otherwise, the table already has this column.
+        if key not in built_in_names:  # Otherwise, the table already has this column.
             column_type = _leaf_type(key, value)
             columns[pa.field(key, column_type)] = pa.array([value], column_type)
     return pa.table(list(columns.values()), schema=pa.schema(columns.keys()))

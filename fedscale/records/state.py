@@ -2,7 +2,8 @@
 
 A client's state consists of named tensors, which are called entries. An entry that is equal for all
 clients is stored once ("shared"). A client with its own value has a "private row", which is one row
-of a per-client array.
+of a per-client array. State is transferred and saved in shards, each of which holds the private
+rows of a group of clients.
 
 `ClientStore` holds the shared values and the private rows, and `assemble` combines the two into
 full arrays. `PopulationPayload` presents the state of all clients as a dict of such arrays.
@@ -70,19 +71,19 @@ def _scatter(
     """
     _, first_values = pieces[0]
     placed = []  # (positions in `ids`, rows)
-    missing = np.ones(len(ids), bool)
-    for owners, values in pieces:
-        # Find each owner's position in `ids`. An owner that is absent gets the position of another
-        # ID. For example, ids [2, 5] and owners [3, 5, 9] give positions [1, 1, 1], and only the
-        # second owner is wanted.
-        positions = np.searchsorted(ids, owners).clip(max=len(ids) - 1)
-        wanted = ids[positions] == owners
+    lacks_row = np.ones(len(ids), bool)
+    for piece_ids, values in pieces:
+        # Find each client's position in `ids`. A client that is absent gets the position of another
+        # ID. For example, `ids` [2, 5] and `piece_ids` [3, 5, 9] give positions [1, 1, 1], and only
+        # the second client is wanted.
+        positions = np.searchsorted(ids, piece_ids).clip(max=len(ids) - 1)
+        is_wanted = ids[positions] == piece_ids
         # Indexing by the mask copies the rows, which is avoided if all of them are wanted.
-        placed.append((positions[wanted], values if wanted.all() else values[wanted]))
-        missing[positions[wanted]] = False
-    if missing.any():
-        fill = np.zeros_like(first_values[:1]) if default is None else default
-        placed.append((np.flatnonzero(missing), fill))
+        placed.append((positions[is_wanted], values if is_wanted.all() else values[is_wanted]))
+        lacks_row[positions[is_wanted]] = False
+    if lacks_row.any():
+        default_row = np.zeros_like(first_values[:1]) if default is None else default
+        placed.append((np.flatnonzero(lacks_row), default_row))
     # Rows may differ in shape, so take the largest size along each axis.
     row_shapes = (values.shape[1:] for _, values in placed)
     shape = tuple(map(max, zip(*row_shapes, strict=True)))

@@ -97,33 +97,33 @@ def write_rows(
             write fails.
     """
     check_names(sweep, run_id)
-    data = to_table(table, [{"run_id": run_id, **row} for row in rows])
+    arrow_rows = to_table(table, [{"run_id": run_id, **row} for row in rows])
     _reject_duplicates(table, rows)
     first, last = _round_range(table, rows)
     system, folder = _run_folder(root, sweep, run_id)
     path = f"{folder}/{file_name(table, first, last)}"
 
-    superseded = []
+    superseded_paths = []
     # Each existing file of the table holds the rounds from its `first` to its `last`.
-    for other in list_live_files(system, folder, table):
-        is_disjoint = other.last < first or last < other.first
-        if is_disjoint or other.path == path:  # The file at `path` is overwritten below.
+    for stored_file in list_live_files(system, folder, table):
+        is_disjoint = stored_file.last < first or last < stored_file.first
+        if is_disjoint or stored_file.path == path:  # `path` is overwritten below.
             continue
-        covers_new_range = other.first <= first and last <= other.last
+        covers_new_range = stored_file.first <= first and last <= stored_file.last
         if covers_new_range:
-            return other.path
-        is_within_new_range = first <= other.first and other.last <= last
+            return stored_file.path
+        is_within_new_range = first <= stored_file.first and stored_file.last <= last
         if not is_within_new_range:
             raise StoreError(
-                f"{other.path}: this result file partly overlaps the rounds {first}..{last} that "
-                "are being saved; delete the run's folder and rerun it"
+                f"{stored_file.path}: this result file partly overlaps the rounds {first}..{last} "
+                "that are being saved; delete the run's folder and rerun it"
             )
-        superseded.append(other.path)
+        superseded_paths.append(stored_file.path)
 
     # The new file is written before the old ones are deleted, so that a crash loses no rounds.
-    write(system, path, data)
-    for other_path in superseded:
-        with files.as_store_error(other_path):  # This turns a filesystem error into a StoreError.
+    write(system, path, arrow_rows)
+    for other_path in superseded_paths:
+        with files.as_store_error(other_path):
             system.delete_file(other_path)
     return path
 
@@ -177,12 +177,12 @@ def _run_folder(root: Place, sweep: str, run_id: str) -> tuple[fs.FileSystem, st
     """
     system, folder = folder_of(root, sweep)
     run_folder = f"{folder}/{LIVE}/{run_id}"
-    record = f"{run_folder}/{file_name('runs')}"
-    with files.as_store_error(record):
-        if system.get_file_info(record).type != fs.FileType.File:
+    record_path = f"{run_folder}/{file_name('runs')}"
+    with files.as_store_error(record_path):
+        if system.get_file_info(record_path).type != fs.FileType.File:
             raise StoreError(
-                f"{record}: results cannot be saved because there is no record of this run (was "
-                "the results folder removed during training?); start the run again"
+                f"{record_path}: results cannot be saved because there is no record of this run "
+                "(was the results folder removed during training?); start the run again"
             )
     return system, run_folder
 

@@ -1,0 +1,81 @@
+"""Sort, filter and join result tables as pandas DataFrames.
+
+`runs` is the table with one row per run and one column per setting. The other result tables, such
+as `rounds`, refer to it by `run_id`. `SCHEMAS` has the fixed columns of each table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from fedscale.records.keys import SPELLINGS
+from fedscale.records.schemas import SCHEMAS
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+RUN_POSITION = "_order"
+"""A temporary column of another table, with the position of each row's run in `runs`."""
+
+
+def sort_runs(runs: pd.DataFrame) -> pd.DataFrame:
+    """Sort the runs by their label, the settings in which they differ, and their seed."""
+    runs["run_id"] = runs["run_id"].astype(str)
+    varying = sorted(name for name in setting_names(runs) if runs[name].nunique() > 1)
+    return runs.sort_values(["label", *varying, "seed", "run_id"], kind="stable")
+
+
+def setting_names(runs: pd.DataFrame) -> list[str]:
+    """Return the settings in the `runs` table, which are all columns besides its fixed ones."""
+    return [name for name in runs.columns if name not in SCHEMAS["runs"].names]
+
+
+def parse_filter(
+    where: Mapping[str, Any] | None, table: str, columns: Sequence[str]
+) -> dict[str, list[Any]]:
+    """Return the filter `where` with a list of values for each column; reject unknown columns."""
+    import pandas as pd
+
+    wanted = {
+        name: list(value) if pd.api.types.is_list_like(value) else [value]
+        for name, value in (where or {}).items()
+    }
+    for name in wanted:
+        if name not in columns:
+            raise ValueError(
+                f"where: the filter uses the unknown column {name!r}; the {table} table has the "
+                f"columns {', '.join(columns)}"
+            )
+    return wanted
+
+
+def filter_rows(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.DataFrame:
+    """Keep the rows with the `wanted` values, ignoring the columns that `frame` lacks."""
+    for name, values in wanted.items():
+        if name in frame.columns:
+            # Some values are stored under another name, such as "classes" for "classification".
+            spellings = SPELLINGS.get(name, {})
+            aliases = [stored for documented, stored in spellings.items() if documented in values]
+            frame = frame[frame[name].isin([*values, *aliases])]
+    return frame
+
+
+def with_run_positions(frame: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
+    """Return `frame` with the column `RUN_POSITION`, which locates each row's run in `runs`."""
+    position_of_run = dict(zip(runs["run_id"], range(len(runs)), strict=True))
+    return frame.assign(**{RUN_POSITION: frame["run_id"].map(position_of_run)})
+
+
+def join_runs(frame: pd.DataFrame, runs: pd.DataFrame, columns: list[str]) -> pd.DataFrame:
+    """Replace the column `RUN_POSITION` of `frame` by the columns of each row's run.
+
+    The result begins with `columns`. Any other columns, such as custom metrics, come last.
+    """
+    import pandas as pd  # The import takes a third of a second, so it is done only when needed.
+
+    # For the positions [0, 0, 1], `take` returns the first run twice, and then the second run.
+    positions = frame.pop(RUN_POSITION).to_numpy(int)
+    run_of_each_row = runs.drop(columns="run_id").take(positions)
+    extra = [name for name in frame.columns if name not in columns]
+    return pd.concat([frame, run_of_each_row.reset_index(drop=True)], axis=1)[columns + extra]
