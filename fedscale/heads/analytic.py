@@ -75,7 +75,8 @@ def solve(
     # For a Gram matrix, `size` is simply the diagonal. A covariance E[h hᵀ] − E[h] E[h]ᵀ is a
     # difference whose leading digits may cancel, while its rounding error remains that of the two
     # terms. Its `size` is therefore the diagonal of E[h hᵀ] + λI.
-    scale, scaled = _equilibrate(system, right, size, name)
+    magnitudes = size
+    scale, scaled = _equilibrate(system, right, magnitudes, name)
     # The rounding error of the scaled matrix grows with its dimension and with the number of summed
     # samples.
     resolution = (10 * len(system) + samples) * EPS
@@ -84,9 +85,8 @@ def solve(
     if is_positive_definite and _is_well_conditioned(scaled, factor, resolution):
         # With D = diag(scale), `scaled` is D · system · D. Hence X = D · scaled⁻¹ · D · right, and
         # multiplying by `scale[:, None]` applies D.
-        return _check_finite(
-            scale[:, None] * torch.cholesky_solve(scale[:, None] * right, factor), name
-        )
+        solution = scale[:, None] * torch.cholesky_solve(scale[:, None] * right, factor)
+        return _check_finite(solution, name)
     return _solve_truncated(scaled, scale, right, resolution, lam, name)
 
 
@@ -139,24 +139,25 @@ def _solve_truncated(
 
 
 def _equilibrate(
-    system: Tensor, right: Tensor, size: Tensor, matrix_name: str
+    system: Tensor, right: Tensor, magnitudes: Tensor, matrix_name: str
 ) -> tuple[Tensor, Tensor]:
     """Rescale a linear system's matrix to improve its conditioning.
 
-    Row and column i are divided by √size[i]. Return the (d,) scale factors and the scaled matrix.
+    Row and column i are divided by √magnitudes[i]. Return the (d,) factors and the scaled matrix.
     """
     if not (system.isfinite().all() and right.isfinite().all()):
         raise ValueError(
             f"the classifier head cannot be computed, because {matrix_name} has NaN or infinite "
             "values; check the data for missing values, or lower the learning rate"
         )
-    if (size < 0).any():
+    if (magnitudes < 0).any():
         raise ValueError(
             f"the classifier head cannot be computed, because {matrix_name} must be positive "
             "semi-definite but has a negative diagonal entry; check any custom code that computes "
             "or aggregates the feature statistics"
         )
-    scale = size.where(size > 0, 1).rsqrt()  # A feature that is always zero is not rescaled.
+    # A feature that is always zero is not rescaled.
+    scale = magnitudes.where(magnitudes > 0, 1).rsqrt()
     scaled = scale[:, None] * system * scale
     if not torch.allclose(scaled, scaled.T, rtol=0, atol=1e-8):
         raise ValueError(

@@ -38,18 +38,21 @@ class Sums(Head):
         """
         from fedscale.local import statistics
 
-        names = ("gram", "sums", "counts") if self.counted else ("gram", "sums")
-        by_name: dict[str, list[torch.Tensor]] = {}
-        width = clients.model.width  # the feature dimension d
-        classes = clients.client_stats["labels"].shape[1]  # These counts have the shape (M, K).
+        statistic_names = ("gram", "sums", "counts") if self.counted else ("gram", "sums")
+        rows_by_name: dict[str, list[torch.Tensor]] = {}
+        feature_dimension = clients.model.width
+        num_classes = clients.client_stats["labels"].shape[1]  # (M, K) label counts
         for index in range(len(clients.ids)):
-            # `clients.features` yields the batches of one client's features and labels.
-            of_client = statistics.client_statistics(clients.features(index), width, classes)
-            for name in names:
-                by_name.setdefault(name, []).append(getattr(of_client, name))
+            labelled_batches = clients.features(index)
+            of_client = statistics.client_statistics(
+                labelled_batches, feature_dimension, num_classes
+            )
+            for name in statistic_names:
+                rows_by_name.setdefault(name, []).append(getattr(of_client, name))
         # A `Payload` is a dict of tensors with one row per client. `under` prefixes their names
         # with `STATS`, which marks them as statistics to send.
-        return Payload({name: torch.stack(rows) for name, rows in by_name.items()}).under(STATS)
+        stacked = {name: torch.stack(rows) for name, rows in rows_by_name.items()}
+        return Payload(stacked).under(STATS)
 
     def eval_parameters(self, clients: Clients) -> Payload:
         """Compute each client's classifier head from its aggregated feature statistics.
@@ -63,16 +66,18 @@ class Sums(Head):
             return Payload()
         # `inside` selects the tensors with the prefix `STATS`, and removes it from their names.
         means = clients.payload.inside(STATS)
-        population = len(clients.client_stats["samples"])  # M
+        num_clients = len(clients.client_stats["samples"])
         # For three clients with the statistics A, A and B, `distinct_rows` is [0, 2], the first
         # client with each value, and `solution_index` is [0, 0, 1], the value of each client.
         distinct_rows, solution_index = find_distinct_models(means)
-        totals = (means.at(row) * population for row in distinct_rows)  # `at` selects one client.
-        solved = [self.solve(_denoise(total) if clients.run.privacy else total) for total in totals]
+        totals = (means.at(row) * num_clients for row in distinct_rows)  # `at` selects one client.
+        solutions = [
+            self.solve(_denoise(total) if clients.run.privacy else total) for total in totals
+        ]
         # Indexing copies each solution to its clients, with the shapes (clients, K, d) and
         # (clients, K).
-        weight = torch.stack([w.T.float() for w, _ in solved])[solution_index]
-        bias = torch.stack([b.float() for _, b in solved])[solution_index]
+        weight = torch.stack([w.T.float() for w, _ in solutions])[solution_index]
+        bias = torch.stack([b.float() for _, b in solutions])[solution_index]
         return Payload({"head.weight": weight, "head.bias": bias})
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
@@ -95,11 +100,12 @@ class Sums(Head):
         # clients, if there are any yet. `deployed` has the head of each client.
         if "head.weight" not in average:
             return {}
-        exact = np.asarray(average["head.weight"], dtype=np.float64)
-        heads = np.asarray(deployed["head.weight"], dtype=np.float64)  # (clients, K, d)
-        exact_norm = np.linalg.norm(exact)
-        errors = np.linalg.norm((heads - exact).reshape(len(heads), -1), axis=1)
-        return {"head_error": float(errors.mean() / exact_norm)} if exact_norm else {}
+        pooled_weight = np.asarray(average["head.weight"], dtype=np.float64)
+        client_weights = np.asarray(deployed["head.weight"], dtype=np.float64)  # (clients, K, d)
+        pooled_norm = np.linalg.norm(pooled_weight)
+        differences = (client_weights - pooled_weight).reshape(len(client_weights), -1)
+        errors = np.linalg.norm(differences, axis=1)
+        return {"head_error": float(errors.mean() / pooled_norm)} if pooled_norm else {}
 
 
 def _denoise(sums: Payload) -> Payload:
@@ -110,12 +116,12 @@ def _denoise(sums: Payload) -> Payload:
     """
     from fedscale.local.statistics import pack_symmetric, unpack_symmetric
 
-    values, vectors = torch.linalg.eigh(unpack_symmetric(sums["gram"]))
+    eigenvalues, eigenvectors = torch.linalg.eigh(unpack_symmetric(sums["gram"]))
     # The eigenvalues ascend. If none is negative, this bound is at most 0 and changes nothing.
-    noise_level = -values[0]
-    raised_values = values.clamp(min=noise_level)
-    # The product is V diag(raised_values) Vᵀ, with the eigenvectors V.
-    return sums | {"gram": pack_symmetric((vectors * raised_values) @ vectors.T)}
+    noise_level = -eigenvalues[0]
+    raised_eigenvalues = eigenvalues.clamp(min=noise_level)
+    # The product is V diag(raised_eigenvalues) Vᵀ, with the eigenvectors V.
+    return sums | {"gram": pack_symmetric((eigenvectors * raised_eigenvalues) @ eigenvectors.T)}
 
 
 class Ridge(Sums):

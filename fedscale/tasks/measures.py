@@ -74,6 +74,9 @@ KNOWN = {
 }
 """The metrics of the built-in tasks and attacks, by name."""
 
+_PRIMARY_SUFFIXES = "mean|min|max|own_mean|own_weighted|averaged|worst_tenth|unseen"
+"""The endings of the primary metric's columns, as a pattern; "own" refers to local test data."""
+
 _NAME_RULES: tuple[tuple[str, Direction], ...] = (
     ("^(neg|negative)_log_likelihood|false_(positive|negative)s?|std$|ci$", "min"),
     (f"^{ATTACK_SUCCESS_RATE}$", "min"),
@@ -105,21 +108,16 @@ def direction(column: str, components: Iterable[Any] = ()) -> Direction | None:
         components: The run's components, `RunConfig.parts`.
     """
     for component in components:
-        # A component, such as the task or the aggregation rule, lists the columns that it logs.
-        columns = list(component.columns)
+        logged_columns = list(component.columns)
         if component.slot == "task":
             primary, *secondary = component.measures.split()
-            # These are the columns of the primary metric; "own" refers to local test data.
-            if re.fullmatch(
-                f"{primary}_(mean|min|max|own_mean|own_weighted|averaged|worst_tenth|unseen)",
-                column,
-            ):
+            if re.fullmatch(f"{primary}_({_PRIMARY_SUFFIXES})", column):
                 return "max"
-            columns += secondary
+            logged_columns += secondary
         declared = getattr(component, "greater_is_better", None)
         if isinstance(declared, Mapping):
             declared = declared.get(column)
-        if column in columns and declared is not None:
+        if column in logged_columns and declared is not None:
             return "max" if declared else "min"
     for words, best in _NAME_RULES:
         if re.search(f"(^|_)({words})(_|$)", column.lower()):
@@ -150,11 +148,11 @@ def task_metrics(settings: Mapping[str, Any]) -> tuple[Measure, ...]:
         settings: Values by dotted key, as in a row of `runs`. A run without `task.measures` is a
             classification run.
     """
-    names = settings.get("task.measures")
-    words = names.split() if isinstance(names, str) else []
-    if not words:
-        words = ["accuracy"]
-    return tuple(KNOWN.get(word, Measure(word, word.replace("_", " "))) for word in words)
+    setting = settings.get("task.measures")
+    names = setting.split() if isinstance(setting, str) else []
+    if not names:
+        names = ["accuracy"]
+    return tuple(KNOWN.get(name, Measure(name, name.replace("_", " "))) for name in names)
 
 
 def score(settings: Mapping[str, Any]) -> Measure:
