@@ -251,7 +251,7 @@ class Evaluator:
         if self.algorithm and (stored := self.reader.store.rows(ids, [LOGS])):
             clients, encoded_logs = stored[LOGS]
             for client, row in zip(clients, encoded_logs, strict=True):
-                for name, value in self.algorithm.hooks.decode(row).items():
+                for name, value in self.algorithm.codec.decode(row).items():
                     column = columns.setdefault(name, np.full(len(ids), np.nan))
                     column[ids == client] = value
         return columns

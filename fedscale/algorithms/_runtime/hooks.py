@@ -81,7 +81,6 @@ class HookCaller:
         """
         self.config: Any = environment.run
         self.algorithm: Any = self.config.algorithm
-        self.decode = codec.decode  # The evaluation reads the clients' stored logs with this.
         self._codec = codec
         self._models = environment.models
         self._seed_generators = seed_generators
