@@ -94,11 +94,9 @@ def read(
     train_entries, test_entries = assignment.splits()
     train_files = [entry.file for entry in train_entries]
     test_files = [entry.file for entry in test_entries]
+    train, test = _read_split(train_files, images, hold_out=not test_files)
     if test_files:
-        train, _ = _read_split(train_files, images, hold_out=False)
         test, _ = _read_split(test_files, images, hold_out=False)
-    else:
-        train, test = _read_split(train_files, images, hold_out=True)
 
     train_with_layout = assignment.describe(train)
     # A positive revision changes the dataset's hash, so that results from the releases that misread

@@ -187,8 +187,7 @@ def _to_raw_split(
         preprocessing={"shift": shift} if has_images else {},
     )
     first_sample = samples[0]
-    was_stacked_from_tuple = not are_multi_input and isinstance(first_sample, tuple)
-    if was_stacked_from_tuple:
+    if not are_multi_input and isinstance(first_sample, tuple):  # Its entries have been stacked.
         raw_split.preprocessing["stacked"] = True
         if _mixes_floats_and_integers(first_sample):
             split.notes.append(_STACKED_NOTE)
