@@ -29,6 +29,7 @@ from fedscale.sweep.options import Seeds, run_command
 FOLDER = SUMMARIES / "reproductions"
 PAGE = PAGES / "index.md"
 BLOCK = re.compile(r"(<!-- reproductions -->\n).*?(<!-- end -->)", re.S)
+VERDICT_COLUMN = 2
 
 
 def render_summary(text: str) -> str:
@@ -39,18 +40,32 @@ def render_summary(text: str) -> str:
     results = Results(experiments, summary["values"], summary["failures"])
     items = [item for item in paper.items if item.name in summary["items"]]
     caption = f"{len(experiments.seeds)} seeds, {summary['hardware']}."
+    verdicts = tables.verdict_table(results, items)
     shown = []
     if experiments.scale == "paper":
         shown = [tables.item_table(results, item) for item in items if item.kind == "table"]
     else:
-        caption += f" {paper.miniature_summary}"
-    shown.append(replace(tables.verdict_table(results, items), caption=caption))
+        judged = [row for row in verdicts.rows if not row[VERDICT_COLUMN].text.startswith("none")]
+        num_unjudged = len(verdicts.rows) - len(judged)
+        verdicts = replace(verdicts, rows=judged)
+        caption += (
+            f" {paper.miniature_summary} This scale cannot judge {num_unjudged} other claims."
+        )
+    shown.append(replace(verdicts, caption=caption))
     command = " ".join([experiments.command, *summary["items"]])
-    return "\n".join([f"    {command}\n", *map(markdown, shown)])
+    return "\n".join(
+        [
+            f"### {paper.title}, {experiments.scale} scale\n",
+            f"    {command}\n",
+            *map(markdown, shown),
+        ]
+    )
 
 
 def render_page(text: str) -> str:
     """Return a page with the verdicts of all summaries in its block."""
+    if not BLOCK.search(text):
+        raise ConfigError(f"{PAGE}: the line <!-- reproductions --> is missing; restore it")
     parts = [render_summary(path.read_text("utf-8")) for path in sorted(FOLDER.glob("*.json"))]
     return BLOCK.sub(lambda match: "\n".join([match[1], *parts, match[2]]), text)
 
