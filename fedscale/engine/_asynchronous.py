@@ -282,7 +282,7 @@ class AsyncGossipStages(Stages[tuple[list[Future], dict[int, Future]]]):
     wave: GossipWave
 
     def select(self) -> list[np.ndarray]:
-        """Return the IDs of the clients that take part in this wave, as one array per worker."""
+        """Return the IDs of the clients in this wave, as one array per worker."""
         # A run is `dense` if it has custom components that need all of its clients at once.
         if self.workers.dense:
             population = self.step.cohort.size  # `step.cohort` is a mask over all clients.

@@ -81,13 +81,13 @@ class ModuleFactory:
         """Return a model into which a client's weights will be loaded.
 
         A subclass may override this to give it the random constants of the run's own model, which
-        `build` would draw anew.
+        `build` would draw again.
         """
         return self.build()
 
     @property
     def copyable(self) -> bool:
-        """Whether further models may be deep copies of `template()` instead of being built anew."""
+        """Whether further models may be deep copies of `template()` instead of being rebuilt."""
         return True
 
     def to_state(self, entries: Mapping[str, Tensor]) -> dict[str, Tensor]:

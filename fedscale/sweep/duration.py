@@ -236,7 +236,7 @@ def _gradient_count(run: RunConfig) -> int:
     local = run.local  # the settings of local training, or None if the method does not train
     if local is None:
         return 0
-    samples_per_round = local.epochs * _training_size(run)  # if all clients take part
+    samples_per_round = local.epochs * _training_size(run)  # with full participation
     if local.steps:  # This setting limits each client's mini-batches per round.
         sample_limit = local.steps * local.batch_size * run.data.clients
         samples_per_round = min(samples_per_round, sample_limit)

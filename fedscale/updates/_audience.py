@@ -34,7 +34,7 @@ def count_possible_neighbours(run: RunSettings, warnings: set[str]) -> np.ndarra
     if has_fixed_graph:
         # A round uses only some edges, but any neighbour in the graph may be used in a later one.
         return np.bincount(edges.ravel(), minlength=run.data.clients)  # each client's degree
-    # The graph is drawn anew in every round, so any client may become a neighbour. The exception is
+    # The graph is resampled in every round, so any client may become a neighbour. The exception is
     # a graph that always comes out the same, such as a complete graph, and is always used in full.
     if uses_every_edge and _is_same_in_every_round(run, edges):
         return None

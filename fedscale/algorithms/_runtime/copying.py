@@ -73,7 +73,7 @@ class _LayerPlan:
         self.layer_class = type(layer)
         self.attributes = dict(layer.__getstate__())  # type: ignore[no-untyped-call, unused-ignore]
         # Copies share the constant attributes. Each other attribute goes into one of three dicts.
-        self.empty_containers: dict[str, Any] = {}  # Each copy creates these anew.
+        self.empty_containers: dict[str, Any] = {}  # Each copy creates new ones.
         self.registries: dict[str, dict[str, Any]] = {}  # parameters, buffers and submodules
         self.deep_copied: dict[str, Any] = {}
         for name in _REGISTRIES:

@@ -105,7 +105,7 @@ class ClientUpdates:
 
         The slices stop before the end of the chunk if the results exceed `MAX_ENCODED_BYTES`.
         """
-        is_active = self.step.cohort.at(self.ids).tolist()  # whether each client takes part
+        is_active = self.step.cohort.at(self.ids).tolist()  # whether each client participates
         # Only a client that trains needs its model tensors, so `_train` fetches them itself.
         other_entries = {
             name: rows for name, rows in self.block.items() if name not in self._stored_models

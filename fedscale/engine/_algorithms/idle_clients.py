@@ -1,6 +1,6 @@
 """Decide what a client of an `Algorithm` sends and receives in a step in which it does not train.
 
-Such a client was not sampled, or has no data, or takes part in a step that only exchanges models.
+Such a client was not sampled, or has no data, or participates in a step that only exchanges models.
 No hook runs for it, but the aggregation and the count of the traffic still need its result.
 
 Two of the client's stored arrays, called entries, describe its update:
@@ -32,7 +32,7 @@ def idle_result(
         runner: says which hooks the algorithm overrides.
         step: the plan of the exchange.
         block: the client's stored entries.
-        is_active: whether the client takes part in the step.
+        is_active: whether the client participates in the step.
         has_data: whether the client has training samples.
     """
     result = LocalResult(changed={}, loss=np.full(1, np.nan, np.float32))
@@ -62,7 +62,7 @@ def idle_result(
 def _only_exchanges_model(
     runner: AlgorithmRunner, step: Step, is_active: bool, has_data: bool
 ) -> bool:
-    """Return whether a client takes part in a step that has messages but no training."""
+    """Return whether a client participates in a step that has messages but no training."""
     if step.train or not is_active:
         return False
     # A client without data stays out, except under privacy, where its absence would show that.
