@@ -53,7 +53,8 @@ FIXED_AGGREGATION = {"merge.epsilon": PAPER_EPSILON, "merge.lam": 0.001, "merge.
 PILOT_SEED = 0
 FIRST_TEST_SEED = 11
 """No default or range was chosen with this seed or the following ones."""
-PROMPT_RATES = (0.003, 0.01, 0.03, 0.1)
+PROMPT_RATES = (0.01, 0.03, 0.1)
+"""With the pilot's seed, these give drifts of about 1, 3 and 10."""
 EPSILON_FACTORS = (0.5, 1.3)
 """Multiples of the critical ε, which grows with the drift, so that no fixed grid would suit.
 

@@ -7,7 +7,7 @@ import torch
 from scipy.stats import ttest_rel
 
 import fedscale as fs
-from analysis.drift import components, data, experiment, figure
+from analysis.drift import components, data, experiment, figure, publish
 from fedscale.merge.transport import ot_merge
 from tests.support.tiny_run import config, finish, orchestrator
 
@@ -72,6 +72,15 @@ def test_the_method_table_pairs_final_scores_and_counts_diverged_runs():
     rounds[["local.lr", "local.prompt_lr"]] = 0.1
     row = experiment.method_table(rounds, 2).loc["dfrost"]
     assert [*row[["accuracy", "lead", "diverged"]]] == pytest.approx([60, 10, 1])
+
+
+def test_the_manual_shows_the_stored_results_of_the_default_design():
+    text = publish.PAGE.read_text()
+    assert "| D-FROST |" in publish.BLOCK.search(text)[0] and publish.render_page(text) == text
+    runs = pd.read_csv(publish.FOLDER / publish.RUNS_FILE)
+    assert {*runs[figure.RATE]} == {*experiment.PROMPT_RATES}
+    assert runs["rule"].nunique() == 2 + len(experiment.EPSILON_FACTORS)
+    assert (runs.groupby([figure.RATE, "rule"])["accuracy_mean"].count() == 3).all()
 
 
 def test_a_folder_without_the_images_is_refused(tmp_path):

@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 import fedscale
-from analysis import headline, leaderboards, published
+from analysis import headline, leaderboards, published, reproductions
+from analysis.drift import publish as drift
 from analysis.published import Cell, Summary
 from fedscale.methods import METHODS
 from tests.support import records
@@ -78,7 +79,8 @@ def test_each_summary_is_shown_once():
 def test_no_page_has_a_handwritten_mean_and_deviation():
     for path in [published.ROOT / "README.md", *published.ROOT.glob("docs/**/*.md")]:
         prose = published.BLOCK.sub("", leaderboards.BLOCK.sub("", path.read_text()))
-        prose = headline.BLOCK.sub("", prose)
+        for generated in headline, drift, reproductions:
+            prose = generated.BLOCK.sub("", prose)
         assert not re.findall(r"\d\.\d ± \d+\.\d (?:%|points|\|)", prose), path.name
 
 
