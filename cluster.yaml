@@ -6,7 +6,7 @@
 #   ray exec cluster.yaml 'fedscale watch --once'
 #   ray down -y cluster.yaml      # only after the sweep has finished
 #
-# This sweep uses up to eight paid GPUs for hours; docs/clusters.md shows a one-round trial.
+# This sweep uses up to eight paid GPUs for hours; docs/reference/clusters.md shows a one-round trial.
 # Run the commands in the project folder, with its environment active, boto3 installed and AWS
 # credentials configured. Before the first `ray up`:
 # 1. Request a GPU quota. New accounts have 0, so workers never start. In "Service Quotas" for Amazon

@@ -28,50 +28,102 @@ exclude_docs: |
 plugins:
   - search
   - mkdocs-jupyter: {include_source: true}
+  - redirects:  # the addresses of earlier releases
+      redirect_maps:
+        aggregation.md: reference/aggregation.md
+        algorithms.md: reference/algorithms.md
+        benchmarks.md: reference/benchmarks.md
+        byzantine.md: reference/byzantine.md
+        cli.md: reference/cli.md
+        clusters.md: reference/clusters.md
+        components.md: reference/components.md
+        compression.md: reference/compression.md
+        concepts.md: reference/concepts.md
+        data.md: reference/data.md
+        debugging.md: reference/debugging.md
+        design.md: development/design.md
+        dfrost.md: reference/dfrost.md
+        evaluation.md: reference/evaluation.md
+        fedopal.md: reference/fedopal.md
+        gallery.md: reference/gallery.md
+        installation.md: guide/installation.md
+        language.md: reference/language.md
+        methods.md: reference/methods.md
+        models.md: reference/models.md
+        papers.md: reference/papers.md
+        partitioning.md: reference/partitioning.md
+        performance.md: results/performance.md
+        personalization.md: reference/personalization.md
+        phases.md: reference/phases.md
+        privacy.md: reference/privacy.md
+        records.md: reference/records.md
+        reference.md: reference/api.md
+        reproduce.md: reference/reproduce.md
+        resume.md: reference/resume.md
+        running.md: reference/running.md
+        scaling.md: reference/scaling.md
+        search.md: reference/search.md
+        settings.md: reference/settings.md
+        ssdfl.md: reference/ssdfl.md
+        sweep.md: guide/sweep.ipynb
+        time.md: reference/time.md
+        topologies.md: reference/topologies.md
+        training.md: reference/training.md
+        troubleshooting.md: reference/troubleshooting.md
+        tuning.md: reference/tuning.md
+        tutorial.md: guide/tutorial.md
+        upgrading.md: development/upgrading.md
 nav:
-  - Getting started:
-      - Overview: index.md
-      - Installation: installation.md
-      - Tutorial: tutorial.md
-      - Gallery: gallery.md
-      - Notebook: sweep.ipynb
-      - Troubleshooting: troubleshooting.md
-      - Concepts and glossary: concepts.md
-  - Guides:
-      - Runs and sweeps: running.md
-      - Write a method: algorithms.md
-      - Datasets: data.md
-      - Non-IID partitioning: partitioning.md
-      - Models: models.md
-      - Language models: language.md
-      - Optimizers and schedules: training.md
-      - Aggregation: aggregation.md
-      - Client sampling and scaling: scaling.md
-      - Topologies: topologies.md
-      - Simulated time: time.md
-      - Differential privacy: privacy.md
-      - Compression: compression.md
-      - Byzantine clients: byzantine.md
-      - Evaluation: evaluation.md
-      - Personalization: personalization.md
-      - Benchmarks: benchmarks.md
-      - Fair comparisons: tuning.md
-      - Hyperparameter search: search.md
-      - Checkpoints and resuming: resume.md
-      - Early stopping and warm starts: phases.md
-      - Clusters: clusters.md
-      - Analysing results: records.md
-      - Tables and figures for a paper: papers.md
-      - Batched hooks and components: components.md
-      - Debugging: debugging.md
-  - Methods:
-      - D-FROST: dfrost.md
-      - SSD-FL: ssdfl.md
-      - FedOPAL: fedopal.md
-      - All methods: methods.md
+  - Overview: index.md
+  - Guide:
+      - Installation: guide/installation.md
+      - Tutorial: guide/tutorial.md
+      - Notebook: guide/sweep.ipynb
+  - Reference:
+      - Concepts and glossary: reference/concepts.md
+      - Troubleshooting: reference/troubleshooting.md
+      - Sweeps:
+          - Runs and sweeps: reference/running.md
+          - Fair comparisons: reference/tuning.md
+          - Hyperparameter search: reference/search.md
+          - Benchmarks: reference/benchmarks.md
+          - Checkpoints and resuming: reference/resume.md
+          - Early stopping and warm starts: reference/phases.md
+          - Clusters: reference/clusters.md
+      - Methods:
+          - Write a method: reference/algorithms.md
+          - Batched hooks and components: reference/components.md
+          - Debugging: reference/debugging.md
+          - All methods: reference/methods.md
+          - D-FROST: reference/dfrost.md
+          - SSD-FL: reference/ssdfl.md
+          - FedOPAL: reference/fedopal.md
+      - Data and models:
+          - Datasets: reference/data.md
+          - Non-IID partitioning: reference/partitioning.md
+          - Models: reference/models.md
+          - Language models: reference/language.md
+          - Optimizers and schedules: reference/training.md
+      - Federation:
+          - Aggregation: reference/aggregation.md
+          - Client sampling and scaling: reference/scaling.md
+          - Topologies: reference/topologies.md
+          - Simulated time: reference/time.md
+          - Differential privacy: reference/privacy.md
+          - Compression: reference/compression.md
+          - Byzantine clients: reference/byzantine.md
+      - Analysis:
+          - Evaluation: reference/evaluation.md
+          - Personalization: reference/personalization.md
+          - Analysing results: reference/records.md
+          - Tables and figures for a paper: reference/papers.md
+          - Gallery: reference/gallery.md
+          - Reproducing the papers: reference/reproduce.md
+      - Command line: reference/cli.md
+      - Settings: reference/settings.md
+      - Python API: reference/api.md
   - Results:
       - What reproduces: results/index.md
-      - Reproducing the papers: reproduce.md
       - Leaderboards: results/leaderboards.md
       - D-FROST: results/dfrost.md
       - SSD-FL: results/ssdfl.md
@@ -79,11 +131,7 @@ nav:
       - Baselines: results/baselines.md
       - Privacy, compression, robustness: results/robustness.md
       - Comparison with PFLlib: results/pfllib.md
-      - Performance: performance.md
-  - Reference:
-      - Command line: cli.md
-      - Settings: settings.md
-      - Python API: reference.md
+      - Performance: results/performance.md
   - Development:
-      - Architecture: design.md
-      - Upgrading: upgrading.md
+      - Architecture: development/design.md
+      - Upgrading: development/upgrading.md

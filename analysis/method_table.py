@@ -1,4 +1,4 @@
-"""Rewrite docs/methods.md and the index of the methods: `python -m analysis.method_table`."""
+"""Rewrite docs/reference/methods.md and the method index: `python -m analysis.method_table`."""
 
 import json
 import re
@@ -7,7 +7,7 @@ from pathlib import Path
 from fedscale.config._method_list import Entry, by_mechanism
 from fedscale.methods import METHODS
 
-PAGE = Path(__file__).parents[1] / "docs" / "methods.md"
+PAGE = Path(__file__).parents[1] / "docs/reference/methods.md"
 INDEX = Path(__file__).parents[1] / "fedscale" / "config" / "_method_index.py"
 INDEX_HEADER = '''"""The rows of `fedscale methods`, which lists them without importing PyTorch.
 

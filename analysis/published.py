@@ -2,7 +2,7 @@
 
     python -m analysis.published record NAME   # read finished runs from results/, then render
     python -m analysis.published render        # update the tables in docs/results/
-    python -m analysis.published plot NAME     # draw a table's scores as docs/NAME.png
+    python -m analysis.published plot NAME     # draw a table's scores as docs/images/NAME.png
 
 Each table has a summary, analysis/results/NAME.json (see `Summary`). It is rendered between the
 lines `<!-- results: NAME -->` and `<!-- end -->` of a page in docs/results/.
@@ -347,8 +347,8 @@ summary_name = click.argument(
 @main.command()
 @summary_name
 def plot(name: str) -> None:
-    """Draw the stored scores of a table as docs/NAME.png."""
-    plot_summary(load_summary(name)).savefig(PAGES.parent / f"{name}.png", dpi=120)
+    """Draw the stored scores of a table as docs/images/NAME.png."""
+    plot_summary(load_summary(name)).savefig(PAGES.parent / f"images/{name}.png", dpi=120)
 
 
 @main.command()

@@ -4,4 +4,4 @@ import re
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
-    return re.sub(r"\[([^\]]+)\]\(\.\./(fedscale/[\w/]+\.py)\)", r"\1 (`\2`)", markdown)
+    return re.sub(r"\[([^\]]+)\]\(\.\./\.\./(fedscale/[\w/]+\.py)\)", r"\1 (`\2`)", markdown)

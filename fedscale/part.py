@@ -5,7 +5,8 @@ A run's configuration has one field, called a slot, for each kind of component. 
 
 A component's fields are its settings, and its methods (hooks) implement its algorithm. A hook takes
 a group of clients and returns a `Payload`, a dict of tensors with one row per client. State that
-must last between rounds belongs in these tensors, never in `self`. docs/components.md has examples.
+must last between rounds belongs in these tensors, never in `self`. docs/reference/components.md
+has examples.
 
 This module first defines what hooks receive (`RunSettings`, `Clients` and `Near`), and then the
 base class `Part`.
@@ -294,7 +295,7 @@ class Near(Clients, Protocol):
 
     For a custom component, the senders are all of the run's clients, so row i of `received` belongs
     to client i. A component that declares `cohort_aware = True` gets only the senders that these
-    receivers need, which saves memory (see docs/scaling.md).
+    receivers need, which saves memory (see docs/reference/scaling.md).
 
     Attributes:
         before: (C, …), the clients' parameters and state before training.

@@ -190,7 +190,7 @@ def _translate_regime_keys(
     if invalid:
         raise ConfigError(
             f"{' '.join(invalid)}: unknown value for a deprecated setting; use regime.clustering, "
-            "which replaces regime.rule and regime.accept (see docs/settings.md)"
+            "which replaces regime.rule and regime.accept (see docs/reference/settings.md)"
         )
     return other_overrides | by_key
 

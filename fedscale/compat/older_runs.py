@@ -49,7 +49,7 @@ CHANGED_DEFAULTS: tuple[tuple[str, Any, Any, tuple[str, ...]], ...] = (
 )
 """Key, old default, current default, and the affected methods (empty for all methods).
 
-docs/upgrading.md lists the same changes.
+docs/development/upgrading.md lists the same changes.
 """
 
 
@@ -91,7 +91,9 @@ def match_older_runs(
         else:
             hints[_why_not_reused(older)] += 1
 
-    messages = [f"{n} stored run(s) {hint} (see docs/upgrading.md)" for hint, n in hints.items()]
+    messages = [
+        f"{n} stored run(s) {hint} (see docs/development/upgrading.md)" for hint, n in hints.items()
+    ]
     if adopted := len(adopted_ids):
         packs.pack(root, sweep)  # This moves the copied rows into files that hold several runs.
         messages.append(f"{adopted} stored run(s) with older run IDs are equivalent and are reused")

@@ -117,7 +117,8 @@ def _format_warning(release: str, run_ids: Sequence[str], causes: Sequence[str])
         conditions += f", or in {len(causes) - _LISTED_CAUSES} other case(s)"
     return (
         f"warning: {len(run_ids)} stored run(s) predate fedscale {release} ({names}) and are wrong "
-        f"if {conditions}. Check docs/upgrading.md, and rerun them with --fresh if a case applies."
+        f"if {conditions}. Check docs/development/upgrading.md, and rerun them with --fresh "
+        "if a case applies."
     )
 
 

@@ -1,6 +1,6 @@
 """Extract the settings' docstrings for `--dry-run` and for the settings reference.
 
-To regenerate the reference: `python -m fedscale.config.help_texts > docs/settings.md`
+To regenerate the reference: `python -m fedscale.config.help_texts > docs/reference/settings.md`
 
 The reference starts with the settings of the run itself. It then has one section per slot. A slot
 is a kind of component, such as "optimizer", and the user chooses one of several classes for it.
@@ -90,7 +90,7 @@ def settings_help(run: RunConfig) -> dict[str, str]:
 
 
 def render_reference() -> str:
-    """Render the settings reference, docs/settings.md."""
+    """Render the settings reference, docs/reference/settings.md."""
     # `preset` returns a method's default run configuration. The main methods come first.
     runs = {method: preset(method) for method in dict.fromkeys((*MAIN_METHODS, *METHODS))}
     lines = [START, *_run_section(runs)]

@@ -196,7 +196,9 @@ def _no_hook_error(
     matches = difflib.get_close_matches(first_method, inherited_names, n=1)
     page = "algorithms" if getattr(cls, "slot", "") == "algorithm" else "components"
     advice = (
-        f"did you mean {matches[0]}?" if matches else f"see docs/{page}.md for the available hooks"
+        f"did you mean {matches[0]}?"
+        if matches
+        else f"see docs/reference/{page}.md for the available hooks"
     )
     return ConfigError(
         f"the custom class {cls.__name__} has {', '.join(sorted(method_names))}, which is "

@@ -132,4 +132,4 @@ def draw(path: Path, columns: int = 12, zoom: int = 2) -> None:
 
 
 if __name__ == "__main__":
-    draw(Path("docs/scenes.png"))
+    draw(Path("docs/images/scenes.png"))

@@ -292,7 +292,7 @@ class RoundOrchestrator:
             memory_estimate = replace(memory_estimate, advice=f"{text}; {memory_estimate.advice}")
             mixing_row_bytes = 8 * run.data.clients  # One float64 weight per sender
             if run.data.clients * (self.sizes.total + mixing_row_bytes) > DENSE_WARNING_BYTES:
-                self._warn(f"{text}; see cohort_aware in docs/scaling.md")
+                self._warn(f"{text}; see cohort_aware in docs/reference/scaling.md")
         memory_estimate.check_machines(self.machines)  # Raises ConfigError if the run is too large.
 
         # `TimedExecutor` also simulates the time that the rounds take on the clients' devices.

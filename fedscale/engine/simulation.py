@@ -82,7 +82,7 @@ class TimedExecutor(StepExecutor):
                 f"{self.run.regime.as_setting}: a custom component needs all clients at once, "
                 "which an asynchronous server cannot provide; use regime.name=server, or make the "
                 "component work on subsets of clients and set cohort_aware = True on its class "
-                "(see docs/scaling.md)"
+                "(see docs/reference/scaling.md)"
             )
 
     def _measure_initial_workload(self, clock_type: type[Clock]) -> Workload:

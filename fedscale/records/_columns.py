@@ -1,4 +1,4 @@
-"""The declarations of the built-in result columns, which docs/records.md describes.
+"""The declarations of the built-in result columns, which docs/reference/records.md describes.
 
 A sweep stores four Parquet tables: `runs` (one row per run), `rounds` (one per round), `clients`
 (one per evaluated client and round) and `clusters` (one per clustering that SSD-FL considered).

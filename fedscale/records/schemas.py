@@ -22,7 +22,7 @@ SCHEMAS: dict[str, pa.Schema] = {
     table: pa.schema(pa.field(column.name, column.type, column.nullable) for column in columns)
     for table, columns in COLUMNS.items()
 }
-"""The built-in columns of each result table, which docs/records.md describes.
+"""The built-in columns of each result table, which docs/reference/records.md describes.
 
 `runs` also has one column per setting, named by its dotted key. `rounds` and `clients` also have a
 float column for each value that a metric, task or custom component records.

@@ -329,5 +329,5 @@ def test_mistakes_in_a_class_name_their_remedy():
 
     with pytest.raises(fs.ConfigError, match="use 0 or '' for None"):
         config(Optional())
-    with pytest.raises(fs.ConfigError, match=r"docs/algorithms\.md"):
+    with pytest.raises(fs.ConfigError, match=r"docs/reference/algorithms\.md"):
         config(Unknown())

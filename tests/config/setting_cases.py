@@ -1,4 +1,4 @@
-"""One case for each setting and component name that docs/settings.md is generated from.
+"""One case for each setting and component name that docs/reference/settings.md is generated from.
 
 Values follow from a setting's type, bounds and default. The tables hold the rest, under the name
 `key`, `key=value` or `owner key`.

@@ -1,4 +1,4 @@
-"""Every setting and component name of docs/settings.md runs alone, at a non-default value.
+"""Every setting and component name of settings.md runs alone, at a non-default value.
 
 A case selects the component that owns the setting, and otherwise only makes the run small. The run
 must complete under a new run ID. A setting that needs others must be refused in one line without

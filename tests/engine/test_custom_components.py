@@ -1,4 +1,4 @@
-"""Custom components: the examples of docs/components.md, and the errors of invalid ones."""
+"""Custom components: the examples of components.md, and the errors of invalid ones."""
 
 import re
 import subprocess
@@ -23,8 +23,8 @@ from fedscale.sweep.plan import Plan
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
 
-PAGE = (Path(__file__).parents[2] / "docs" / "components.md").read_text()
-AGGREGATION = (Path(__file__).parents[2] / "docs" / "aggregation.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/reference/components.md").read_text()
+AGGREGATION = (Path(__file__).parents[2] / "docs/reference/aggregation.md").read_text()
 SMALL = [
     "rounds=4",
     "eval_every=2",
@@ -721,9 +721,9 @@ def test_built_in_classes_are_pickled_by_reference():
 
 
 def test_every_setting_is_explained():
-    """The generated docs/settings.md is up to date, and --dry-run has the same help texts."""
+    """The generated settings.md is up to date, and --dry-run has the same help texts."""
     assert (
-        Path(__file__).parents[2] / "docs/settings.md"
+        Path(__file__).parents[2] / "docs/reference/settings.md"
     ).read_text() == help_texts.render_reference()
     output = help_texts.settings_help(fedscale.preset("dfrost"))
     assert output["regime.participation"].startswith("Fraction of the clients")

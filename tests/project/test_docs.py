@@ -24,10 +24,14 @@ from fedscale.sweep.options import run_command
 from tests.support import languages, records
 
 ROOT = Path(__file__).parents[2]
-PAGES = {
-    path.name: path.read_text() for path in [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
-}
-del PAGES["tutorial.md"]
+PATHS = [
+    ROOT / "README.md",
+    ROOT / "docs/guide/installation.md",
+    *sorted(ROOT.glob("docs/reference/*.md")),
+    ROOT / "docs/results/performance.md",
+    *sorted(ROOT.glob("docs/development/*.md")),
+]
+PAGES = {path.name: path.read_text() for path in PATHS}
 EXTERNAL = {
     *("git", "make", "pip", "ray", "tensorboard", "kubectl", "sbatch", "ls"),
     "python -m venv",

@@ -12,8 +12,9 @@ from fedscale.methods import METHODS
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
+REFERENCE = DOCS / "reference"
 LINK = re.compile(r"\[([^\]]+)\]\((?!https?:)([^)#]*)#?([^)]*)\)")
-GLOSSARY = [(term, page) for term, page, _ in LINK.findall((DOCS / "concepts.md").read_text())]
+GLOSSARY = [(term, page) for term, page, _ in LINK.findall((REFERENCE / "concepts.md").read_text())]
 
 
 def prose(path):
@@ -27,7 +28,7 @@ def anchors(path):
 
 @pytest.mark.parametrize(("term", "page"), GLOSSARY)
 def test_each_glossary_term_occurs_on_the_page_that_it_links_to(term, page):
-    text = " ".join(prose(DOCS / page).lower().split())
+    text = " ".join(prose(REFERENCE / page).lower().split())
     assert re.search(rf"\b{re.escape(term.lower())}", text), f"{page} never mentions {term!r}"
 
 
@@ -42,12 +43,14 @@ def test_links_lead_to_existing_pages_and_headings():
 
 
 def test_the_navigation_lists_every_page():
-    listed = re.findall(r": (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.M)
+    listed = re.findall(r"- .*: (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.M)
     assert set(listed) == {str(path.relative_to(DOCS)) for path in DOCS.rglob("*.md")}
 
 
 def test_every_method_is_documented():
-    text = "".join(prose(DOCS / f"{page}.md") for page in ("dfrost", "ssdfl", "fedopal", "methods"))
+    text = "".join(
+        prose(REFERENCE / f"{page}.md") for page in ("dfrost", "ssdfl", "fedopal", "methods")
+    )
     assert not [name for name in METHODS if f"`{name}`" not in text]
 
 
@@ -78,7 +81,7 @@ def test_the_settings_reference_shows_effective_defaults(method, settings):
 
 def test_documented_batched_hooks_declare_that_they_work_on_any_chunk():
     pattern = r"^class (\w+)\(fs\.(?:Local|Merge|Optimizer|Head)\):\n((?:(?:    .*)?\n)*)"
-    pages = [path.read_text() for path in (ROOT / "README.md", *DOCS.glob("*.md"))]
+    pages = [path.read_text() for path in (ROOT / "README.md", *DOCS.rglob("*.md"))]
     classes = [found for text in pages for found in re.findall(pattern, text, re.M)]
     assert len(classes) > 5
     assert not [name for name, body in classes if "cohort_aware = True" not in body]
@@ -92,7 +95,7 @@ def test_the_index_of_a_folder_lists_every_script(folder):
 
 
 def test_troubleshooting_quotes_messages_of_the_package():
-    table = (DOCS / "troubleshooting.md").read_text().split("\n\n")[2]
+    table = (REFERENCE / "troubleshooting.md").read_text().split("\n\n")[2]
     cells = [row.split("|")[1] for row in table.splitlines()]
     quoted = re.findall(r"`(.+?)`", " ".join(cells))
     source = "".join(path.read_text() for path in (ROOT / "fedscale").rglob("*.py"))

@@ -11,8 +11,6 @@ from analysis import reference
 from fedscale.compat._member_names import earlier_names
 from fedscale.methods import METHODS
 
-NOT_GUIDES = ("reference.md", "design.md", "upgrading.md")
-
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", fedscale.__all__)
@@ -71,7 +69,7 @@ def test_the_reference_lists_no_earlier_name():
 
 
 def test_every_hook_in_the_guides_has_an_entry():
-    guides = {*reference.DOCS.glob("*.md")} - {reference.DOCS / page for page in NOT_GUIDES}
+    guides = {*reference.DOCS.glob("*.md")} - {reference.DOCS / "api.md"}
     text = "".join(page.read_text(encoding="utf-8") for page in guides)
     used = {*re.findall(r"def (\w+)\(self", text), *re.findall(r"`(\w+)\(", text)}
     classes = [cls for cls in reference.public_objects() if isinstance(cls, type)]

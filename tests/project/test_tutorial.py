@@ -13,7 +13,7 @@ from fedscale.cli import cli
 from fedscale.sweep.options import run_command
 from tests.project.test_docs import commands
 
-TEXT = (Path(__file__).parents[2] / "docs" / "tutorial.md").read_text()
+TEXT = (Path(__file__).parents[2] / "docs/guide/tutorial.md").read_text()
 STEPS = TEXT.split("\n## ")[1:]
 SCORE = r"(\d+\.\d) [±%]"
 

@@ -268,7 +268,7 @@ offline["data"] = offline["data"].model_copy(update={"train_size": 400, "test_si
 @pytest.mark.timeout(1200)
 @pytest.mark.usefixtures("one_cpu")
 def test_the_notebook_runs(tmp_path):
-    notebook = json.loads((ROOT / "docs" / "sweep.ipynb").read_text())
+    notebook = json.loads((ROOT / "docs/guide/sweep.ipynb").read_text())
     first = next(cell for cell in notebook["cells"] if cell["cell_type"] == "code")
     first["source"].insert(0, FEWER_IMAGES)
     (tmp_path / "sweep.ipynb").write_text(json.dumps(notebook))
@@ -293,7 +293,7 @@ def test_the_notebook_runs(tmp_path):
 
 
 def test_the_notebook_shows_its_outputs_without_machine_paths():
-    cells = json.loads((ROOT / "docs" / "sweep.ipynb").read_text())["cells"]
+    cells = json.loads((ROOT / "docs/guide/sweep.ipynb").read_text())["cells"]
     definition, *other_code = [cell for cell in cells if cell["cell_type"] == "code"]
     assert "(fs.Algorithm):" in "".join(definition["source"])
     for cell in other_code:

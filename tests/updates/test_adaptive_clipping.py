@@ -74,7 +74,7 @@ def test_the_count_is_noisy_and_the_budget_covers_it():
 
 @pytest.mark.slow
 def test_the_first_example_of_the_manual_learns():
-    page = (Path(__file__).parents[2] / "docs/privacy.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/reference/privacy.md").read_text(encoding="utf-8")
     method, *words = page.partition("    fedscale run ")[2].partition("\n")[0].split()
     keys = dict(word.split("=") for word in words) | {"eval_every": 30}
     run = tiny_run.finish(tabular.start(fs.preset(method, "offline", keys)))
