@@ -19,10 +19,10 @@ from fedscale.benchmarks._base import Benchmark
 from fedscale.config import _benchmarks
 from fedscale.records import _baselines
 from fedscale.records._baselines import Baselines
-from fedscale.report._export import markup
-from fedscale.report._export.cells import Sample, Style, format_column
 from fedscale.report._export.citations import method_title
-from fedscale.report._export.typesetting import Cell, TextTable, markdown
+from fedscale.report._table import markup
+from fedscale.report._table.cells import Sample, Style, format_column
+from fedscale.report._table.typesetting import Cell, TextTable, markdown
 from fedscale.report.canvas import COLORS
 from fedscale.sweep._board_text import measure_of, names_and_notes, second_gains, tuned_values
 

@@ -31,11 +31,11 @@ import fedscale
 from fedscale.cli import cli
 from fedscale.config import ConfigError, RunConfig
 from fedscale.records import tuning
-from fedscale.report import _effort, _footnotes
 from fedscale.report._export import citations
-from fedscale.report._export.cells import Sample, Style, format_column
-from fedscale.report._export.typesetting import Cell as Text
-from fedscale.report._export.typesetting import TextTable, markdown
+from fedscale.report._notes import _effort, _footnotes
+from fedscale.report._table.cells import Sample, Style, format_column
+from fedscale.report._table.typesetting import Cell as Text
+from fedscale.report._table.typesetting import TextTable, markdown
 from fedscale.report.scores import is_percent
 from fedscale.report.tuning import trial_counts
 from fedscale.sweep import running

@@ -19,10 +19,10 @@ from analysis.published import PAGES, SUMMARIES
 from fedscale._papers import PAPERS
 from fedscale.config import ConfigError
 from fedscale.records import files
-from fedscale.report._export.typesetting import markdown
 from fedscale.report._reproduction import tables
 from fedscale.report._reproduction.experiments import SEEDS, Experiments
 from fedscale.report._reproduction.results import Results
+from fedscale.report._table.typesetting import markdown
 from fedscale.sweep._reproduce.training import SUBFOLDER
 from fedscale.sweep.options import Seeds, run_command
 

@@ -18,17 +18,10 @@ from rich.table import Table
 from rich.text import Text
 
 from fedscale.records import _caveats, files
-from fedscale.report import (
-    _latex,
-    _objective,
-    _personalization,
-    _subsets,
-    _terminal,
-    _worst_case,
-    claims,
-    scores,
-    tuning,
-)
+from fedscale.report import _objective, claims, scores, tuning
+from fedscale.report._notes import _subsets
+from fedscale.report._summary import _personalization, _terminal, _worst_case
+from fedscale.report._table import _latex
 from fedscale.report.canvas import save
 from fedscale.report.escaping import csv_text
 from fedscale.report.figures import rounds_curve, sweep_curve

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from fedscale.records import loading, store
-from fedscale.report import _objective, _subsets, legends
+from fedscale.report import _objective, legends
 from fedscale.report._declared import declared_report
+from fedscale.report._notes import _subsets
 from fedscale.report.simulated_time import has_clock, time_report
 
 

@@ -7,7 +7,7 @@ import unicodedata
 
 import pandas as pd
 
-from fedscale.report import _latex
+from fedscale.report._table import _latex
 
 _FORMULA = re.compile(r"\s*[=+\-@]|[\t\r]")
 """The beginnings of a cell that a spreadsheet evaluates."""

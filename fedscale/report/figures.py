@@ -26,9 +26,9 @@ from matplotlib.figure import Figure
 
 from fedscale.records import schemas
 from fedscale.report import _objective
-from fedscale.report._learning_curves import draw_learning_curves, shade_attack
-from fedscale.report._setting_curve import MARKERS as MARKERS  # a released name
-from fedscale.report._setting_curve import SettingCurve
+from fedscale.report._plots._learning_curves import draw_learning_curves, shade_attack
+from fedscale.report._plots._setting_curve import MARKERS as MARKERS  # a released name
+from fedscale.report._plots._setting_curve import SettingCurve
 from fedscale.report.axes import (
     Panel,
     axis_label,

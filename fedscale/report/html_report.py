@@ -20,21 +20,15 @@ from rich.table import Table
 
 from fedscale.records import _baselines, files, provenance, reading, schemas
 from fedscale.records.loading import load
-from fedscale.report import (
-    _finals,
-    _note_columns,
-    _subsets,
-    _worst_case,
-    legends,
-    scores,
-    searches,
-    tuning,
-)
-from fedscale.report._html_runs import MAX_CLIENT_SCORES as MAX_CLIENT_SCORES  # a released name
-from fedscale.report._html_runs import SECONDS as SECONDS  # a released name
-from fedscale.report._html_runs import Tables, runs_data
-from fedscale.report._html_topologies import MAX_NODES as MAX_NODES  # a released name
-from fedscale.report._html_values import json_value
+from fedscale.report import legends, scores, searches, tuning
+from fedscale.report._html._runs import MAX_CLIENT_SCORES as MAX_CLIENT_SCORES  # a released name
+from fedscale.report._html._runs import SECONDS as SECONDS  # a released name
+from fedscale.report._html._runs import Tables, runs_data
+from fedscale.report._html._topologies import MAX_NODES as MAX_NODES  # a released name
+from fedscale.report._html._values import json_value
+from fedscale.report._notes import _subsets
+from fedscale.report._results import _finals
+from fedscale.report._summary import _note_columns, _worst_case
 from fedscale.report.answers import answers_html
 from fedscale.report.build import best_rows
 from fedscale.report.layout import render

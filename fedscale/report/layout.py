@@ -13,9 +13,13 @@ import pandas as pd
 from rich.table import Table
 from rich.text import Text
 
-from fedscale.report import _footnotes, _latex, _note_columns, _table_caption
-from fedscale.report._table_caption import SEQUENTIAL_NOTE as SEQUENTIAL_NOTE  # a released name
-from fedscale.report._table_columns import Column, status_column, value_columns
+from fedscale.report._notes import _footnotes
+from fedscale.report._summary import _note_columns, _table_caption
+from fedscale.report._summary._columns import Column, status_column, value_columns
+from fedscale.report._summary._table_caption import (
+    SEQUENTIAL_NOTE as SEQUENTIAL_NOTE,  # a released name
+)
+from fedscale.report._table import _latex
 from fedscale.report.escaping import latex_text
 from fedscale.report.tables import format_value
 

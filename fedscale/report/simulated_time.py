@@ -27,7 +27,9 @@ from rich.table import Table
 
 from fedscale.records import checkpoint, files
 from fedscale.records.timeline import ACTIVITIES, Timeline
-from fedscale.report import _footnotes, _note_columns, legends, scores, tuning
+from fedscale.report import legends, scores, tuning
+from fedscale.report._notes import _footnotes
+from fedscale.report._summary import _note_columns
 from fedscale.report.axes import is_wide, split_label
 from fedscale.report.build import draw_figure, show_table
 from fedscale.report.canvas import COLORS, canvas, finish

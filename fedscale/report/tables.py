@@ -28,8 +28,11 @@ import pandas as pd
 from fedscale.config import ConfigError
 from fedscale.records.files import StoreError
 from fedscale.records.schemas import SCHEMAS, STATUSES
-from fedscale.report import _experiment, _finals, _objective, _subsets, legends, scores
-from fedscale.report._summary_columns import (
+from fedscale.report import _objective, legends, scores
+from fedscale.report._notes import _experiment, _subsets
+from fedscale.report._results import _finals
+from fedscale.report._results._varying import differing_conditions, varying_keys
+from fedscale.report._summary._column_names import (
     COSTS,
     TO_TARGET,
     columns,
@@ -38,7 +41,6 @@ from fedscale.report._summary_columns import (
     summary_column,
     with_std,
 )
-from fedscale.report._varying import differing_conditions, varying_keys
 from fedscale.report.differences import (
     count_comparisons,
     describe_baseline,

@@ -17,7 +17,7 @@ import pandas as pd
 
 from fedscale.config import BASES, ConfigError, preset
 from fedscale.records.keys import LATER
-from fedscale.report import _subsets
+from fedscale.report._notes import _subsets
 from fedscale.report.tables import format_value
 
 MAX_SETTINGS = 4

@@ -24,16 +24,11 @@ from fedscale.records._nested import leaves
 from fedscale.records.keys import fill_added_settings
 from fedscale.records.loading import load
 from fedscale.records.tuning import Selection
-from fedscale.report import (
-    _note_columns,
-    _objective,
-    _personalization,
-    _rising,
-    _subsets,
-    sequential,
-)
-from fedscale.report._budget_curve import budget_curve
-from fedscale.report._selections import selections_by_run_id
+from fedscale.report import _objective, sequential
+from fedscale.report._notes import _rising, _subsets
+from fedscale.report._plots._budget_curve import budget_curve
+from fedscale.report._results._selections import selections_by_run_id
+from fedscale.report._summary import _note_columns, _personalization
 from fedscale.report.canvas import save
 from fedscale.report.tables import compared_runs, sweep_table
 from fedscale.report.titles import TUNED_KEYS

@@ -21,7 +21,9 @@ from rich.text import Text
 from fedscale.records import files, lock
 from fedscale.records.keys import RUNS
 from fedscale.records.loading import load
-from fedscale.report import _finals, _objective, _subsets, scores
+from fedscale.report import _objective, scores
+from fedscale.report._notes import _subsets
+from fedscale.report._results import _finals
 from fedscale.report.layout import add_row
 from fedscale.report.tables import format_cell, format_statuses, varying_keys
 from fedscale.tasks import measures

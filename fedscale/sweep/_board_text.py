@@ -33,7 +33,7 @@ def names_and_notes(
 
     If a row has a footnote, its name ends with that footnote's mark.
     """
-    from fedscale.report import _footnotes  # It imports pandas and Matplotlib.
+    from fedscale.report._notes import _footnotes  # It imports pandas and Matplotlib.
 
     names, footnotes = _footnotes.of_baselines(stored, title)
     sentences = [

@@ -24,7 +24,7 @@ from fedscale.config import ConfigError, RunConfig
 from fedscale.config._benchmarks import conditions
 from fedscale.records import _baselines, files, reading, tuning
 from fedscale.records._baselines import Baselines
-from fedscale.report import _finals
+from fedscale.report._results import _finals
 from fedscale.sweep import _controls, _kept_baselines, _second_search, running
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.plan import Plan

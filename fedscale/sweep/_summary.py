@@ -51,7 +51,7 @@ def _remarks_on_results(plan: Plan) -> list[str]:
 
 def _transport_notes(plan: Plan) -> list[str]:
     """Return a note on runs in which optimal transport only averaged the prompts or collapsed."""
-    from fedscale.report import _transport
+    from fedscale.report._notes import _transport
 
     if not any(isinstance(config.merge, OT) for config in plan._trained_or_reused()):
         return []

@@ -54,7 +54,7 @@ class Winners:
     def load(folder: str | os.PathLike[str]) -> Winners:
         """Read a sweep's winners. Raise ConfigError if it is not a finished, tuned sweep."""
         from fedscale.report import _objective
-        from fedscale.report._selections import selections_by_run_id
+        from fedscale.report._results._selections import selections_by_run_id
 
         folder = os.fspath(folder)
         try:

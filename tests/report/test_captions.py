@@ -7,8 +7,9 @@ import pytest
 
 import fedscale as fs
 from fedscale.records import store
-from fedscale.report._export import appendix, typesetting
+from fedscale.report._export import appendix
 from fedscale.report._export._paper_files import _appendix_files
+from fedscale.report._table import typesetting
 from tests.report.test_export import body, write
 from tests.support import records
 

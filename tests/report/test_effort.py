@@ -7,7 +7,8 @@ import pytest
 
 import fedscale as fs
 from fedscale.records import store, tuning
-from fedscale.report import _footnotes, build, html_report, layout
+from fedscale.report import build, html_report, layout
+from fedscale.report._notes import _footnotes
 from fedscale.report.tuning import comparison_table
 from tests.support import records
 

@@ -16,7 +16,8 @@ from fedscale.cli import cli
 from fedscale.methods import METHODS
 from fedscale.records import _baselines, store, tuning
 from fedscale.report import legends
-from fedscale.report._export import citations, markup
+from fedscale.report._export import citations
+from fedscale.report._table import markup
 from fedscale.report.figures import rounds_curve
 from fedscale.sweep.options import run_command
 from tests.support import records

@@ -7,8 +7,8 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.report import _latex, build, layout, legends
-from fedscale.report._export import markup
+from fedscale.report import build, layout, legends
+from fedscale.report._table import _latex, markup
 from fedscale.report.escaping import latex_text
 from tests.report.test_export import write
 

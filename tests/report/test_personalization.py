@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.report import _personalization, build, tuning
+from fedscale.report import build, tuning
 from fedscale.report._papers import tradeoffs
+from fedscale.report._summary import _personalization
 
 KEYS = {"backbone.name": "linear", "data.clients": 12, "data.min_size": 8, "data.train_size": 400}
 KEYS |= {"data.local_test": 0.25, "data.unseen_clients": 2, "rounds": 2, "data.test_size": 20}

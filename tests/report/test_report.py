@@ -33,8 +33,8 @@ from fedscale.report import (
     titles,
     watch,
 )
-from fedscale.report._numbers import number_text
 from fedscale.report._papers import costs
+from fedscale.report._summary._numbers import number_text
 from fedscale.report.axes import set_x_scale
 from fedscale.sweep.options import run_command
 from tests.support import records

@@ -7,7 +7,8 @@ import pandas as pd
 import pytest
 from rich.console import Console
 
-from fedscale.report import _objective, _terminal, build, layout, legends, tuning
+from fedscale.report import _objective, build, layout, legends, tuning
+from fedscale.report._summary import _terminal
 from tests.report.test_export import write
 
 

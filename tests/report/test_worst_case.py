@@ -3,7 +3,8 @@
 import pytest
 
 import fedscale as fs
-from fedscale.report import _worst_case, build, html_report
+from fedscale.report import build, html_report
+from fedscale.report._summary import _worst_case
 from tests.support import records
 
 ACCURACY = {  # (rule, attack, scale): the weak attack harms Krum and the strong one the mean.

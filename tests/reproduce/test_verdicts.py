@@ -9,10 +9,10 @@ from scipy import stats
 
 from analysis import reproductions
 from fedscale._papers import PAPERS
-from fedscale.report._export.typesetting import markdown
 from fedscale.report._reproduction import figures, tables, verdicts
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import Results, first_crossing
+from fedscale.report._table.typesetting import markdown
 
 TABLE2 = [[40, 75.28, 70, 81.95], [30, 70.88, 66.74, 79.36], [20, 51.89, 45, 70.46]]
 """The columns of D-FROST's table 2. The weaker baselines' values are invented."""

@@ -13,7 +13,8 @@ from torch.nn.functional import cross_entropy
 
 import fedscale as fs
 from fedscale.engine.problems import load_problem, partition_data, shifted_problem
-from fedscale.report import _worst_case, layout, tables
+from fedscale.report import layout, tables
+from fedscale.report._summary import _worst_case
 from tests.support import tabular, tiny_run
 from tests.support.fake_gpu import simulated_gpu
 

@@ -12,12 +12,15 @@ from collections.abc import Iterator, Sequence
 import pandas as pd
 
 from fedscale.records import _caveats
-from fedscale.report import _experiment, _finals, _subsets, scores
-from fedscale.report._export import _clients, markup
+from fedscale.report import scores
+from fedscale.report._export import _clients
 from fedscale.report._export._titles import STORED_NOTE
 from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.sweeps import Run, inheritance_note
 from fedscale.report._export.values import Value
+from fedscale.report._notes import _experiment, _subsets
+from fedscale.report._results import _finals
+from fedscale.report._table import markup
 
 _SETTING_PHRASES = {
     "data.name": "{}",

@@ -15,7 +15,7 @@ from matplotlib.ticker import MaxNLocator
 
 from fedscale.report import axes as scales
 from fedscale.report import canvas
-from fedscale.report._export import markup, values
+from fedscale.report._export import values
 from fedscale.report._export._figure_data import (
     LINE_WIDTH,
     MARKERS,
@@ -27,6 +27,7 @@ from fedscale.report._export._figure_data import (
 )
 from fedscale.report._export.arrangement import Position
 from fedscale.report._export.values import Value
+from fedscale.report._table import markup
 
 
 def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:

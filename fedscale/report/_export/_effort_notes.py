@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import pandas as pd
 
-from fedscale.report import _effort, _footnotes
 from fedscale.report._export.arrangement import Arrangement, Position
+from fedscale.report._notes import _effort, _footnotes
 
 
 def effort_notes(

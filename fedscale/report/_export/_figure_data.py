@@ -14,12 +14,12 @@ import textwrap
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from fedscale.report._export import markup
 from fedscale.report._export._samples import Samples
 from fedscale.report._export._titles import STORED
 from fedscale.report._export.arrangement import Position
 from fedscale.report._export.summary import Summary
 from fedscale.report._export.values import Value
+from fedscale.report._table import markup
 from fedscale.report.lines import COLORS_AND_STYLES
 
 ROUND = "round"

@@ -13,11 +13,12 @@ import pandas as pd
 from matplotlib import rc_context
 
 from fedscale.records import files
-from fedscale.report import _latex, canvas
-from fedscale.report._export import appendix, citations, markup, typesetting
+from fedscale.report import canvas
+from fedscale.report._export import appendix, citations
 from fedscale.report._export._caption import with_stored_remarks
 from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.figure import Plot
+from fedscale.report._table import _latex, markup, typesetting
 from fedscale.report.escaping import csv_text
 
 FOLDER = "paper"

@@ -13,7 +13,6 @@ from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 
 from fedscale.report import axes as scales
-from fedscale.report._export import markup
 from fedscale.report._export._figure_data import (
     LINE_WIDTH,
     MARKERS,
@@ -24,6 +23,7 @@ from fedscale.report._export._figure_data import (
 )
 from fedscale.report._export._samples import Samples
 from fedscale.report._export.arrangement import Position
+from fedscale.report._table import markup
 
 
 def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:

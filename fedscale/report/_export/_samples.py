@@ -12,12 +12,14 @@ from typing import NamedTuple
 
 import pandas as pd
 
-from fedscale.report import _finals, _rising, scores
+from fedscale.report import scores
 from fedscale.report._export import values
 from fedscale.report._export.arrangement import Arrangement, Position
-from fedscale.report._export.cells import Sample
 from fedscale.report._export.sweeps import Run, Sweeps
 from fedscale.report._export.values import Value
+from fedscale.report._notes import _rising
+from fedscale.report._results import _finals
+from fedscale.report._table.cells import Sample
 
 Samples = dict[tuple[Position, Position], Sample]
 """One quantity's values by (row, column). A `Sample` holds the values of one cell, by seed.

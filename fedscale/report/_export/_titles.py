@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from fedscale.report._export import citations, markup
+from fedscale.report._export import citations
 from fedscale.report._export.sweeps import CLIENT, Sweeps
+from fedscale.report._table import markup
 from fedscale.report.tables import HASH
 
 STORED = "†"

@@ -20,11 +20,12 @@ from typing import Any
 
 from fedscale.install import DISTRIBUTION
 from fedscale.records import _caveats, loading, store, tuning
-from fedscale.report._export import citations, markup
+from fedscale.report._export import citations
 from fedscale.report._export._titles import STORED_NOTE
 from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.sweeps import VALIDATION, Run, Sweeps, inheritance_note
-from fedscale.report._export.typesetting import Cell, TextTable
+from fedscale.report._table import markup
+from fedscale.report._table.typesetting import Cell, TextTable
 
 _PACKAGES = {
     DISTRIBUTION: "fedscale",

@@ -17,14 +17,15 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from fedscale.config import ConfigError
-from fedscale.report import _latex, scores, tables
-from fedscale.report._export import _clients, sweeps, typesetting
+from fedscale.report import scores, tables
+from fedscale.report._export import _clients, sweeps
 from fedscale.report._export import values as quantities
 from fedscale.report._export._paper_files import FOLDER as FOLDER  # a released name
 from fedscale.report._export._paper_files import render_figure, write_paper_files
 from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.figure import Plot
 from fedscale.report._export.summary import Summary
+from fedscale.report._table import _latex, typesetting
 from fedscale.report.escaping import csv_text
 
 

@@ -22,11 +22,12 @@ from matplotlib.figure import Figure
 
 from fedscale.config import ConfigError
 from fedscale.report import canvas
-from fedscale.report._export import _curves, _dots, _points, markup, sweeps, values
+from fedscale.report._export import _curves, _dots, _points, sweeps, values
 from fedscale.report._export._figure_data import FONT_SIZE, ROUND, FigureData, drawn_length, wrapped
 from fedscale.report._export.arrangement import Position
 from fedscale.report._export.summary import Summary
 from fedscale.report._export.values import Value
+from fedscale.report._table import markup
 from fedscale.report.lines import COLORS_AND_STYLES
 
 COLUMN = 3.25

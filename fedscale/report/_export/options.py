@@ -57,7 +57,7 @@ def save_legend(
 ) -> None:
     """Store labels and colours with the named sweeps, or with all, if every formula is valid."""
     from fedscale.report import dispatch, legends
-    from fedscale.report._export import markup
+    from fedscale.report._table import markup
 
     for text in labels.values():
         # This raises ConfigError for an invalid formula, before anything is stored.
@@ -81,8 +81,8 @@ def export(
     `last` and `target`.
     """
     from fedscale.report._export.comparison import compare
-    from fedscale.report._export.typesetting import for_terminal
-    from fedscale.report._fitting import print_table
+    from fedscale.report._table._fitting import print_table
+    from fedscale.report._table.typesetting import for_terminal
     from fedscale.report.build import terminal
 
     flags = {flag: ",".join(given[f"paper_{flag}"]) for flag in _OPTIONS}

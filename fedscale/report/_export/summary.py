@@ -24,15 +24,17 @@ import pandas as pd
 
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
-from fedscale.report import _footnotes, _note_columns
-from fedscale.report._export import _caption, markup
+from fedscale.report._export import _caption
 from fedscale.report._export._effort_notes import effort_notes
 from fedscale.report._export._samples import Samples, cell_samples
 from fedscale.report._export._titles import STORED, capitalize
 from fedscale.report._export.arrangement import Arrangement, Position
-from fedscale.report._export.cells import RISING, Sample, Style, format_column
-from fedscale.report._export.typesetting import Cell, TextTable
 from fedscale.report._export.values import Value
+from fedscale.report._notes import _footnotes
+from fedscale.report._summary import _note_columns
+from fedscale.report._table import markup
+from fedscale.report._table.cells import RISING, Sample, Style, format_column
+from fedscale.report._table.typesetting import Cell, TextTable
 
 _ARROWS = {"max": " ↑", "min": " ↓", None: ""}
 

@@ -25,7 +25,8 @@ from fedscale.records._nested import leaves
 from fedscale.records.keys import OPTIONAL_SLOTS, fill_added_settings, selector_key
 from fedscale.records.tuning import Selection
 from fedscale.report import _objective, differences, dispatch, legends, sequential, tables, tuning
-from fedscale.report._export import citations, markup
+from fedscale.report._export import citations
+from fedscale.report._table import markup
 
 CLIENT = "client"
 """The key by which a table shows the results of each client separately."""

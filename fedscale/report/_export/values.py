@@ -15,7 +15,8 @@ import numpy as np
 import pandas as pd
 
 from fedscale.config import ConfigError, RunConfig
-from fedscale.report import _finals, _objective, scores, tables
+from fedscale.report import _objective, scores, tables
+from fedscale.report._results import _finals
 from fedscale.tasks import measures
 
 COUNTERS = {

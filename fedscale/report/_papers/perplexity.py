@@ -10,7 +10,8 @@ from itertools import cycle
 import pandas as pd
 from matplotlib.figure import Figure
 
-from fedscale.report import _finals, scores
+from fedscale.report import scores
+from fedscale.report._results import _finals
 from fedscale.report.canvas import canvas, finish
 from fedscale.report.lines import COLORS_AND_STYLES
 from fedscale.report.progress import progress

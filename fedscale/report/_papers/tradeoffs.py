@@ -13,7 +13,8 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from fedscale.report import _worst_case, scores
+from fedscale.report import scores
+from fedscale.report._summary import _worst_case
 from fedscale.report.axes import split_label
 from fedscale.report.canvas import canvas, finish
 from fedscale.report.escaping import plot_text

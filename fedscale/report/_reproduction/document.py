@@ -16,13 +16,13 @@ from itertools import groupby
 
 from fedscale._papers.declaration import Item
 from fedscale.records import files
-from fedscale.report._export import typesetting
-from fedscale.report._export.markup import plain, to_latex, to_markdown
-from fedscale.report._export.typesetting import TextTable
 from fedscale.report._reproduction import figures, tables
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import Results
 from fedscale.report._reproduction.verdicts import RULE
+from fedscale.report._table import typesetting
+from fedscale.report._table.markup import plain, to_latex, to_markdown
+from fedscale.report._table.typesetting import TextTable
 
 _STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; max-width: 66rem; margin: 2rem auto; padding: 0 1rem }

@@ -18,9 +18,9 @@ import pandas as pd
 from fedscale._papers.declaration import Item
 from fedscale.config import RunConfig
 from fedscale.records import reading, store
-from fedscale.report import _transport
-from fedscale.report._finals import final_values
+from fedscale.report._notes import _transport
 from fedscale.report._reproduction.experiments import Cell, Experiments
+from fedscale.report._results._finals import final_values
 
 
 @dataclass(frozen=True)

@@ -11,13 +11,13 @@ import math
 from collections.abc import Iterable
 
 from fedscale._papers.declaration import Heading, Item, Position
-from fedscale.report._export.cells import Sample, Style, format_column
-from fedscale.report._export.markup import plain
-from fedscale.report._export.typesetting import Cell, TextTable
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.listing import format_published
 from fedscale.report._reproduction.results import MEASURES, Results
 from fedscale.report._reproduction.verdicts import judge
+from fedscale.report._table.cells import Sample, Style, format_column
+from fedscale.report._table.markup import plain
+from fedscale.report._table.typesetting import Cell, TextTable
 
 
 def sample(results: Results, item: Item, position: Position) -> Sample:

@@ -16,10 +16,10 @@ from fedscale._papers.declaration import Item
 from fedscale.config import ConfigError, RunConfig
 from fedscale.placement import sessions
 from fedscale.records import files
-from fedscale.report._export.typesetting import for_terminal
 from fedscale.report._reproduction import document, tables
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import Results
+from fedscale.report._table.typesetting import for_terminal
 from fedscale.report.build import terminal
 from fedscale.sweep import downloads, running
 from fedscale.sweep._counting import counted

@@ -18,9 +18,11 @@ import pandas as pd
 from rich.console import Console
 
 from fedscale.records._baselines import STORED
-from fedscale.report import _fitting, _note_columns, _objective, differences, layout
+from fedscale.report import _objective, differences, layout
 from fedscale.report._export.citations import method_title
-from fedscale.report._table_columns import SECONDARY_HEADINGS, swept_keys
+from fedscale.report._summary import _note_columns
+from fedscale.report._summary._columns import SECONDARY_HEADINGS, swept_keys
+from fedscale.report._table import _fitting
 from fedscale.report.tables import format_value
 from fedscale.tasks import measures
 

@@ -15,8 +15,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from fedscale.records import _baselines
-from fedscale.report import _effort
-from fedscale.report._effort import Effort
+from fedscale.report._notes import _effort
+from fedscale.report._notes._effort import Effort
 
 Row = TypeVar("Row")
 """Any key that identifies a row of a table, such as a method name."""

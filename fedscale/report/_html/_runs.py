@@ -13,9 +13,10 @@ import numpy as np
 import pandas as pd
 
 from fedscale.records import _baselines, files
-from fedscale.report import _finals, legends
-from fedscale.report._html_topologies import MAX_NODES, Sites, topologies
-from fedscale.report._html_values import is_missing, json_value
+from fedscale.report import legends
+from fedscale.report._html._topologies import MAX_NODES, Sites, topologies
+from fedscale.report._html._values import is_missing, json_value
+from fedscale.report._results import _finals
 from fedscale.report.tables import run_names
 
 SECONDS = ["train_seconds", "merge_seconds", "measure_seconds"]

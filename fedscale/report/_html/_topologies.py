@@ -16,7 +16,7 @@ import pandas as pd
 from fedscale.config.recorded import restore_component
 from fedscale.records import files
 from fedscale.records.loading import load
-from fedscale.report._html_values import is_missing
+from fedscale.report._html._values import is_missing
 
 MAX_NODES = 200
 """Topologies with more clients than this are not drawn."""

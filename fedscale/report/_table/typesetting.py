@@ -15,8 +15,8 @@ from typing import NamedTuple
 from rich.table import Table
 from rich.text import Text
 
-from fedscale.report import _latex
-from fedscale.report._export.markup import plain, to_latex, to_markdown, to_text
+from fedscale.report._table import _latex
+from fedscale.report._table.markup import plain, to_latex, to_markdown, to_text
 from fedscale.report.layout import add_row, new_table
 
 COLUMN_WIDTH = 66

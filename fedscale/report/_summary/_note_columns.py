@@ -15,9 +15,10 @@ from typing import Any
 
 import pandas as pd
 
-from fedscale.report import _effort, differences, legends, tables
-from fedscale.report._effort import Effort
-from fedscale.report._footnotes import Note, compare
+from fedscale.report import differences, legends, tables
+from fedscale.report._notes import _effort
+from fedscale.report._notes._effort import Effort
+from fedscale.report._notes._footnotes import Note, compare
 
 Position = tuple[Any, ...]
 """The values that locate a row in a summary table, such as (False, "fedavg", 0.1).

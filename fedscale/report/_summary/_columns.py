@@ -19,7 +19,7 @@ from rich.text import Text
 
 from fedscale.records.schemas import STATUSES
 from fedscale.report import _objective, legends, scores
-from fedscale.report._numbers import (
+from fedscale.report._summary._numbers import (
     bytes_text,
     difference_text,
     mean_std_text,

@@ -20,7 +20,7 @@ from typing import TypeVar
 import pandas as pd
 
 from fedscale.report import differences, sequential
-from fedscale.report._export.typesetting import Cell
+from fedscale.report._table.typesetting import Cell
 
 Row = TypeVar("Row", bound=Hashable)
 RISING = "↗"

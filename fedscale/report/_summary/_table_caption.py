@@ -10,7 +10,11 @@ import pandas as pd
 
 from fedscale.records.tuning import unimproved_note
 from fedscale.report import scores
-from fedscale.report._table_columns import CLIENT_COLUMNS, recorded_client_keys, shows_local_scores
+from fedscale.report._summary._columns import (
+    CLIENT_COLUMNS,
+    recorded_client_keys,
+    shows_local_scores,
+)
 from fedscale.report.tables import format_value
 from fedscale.tasks import measures
 

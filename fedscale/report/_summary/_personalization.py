@@ -19,7 +19,8 @@ from matplotlib.figure import Figure
 
 from fedscale.records import _baselines, files
 from fedscale.records.loading import load
-from fedscale.report import _finals, scores
+from fedscale.report import scores
+from fedscale.report._results import _finals
 from fedscale.report.axes import split_label
 from fedscale.report.canvas import COLORS, canvas, finish, mean_band
 from fedscale.report.lines import STYLES, lines

@@ -17,7 +17,8 @@ import pandas as pd
 from numpy.typing import NDArray
 from scipy.special import stdtrit
 
-from fedscale.report import _finals, _objective, legends, scores, tables
+from fedscale.report import _objective, legends, scores, tables
+from fedscale.report._results import _finals
 
 MIN_GAIN = 0.01
 """The smallest slope that is reported; 0.01 is one point of accuracy for twice the rounds."""

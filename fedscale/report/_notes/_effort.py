@@ -20,9 +20,9 @@ from typing import Any, NamedTuple, TypeVar
 import pandas as pd
 
 from fedscale.records.schemas import CONDITIONS
-from fedscale.report import _finals
-from fedscale.report._experiment import counted
 from fedscale.report._export.citations import METHODS
+from fedscale.report._notes._experiment import counted
+from fedscale.report._results import _finals
 
 Row = TypeVar("Row")
 

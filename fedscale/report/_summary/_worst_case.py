@@ -13,7 +13,7 @@ from collections.abc import Mapping
 import numpy as np
 import pandas as pd
 
-from fedscale.report import _note_columns
+from fedscale.report._summary import _note_columns
 from fedscale.report.tables import compared_runs, sweep_table, varying_keys
 from fedscale.tasks.measures import ATTACK_SUCCESS_RATE
 

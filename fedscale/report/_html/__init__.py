@@ -1,0 +1,1 @@
+"""The data that the HTML report's script draws."""

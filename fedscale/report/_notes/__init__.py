@@ -1,0 +1,1 @@
+"""Captions, footnotes and caveats, which all kinds of table share."""

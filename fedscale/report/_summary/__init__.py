@@ -1,0 +1,1 @@
+"""The summary table of one sweep, with one row per configuration."""
