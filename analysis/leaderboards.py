@@ -24,7 +24,12 @@ from fedscale.report._table import markup
 from fedscale.report._table.cells import Sample, Style, format_column
 from fedscale.report._table.typesetting import Cell, TextTable, markdown
 from fedscale.report.canvas import COLORS
-from fedscale.sweep._board_text import measure_of, names_and_notes, second_gains, tuned_values
+from fedscale.sweep._boards.board_text import (
+    measure_of,
+    names_and_notes,
+    second_gains,
+    tuned_values,
+)
 
 PAGE = Path(__file__).parents[1] / "docs/results/leaderboards.md"
 FIGURE = "leaderboards.png"

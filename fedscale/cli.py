@@ -31,7 +31,7 @@ from fedscale.placement._slurm import slurm_script
 from fedscale.records.files import StoreError, absolute_path, check_writable, display_path, join
 from fedscale.records.keys import RUNS
 from fedscale.report._export import options as paper
-from fedscale.sweep._benchmark_command import benchmarks_
+from fedscale.sweep._boards.command import benchmarks_
 from fedscale.sweep._reproduce.command import reproduce_
 from fedscale.sweep.command import sweep_
 from fedscale.sweep.options import FAILED, benchmark_option, legend_options, run_command

@@ -21,7 +21,7 @@ from fedscale.placement import sessions
 from fedscale.placement.capacity import Machine
 from fedscale.records import files
 from fedscale.sweep import downloads, duration
-from fedscale.sweep._gpu_sharing import plan_gpus
+from fedscale.sweep._execution.gpu_sharing import plan_gpus
 from fedscale.sweep.axes import Axis
 from fedscale.sweep.memory_budget import MemoryBudget
 from fedscale.sweep.plan import Plan

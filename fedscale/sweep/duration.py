@@ -33,8 +33,8 @@ from fedscale.records.loading import RerunKey
 from fedscale.regimes.base import cohort_size
 from fedscale.sweep import downloads
 from fedscale.sweep._counting import counted
-from fedscale.sweep._time_limit import time_limit
-from fedscale.sweep._time_text import format_range
+from fedscale.sweep._estimates.time_limit import time_limit
+from fedscale.sweep._estimates.time_text import format_range
 
 if TYPE_CHECKING:
     from fedscale.engine.problems import Problem
@@ -319,12 +319,12 @@ def _first_key_of_each_method(examples: dict[str, RunConfig]) -> list[str]:
 
 def _time_run(run: RunConfig, problem: Problem, limit: float) -> _Timing:
     """Return the estimated seconds of a run's set-up and of its rounds, within `limit` seconds."""
-    from fedscale.sweep import _timing
+    from fedscale.sweep._estimates import timing
 
     # `estimate` times ever larger parts of the run and tries to finish by the deadline. That
     # deadline leaves a third of the hard limit in reserve, since a part can be unexpectedly slow.
     with time_limit(limit):
-        return _timing.estimate(run, problem, deadline=time.perf_counter() + limit * 2 / 3)
+        return timing.estimate(run, problem, deadline=time.perf_counter() + limit * 2 / 3)
 
 
 def _extrapolate(examples: dict[str, RunConfig], timings: dict[str, _Timing]) -> dict[str, float]:

@@ -21,8 +21,8 @@ from fedscale.config import ConfigError, RunConfig
 from fedscale.records import _logs, checkpoint, files, packs, reading, reuse
 from fedscale.records._copying import copy_checkpoints, copy_stopped, stored_run_ids
 from fedscale.records.listing import folder_of, list_results
-from fedscale.sweep._continuation import why_restart
 from fedscale.sweep._counting import counted
+from fedscale.sweep._execution.continuation import why_restart
 
 
 class Ledger:

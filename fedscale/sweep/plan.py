@@ -28,9 +28,10 @@ from fedscale.identity import fingerprint, serialization
 from fedscale.placement import sessions
 from fedscale.records import files, lock, reading, schemas, store, tuning
 from fedscale.records.reuse import rename
-from fedscale.sweep import _earlier_results, reuse
-from fedscale.sweep._metric_choice import MetricChoice
-from fedscale.sweep._requeue import Attempt
+from fedscale.sweep import reuse
+from fedscale.sweep._execution import earlier_results
+from fedscale.sweep._execution.requeue import Attempt
+from fedscale.sweep._planning.metric_choice import MetricChoice
 from fedscale.sweep.axes import Space
 from fedscale.sweep.ledger import Ledger
 from fedscale.sweep.request import Request
@@ -334,14 +335,14 @@ class Plan:
         if not self.request.fresh:
             self.done = self.ledger._completed()
             missing = [config for config, _ in self.grid if config.run_id not in self.done]
-            self.done |= _earlier_results.copy_from_other_sweeps(
+            self.done |= earlier_results.copy_from_other_sweeps(
                 self.ledger, missing, self.labels, self.request, console
             )
         planned_runs = self.every  # The completed runs are removed from `grid` only below.
         saved_runs = self.recorded()
-        _earlier_results.prefer_planned_versions(self.folder, planned_runs, saved_runs)
+        earlier_results.prefer_planned_versions(self.folder, planned_runs, saved_runs)
         reused_ids = self.done & self.run_ids
-        _earlier_results.report_reused(
+        earlier_results.report_reused(
             reused_ids, len(self.run_ids), self.folder, self.request, saved_runs, console
         )
         self._relabel_reused(saved_runs, console)
@@ -378,7 +379,7 @@ class Plan:
         # of the other runs. It also lets a run of, say, 100 rounds continue a completed run of 50
         # rounds with the same settings, and returns the number of runs that do so.
         num_extended = self.ledger.ready(runs, self.done)
-        _earlier_results.report_extended(num_extended, self.ledger.restarts, console)
+        earlier_results.report_extended(num_extended, self.ledger.restarts, console)
         self.started |= {run.run_id for run in runs}
 
     def _discard_saved_search(self) -> list[RunConfig]:

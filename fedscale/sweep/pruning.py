@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from ray.tune.schedulers import TrialScheduler
 
-from fedscale.sweep._recovery import Recovery
+from fedscale.sweep._execution.recovery import Recovery
 
 
 class PrunableSearcher(Protocol):

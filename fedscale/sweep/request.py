@@ -12,7 +12,7 @@ from typing import Any
 from fedscale.benchmarks._base import Benchmark
 from fedscale.compat.decorators import backward_compatible
 from fedscale.part import ConfigError
-from fedscale.sweep._winners import Winners
+from fedscale.sweep._planning.winners import Winners
 
 MAX_RUNS = 100_000
 """Largest number of runs in a grid, and of points in a search."""

@@ -14,8 +14,8 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from fedscale.config import RunConfig
-from fedscale.sweep import _comparability
 from fedscale.sweep._counting import counted
+from fedscale.sweep._planning import comparability
 from fedscale.sweep.axes import Space
 from fedscale.sweep.request import Point, Request
 from fedscale.sweep.spec import SweepSpec
@@ -65,8 +65,8 @@ def _resolve_grid(sweep: SweepSpec, request: Request, points: Sequence[Point]) -
     base, _ = _build_config(sweep, request, Point(sweep.methods[0], {}))
     runs, notes = _expand(sweep, request, points, only_check=[])
     without_baselines = [run for run, label in runs if not label]
-    notes += _comparability.replaced_component_notes(runs)
-    notes += _comparability.data_mismatch_notes(without_baselines, sweep.axes)
+    notes += comparability.replaced_component_notes(runs)
+    notes += comparability.data_mismatch_notes(without_baselines, sweep.axes)
     notes += _seed_count_hint(request)
     return _Resolved(base, runs, tuple(notes), space=None)
 
@@ -89,8 +89,8 @@ def _resolve_search(sweep: SweepSpec, request: Request, baselines: Sequence[Poin
     base = base_by_method[sweep.methods[0]]
     notes = _ignored_case_notes(sweep, base, _user_keys(sweep, request))
     notes += expansion_notes
-    notes += _comparability.replaced_component_notes(runs)
-    notes += _comparability.data_mismatch_notes(list(base_by_method.values()), sweep.axes)
+    notes += comparability.replaced_component_notes(runs)
+    notes += comparability.data_mismatch_notes(list(base_by_method.values()), sweep.axes)
     notes += _seed_count_hint(request)
     return _Resolved(base, runs, tuple(notes), space)
 

@@ -19,8 +19,12 @@ from fedscale.config._subsets import subset_note
 from fedscale.placement import output
 from fedscale.placement.output import in_notebook
 from fedscale.records import _inherited
-from fedscale.sweep import _starting_values, _stored, _summary, _unfinished, dry_run
-from fedscale.sweep._requeue import Attempt
+from fedscale.sweep import dry_run
+from fedscale.sweep._boards import stored_baselines
+from fedscale.sweep._execution import unfinished
+from fedscale.sweep._execution.requeue import Attempt
+from fedscale.sweep._output import summary
+from fedscale.sweep._planning import starting_values
 from fedscale.sweep.interrupt import STOPPED, StopHandler
 from fedscale.sweep.options import FAILED
 from fedscale.sweep.plan import Plan
@@ -39,12 +43,12 @@ def run(plan: Plan) -> int:
     Raises:
         ConfigError: The input is invalid; no run has started.
     """
-    from fedscale.sweep import _fetching
+    from fedscale.sweep._execution import fetching
 
     # A benchmark may come with the results of baselines, which the module `_stored` handles.
     # `baselines` is None if the report does not show any.
-    baselines = _stored.comparable(plan)
-    plan.notes += (*_stored.notes(plan, baselines), *_starting_values.notes(plan))
+    baselines = stored_baselines.comparable(plan)
+    plan.notes += (*stored_baselines.notes(plan, baselines), *starting_values.notes(plan))
     _adjust_for_requeueing(plan)
     tuning = TuningPlan.of(plan) if plan.request.tune else None
 
@@ -60,7 +64,7 @@ def run(plan: Plan) -> int:
         runs = list(plan.every)
         if tuning:
             runs += tuning.every
-        _fetching.download(runs, console)
+        fetching.download(runs, console)
         return 0
     was_interrupted = _train(plan, tuning, baselines, console)
     return _report(plan, tuning, was_interrupted, console)
@@ -107,14 +111,14 @@ def _train(
             # Later reports read these from the results folder: the metric that ranks the runs, the
             # baselines, and the values that the methods have inherited from earlier tuning.
             _objective.save(plan.folder, plan.ranking)
-            _stored.save(plan.folder, baselines)
-            _inherited.write(plan.folder, list(_starting_values.inherited(plan)))
+            stored_baselines.save(plan.folder, baselines)
+            _inherited.write(plan.folder, list(starting_values.inherited(plan)))
             plan.attempt.begin()  # A requeued job will see that this attempt has started.
             _print_notes(plan, console)
             if tuning:
                 tuning_stage._tune_and_test(tuning, plan, console, stop, ray_connection)
             else:
-                _unfinished.select(plan, console)
+                unfinished.select(plan, console)
                 try:
                     tune_runner.execute(plan, console, stop)
                 finally:
@@ -142,7 +146,7 @@ def _subset_notes(plan: Plan) -> list[str]:
 def _report(plan: Plan, tuning: TuningPlan | None, was_interrupted: bool, console: Console) -> int:
     """Print the sweep's results or how to resume it, and return the exit status."""
     started_run_ids = tuning.started if tuning else plan.started  # Validation runs start first.
-    resume_command = _summary.how_to_resume(plan, has_started=bool(started_run_ids))
+    resume_command = summary.how_to_resume(plan, has_started=bool(started_run_ids))
     failed_searches = plan.untested  # a message for each search in which every trial failed
     for message in failed_searches:
         console.print(message)
@@ -150,12 +154,12 @@ def _report(plan: Plan, tuning: TuningPlan | None, was_interrupted: bool, consol
     if tuning and not tuning._has_reached_tests:
         if failed_searches and not was_interrupted:
             return FAILED  # Resuming would not help.
-        progress = _summary.describe_progress(tuning, "validation runs")
-        _summary.report_stop(plan, progress, console, resume_command)
+        progress = summary.describe_progress(tuning, "validation runs")
+        summary.report_stop(plan, progress, console, resume_command)
         return STOPPED if was_interrupted else FAILED
     if was_interrupted:
-        progress = _summary.describe_progress(plan, "runs")
-        _summary.report_stop(plan, progress, console, resume_command)
+        progress = summary.describe_progress(plan, "runs")
+        summary.report_stop(plan, progress, console, resume_command)
         return STOPPED
-    status = _summary.report_results(plan, console, resume_command)
+    status = summary.report_results(plan, console, resume_command)
     return FAILED if failed_searches else status

@@ -25,8 +25,8 @@ from ray.tune.search import Searcher
 from fedscale.records import files, journal
 from fedscale.records.journal import SearchJournalError
 from fedscale.report import importance
-from fedscale.sweep import _saved_searches
-from fedscale.sweep._saved_searches import DEFAULT_STARTUP
+from fedscale.sweep._tuning import saved_searches
+from fedscale.sweep._tuning.saved_searches import DEFAULT_STARTUP
 from fedscale.sweep.suggestions import Point, combinations, points_equal, suggest_value
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class Study:
         self.applies = applies
 
         settings = _search_settings(about, space, mode, seed, prune)
-        choice = _saved_searches.choose(
+        choice = saved_searches.choose(
             place, settings, startup, fresh=fresh, exact_startup=reproducible
         )
         self.others = choice.others

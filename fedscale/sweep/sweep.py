@@ -30,8 +30,9 @@ from fedscale.config._custom_methods import custom_method
 from fedscale.part import Part
 from fedscale.records import reading, schemas
 from fedscale.records.tuning import read as read_selections
-from fedscale.sweep import _definition_checks, _request_fields, _stored
-from fedscale.sweep._winners import Winners
+from fedscale.sweep._boards import stored_baselines
+from fedscale.sweep._planning import definition_checks, request_fields
+from fedscale.sweep._planning.winners import Winners
 from fedscale.sweep.axes import Axis
 from fedscale.sweep.options import run_command, sweep_options
 from fedscale.sweep.request import MAX_SEEDS, PRUNING_RULES, Point, Request, half_width
@@ -206,7 +207,7 @@ class Sweep:
     def _stored_seeds(benchmark: str | Benchmark | None) -> tuple[int, ...]:
         """Return the seeds of a benchmark's stored baselines; raise ConfigError without any."""
         found = find_benchmark(benchmark) if benchmark else None
-        return tuple(_stored.load(found).seeds)
+        return tuple(stored_baselines.load(found).seeds)
 
     # The decorator also accepts the call `run(Request(...))` of older releases.
     @backward_compatible("calls.run_sweep")
@@ -248,7 +249,7 @@ class Sweep:
         if prune is True:
             prune = PRUNING_RULES[0]  # The first rule is the default.
         request = Request(
-            **_request_fields.inheritable_fields(self, {"scale": scale}),
+            **request_fields.inheritable_fields(self, {"scale": scale}),
             search="optuna" if self.search else "grid",
             num_samples=self.search,
             seeds=self.seeds,
@@ -444,7 +445,7 @@ class Sweep:
         Raises:
             ConfigError: Options or overrides conflict with each other or with the sweep.
         """
-        return _request_fields.from_command_line(self, overrides, flags)
+        return request_fields.from_command_line(self, overrides, flags)
 
     def _named_for(self, request: Request) -> Sweep:
         """Return this sweep, or a copy whose name ends with the name of the request's benchmark.
@@ -477,7 +478,7 @@ class Sweep:
 
     def check(self, request: Request) -> None:
         """Raise ConfigError if the sweep is invalid or conflicts with the options in `request`."""
-        _definition_checks.check(self, request)
+        definition_checks.check(self, request)
 
     def points(self, scale: str) -> list[Point]:
         """Return every combination of method, case and grid values at the given `scale`."""

@@ -21,8 +21,8 @@ from fedscale.config import ConfigError
 from fedscale.install import install_command
 from fedscale.records import files, loading, lock
 from fedscale.records._history import History
-from fedscale.sweep._delivery import Delivery
-from fedscale.sweep._trackers import MLflow, TensorBoard, Wandb, has_login
+from fedscale.sweep._output.delivery import Delivery
+from fedscale.sweep._output.tracker_clients import MLflow, TensorBoard, Wandb, has_login
 from fedscale.sweep.interrupt import qualify_commands
 
 FLUSH_TIMEOUT_S = 20.0

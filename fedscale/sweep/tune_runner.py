@@ -35,8 +35,8 @@ from fedscale.lazy import quick_imports
 from fedscale.placement import capacity, local, sessions
 from fedscale.records import files, packs, provenance, store
 from fedscale.report.sequential import save_precision
-from fedscale.sweep import _admission, _backlog
 from fedscale.sweep._counting import counted
+from fedscale.sweep._execution import admission, backlog
 from fedscale.sweep.adaptive_seeds import AdaptiveSeeds
 from fedscale.sweep.interrupt import StopHandler, _keeping_sigterm
 from fedscale.sweep.memory_budget import MemoryBudget
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from ray.tune.search import Searcher
 
     from fedscale.engine.problems import Problem
-    from fedscale.sweep._experiment import Stage, Stages
+    from fedscale.sweep._execution.experiment import Stage, Stages
     from fedscale.sweep.progress import Display
     from fedscale.sweep.trial import TrialContext
 
@@ -62,7 +62,7 @@ def _run_all(stages: Stages, stop: StopHandler) -> None:
     # After an error, closing the generator lets it save what it can and release its locks.
     with closing(stages):
         if first := next(stages, None):  # Without a stage, Ray Tune is never imported.
-            from fedscale.sweep._experiment import run_stages
+            from fedscale.sweep._execution.experiment import run_stages
 
             # This runs `first`, and then takes each further stage from the generator and runs it.
             run_stages(first, stages, stop)
@@ -176,8 +176,8 @@ class TuneRunner:
         # search space, besides the unfinished grid runs.
         representative_runs = self.plan.every
         problems = load_problems(representative_runs, self.stop)
-        budget = _admission.estimate_memory(self.plan, problems, self.console)
-        _admission.print_machine_notes(self.plan.address, self.console)
+        budget = admission.estimate_memory(self.plan, problems, self.console)
+        admission.print_machine_notes(self.plan.address, self.console)
         importing.join()
         import_tune()  # If the import failed in the thread, this call raises the error again.
         return problems, budget
@@ -190,7 +190,7 @@ class TuneRunner:
 
     def _admit(self, budget: MemoryBudget | None) -> None:
         """Wait until the cluster has room for a run, and set each worker's GPUs and memory."""
-        self.gpus_per_worker = _admission.admit(self.plan, budget, self.console)
+        self.gpus_per_worker = admission.admit(self.plan, budget, self.console)
         if budget:
             self._limit_by_memory(budget)
 
@@ -386,7 +386,7 @@ class TuneRunner:
         # waiting. That is the number that fits now, plus one, and more if the cluster can grow.
         runs_on_grown_cluster = self._fitting_runs(capacity.possible_nodes(plan.address))
         random_trials = plan.study.startup  # The first trials are random, so they need no results.
-        width = _backlog.SearchWidth(self.parallel_runs, runs_on_grown_cluster, random_trials)
+        width = backlog.SearchWidth(self.parallel_runs, runs_on_grown_cluster, random_trials)
         searcher = StudySearcher(plan.study, plan.mode, self._prepare_point, width)
         return self._stage(
             searcher,
@@ -399,8 +399,8 @@ class TuneRunner:
 
     def _stage(self, searcher: Searcher, **options: Any) -> Stage:
         """Return the stage that runs a searcher's trials; `options` go to `tune.TuneConfig`."""
-        from fedscale.sweep._experiment import Stage
-        from fedscale.sweep._recovery import Recovery
+        from fedscale.sweep._execution.experiment import Stage
+        from fedscale.sweep._execution.recovery import Recovery
         from fedscale.sweep.trial import resources
 
         plan = self.plan
@@ -513,7 +513,7 @@ def load_problems(runs: list[RunConfig], stop: StopHandler) -> dict[tuple[Any, .
     Raise ConfigError if a run cannot partition its data, or its model or metric rejects the data.
     """
     from fedscale.engine.problems import load_problem, problem_key
-    from fedscale.sweep import _run_checks
+    from fedscale.sweep._planning import run_checks
 
     problems: dict[tuple[Any, ...], Problem] = {}
     for config in counted(runs, "loading data"):  # `counted` shows the loop's progress.
@@ -522,7 +522,7 @@ def load_problems(runs: list[RunConfig], stop: StopHandler) -> dict[tuple[Any, .
             problems[key] = load_problem(config)
         stop.check()
 
-    _run_checks.check(runs, problems)
+    run_checks.check(runs, problems)
     stop.check()
     return problems
 

@@ -28,8 +28,8 @@ from fedscale.config import LAYOUT_KEYS, ConfigError, RunConfig
 from fedscale.identity import fingerprint
 from fedscale.records import files, journal
 from fedscale.records.tuning import Selection
-from fedscale.sweep._default_ranges import untuned_value
-from fedscale.sweep._validation_split import hold_out
+from fedscale.sweep._tuning.default_ranges import untuned_value
+from fedscale.sweep._tuning.validation_split import hold_out
 from fedscale.sweep.axes import Axis, label, setting_value
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.request import Point

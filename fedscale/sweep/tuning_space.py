@@ -16,7 +16,7 @@ from typing import Any
 
 from fedscale.benchmarks._base import Benchmark
 from fedscale.config import ConfigError, RunConfig
-from fedscale.sweep._default_ranges import default_axes, untuned_value
+from fedscale.sweep._tuning.default_ranges import default_axes, untuned_value
 from fedscale.sweep.axes import Axis, Space, has_setting, setting_value
 
 EDGE = 0.1

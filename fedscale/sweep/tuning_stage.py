@@ -22,15 +22,17 @@ from rich.console import Console
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config import RunConfig
 from fedscale.records import tuning
-from fedscale.sweep import _no_effect, _unfinished, downloads
-from fedscale.sweep._shared_searches import copy_searches
+from fedscale.sweep import downloads
+from fedscale.sweep._execution import unfinished
+from fedscale.sweep._output import no_effect
+from fedscale.sweep._tuning.shared_searches import copy_searches
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.plan import ABORTED, Plan
 from fedscale.sweep.tune_runner import TuneRunner, _run_all, import_tune, load_problems
 from fedscale.sweep.tuning_plan import Search, TuningPlan
 
 if TYPE_CHECKING:
-    from fedscale.sweep._experiment import Stage, Stages
+    from fedscale.sweep._execution.experiment import Stage, Stages
 
 
 def _tune_and_test(
@@ -151,7 +153,7 @@ def _plan_tests(
     adopt_winners(tuning_plan, test_plan)
     # `findings` holds lines for the sweep's final summary. These warnings name the settings whose
     # values made no difference to the trials.
-    test_plan.findings += _no_effect.warnings(tuning_plan.folder, tuning_plan.run_ids)
+    test_plan.findings += no_effect.warnings(tuning_plan.folder, tuning_plan.run_ids)
     has_test_runs = bool(test_plan.grid)  # `adopt_winners` has filled this list.
     if has_test_runs:
         seeds = ", ".join(map(str, test_plan.request.seeds))
@@ -215,7 +217,7 @@ def _test_runner(test_plan: Plan, validation_runner: ValidationRunner) -> TuneRu
 def _test(runner: TuneRunner) -> Stages:
     """Yield the stage of the unfinished test runs, if there are any."""
     test_plan = runner.plan
-    _unfinished.select(test_plan, runner.console)
+    unfinished.select(test_plan, runner.console)
     try:
         yield from runner._stages()
     finally:
@@ -264,7 +266,7 @@ class ValidationRunner(TuneRunner):
 
     def _search_stage(self) -> Stage:
         """Return one stage with the remaining trials of all searches."""
-        from fedscale.sweep._recovery import Recovery
+        from fedscale.sweep._execution.recovery import Recovery
         from fedscale.sweep.pruning import Pruning
         from fedscale.sweep.tuning_searcher import TuningSearcher
 

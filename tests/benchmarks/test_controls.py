@@ -10,7 +10,8 @@ import pytest
 import fedscale as fs
 from analysis import leaderboards
 from fedscale.config import _benchmarks
-from fedscale.sweep import _board_text, _controls, _leaderboard, _second_search, tuning_stage
+from fedscale.sweep import tuning_stage
+from fedscale.sweep._boards import board_text, control_rows, leaderboard, second_search
 from fedscale.sweep.request import Request
 from fedscale.sweep.tuning_space import TuningSpace
 from tests.benchmarks.test_stored import command, score, store
@@ -128,25 +129,25 @@ def test_a_control_that_the_method_does_not_allow_is_named(monkeypatch):
     settings = {"data.name": "fashion", "backbone.name": "linear", "local.lr": 0.1, "rounds": 1}
     benchmark = fs.Benchmark("ours", settings)
     simplest = fs.preset("mime", benchmark=benchmark)
-    momentum = next(_controls.controls(simplest, "accuracy_mean"))
-    monkeypatch.setattr(_controls, "controls", lambda *_: [momentum])
-    checks = _leaderboard._Checks(benchmark, {"mime": "mime"}, Request(tune=2), simplest)
+    momentum = next(control_rows.controls(simplest, "accuracy_mean"))
+    monkeypatch.setattr(control_rows, "controls", lambda *_: [momentum])
+    checks = leaderboard._Checks(benchmark, {"mime": "mime"}, Request(tune=2), simplest)
     stored = checks.add_controls(_benchmarks.find("fmnist-server")._stored(with_runs=True))
     assert not stored.controls and "'mime with momentum' cannot run here" in stored.notes[0]
 
 
 def test_a_second_search_is_reported_from_half_a_point():
     stored = _benchmarks.find("fmnist-ring")._stored()
-    simplest, *others = _second_search.checked_methods(stored)
+    simplest, *others = second_search.checked_methods(stored)
     assert simplest == "dpsgd" and len(others) == 2
     stored = replace(stored, second_gains={"dpsgd": 0.0049, "d2": 0.0051, "tracking": -0.02})
-    (note,) = _board_text.undertuned_notes(stored)
+    (note,) = board_text.undertuned_notes(stored)
     assert note == "A second search improved d2 by 0.51 points on validation data."
 
 
 def test_a_row_whose_loss_exploded_is_named():
     stable = _benchmarks.find("fmnist-server-v2")._stored(with_runs=True)
-    assert not list(_board_text.unstable_notes(stable))
+    assert not list(board_text.unstable_notes(stable))
     _, output = command("benchmarks fmnist-personal-v2")
     assert "loss of lg_fedavg exploded with 5 of 5 seeds" in " ".join(output.split())
 
@@ -155,7 +156,7 @@ def test_a_row_whose_loss_exploded_is_named():
 def test_every_row_of_a_successor_searches_the_learning_rate_and_a_momentum(name):
     benchmark = _benchmarks.find(f"{name}-v2")._without_stored()
     runs = [fs.preset(method, benchmark=benchmark) for method in benchmark.baselines]
-    for control in _controls.controls(runs[0], "accuracy_mean"):
+    for control in control_rows.controls(runs[0], "accuracy_mean"):
         changes = {**control.changes, **control.start}
         runs.append(fs.preset(control.method, benchmark=benchmark, **changes))
     for run in runs:

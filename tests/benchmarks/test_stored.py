@@ -19,7 +19,7 @@ from fedscale.config import _benchmarks
 from fedscale.records import _baselines, _caveats
 from fedscale.records.store import write_rows, write_run
 from fedscale.report import build, dispatch, html_report, legends, tuning
-from fedscale.sweep import _kept_baselines, _leaderboard, _stored
+from fedscale.sweep._boards import kept_baselines, leaderboard, stored_baselines
 from fedscale.sweep.options import run_command
 from fedscale.sweep.request import Request
 from tests.support import records
@@ -71,7 +71,7 @@ def store(folder, text, complete=False, expected=0):
         patch.chdir(folder)
         patch.setattr(dispatch, "report_of", lambda *_: lambda *_: [])
         for stage in () if complete else ("add_controls", "add_second_searches"):
-            patch.setattr(_leaderboard._Checks, stage, lambda _, stored: stored)
+            patch.setattr(leaderboard._Checks, stage, lambda _, stored: stored)
         status, output = command(text)
     assert status == expected, output
     return output
@@ -117,14 +117,14 @@ def test_the_last_rounds_score_is_stored_even_if_an_earlier_one_is_better(tmp_pa
     settings = {"data.name": "synthetic", "backbone.name": "linear", "local.lr": 0.1, "rounds": 3}
     benchmark = fs.Benchmark("peak", settings)
     request = Request(seeds=(0,), results=str(tmp_path))
-    plan = _leaderboard._plan(benchmark, ["fedavg"], request, "baselines")
+    plan = leaderboard._plan(benchmark, ["fedavg"], request, "baselines")
     (config,) = plan.every
     record = records.run_record(json.loads(config.json_text()), run_id=config.run_id)
     rounds = [records.round_row(number, score) for number, score in enumerate([0.5, 0.9, 0.7], 1)]
     sweep = Path(plan.folder).name
     write_run(tmp_path, sweep, record)
     write_rows(tmp_path, sweep, config.run_id, "rounds", rounds)
-    assert _leaderboard._collect(plan, benchmark, "").scores == {"fedavg": [0.7]}
+    assert leaderboard._collect(plan, benchmark, "").scores == {"fedavg": [0.7]}
 
 
 @pytest.mark.slow
@@ -399,8 +399,8 @@ def assert_follows_from_its_command(benchmark):
         start = fs.preset(method, benchmark=benchmark._without_stored()).flat()
         assert all(start.get(key) == value for key, value in selection["defaults"].items()), method
     request = Request(tune=stored.trials, seeds=tuple(stored.seeds))
-    plan = _leaderboard._plan(benchmark._without_stored(), [*stored.scores], request, "baselines")
-    assert not _kept_baselines.changed(plan, stored), advice
+    plan = leaderboard._plan(benchmark._without_stored(), [*stored.scores], request, "baselines")
+    assert not kept_baselines.changed(plan, stored), advice
     assert "--methods" in stored.command or [*stored.scores] == [*benchmark.baselines], advice
     replayed = {}
     for run in stored.runs:
@@ -468,7 +468,7 @@ def test_shipped_baselines_follow_from_their_command(name):
     elif benchmark.settings["data.name"] == "fmnist":  # CI has this dataset in full.
         assert_follows_from_its_command(benchmark)
     elif benchmark.settings["data.name"] in ("mnist", "cifar10", "cifar100"):
-        assert not _stored.outdated(benchmark, stored)
+        assert not stored_baselines.outdated(benchmark, stored)
     else:  # Building its configuration would download the data.
         shared = benchmark.settings.keys() & stored.conditions.keys()
         assert all(stored.conditions[key] == benchmark.settings[key] for key in shared)

@@ -9,7 +9,7 @@ import pytest
 
 from fedscale.cli import cli
 from fedscale.config import ConfigError
-from fedscale.sweep import _admission
+from fedscale.sweep._execution import admission
 from fedscale.sweep.options import BAD_INPUT, run_command
 from tests.support import records
 
@@ -369,7 +369,7 @@ def test_bad_input_as_a_user_types_it_starts_no_ray():
 def test_a_local_results_folder_is_refused_on_a_cluster():
     def check(nodes, **keys):
         request = SimpleNamespace(**{"results": "results", "shared_path": False, **keys})
-        _admission._check_shared(SimpleNamespace(request=request), nodes)
+        admission._check_shared(SimpleNamespace(request=request), nodes)
 
     check(1)
     check(3, results="s3://bucket/results")

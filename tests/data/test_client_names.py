@@ -11,7 +11,7 @@ import fedscale as fs
 from fedscale.data.custom import conversion
 from fedscale.data.show import PartitionSummary
 from fedscale.report.html_report import sweep_data
-from fedscale.sweep import _validation_split
+from fedscale.sweep._tuning import validation_split
 
 SIZES = {"New York": 30, "client_10": 40, "client_2": 50, "saint-malo": 60}
 
@@ -147,7 +147,7 @@ def test_holding_out_a_client_equals_moving_its_files(validation):
 
 def test_tuning_sees_no_sample_of_the_held_out_client():
     final = config(**{"data.test_client": "client_10", "data.scale": "none"})
-    dataset = _validation_split.hold_out(final, {}).data.load()
+    dataset = validation_split.hold_out(final, {}).data.load()
     train, validation = (
         {*map(tuple, next(split.groups(np.arange(len(split))))[1])}
         for split in (dataset.train, dataset.test)

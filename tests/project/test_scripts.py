@@ -10,7 +10,8 @@ import pytest
 from matplotlib.figure import Figure
 
 from analysis.published import resolve_command
-from fedscale.sweep import Request, Sweep, _summary
+from fedscale.sweep import Request, Sweep
+from fedscale.sweep._output import summary
 from fedscale.sweep.plan import Plan
 from tests.support import records
 
@@ -71,6 +72,6 @@ def test_the_report_has_every_point_of_the_grid(path, tmp_path, monkeypatch):
 def test_advice_works_outside_a_checkout_and_keeps_the_results_folder(path, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     plan = Plan.make(load(path), Request(seeds=(0,), address="local", results="my results"))
-    for command in _summary._next_command(plan).split(", or "):
+    for command in summary._next_command(plan).split(", or "):
         assert shlex.split(command)[0] == "fedscale"
         assert resolve_command(command).request.results == plan.request.results

@@ -10,7 +10,8 @@ from rich.console import Console
 
 import fedscale as fs
 from fedscale.engine.problems import load_problem
-from fedscale.sweep import Axis, Request, Sweep, _miniature, _time_text, _timing, duration, progress
+from fedscale.sweep import Axis, Request, Sweep, duration, progress
+from fedscale.sweep._estimates import miniature, time_text, timing
 from fedscale.sweep.plan import Plan
 from tests.support.tiny_run import KEYS, config, finish, orchestrator
 
@@ -54,7 +55,7 @@ def test_real_sweep_does_not_time_rounds_first(tmp_path):
     ],
 )
 def test_time_range_formatting(low, high, text):
-    assert _time_text.format_range(low, high) == text
+    assert time_text.format_range(low, high) == text
 
 
 def test_search_size_is_limited_by_its_distinct_points(tmp_path):
@@ -168,13 +169,13 @@ def test_a_few_steps_predict_a_whole_run_on_a_simulated_clock(case, monkeypatch)
     now, (method, keys) = [0.0], CASES[case]
     monkeypatch.setattr(time, "perf_counter", lambda: now[0])
     monkeypatch.setattr(time, "advance", lambda s: now.append(now.pop() + s), raising=False)
-    monkeypatch.setattr(_miniature, "REPEAT_SECONDS", 0.0)
+    monkeypatch.setattr(miniature, "REPEAT_SECONDS", 0.0)
     x = torch.randn(2400, 4).numpy()
     y = (x[:, 0] > 0).astype(int)
     keys = {"data": ((x[:1600], y[:1600]), (x[1600:], y[1600:])), "backbone": clocked, **keys}
     keys |= {"data.partition": "iid", "data.clients": 8, "local.batch_size": 10, "rounds": 3}
     run = fs.preset(method, overrides=keys | {"data.train_size": 0, "data.test_size": 0})
-    estimate = sum(_timing.estimate(run, load_problem(run), deadline=30))
+    estimate = sum(timing.estimate(run, load_problem(run), deadline=30))
     assert now[0] < 30
     assert estimate == pytest.approx(fs.run(run).summary["seconds"], rel=0.25)
 

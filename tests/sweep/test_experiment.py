@@ -7,7 +7,7 @@ import pytest
 import fedscale as fs
 from fedscale import machine
 from fedscale.sweep import tune_runner
-from fedscale.sweep._recovery import Recovery
+from fedscale.sweep._execution.recovery import Recovery
 from fedscale.sweep.memory_budget import MemoryBudget
 from tests.support.inline_tune import InlineTuner
 

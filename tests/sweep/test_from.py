@@ -12,7 +12,7 @@ from fedscale.cli import cli
 from fedscale.records import _inherited, store, tuning
 from fedscale.report import _objective
 from fedscale.report._export._paper_files import _appendix_files
-from fedscale.sweep import _starting_values
+from fedscale.sweep._planning import starting_values
 from fedscale.sweep.options import run_command
 from fedscale.sweep.plan import Plan
 from tests.support import records
@@ -114,7 +114,7 @@ def test_a_run_is_credited_with_the_tuned_values_that_it_kept():
     points = [dict(zip(["data.alpha", *keys], each, strict=True)) for each in points]
     store_winners(*((fs.preset("mine.py:Mine", **each), keys, "") for each in points))
     plan = resolve_command("fedscale sweep mine.py:NoClip data.alpha=0.1,1 --from results/main/")
-    inherited = [*_starting_values.inherited(plan)]
+    inherited = [*starting_values.inherited(plan)]
     kept = _inherited.kept(inherited, "NoClip", points[1])
     assert (kept.source, [*kept.selection.chosen.values()]) == ("the sweep main", [0.25, 0.3])
     ablated = _inherited.kept(inherited, "NoClip", points[0] | {"algorithm.beta": 0})

@@ -11,8 +11,9 @@ from fedscale.cli import cli
 from fedscale.engine.footprint import MemoryEstimate
 from fedscale.placement import capacity, sessions
 from fedscale.placement.capacity import Machine
-from fedscale.sweep import Request, Sweep, _admission, duration
-from fedscale.sweep._gpu_sharing import plan_gpus
+from fedscale.sweep import Request, Sweep, duration
+from fedscale.sweep._execution import admission
+from fedscale.sweep._execution.gpu_sharing import plan_gpus
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.memory_budget import MemoryBudget
 from fedscale.sweep.options import run_command
@@ -78,7 +79,7 @@ def test_dry_run_agrees_with_the_sweep(server, monkeypatch, capsys):
 
     plan, stop = make_plan(20, **small), StopHandler(Console())
     runner = TuneRunner(plan, Console(soft_wrap=True), stop)
-    runner._admit(_admission.estimate_memory(plan, load_problems(plan.every, stop), runner.console))
+    runner._admit(admission.estimate_memory(plan, load_problems(plan.every, stop), runner.console))
     assert (runner.gpus_per_worker, runner.parallel_runs()) == (0.125, 8)
     announced = capsys.readouterr().out
     assert "8 workers share each GPU" in announced and announced in predicted

@@ -17,7 +17,8 @@ from fedscale.cli import cli
 from fedscale.data import sources
 from fedscale.engine.orchestrator import RoundOrchestrator
 from fedscale.records import _copying, packs, provenance
-from fedscale.sweep import _requeue, downloads, tune_runner
+from fedscale.sweep import downloads, tune_runner
+from fedscale.sweep._execution import requeue
 from fedscale.sweep.options import run_command
 from tests.models.test_hub_downloads import forget_models, server  # noqa: F401
 from tests.support import languages, tiny_datasets
@@ -45,7 +46,7 @@ def trains(monkeypatch):
             return advance(self)
 
         monkeypatch.setattr(RoundOrchestrator, "advance", counted)
-        monkeypatch.setattr(_requeue, "_calls", Counter())  # as in a new process
+        monkeypatch.setattr(requeue, "_calls", Counter())  # as in a new process
         flags = {key: options.pop(key) for key in ("fresh", "train", "results") if key in options}
         sweep = fs.Sweep("fedavg", overrides=SMALL | dict(more), **{"seeds": 2, **options})
         if limit is None:

@@ -9,8 +9,9 @@ from rich.console import Console
 import fedscale as fs
 from fedscale.placement import capacity
 from fedscale.records import listing, packs, reading
-from fedscale.sweep import _backlog, _counting
-from fedscale.sweep._recovery import Recovery
+from fedscale.sweep import _counting
+from fedscale.sweep._execution import backlog
+from fedscale.sweep._execution.recovery import Recovery
 from fedscale.sweep.ledger import Ledger
 from fedscale.sweep.search import Study, StudySearcher
 from tests.support import inline_tune, records
@@ -55,7 +56,7 @@ def test_a_cluster_is_offered_many_pending_trials(options, tmp_path, monkeypatch
     overrides = TINY | {"data.train_size": 200}
     sweep = fs.Sweep("fedavg", seeds=1, rounds=1, overrides=overrides, **options)
     sweep.run(results=str(tmp_path))
-    assert {*offered} == {(200, None)} and _backlog.PENDING_VARIABLE not in os.environ
+    assert {*offered} == {(200, None)} and backlog.PENDING_VARIABLE not in os.environ
 
 
 @pytest.mark.parametrize(
@@ -74,9 +75,9 @@ def test_a_search_suggests_ahead_only_if_the_cluster_can_grow(
 ):
     from optuna.distributions import FloatDistribution
 
-    monkeypatch.setenv(_backlog.PENDING_VARIABLE, variable)
+    monkeypatch.setenv(backlog.PENDING_VARIABLE, variable)
     study = Study(tmp_path, {"x": FloatDistribution(0, 1)}, "max", 0, {})
-    width = _backlog.SearchWidth(lambda: parallel, possible, study.startup)
+    width = backlog.SearchWidth(lambda: parallel, possible, study.startup)
     searcher = StudySearcher(study, "max", lambda point: [point], width)
     assert sum(searcher.suggest(str(number)) is not None for number in range(30)) == points
     searcher.on_trial_complete("0", {"score": 0.5, "done": True, "conclusive": True})

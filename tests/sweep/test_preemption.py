@@ -9,7 +9,7 @@ from ray.tune.experiment import Trial
 import fedscale as fs
 from fedscale.engine import pools
 from fedscale.engine.worker_group import MAX_WORKER_LOSSES
-from fedscale.sweep._recovery import Recovery
+from fedscale.sweep._execution.recovery import Recovery
 from fedscale.sweep.progress import Display
 from tests.support.inline_tune import inline_tune
 

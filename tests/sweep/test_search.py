@@ -15,7 +15,8 @@ from fedscale.records import _copying, checkpoint, packs, reading
 from fedscale.records import journal as records_journal
 from fedscale.records.journal import SearchJournalError
 from fedscale.report import importance
-from fedscale.sweep import Axis, Request, Sweep, _failures, tune_runner
+from fedscale.sweep import Axis, Request, Sweep, tune_runner
+from fedscale.sweep._output import failures
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.plan import ABORTED, Plan
 from fedscale.sweep.search import Study, StudySearcher
@@ -527,9 +528,9 @@ def test_aborted_sweep_exits_with_an_error(tmp_path, capsys):
     plan = Plan.make(Sweep("dfrost", name="tiny"), request)
     runs = pd.DataFrame([{"run_id": name, "status": "completed"} for name in plan.run_ids])
     arguments = runs.assign(reason="", warnings=""), Console(), "the command"
-    assert _failures.report(plan, *arguments) == 0 and "resume" not in capsys.readouterr().out
+    assert failures.report(plan, *arguments) == 0 and "resume" not in capsys.readouterr().out
     plan.reasons[ABORTED] = "No space left on device"
-    assert _failures.report(plan, *arguments) == 1
+    assert failures.report(plan, *arguments) == 1
     assert "resume with: the command" in capsys.readouterr().out
 
 

@@ -16,7 +16,8 @@ from fedscale.config import ConfigError
 from fedscale.install import install_command
 from fedscale.records import _history, lock, packs, store
 from fedscale.records.schemas import SCHEMAS
-from fedscale.sweep import _delivery, _trackers, tracking
+from fedscale.sweep import tracking
+from fedscale.sweep._output import delivery, tracker_clients
 from fedscale.sweep.options import run_command
 from tests.support import records
 from tests.support.inline_tune import inline_tune
@@ -48,7 +49,7 @@ def client(services):
 @pytest.fixture
 def sweep(tmp_path, monkeypatch):
     """A sweep of synthetic runs, which have an evaluation in every second round."""
-    monkeypatch.setattr(_delivery, "INTERVAL_S", 0.01)
+    monkeypatch.setattr(delivery, "INTERVAL_S", 0.01)
     root, name, messages = str(tmp_path), tmp_path.name, []
 
     def write(status="completed", seed=0, **options):
@@ -102,7 +103,7 @@ def test_sweeps_open_an_sqlite_database_one_at_a_time(services, client, monkeypa
         return client
 
     monkeypatch.setattr("mlflow.tracking.MlflowClient", connect)
-    assert _trackers.MLflow("results", "locked").client is client
+    assert tracker_clients.MLflow("results", "locked").client is client
     assert not lock._has_lock(str(services))
 
 
@@ -220,7 +221,7 @@ def fake(monkeypatch):
             state.before("")
 
         def receipt(self, run_id):
-            return _trackers.Receipt()
+            return tracker_clients.Receipt()
 
         def begin(self, run, replace):
             state.before(run.run_id)
@@ -252,7 +253,7 @@ def test_a_tracker_that_was_down_catches_up_during_the_sweep(sweep, fake):
 
 
 def test_rejected_runs_do_not_block_the_others_and_the_remedy_is_named(sweep, fake):
-    *rejected, last = (sweep.write(seed=seed) for seed in range(_delivery.MAX_ERRORS + 1))
+    *rejected, last = (sweep.write(seed=seed) for seed in range(delivery.MAX_ERRORS + 1))
     fake.before = lambda run_id: 1 / (run_id not in rejected)
     assert not sweep.fill("fake") and fake.steps == {last: [2, 4, 6]}
     assert sweep.messages[-1].endswith(f"fedscale track fake {sweep.root} --sweep {sweep.name}")

@@ -26,7 +26,7 @@ from fedscale.methods import METHODS
 from fedscale.records import _baselines, files
 from fedscale.records._baselines import Baselines
 from fedscale.records.keys import fill_added_settings
-from fedscale.sweep import _board_text
+from fedscale.sweep._boards import board_text
 
 if TYPE_CHECKING:
     from fedscale.sweep.plan import Plan
@@ -120,10 +120,10 @@ def comparable(plan: Plan) -> Baselines | None:
     runs = _with_sweep_conditions(plan, shown.runs)
     # Stored results that change the experiment, such as those with IID clients, get no row in the
     # table. Its caption mentions their scores instead: "For reference, … scores …".
-    caption = list(_board_text.reference_notes(stored, request.seeds, method_title))
+    caption = list(board_text.reference_notes(stored, request.seeds, method_title))
     # The caption also names each baseline whose stored hyperparameters are known to be poor.
-    caption += _board_text.undertuned_notes(shown, method_title)
-    caption += _board_text.unstable_notes(shown, method_title)
+    caption += board_text.undertuned_notes(shown, method_title)
+    caption += board_text.unstable_notes(shown, method_title)
     if not runs:
         return None
     return replace(shown, runs=runs, notes=caption)

@@ -23,7 +23,7 @@ from fedscale.part import Part
 from fedscale.records import files, reading, tuning
 from fedscale.records._nested import leaves
 from fedscale.records.keys import selector_key
-from fedscale.sweep import _inheritance
+from fedscale.sweep._planning import inheritance
 
 _DEFAULT_SCALE = "offline"
 """The scale that a sweep has if the user gives neither `--scale` nor `--benchmark`."""
@@ -151,12 +151,12 @@ class Winners:
         """
         winner = self._winner_at(self.candidates(method, label), changes, swept_keys)
         preset_settings = _preset_settings(winner, build_preset)
-        differences = _inheritance.differences(
+        differences = inheritance.differences(
             winner.settings, preset_settings, tuned_keys=winner.selection.chosen, changes=changes
         )
         excluded_keys = {
             *self._excluded_component_keys(winner, method, changes, preset_settings, differences),
-            *_inheritance.ablated_keys(method, tuned_method=winner.settings["method"]),
+            *inheritance.ablated_keys(method, tuned_method=winner.settings["method"]),
         }
         return {key: value for key, value in differences.items() if key not in excluded_keys}
 
@@ -166,7 +166,7 @@ class Winners:
         They are looked up under the `label`, then under the method's name, and then under the names
         of a custom method's parent classes.
         """
-        class_names = list(_inheritance.algorithm_classes(method))
+        class_names = list(inheritance.algorithm_classes(method))
         names = class_names or [method]  # A built-in method is a name already.
         if label:
             names.insert(0, label)
@@ -228,15 +228,15 @@ class Winners:
         preset already has it, as a user's benchmark may. Otherwise, this method raises ConfigError.
         """
         # Passing a custom method counts as the user's choice of the component "algorithm".
-        user_choices = {**_inheritance.algorithm_overrides(method), **changes}
+        user_choices = {**inheritance.algorithm_overrides(method), **changes}
         keys = []
         # A configuration has one component in each slot, such as the aggregation rule in the slot
         # "merge". `BASES` maps each slot to the base class of its components.
         for slot, base_class in BASES.items():
             selector = selector_key(slot)  # This key, such as "merge.name", names the class.
-            if chosen_keys := _inheritance.keys_chosen_by_user(slot, user_choices):
+            if chosen_keys := inheritance.keys_chosen_by_user(slot, user_choices):
                 keys += chosen_keys
-            elif selector in differences and _inheritance.is_custom(base_class, winner.settings):
+            elif selector in differences and inheritance.is_custom(base_class, winner.settings):
                 name = differences[selector]
                 if name != preset_settings.get(selector):
                     raise ConfigError(

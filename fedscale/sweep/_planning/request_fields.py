@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, Protocol
 
 from fedscale.benchmarks._base import Benchmark
 from fedscale.config import ConfigError, _benchmarks, parse_overrides
-from fedscale.sweep._winners import Winners
+from fedscale.sweep._planning.winners import Winners
 from fedscale.sweep.axes import Axis, parse_axis
 from fedscale.sweep.options import DEFAULT_SAMPLES
 from fedscale.sweep.request import Request, half_width

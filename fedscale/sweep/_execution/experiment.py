@@ -24,7 +24,7 @@ from ray.tune.search import Searcher
 from fedscale.engine.worker_group import MAX_WORKER_LOSSES
 from fedscale.placement import output
 from fedscale.records import files
-from fedscale.sweep import _backlog
+from fedscale.sweep._execution import backlog
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.progress import ShowProgress, SilentReporter
 from fedscale.sweep.trial import Trial, TrialContext
@@ -161,7 +161,7 @@ def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
     with (
         stop.graceful(),  # A signal lets Tune shut its trials down instead of raising at once.
         # Tune may queue enough trials to fill the cluster; by default, it queues only one.
-        _backlog.pending_trials(first.parallel_trials),
+        backlog.pending_trials(first.parallel_trials),
         # Nothing reads Tune's own files, and only this process writes them.
         tempfile.TemporaryDirectory(prefix="fedscale-tune-") as scratch,
     ):

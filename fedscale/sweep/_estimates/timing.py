@@ -22,7 +22,7 @@ from fedscale.config import RunConfig
 from fedscale.engine.errors import ClientFailedError, DivergedError
 from fedscale.engine.problems import Problem
 from fedscale.local.base import training_rounds
-from fedscale.sweep._miniature import Miniature, Size, Timing
+from fedscale.sweep._estimates.miniature import Miniature, Size, Timing
 
 MEASURABLE_SECONDS = 1.0
 """A miniature is enlarged until that has added this much time."""

@@ -13,7 +13,7 @@ from fedscale.config import ConfigError, gpu_share
 from fedscale.placement import capacity, local, sessions
 from fedscale.records import files
 from fedscale.sweep import duration
-from fedscale.sweep._gpu_sharing import plan_gpus
+from fedscale.sweep._execution.gpu_sharing import plan_gpus
 from fedscale.sweep.memory_budget import MemoryBudget
 from fedscale.sweep.plan import Plan
 

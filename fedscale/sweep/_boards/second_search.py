@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from fedscale.records._baselines import Baselines
-from fedscale.sweep._requeue import Attempt
+from fedscale.sweep._execution.requeue import Attempt
 from fedscale.sweep.interrupt import STOPPED, StopHandler
 from fedscale.sweep.options import FAILED
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.tuning_plan import Search, TuningPlan
 
 if TYPE_CHECKING:
-    from fedscale.sweep._experiment import Stages
+    from fedscale.sweep._execution.experiment import Stages
 
 ROWS = 3
 """The most methods that `checked_methods` returns."""

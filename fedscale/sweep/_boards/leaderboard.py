@@ -25,7 +25,8 @@ from fedscale.config._benchmarks import conditions
 from fedscale.records import _baselines, files, reading, tuning
 from fedscale.records._baselines import Baselines
 from fedscale.report._results import _finals
-from fedscale.sweep import _controls, _kept_baselines, _second_search, running
+from fedscale.sweep import running
+from fedscale.sweep._boards import control_rows, kept_baselines, second_search
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.request import Request
@@ -68,7 +69,7 @@ def store(
     if only:
         methods_to_train = _select_methods(methods_by_name, only)
         # `load` raises ConfigError if the stored results of the other methods are out of date.
-        earlier_results = _kept_baselines.load(benchmark, full_plan, methods_to_train)
+        earlier_results = kept_baselines.load(benchmark, full_plan, methods_to_train)
         plan = _plan(
             benchmark._without_stored(), list(methods_to_train.values()), request, stage="baselines"
         )
@@ -86,7 +87,7 @@ def store(
 
     results = _collect(plan, benchmark, command)
     if earlier_results:
-        results = _kept_baselines.merge(earlier_results, results, methods=list(methods_by_name))
+        results = kept_baselines.merge(earlier_results, results, methods=list(methods_by_name))
     if request.tune:
         try:
             results = checks.add_controls(results)
@@ -129,7 +130,7 @@ class _Checks:
         """Say how much these sweeps add to a dry run's cost estimate for the baselines."""
         control_names = [
             control.name
-            for control in _controls.controls(self.simplest_config, baselines_plan.metric)
+            for control in control_rows.controls(self.simplest_config, baselines_plan.metric)
         ]
         num_trials = self.request.tune
         num_seeds = len(self.request.seeds)
@@ -142,7 +143,7 @@ class _Checks:
         doubled_methods = min(2, len(self.methods_by_name))
         doubled_cost = doubled_methods * 2 * num_seeds
         # Up to `ROWS` methods repeat their trials, without test runs.
-        second_search_cost = min(_second_search.ROWS, len(self.methods_by_name)) * num_trials
+        second_search_cost = min(second_search.ROWS, len(self.methods_by_name)) * num_trials
         added_cost = controls_cost + doubled_cost + second_search_cost
         return (
             f"the estimate covers the baselines; the controls ({', '.join(control_names)}), the "
@@ -157,8 +158,10 @@ class _Checks:
         notes = []
         # With this many steps per round, centralized training sees as many samples as all clients
         # of the simplest baseline together.
-        centralized_steps = _controls.equal_steps(results, self.simplest_config)
-        for control in _controls.controls(self.simplest_config, results.metric, centralized_steps):
+        centralized_steps = control_rows.equal_steps(results, self.simplest_config)
+        for control in control_rows.controls(
+            self.simplest_config, results.metric, centralized_steps
+        ):
             # FedAvg with label counts is the only control that is also a method of its own.
             if control.method == "fedavg_prior" and control.method in self.methods_by_name:
                 continue  # It already has a row as a baseline.
@@ -182,7 +185,7 @@ class _Checks:
                 results = results.joined(control.row(control_results))
         return replace(results, notes=notes)
 
-    def _plan_control(self, control: _controls.Control) -> Plan:
+    def _plan_control(self, control: control_rows.Control) -> Plan:
         """Return a control's sweep; raise ConfigError if it does not suit the benchmark."""
         from fedscale.sweep.tune_runner import load_problems
 
@@ -228,13 +231,13 @@ class _Checks:
         A gain is the amount by which the second search's best validation score beats the first's.
         """
         # These are the simplest method, and the best and the worst of the others.
-        checked_names = _second_search.checked_methods(results)
+        checked_names = second_search.checked_methods(results)
         gains = dict(results.second_gains)
         if missing_names := [name for name in checked_names if name not in gains]:
             print(f"searching again with another seed: {', '.join(missing_names)}")
             methods = [self.methods_by_name[name] for name in missing_names]
             plan = _plan(self.benchmark._without_stored(), methods, self.request, stage="second")
-            status, new_gains = _second_search.run(plan, results)
+            status, new_gains = second_search.run(plan, results)
             if status:
                 raise _IncompleteError(status)
             gains |= new_gains

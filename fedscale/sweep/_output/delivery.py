@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 
 from fedscale.records._history import History, StoredRun
-from fedscale.sweep._no_effect import WALL_CLOCK
-from fedscale.sweep._trackers import STOPPED, Receipt, Tracker
+from fedscale.sweep._output.no_effect import WALL_CLOCK
+from fedscale.sweep._output.tracker_clients import STOPPED, Receipt, Tracker
 
 INTERVAL_S = 2.0
 """Seconds between updates."""

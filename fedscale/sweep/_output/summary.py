@@ -10,7 +10,7 @@ from rich.console import Console
 from fedscale.merge.ot import OT
 from fedscale.placement.output import in_notebook
 from fedscale.records import files, reading
-from fedscale.sweep import _failures, _no_effect
+from fedscale.sweep._output import failures, no_effect
 from fedscale.sweep.interrupt import build_resume_command, qualify_commands
 from fedscale.sweep.plan import Plan
 
@@ -30,7 +30,7 @@ def report_results(plan: Plan, console: Console, resume_command: str) -> int:
     except files.StoreError as error:  # for example, a full disk
         console.print(f"the table and figure could not be created: {error}")
         runs = plan.recorded()  # This reads the same table, but returns an empty one on failure.
-    status = _failures.report(plan, runs, console, resume_command)
+    status = failures.report(plan, runs, console, resume_command)
     for line in _remarks_on_results(plan):
         console.print(line, highlight=False)
     if tables := ", ".join(reading.tables(plan.folder)):
@@ -45,8 +45,8 @@ def report_results(plan: Plan, console: Console, resume_command: str) -> int:
 def _remarks_on_results(plan: Plan) -> list[str]:
     """Return the distinct lines on what the searches have found, and on suspicious results."""
     # These warnings name the settings that made no difference to the results.
-    no_effect = _no_effect.warnings(plan.folder, plan.run_ids)
-    return list(dict.fromkeys([*plan.findings, *no_effect, *_transport_notes(plan)]))
+    warnings = no_effect.warnings(plan.folder, plan.run_ids)
+    return list(dict.fromkeys([*plan.findings, *warnings, *_transport_notes(plan)]))
 
 
 def _transport_notes(plan: Plan) -> list[str]:

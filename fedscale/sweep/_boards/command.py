@@ -24,7 +24,7 @@ from fedscale.config.presets import check_method
 from fedscale.data import layouts
 from fedscale.records import _caveats
 from fedscale.records._baselines import Baselines
-from fedscale.sweep import _board_text
+from fedscale.sweep._boards import board_text
 from fedscale.sweep.options import Seeds
 from fedscale.sweep.request import MAX_RUNS, Request
 
@@ -120,7 +120,7 @@ def _store(
     name: str, benchmark: Benchmark, methods: str | None, only: str | None, **flags: Any
 ) -> int:
     """Compute and store the benchmark's baselines, and return the exit status."""
-    from fedscale.sweep import _leaderboard
+    from fedscale.sweep._boards import leaderboard
 
     listed_methods = _parse_methods("--methods", methods)
     only_methods = _parse_methods("--only", only)
@@ -139,7 +139,7 @@ def _store(
         words += ["--methods", ",".join(listed_methods)]
     words += ["--tune", str(flags["tune"])]
     words += ["--seeds", ",".join(map(str, flags["seeds"]))]
-    return _leaderboard.store(
+    return leaderboard.store(
         benchmark, baseline_methods, Request(**flags), command=shlex.join(words), only=only_methods
     )
 
@@ -217,7 +217,7 @@ def _print_benchmark(typed_name: str, benchmark: Benchmark) -> None:
     notes: list[str] = []
     if stored:
         # The names carry the marks of the footnotes in `notes`.
-        display_names, notes = _board_text.names_and_notes(benchmark, stored)
+        display_names, notes = board_text.names_and_notes(benchmark, stored)
     if stored or benchmark.published:
         console.print("", _results_table(benchmark, stored, display_names))
     for note in notes:
@@ -246,15 +246,14 @@ def _results_table(
     columns: dict[str, dict[str, str]] = {}
     if stored:
         score_heading = stored.metric
-        if _board_text.measure_of(stored).percent:
+        if board_text.measure_of(stored).percent:
             score_heading += " %"
         columns[score_heading] = {
-            name: _board_text.format_scores(stored, scores)
-            for name, scores in stored.scores.items()
+            name: board_text.format_scores(stored, scores) for name, scores in stored.scores.items()
         }
         # This is the gain in validation score from tuning again with another seed.
-        columns["second search"] = _board_text.second_gains(stored)
-        columns["tuned values"] = _board_text.tuned_values(stored)
+        columns["second search"] = board_text.second_gains(stored)
+        columns["tuned values"] = board_text.tuned_values(stored)
     columns["published"] = {name: str(value) for name, value in benchmark.published.items()}
     columns = {heading: cells for heading, cells in columns.items() if cells}
 

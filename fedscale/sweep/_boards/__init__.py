@@ -1,0 +1,1 @@
+"""Compute, store and show the leaderboards of benchmarks."""

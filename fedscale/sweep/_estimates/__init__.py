@@ -1,0 +1,1 @@
+"""Estimate how long a sweep will take."""

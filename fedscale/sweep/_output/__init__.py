@@ -1,0 +1,1 @@
+"""Tell the user and the experiment trackers about a sweep's results."""

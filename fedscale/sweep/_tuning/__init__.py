@@ -1,0 +1,1 @@
+"""The ranges, validation data and saved searches of `--tune`."""
