@@ -75,6 +75,13 @@ class Baselines:
     """For some methods, the gain in validation score from tuning again with another seed."""
     notes: list[str] = field(default_factory=list)
     """Sentences to show with the leaderboard, such as the reason why a control is missing."""
+    repeated_scores: list[list[float | None]] = field(default_factory=list)
+    """The test scores of the simplest method after each of several independent searches."""
+    margin: float | None = None
+    """How far the means of `repeated_scores` lie apart, in the unit of `scores`.
+
+    A smaller difference between two entries may come from tuning alone. None if not measured.
+    """
 
     @property
     def methods(self) -> list[str]:
@@ -164,6 +171,12 @@ def selections(folder: files.Place) -> list[Selection]:
     """Return the tuned hyperparameters of the stored baselines that a sweep shows."""
     stored = read(folder, with_runs=False)
     return [Selection(**fields) for fields in stored.selections.values()] if stored else []
+
+
+def margin(folder: files.Place) -> float | None:
+    """Return the margin of the stored baselines that a sweep shows, if they have one."""
+    stored = read(folder, with_runs=False)
+    return stored.margin if stored else None
 
 
 def notes(folder: files.Place) -> list[str]:
