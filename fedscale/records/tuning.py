@@ -9,11 +9,21 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any
+from typing import Any, TypedDict
 
 from fedscale.records import files
 
 NAME = "_tuning.json"
+
+
+class Finalist(TypedDict):
+    """A trial's result in a race."""
+
+    trial: int
+    score: float | None
+    """The mean validation score over all seeds; None if a run has failed or diverged."""
+    stable: bool
+    """Whether all of its runs have completed without a spike in the training loss."""
 
 
 @dataclass(frozen=True)
@@ -38,10 +48,32 @@ class Selection:
     """The search range of each tuned key, as text. Releases before 0.6.0 did not store it."""
     trial_runs: list[str] = field(default_factory=list)
     """The IDs of the validation runs. Releases before 0.6.0 did not store them."""
+    tuner: str = "tpe"
+    """The protocol of the search, "tpe" or "race"."""
+    trial: int | None = None
+    """The number of the winning trial, from 0. Releases before 0.8.0 did not store it."""
+    finalists: list[Finalist] = field(default_factory=list)
+    """The trials that a race has run with further seeds."""
+    inherited_from: str = ""
+    """The baseline whose winner the search has also tried."""
+    repeat: int = 0
+    """The number of this search, from 0, among the independent searches of one configuration."""
+    seeds: list[int] = field(default_factory=list)
+    """The test seeds of this repeat. Without repeats, it is empty, which stands for all seeds."""
+
+    @property
+    def validation_score(self) -> float | None:
+        """The winner's validation score; after a race, its mean over the race's seeds."""
+        for finalist in self.finalists:
+            if finalist["trial"] == self.trial:
+                return finalist["score"]
+        return self.best[-1] if self.best else None
 
     @property
     def is_unimproved(self) -> bool:
         """Whether further trials ran, but none beat the first, which has the starting values."""
+        if self.finalists:
+            return len(self.best) > 1 and self.trial == 0
         return len(self.best) > 1 and self.best[0] is not None and self.best[0] == self.best[-1]
 
 
