@@ -17,10 +17,11 @@ from torch import Tensor
 
 from fedscale.local import custom_loss
 from fedscale.local._batch_loading import BatchLoader
-from fedscale.local._sgd import is_plain_sgd
 from fedscale.local.batching import BatchSchedule
 from fedscale.local.custom_loss import CustomLoss
-from fedscale.local.optimizers import Optimizer
+from fedscale.local.optimizers import SGD, Optimizer
+from fedscale.models._fused_sgd import FusedSGD, clipping_factors
+from fedscale.models._group_loss import GroupLoss
 from fedscale.models._memory import retry_with_smaller_passes
 from fedscale.models.learner import Batch, Learner
 from fedscale.part import overrides_hook
@@ -31,7 +32,7 @@ from fedscale.payload import BUFFERS, DRAWS, Payload
 class BatchedTraining:
     """One round of local training.
 
-    `run` has the general loop. For plain SGD, it first offers the whole round to the learner's own
+    `run` has the general loop. For SGD, it first offers the whole round to the learner's own
     loop, which fuses the update with the backward pass.
 
     Attributes:
@@ -52,7 +53,7 @@ class BatchedTraining:
     optimizer: Optimizer
     rates: Mapping[str, float]
     correct: Callable[..., Mapping[str, Tensor]] | None
-    loss: CustomLoss | None
+    loss: CustomLoss | GroupLoss | None
     max_samples_per_pass: int | None
     padded_batch_size: int
 
@@ -70,13 +71,9 @@ class BatchedTraining:
         """
         device = next(iter(state.values())).device
         batches = self._batches(device)
-        if self._may_fuse_steps():
-            # `_sgd_steps` either takes all steps, or returns None without consuming a batch.
-            loss_sums = self.learner._sgd_steps(
-                state, batches, rates=self.rates, width=self.padded_batch_size
-            )
-            if loss_sums is not None:
-                return loss_sums
+        loss_sums = self._fused_steps(state, optimizer_state, batches)
+        if loss_sums is not None:
+            return loss_sums
 
         optimizer = self.optimizer
         has_earlier_steps = bool(previous_steps.any())
@@ -90,7 +87,7 @@ class BatchedTraining:
             params = Payload({name: unfinished_state[name] for name in self.rates})
             grads, batch_losses = self._step_gradients(unfinished_state, params, batch)
             if optimizer.max_grad_norm:
-                grads = _clip(grads, optimizer.max_grad_norm)
+                grads = grads * clipping_factors(grads.values(), optimizer.max_grad_norm)
             if self.correct is not None:
                 arguments = {
                     name: select_clients(value, unfinished)
@@ -114,11 +111,26 @@ class BatchedTraining:
             inputs, labels = self.load_batch(sample_indices, batch_sizes)
             yield inputs.to(device), labels.to(device), batch_sizes
 
-    def _may_fuse_steps(self) -> bool:
-        """Return whether the learner's own SGD loop, `_sgd_steps`, can replace the general one."""
-        needs_general_loop = self.correct or self.loss or self.max_samples_per_pass
-        if not is_plain_sgd(self.optimizer) or needs_general_loop:
-            return False
+    def _fused_steps(
+        self, state: Payload, optimizer_state: Payload, batches: Iterator[Batch]
+    ) -> Tensor | None:
+        """Take all steps in the learner's own SGD loop, or return None without reading a batch."""
+        optimizer = self.optimizer
+        if type(optimizer) is not SGD or isinstance(self.loss, CustomLoss):
+            return None
+        if self.correct or self.max_samples_per_pass or not self._learner_may_fuse_steps():
+            return None
+        sgd = FusedSGD(
+            rates=self.rates,
+            momentum=optimizer.momentum,
+            weight_decay=optimizer.weight_decay,
+            max_grad_norm=optimizer.max_grad_norm,
+            momentum_buffers=optimizer_state.inside("b") if optimizer.momentum else Payload(),
+        )
+        return self.learner._sgd_steps(state, batches, sgd, self.padded_batch_size, self.loss)
+
+    def _learner_may_fuse_steps(self) -> bool:
+        """Return whether the learner's `_sgd_steps` agrees with its `gradients`."""
         # Suppose that a subclass overrides the learner's `gradients`, but inherits `_sgd_steps`.
         # That loop never calls `gradients`, so it would ignore the override. It is therefore used
         # only if both methods are defined in the same place. The search follows Python's attribute
@@ -177,15 +189,6 @@ class BatchedTraining:
             if name.startswith(BUFFERS) and not name.startswith(constant_prefixes)
         ]
         return retry_with_smaller_passes(compute, inputs.device, buffers)
-
-
-def _clip(grads: Payload, limit: float) -> Payload:
-    """Scale each client's gradient to a norm of at most `limit`, as `clip_grad_norm_` does."""
-    # `unsqueeze` gives a scalar parameter, of shape (C,), a dimension to flatten.
-    parameter_norms = [grad.unsqueeze(-1).flatten(1).norm(dim=1) for grad in grads.values()]
-    client_norms = torch.stack(parameter_norms).norm(dim=0)
-    factors = limit / (client_norms + 1e-6)  # PyTorch adds the same constant.
-    return grads * factors.clamp(max=1)
 
 
 def select_clients(value: Any, clients: Tensor | slice) -> Any:

@@ -24,6 +24,7 @@ from fedscale.local.batching import BatchSchedule
 from fedscale.local.custom_loss import CustomLoss
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
 from fedscale.models._client_module import ClientModule
+from fedscale.models._group_loss import GroupLoss
 from fedscale.models._memory import retry_with_smaller_passes
 from fedscale.models._plain import PlainPath, dropout_seeds
 from fedscale.part import overrides_hook
@@ -60,7 +61,7 @@ class PlainTraining:
     optimizer: Optimizer
     rates: Mapping[str, float]
     correct: Callable[..., Mapping[str, Tensor]] | None
-    loss: CustomLoss | None
+    loss: CustomLoss | GroupLoss | None
     max_samples_per_pass: int | None
     in_lockstep: bool
 
@@ -325,8 +326,13 @@ class _Client:
             torch.nn.utils.clip_grad_norm_(self.parameters.values(), limit)
         return mean_loss
 
-    def _custom_loss(self, loss: CustomLoss, x: Tensor, outputs: Outputs, y: Tensor) -> Tensor:
+    def _custom_loss(
+        self, loss: CustomLoss | GroupLoss, x: Tensor, outputs: Outputs, y: Tensor
+    ) -> Tensor:
         """Return the mean of a custom loss over a mini-batch, given the model's `outputs`."""
+        if isinstance(loss, GroupLoss):
+            own_loss = loss.at(slice(self.row, self.row + 1))
+            return own_loss(outputs.logits[None], y[None], [len(y)])[0]
         # The loss may also take the outputs of reference models, such as a teacher.
         references = {}
         with torch.no_grad():

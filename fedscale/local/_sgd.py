@@ -1,4 +1,4 @@
-"""Derive a round's learning rates and update rule from the training settings.
+"""Derive a round's learning rates from the training settings.
 
 `Local` has the settings of local training, and `local.rate` applies their exponential decay.
 `clients.step` is the plan of the round. Some protocols, such as SSD-FL, group rounds into cycles.
@@ -9,15 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedscale.local.base import Local, schedule_factor, training_rounds
-from fedscale.local.optimizers import SGD, Optimizer
 from fedscale.part import Clients
-
-
-def is_plain_sgd(optimizer: Optimizer) -> bool:
-    """Return whether an optimizer only subtracts the gradient times the learning rate."""
-    if type(optimizer) is not SGD:
-        return False
-    return not (optimizer.momentum or optimizer.weight_decay or optimizer.max_grad_norm)
 
 
 def learning_rates(

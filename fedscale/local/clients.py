@@ -24,6 +24,7 @@ from fedscale.local import cohort, personal
 from fedscale.local._training_data import TrainingData
 from fedscale.local.custom_loss import CustomLoss, Loss
 from fedscale.local.ondemand import ON_DEMAND_BATCH, OnDemand
+from fedscale.models._group_loss import GroupLoss
 from fedscale.models.learner import Learner
 from fedscale.models.side_effects import StateWatcher
 from fedscale.part import Part, RunSettings, Step, overrides_hook
@@ -295,11 +296,13 @@ class Clients(protocols.Clients):
 
     def _custom_loss(
         self, loss: Loss | None, models: Mapping[str, Payload], untrained: Mapping[str, Tensor]
-    ) -> CustomLoss | None:
+    ) -> CustomLoss | GroupLoss | None:
         """Check and combine the `loss` and `models` of `fit`; return None if there is no loss.
 
         A model may leave out tensors, which are then taken from the clients' current model.
         """
+        if isinstance(loss, GroupLoss):
+            return loss
         if loss is None:
             if models:
                 names = ", ".join(models)

@@ -13,7 +13,7 @@ dict of tensors with a row per client.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -31,6 +31,7 @@ from fedscale.local.base import Local
 from fedscale.local.batching import BatchSchedule, client_streams
 from fedscale.local.custom_loss import CustomLoss
 from fedscale.local.optimizers import Optimizer
+from fedscale.models._group_loss import GroupLoss
 from fedscale.models.learner import Learner
 from fedscale.part import Clients, get_hook
 from fedscale.payload import BUFFERS, DRAWS, Payload
@@ -95,7 +96,7 @@ def train(
     names: Sequence[str] | None = None,
     correct: GradientCorrection | None = None,
     aligned: Mapping[str, Payload | Tensor] | None = None,
-    loss: CustomLoss | None = None,
+    loss: CustomLoss | GroupLoss | None = None,
     memory: Payload | None = None,
     context: Clients | None = None,
     chunk: int | None = None,
@@ -131,9 +132,11 @@ def train(
     schedule, load_batch = plan_batches(data, active, local, shuffle_generators, context)
     padded_batch_size = _padded_batch_size(local, schedule, context)
 
+    if isinstance(loss, GroupLoss):
+        loss = replace(loss, places=schedule.order.tolist())
     # A custom loss may use frozen reference models, such as a teacher. `beside` returns their
     # tensors, which are stored beside the trained ones so that they are sorted with the clients.
-    if loss:
+    elif loss:
         payload |= loss.beside()
     optimizer_state = Payload(memory or optimizer.init(start, context))
     if getattr(learner, "random", False):  # The model draws random numbers, as dropout does.

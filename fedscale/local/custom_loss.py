@@ -2,7 +2,7 @@
 
 Several clients train together. Their state is a `Payload`, which is a dict of tensors whose first
 axis runs over the clients. `gradients` runs the models of a few clients in one forward pass, calls
-the user's loss once per client, and backpropagates.
+the user's loss, and backpropagates.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from fedscale.models import passes
+from fedscale.models._group_loss import GroupLoss
 from fedscale.models.learner import Learner
 from fedscale.models.passes import CLIENTS_PER_PASS, group_adjacent_batches
 from fedscale.payload import DRAWS, KEPT, Outputs, Payload
@@ -46,7 +47,7 @@ class CustomLoss:
 
 def gradients(
     learner: Learner,
-    loss: CustomLoss,
+    loss: CustomLoss | GroupLoss,
     payload: Payload,
     inputs: Tensor,
     labels: Tensor,
@@ -56,7 +57,7 @@ def gradients(
 
     Args:
         learner: runs the models.
-        loss: the custom loss; each call receives one client's mini-batch.
+        loss: the custom loss, which receives whole mini-batches.
         payload: the clients' state, including the reference models.
         inputs, labels: the clients' mini-batches, concatenated.
         counts: the size of each client's mini-batch.
@@ -65,8 +66,6 @@ def gradients(
         ValueError: the loss does not return one value per sample.
     """
     trained = payload.trained  # These are the trainable parameters, without any other state.
-    # `inside` selects the tensors with a prefix and removes it, which reverses `CustomLoss.beside`.
-    reference_models = {name: payload.inside(f"{MODELS}.{name}") for name in loss.models}
     grads = Payload({name: torch.zeros_like(value) for name, value in trained.items()})
     losses = torch.zeros(len(counts), device=labels.device)
     # A `Learner` chooses how many clients share a forward pass, given their number and an example
@@ -81,28 +80,18 @@ def gradients(
         # Each `group` is a slice of G consecutive clients, whose samples are a slice of `inputs`.
         for group, sample_slice, batch_size in group_adjacent_batches(counts, max_samples_per_pass):
             x = inputs[sample_slice].unflatten(0, (-1, batch_size))  # (G, batch_size, …)
-            targets = labels[sample_slice].split(batch_size)  # This has one tensor per client.
+            y = labels[sample_slice].unflatten(0, (-1, batch_size))
             params = Payload(
                 {name: value[group].detach().requires_grad_() for name, value in trained.items()}
             )
             # `at` selects the group's rows of all tensors, and `params` replaces the trainable
             # ones. The outputs are logits and features, both with the leading axes (G, batch_size).
-            outputs = learner.outputs(payload.at(group) | params, x, training=True)
-            with torch.no_grad():
-                reference_outputs = {
-                    name: _unbind(learner.outputs(model.at(group), x))
-                    for name, model in reference_models.items()
-                }
-            sample_losses = []
-            outputs_and_targets = zip(_unbind(outputs), targets, strict=True)
-            for index_in_group, (client_outputs, y) in enumerate(outputs_and_targets):
-                client_references = {
-                    name: outputs_by_client[index_in_group]
-                    for name, outputs_by_client in reference_outputs.items()
-                }
-                result = loss.function(client_outputs, y, **client_references)
-                sample_losses.append(_checked(result, samples=batch_size))
-            yield group, params, torch.stack(sample_losses).mean(1)  # (G, batch_size) → (G,)
+            state = payload.at(group)
+            outputs = learner.outputs(state | params, x, training=True)
+            if isinstance(loss, GroupLoss):
+                yield group, params, loss.at(group)(outputs.logits, y, counts[group])
+            else:
+                yield group, params, _mean_losses(learner, loss, state, outputs, x, y)
 
     # `run_backward_passes` differentiates each group's losses with respect to its parameters.
     group_results = passes.run_backward_passes(forward_passes(), labels.device)
@@ -115,6 +104,23 @@ def gradients(
     if DRAWS in payload:
         payload[DRAWS] += 1
     return grads, losses
+
+
+def _mean_losses(
+    learner: Learner, loss: CustomLoss, state: Payload, outputs: Outputs, x: Tensor, y: Tensor
+) -> Tensor:
+    """Run the reference models in `state`, and call `loss` for each client of a forward pass."""
+    with torch.no_grad():
+        reference_outputs = {
+            name: _unbind(learner.outputs(state.inside(f"{MODELS}.{name}"), x))
+            for name in loss.models
+        }
+    sample_losses = []
+    for row, (client_outputs, targets) in enumerate(zip(_unbind(outputs), y, strict=True)):
+        references = {name: by_client[row] for name, by_client in reference_outputs.items()}
+        result = loss.function(client_outputs, targets, **references)
+        sample_losses.append(_checked(result, samples=len(targets)))
+    return torch.stack(sample_losses).mean(1)
 
 
 def _unbind(outputs: Outputs) -> list[Outputs]:

@@ -14,6 +14,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedscale.models._fused_sgd import FusedSGD
+from fedscale.models._group_loss import GroupLoss
 from fedscale.models._memory import retry_with_smaller_passes
 from fedscale.models._modules import ModuleFactory
 from fedscale.models._plain import PlainPath
@@ -108,13 +110,18 @@ class Learner:
         raise NotImplementedError
 
     def _sgd_steps(
-        self, payload: Payload, batches: Iterator[Batch], rates: Mapping[str, float], width: int
+        self,
+        payload: Payload,
+        batches: Iterator[Batch],
+        sgd: FusedSGD,
+        width: int,
+        loss: GroupLoss | None = None,
     ) -> Tensor | None:
-        """Take plain SGD steps in place without storing gradients; return the sums of the losses.
+        """Take SGD steps that are fused with the backward pass; return the sums of the losses.
 
-        `rates` has the learning rate of each parameter to update. Here, `width` is the largest
-        batch size. This method is an optional shortcut: the default takes no step and returns None,
-        which tells the caller to train with `gradients` instead.
+        `width` is the largest batch size, and `loss` replaces the task's loss. This method is an
+        optional shortcut: the default takes no step and returns None, which tells the caller to
+        train with `gradients` instead.
         """
         return None
 

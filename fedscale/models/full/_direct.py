@@ -9,7 +9,7 @@ There are two variants, and `DirectPasses.choose` picks one from the model alone
 
 `add_gradients` handles one training step. `_groups` divides the clients' mini-batches among forward
 passes, `_forward` and `_backward` run each pass, and the gradients are added to given tensors.
-`sgd_steps` builds plain SGD on that, by adding −lr times the gradients to the weights themselves.
+`sgd_steps` builds SGD on that, by adding the gradients to the momentum or to the weights.
 
 Both variants avoid a temporary tensor for the weight gradient of a linear layer y = x · Wᵀ. That
 gradient is (gradient of y)ᵀ · x. The model runs inside `Kernels`, a context that detaches W from
@@ -21,12 +21,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from fedscale.models import passes
+from fedscale.models._fused_sgd import FusedSGD
+from fedscale.models._group_loss import GroupLoss
 from fedscale.models.full._inspection import Findings
 from fedscale.models.full._kernels import Factors, Kernels
 from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
@@ -48,11 +51,15 @@ MIN_ACTIVATIONS_ALONE_IN_COLOUR = 2**12
 """The same limit for colour images. It is lower because oneDNN, PyTorch's convolution library on a
 CPU, has no fast weight gradient for groups of three channels."""
 CACHE_BYTES = 2**22
-"""The total size of the clients' weights that `sgd_steps` expects to stay in the CPU's cache."""
+"""The size of the weights and momentum that `sgd_steps` expects to stay in the CPU's cache."""
 WINDOW_BYTES = 2**24
 """The total size of the mini-batches that `sgd_steps` loads in advance."""
 FREE_PADDING = 32
 """Padding a batch to this many samples costs less than another forward pass."""
+PASS_OVERHEAD = 2**22
+"""The fixed cost of a pass, as the multiplications in a forward pass that costs as much."""
+MIN_COST_PER_ACTIVATION = 32
+"""The multiplications assumed per activation, for models that apply a weight to many tokens."""
 
 
 class _Pass(NamedTuple):
@@ -85,6 +92,7 @@ class DirectPasses:
         channels_last: whether convolutions use the channels-last memory format.
         network: holds the one `module` that all clients run, and calls it with given weights.
         default_buffers: that module's own buffers, by their paths in it.
+        padding_per_pass: the number of padding samples that cost as much as another pass.
     """
 
     def __init__(self, learner: Any, together: bool, channels_last: bool = False) -> None:
@@ -96,6 +104,11 @@ class DirectPasses:
             path: self.network.module.get_buffer(path)
             for path in self.network._buffer_paths.values()
         }
+        sample_cost = max(
+            sum(parameter.numel() for parameter in self.network.module.parameters()),
+            MIN_COST_PER_ACTIVATION * self.network._activations_per_sample,
+        )
+        self.padding_per_pass = PASS_OVERHEAD // sample_cost
 
     @classmethod
     def choose(cls, learner: Any, findings: Findings) -> DirectPasses | None:
@@ -119,9 +132,14 @@ class DirectPasses:
         return None
 
     def sgd_steps(
-        self, payload: Payload, batches: Iterator[Batch], rates: Mapping[str, float], chunk: int
+        self,
+        payload: Payload,
+        batches: Iterator[Batch],
+        sgd: FusedSGD,
+        chunk: int,
+        loss: GroupLoss | None,
     ) -> Tensor:
-        """Take plain SGD steps in place, and return the sum of each client's losses.
+        """Take SGD steps in place, and return the sum of each client's losses.
 
         The order of the work keeps a few clients' weights in the CPU's cache for many steps. A
         window is a list of consecutive steps whose mini-batches are loaded in advance, and a block
@@ -134,65 +152,44 @@ class DirectPasses:
             payload: the clients' parameters and buffers, sorted by decreasing number of steps.
             batches: (inputs, labels, counts) for each step, as `add_gradients` takes them. Clients
                 that have finished are missing from the end of `counts`.
-            rates: the learning rate of each parameter to update.
-            chunk: the largest number of samples in one pass. The caller has checked that each
-                mini-batch takes only one pass. Every pass updates the parameters at once, so the
-                second part of a split mini-batch would wrongly see the update of the first.
+            sgd: the optimizer and its state.
+            chunk: the largest number of samples in one pass. It must hold a whole mini-batch if
+                there is a `loss`, or if `sgd.updates_during_backward`.
+            loss: replaces the task's loss.
         """
         num_clients = len(next(iter(payload.values())))
-        scales = {name: -rate for name, rate in rates.items()}
-        block_size = self._block_size(payload, num_clients)
+        block_size = self._block_size(payload, sgd, num_clients)
         losses = torch.zeros(num_clients, device=self.learner.device)
-        for window in _windows(batches):
-            # The window's first step includes every client that participates in the window.
-            _, _, first_counts = window[0]
-            for first in range(0, len(first_counts), block_size):
-                block = slice(first, first + block_size)
-                self._train_block(payload, block, window, scales, chunk, losses)
+        viewed = None
+        for block, (inputs, labels, counts) in _batches_by_block(batches, block_size):
+            if block != viewed:  # Creating the views is a noticeable part of a small model's step.
+                viewed = block
+                block_payload = payload.at(block)
+                block_sgd = sgd.at(block)
+                block_loss = loss.at(block) if loss else None
+                loss_sums = losses[block]
+            backward = partial(
+                self.add_gradients,
+                payload=block_payload,
+                inputs=inputs,
+                labels=labels,
+                counts=counts,
+                chunk=chunk,
+                loss=block_loss,
+            )
+            loss_sums += block_sgd.step(block_payload, backward)
         return losses
 
-    def _block_size(self, payload: Payload, num_clients: int) -> int:
+    def _block_size(self, payload: Payload, sgd: FusedSGD, num_clients: int) -> int:
         """Return how many of the clients take the steps of a window before the next ones start."""
         if self.together:
-            client_bytes = sum(value[0].nbytes for value in payload.trained.values())
+            tensors = *payload.trained.values(), *sgd.momentum_buffers.values()
+            client_bytes = sum(value.nbytes for value in tensors) // num_clients
             return max(1, CACHE_BYTES // client_bytes)
         # The module `passes` has a pool of threads for backward passes. Several threads need
         # several clients to work on. The results are the same for any block size.
         has_thread_pool = passes._threads != 1
         return num_clients if has_thread_pool else 1
-
-    def _train_block(
-        self,
-        payload: Payload,
-        block: slice,
-        window: list[Batch],
-        scales: Mapping[str, float],
-        chunk: int,
-        losses: Tensor,
-    ) -> None:
-        """Take a window's SGD steps for the clients in `block`, and add to their `losses`."""
-        first_client = block.start
-        block_payload = payload.at(block)  # These are views, so the steps update `payload` itself.
-        for inputs, labels, counts in window:
-            block_counts = counts[block]
-            if not block_counts:  # All clients of the block have finished.
-                break
-            # `inputs` concatenates the batches of all clients. With the counts [8, 8, 5, 4], the
-            # block of clients 2 and 3 has the samples 16:25.
-            start = sum(counts[:first_client])
-            samples = slice(start, start + sum(block_counts))
-            # The same tensors are both the model that is differentiated and the destination of the
-            # gradients. The `scales` are −lr, so this call takes an SGD step.
-            loss = self.add_gradients(
-                totals=block_payload,
-                scales=scales,
-                payload=block_payload,
-                inputs=inputs[samples],
-                labels=labels[samples],
-                counts=block_counts,
-                chunk=chunk,
-            )
-            losses[first_client : first_client + len(block_counts)] += loss
 
     def add_gradients(
         self,
@@ -203,6 +200,8 @@ class DirectPasses:
         labels: Tensor,
         counts: Sequence[int],
         chunk: int,
+        *,
+        loss: GroupLoss | None = None,
     ) -> Tensor:
         """Add each client's gradients, times `scales`, to `totals`, and return the mean losses.
 
@@ -214,12 +213,15 @@ class DirectPasses:
             inputs, labels: the clients' mini-batches, concatenated.
             counts: the size of each mini-batch.
             chunk: the largest number of samples in one pass, unless batches cannot be split.
+            loss: replaces the task's loss. `chunk` must then hold a whole mini-batch.
         """
         device = self.learner.device
         losses = torch.zeros(len(counts), device=device)
         groups = self._groups(counts, chunk)
         # This generator runs each forward pass only when `parallel_map` asks for the next item.
-        forward_passes = (self._forward(payload, inputs, labels, counts, group) for group in groups)
+        forward_passes = (
+            self._forward(payload, inputs, labels, counts, group, loss) for group in groups
+        )
         # `learner.random` says whether the model draws random numbers, as dropout does.
         with preserve_rng_state(device, needed=self.learner.random):
             # `parallel_map` yields the results of `_backward` in order. If the worker has a thread
@@ -271,6 +273,7 @@ class DirectPasses:
         for client, count in enumerate(counts):
             max_size = count if self.learner.uncut_batches else chunk
             for offset in range(0, count, max_size):
+                start = batch_start + offset
                 size = min(max_size, count - offset)
                 joined_width = max(size, group_width)  # the width if this slice joins the group
 
@@ -278,11 +281,15 @@ class DirectPasses:
                 # first slice, because a group has only one slice per client.
                 may_share = self.together and offset == 0
                 # Second, the padded group must still fit into one pass.
-                fits = (len(group) + 1) * joined_width <= chunk
-                # Third, padding must be cheap: the slices are small, or their widths differ by
-                # less than a factor of 2. A slice of 40 samples may join one of 64, but not of 128.
+                padded_samples = (len(group) + 1) * joined_width
+                fits = padded_samples <= chunk
+                # Third, padding must be cheap: the slices are small, their widths differ by less
+                # than a factor of 2, or the group's padding costs less than another pass.
                 are_small = joined_width <= FREE_PADDING
-                pads_little = are_small or 2 * min(size, group_width) > joined_width
+                are_similar = 2 * min(size, group_width) > joined_width
+                joined_samples = start + size - group[0].start if group else size
+                padding = padded_samples - joined_samples
+                pads_little = are_small or are_similar or padding <= self.padding_per_pass
                 joins_group = may_share and fits and pads_little
 
                 if group and not joins_group:  # The group is complete; this slice starts the next.
@@ -291,7 +298,6 @@ class DirectPasses:
                     group_width = size
                 else:
                     group_width = joined_width
-                start = batch_start + offset
                 group.append(BatchSlice(client, start, start + size, offset))
             batch_start += count
         if group:
@@ -304,6 +310,7 @@ class DirectPasses:
         labels: Tensor,
         counts: Sequence[int],
         group: list[BatchSlice],
+        loss: GroupLoss | None,
     ) -> _Pass:
         """Run the forward pass of one group, and update the buffers in `payload`."""
         learner = self.learner
@@ -344,7 +351,7 @@ class DirectPasses:
         with torch.enable_grad():
             logits, factors = self._logits(params, buffers, x, dropout_seeds)
             logits = logits.unflatten(0, y.shape[:2])  # (clients, batch, …)
-            losses = self._losses(logits, y, group, counts[clients])
+            losses = self._losses(logits, y, group, counts[clients], loss)
 
         # Write back the buffers whose dtype was converted, such as BatchNorm's integer counter.
         for path, value in stored_buffers.items():
@@ -353,11 +360,19 @@ class DirectPasses:
         return _Pass(clients, params, factors, losses)
 
     def _losses(
-        self, logits: Tensor, labels: Tensor, group: list[BatchSlice], counts: Sequence[int]
+        self,
+        logits: Tensor,
+        labels: Tensor,
+        group: list[BatchSlice],
+        counts: Sequence[int],
+        loss: GroupLoss | None,
     ) -> Tensor:
         """Return each client's summed loss in this pass, divided by its batch size in `counts`."""
-        # The true sizes of the slices let `network.losses` leave out the padding.
-        sums = self.network.losses(logits, labels, [batch_slice.size for batch_slice in group])
+        sizes = [batch_slice.size for batch_slice in group]
+        if loss:
+            clients = slice(group[0].client, group[-1].client + 1)
+            return loss.at(clients)(logits, labels, sizes)
+        sums = self.network.losses(logits, labels, sizes)
         return sums / passes.to_device(counts, self.learner.device)
 
     def _logits(
@@ -386,6 +401,24 @@ def _convolves_faster_alone(network: Network) -> bool:
     if has_colour_input:
         return activations >= MIN_ACTIVATIONS_ALONE_IN_COLOUR
     return activations >= MIN_ACTIVATIONS_ALONE
+
+
+def _batches_by_block(batches: Iterator[Batch], block_size: int) -> Iterator[tuple[slice, Batch]]:
+    """Yield a block's unfinished clients and their mini-batches, in the order of `sgd_steps`."""
+    for window in _windows(batches):
+        # The window's first step includes every client that participates in the window.
+        _, _, first_counts = window[0]
+        for first_client in range(0, len(first_counts), block_size):
+            for inputs, labels, counts in window:
+                block_counts = counts[first_client : first_client + block_size]
+                if not block_counts:  # All clients of the block have finished.
+                    break
+                # `inputs` concatenates the batches of all clients. With the counts [8, 8, 5, 4],
+                # the block of clients 2 and 3 has the samples 16:25.
+                start = sum(counts[:first_client])
+                samples = slice(start, start + sum(block_counts))
+                clients = slice(first_client, first_client + len(block_counts))
+                yield clients, (inputs[samples], labels[samples], block_counts)
 
 
 def _windows(batches: Iterator[Batch]) -> Iterator[list[Batch]]:

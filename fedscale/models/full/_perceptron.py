@@ -17,9 +17,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from fedscale.models._group_loss import GroupLoss
 from fedscale.models.full._direct import DirectPasses, _batch
 from fedscale.models.full.network import Network
+from fedscale.models.passes import BatchSlice
 from fedscale.payload import Payload
+from fedscale.tasks.base import NO_LABEL
+from fedscale.tasks.classification import Classification
 
 BLOCK_VALUES = 2**19
 """Evaluation normalizes this many input values at a time, so that they stay in the CPU's cache."""
@@ -42,6 +46,7 @@ class PerceptronPasses(DirectPasses):
         super().__init__(learner, together=True)  # Several clients share a forward pass.
         self.flatten = flatten
         self.layers = layers
+        self.has_cross_entropy = type(self.network.task) is Classification and not self.network.loss
 
     @classmethod
     def of(cls, learner: Any) -> PerceptronPasses | None:
@@ -91,7 +96,7 @@ class PerceptronPasses(DirectPasses):
             # repeats that matrix as (clients, rows, features).
             x = self._features(block)
             shared = x.reshape(1, -1, x.shape[-1]).expand(num_clients, -1, -1)
-            block_outputs.append(self._activations(payload, slice(None), shared)[-1])
+            block_outputs.append(self._activations(payload, shared)[-1])
         extra_axes = x.shape[1:-1]  # These are the same in every block.
         outputs = torch.cat(block_outputs, 1).view(num_clients * len(inputs), *extra_axes, -1)
         # `network.logits` converts the module's outputs to float32 logits, with one row per sample.
@@ -102,16 +107,13 @@ class PerceptronPasses(DirectPasses):
         x: Tensor = self.learner.ready(inputs)  # Resize and normalize images.
         return self.flatten(x) if self.flatten else x
 
-    def _activations(self, payload: Payload, clients: slice, x: Tensor) -> list[Tensor]:
-        """Return `x` (clients, rows, features), followed by the output of each layer.
-
-        `clients` selects the clients in `payload` whose parameters are applied.
-        """
+    def _activations(self, payload: Payload, x: Tensor) -> list[Tensor]:
+        """Return `x` (clients, rows, features), followed by the output of each layer."""
         activations = [x]
         for layer in self.layers:
             # `weight` is (clients, out, in), and `bias` is (clients, 1, out) or a scalar zero.
-            weight = payload[layer.weight][clients].contiguous()
-            bias = payload[layer.bias][clients, None] if layer.bias else x.new_zeros(())
+            weight = payload[layer.weight].contiguous()
+            bias = payload[layer.bias].unsqueeze(1) if layer.bias else x.new_zeros(())
             z = torch.baddbmm(bias, activations[-1], weight.mT)
             activations.append(z.relu_() if layer.relu else z)
         return activations
@@ -126,54 +128,92 @@ class PerceptronPasses(DirectPasses):
         labels: Tensor,
         counts: Sequence[int],
         chunk: int,
+        *,
+        loss: GroupLoss | None = None,
     ) -> Tensor:
         """Add each client's gradients, times `scales`, to `totals`, and return the mean losses.
 
-        To get the gradients, a caller passes zeros as `totals`, with the scale 1. For an SGD step
-        in place, it passes the parameters themselves, with the negative learning rates as scales.
-
-        Args:
-            totals: the destinations, by parameter name and with one row per client.
-            scales: the factor of each parameter's gradient; other parameters are skipped.
-            payload: the clients' parameters.
-            inputs, labels: the clients' mini-batches, concatenated.
-            counts: the size of each client's mini-batch.
-            chunk: the largest number of samples in one forward pass.
+        The arguments are those of `DirectPasses.add_gradients`.
         """
         losses = torch.zeros(len(counts), device=inputs.device)
+        num_rows = payload[self.layers[0].weight].shape[0]
         # `_groups` divides the samples into forward passes. A group lists the mini-batches of the
         # adjacent clients in one pass. A mini-batch larger than `chunk` spans several groups.
         for group in self._groups(counts, chunk):
             clients = slice(group[0].client, group[-1].client + 1)
+            params = payload
+            destinations = totals
+            if len(group) < num_rows:
+                params = payload.at(clients)
+                destinations = {name: totals[name][clients] for name in scales}
             # `_batch` pads the group's mini-batches to one size, which gives the inputs `x` as
             # (clients · batch, …) and the labels `y` as (clients, batch, …).
             x, y = _batch(inputs, labels, group)
             x = self._features(x)
-            weights = [payload[layer.weight][clients].contiguous() for layer in self.layers]
-            x = x.reshape(len(group), -1, x.shape[-1])  # (clients, rows, features)
-            activations = self._activations(payload, clients, x)
-
-            with torch.enable_grad():  # Autograd differentiates only the loss.
-                logits = activations[-1].detach().requires_grad_()
-                # `_losses` divides each client's summed loss by the size of its whole mini-batch,
-                # so the shares of all passes add up to the client's mean loss.
-                loss_shares = self._losses(logits, y, group, counts[clients])
-                (grad,) = torch.autograd.grad(loss_shares.sum(), logits)
-            losses[clients] += loss_shares
-
-            # Layer `index` maps `activations[index]` to `activations[index + 1]`, and `grad` is the
-            # gradient of its output, (clients, rows, out). For z = x Wᵀ + b, the gradient of x is
-            # grad · W, that of W is gradᵀ · x, and that of b is the sum of the rows of grad.
-            for index, layer in reversed(list(enumerate(self.layers))):
-                if layer.relu:  # This is the kernel that autograd uses for a ReLU.
-                    grad = torch.ops.aten.threshold_backward(grad, activations[index + 1], 0)
-                # The input's gradient comes first, because an SGD step below changes the weights.
-                # The first layer's input needs none, so `grad` is only a placeholder there.
-                input_grad = torch.bmm(grad, weights[index]) if index > 0 else grad
-                if layer.bias and layer.bias in scales:
-                    totals[layer.bias][clients].add_(grad.sum(1), alpha=scales[layer.bias])
-                if layer.weight in scales:
-                    total = totals[layer.weight][clients]
-                    total.baddbmm_(grad.mT, activations[index], alpha=scales[layer.weight])
-                grad = input_grad
+            activations = self._activations(params, x.reshape(len(group), -1, x.shape[-1]))
+            shares, grad = self._differentiate_loss(
+                activations[-1], y, group, counts[clients], loss
+            )
+            losses[clients].add_(shares)
+            self._backpropagate(grad, activations, params, destinations, scales)
         return losses
+
+    def _differentiate_loss(
+        self,
+        logits: Tensor,
+        labels: Tensor,
+        group: list[BatchSlice],
+        counts: Sequence[int],
+        loss: GroupLoss | None,
+    ) -> tuple[Tensor, Tensor]:
+        """Return the result of `_losses`, and its gradient with respect to `logits`."""
+        has_class_indices = labels.ndim == 2
+        if self.has_cross_entropy and has_class_indices and not loss:
+            return _cross_entropy(logits, labels, counts)
+        with torch.enable_grad():
+            logits = logits.detach().requires_grad_()
+            losses = self._losses(logits, labels, group, counts, loss)
+            (grad,) = torch.autograd.grad(losses.sum(), logits)
+        return losses, grad
+
+    def _backpropagate(
+        self,
+        grad: Tensor,
+        activations: list[Tensor],
+        params: Payload,
+        totals: Mapping[str, Tensor],
+        scales: Mapping[str, float],
+    ) -> None:
+        """Add the parameters' gradients, times `scales`, to `totals`, given that of the logits."""
+        # Layer `index` maps `activations[index]` to `activations[index + 1]`, and `grad` is the
+        # gradient of its output, (clients, rows, out). For z = x Wᵀ + b, the gradient of x is
+        # grad · W, that of W is gradᵀ · x, and that of b is the sum of the rows of grad.
+        for index, layer in reversed(list(enumerate(self.layers))):
+            if layer.relu:  # This is the kernel that autograd uses for a ReLU.
+                grad = torch.ops.aten.threshold_backward.default(grad, activations[index + 1], 0)
+            # The input's gradient comes first, because an SGD step below changes the weights.
+            # The first layer's input needs none, so `grad` is only a placeholder there.
+            input_grad = torch.bmm(grad, params[layer.weight].contiguous()) if index > 0 else grad
+            if layer.bias and layer.bias in scales:
+                totals[layer.bias].add_(grad.sum(1), alpha=scales[layer.bias])
+            if layer.weight in scales:
+                total = totals[layer.weight]
+                total.baddbmm_(grad.mT, activations[index], alpha=scales[layer.weight])
+            grad = input_grad
+
+
+def _cross_entropy(logits: Tensor, labels: Tensor, counts: Sequence[int]) -> tuple[Tensor, Tensor]:
+    """Return each client's summed cross-entropy over its count, and the gradient of the logits.
+
+    This calls the kernels that autograd would call. They ignore the label of the padding.
+    """
+    aten = torch.ops.aten
+    divisors = torch.tensor(counts, dtype=logits.dtype)
+    log_probs = logits.flatten(0, 1).log_softmax(1)
+    # The other arguments mean no class weights, no reduction, and the label to ignore.
+    arguments = log_probs, labels.flatten(), None, 0, NO_LABEL
+    sample_losses, total_weight = aten.nll_loss_forward.default(*arguments)
+    grad = divisors.reciprocal().repeat_interleave(labels.shape[1])
+    grad = aten.nll_loss_backward.default(grad, *arguments, total_weight)
+    grad = aten._log_softmax_backward_data.default(grad, log_probs, 1, logits.dtype)
+    return sample_losses.view_as(labels).sum(1) / divisors, grad.view_as(logits)

@@ -30,6 +30,8 @@ from torch.overrides import TorchFunctionMode
 from fedscale import seeds
 from fedscale.models import passes
 from fedscale.models._aliases import alias
+from fedscale.models._fused_sgd import FusedSGD
+from fedscale.models._group_loss import GroupLoss
 from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
 from fedscale.models._state import survives_deepcopy
@@ -513,22 +515,29 @@ class Stacked(Learner):
         return grads, losses
 
     def _sgd_steps(
-        self, payload: Payload, batches: Iterator[Batch], rates: Mapping[str, float], width: int
+        self,
+        payload: Payload,
+        batches: Iterator[Batch],
+        sgd: FusedSGD,
+        width: int,
+        loss: GroupLoss | None = None,
     ) -> Tensor | None:
-        """Take plain SGD steps in place, without storing gradients; return the summed losses.
+        """Take SGD steps that are fused with the backward pass; return the sums of the losses.
 
-        The training loop tries this shortcut before it uses `gradients`. `rates` has each
-        parameter's learning rate, and `width` is the largest batch size. Return None, without any
-        step, if the shortcut does not apply.
+        Return None, without any step, if this shortcut does not apply.
         """
         direct = self._compiled or self._direct
         if direct is None:
             return None
         chunk = self._samples_per_training_pass()
+        if loss:  # It may couple the samples of a batch.
+            chunk = max(chunk, width)
         splits_batches = width > chunk and not self.uncut_batches
-        if splits_batches:  # The second part of a batch would see the update of the first.
+        if splits_batches and sgd.updates_during_backward:
             return None
-        return direct.sgd_steps(payload, batches, rates, chunk)
+        if not all(buffer.is_contiguous() for buffer in sgd.momentum_buffers.values()):
+            return None  # The backward pass views each buffer as a matrix.
+        return direct.sgd_steps(payload, batches, sgd, chunk, loss)
 
     def _compile(self, batch_size: int) -> str:
         """Use `torch.compile` for training batches of this size, or stop using it for size 0.

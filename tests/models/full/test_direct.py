@@ -11,6 +11,7 @@ from torch import nn
 import fedscale as fs
 from fedscale.engine.problems import load_problem
 from fedscale.models import passes
+from fedscale.models._fused_sgd import FusedSGD
 from fedscale.models.full import _direct, _fourier, _vmap
 from fedscale.models.full._perceptron import PerceptronPasses
 from fedscale.payload import DRAWS, Payload
@@ -183,8 +184,8 @@ def test_gradients_and_steps_equal_those_of_a_plain_loop(make, together):
     stepped = copy.deepcopy(payload)
     models = [learner.one(payload.at([client])) for client in range(len(COUNTS))]
     grads, losses = learner.gradients(payload, x, y, COUNTS)
-    rates = dict.fromkeys(payload.trained, 0.1)
-    if learner._sgd_steps(stepped, iter([(x, y, COUNTS)]), rates, 40) is None:
+    sgd = FusedSGD(dict.fromkeys(payload.trained, 0.1))
+    if learner._sgd_steps(stepped, iter([(x, y, COUNTS)]), sgd, 40) is None:
         assert together is None
         stepped = payload - grads * 0.1
     batches = zip(models, learner.ready(x).split(COUNTS), y.split(COUNTS), strict=True)
@@ -302,14 +303,19 @@ def test_dropout_masks_and_split_batches_equal_those_of_vmap(chunk):
 
 
 @pytest.mark.parametrize("make", [mlp, convolutional])
-def test_a_step_does_not_depend_on_the_thread_count(make):
+@pytest.mark.parametrize(
+    "settings", [{}, {"momentum": 0.9, "weight_decay": 0.1, "max_grad_norm": 0.3}]
+)
+def test_a_step_does_not_depend_on_the_thread_count(make, settings):
     learner, payload, x, y = prepare(make)
     results = []
     for threads in (3, 1):
         passes.use_threads(threads)
         results.append(state := Payload(copy.deepcopy(payload)))
         batches = iter([(x, y, COUNTS), (x[:10], y[:10], COUNTS[:2])])
-        learner._sgd_steps(state, batches, dict.fromkeys(payload.trained, 0.1), 40)
+        rates = dict.fromkeys(payload.trained, 0.1)
+        sgd = FusedSGD(rates, **settings, momentum_buffers=payload.trained * 0)
+        learner._sgd_steps(state, batches, sgd, 40)
     torch.testing.assert_close(*map(dict, results), rtol=0, atol=0)
 
 
