@@ -60,7 +60,7 @@ class AdaptiveSeeds:
             # `full_grid` lists a configuration once per seed, and one of these entries is enough.
             if label and config.seed == first_seed:
                 run_ids = [config.replace({"seed": seed}).run_id for seed in self.seeds]
-                self.plan.labels |= dict.fromkeys(run_ids, label)
+                self.plan.progress.labels |= dict.fromkeys(run_ids, label)
 
     def next(self, at_once: int = 1) -> list[tuple[RunConfig, str]]:
         """Return the next batch of runs, which repeat inconclusive comparisons with new seeds.
@@ -75,8 +75,7 @@ class AdaptiveSeeds:
         # `plan.run_ids` has the IDs of all planned runs, and `plan.done` those with stored results.
         # If all chosen runs are already done, the tests are repeated at once with their results.
         while chosen := self._choose(at_once):
-            self.plan.run_ids |= {config.run_id for config, _ in chosen}
-            self.plan.planned = len(self.plan.run_ids)
+            self.plan.progress.add_seeds(config for config, _ in chosen)
             missing = [
                 (config, label) for config, label in chosen if config.run_id not in self.plan.done
             ]

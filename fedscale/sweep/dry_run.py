@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +21,7 @@ from fedscale.placement.capacity import Machine
 from fedscale.records import files
 from fedscale.sweep import downloads, duration
 from fedscale.sweep._execution.gpu_sharing import plan_gpus
+from fedscale.sweep._execution.state import Progress
 from fedscale.sweep.axes import Axis
 from fedscale.sweep.memory_budget import MemoryBudget
 from fedscale.sweep.plan import Plan
@@ -131,7 +131,7 @@ def _with_trials(plan: Plan, tuning: TuningPlan) -> Plan:
         untuned_runs = search.runs({})
         # An entry of the grid is (configuration, label), and trials need no label.
         trial_runs += [(run, "") for run in untuned_runs * search.trials]
-    return replace(plan, grid=[*trial_runs, *plan.grid])
+    return plan._replace(progress=Progress([*trial_runs, *plan.grid]))
 
 
 def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -> float:

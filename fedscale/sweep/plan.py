@@ -16,9 +16,9 @@ import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from rich.console import Console
 
@@ -31,6 +31,7 @@ from fedscale.records.reuse import rename
 from fedscale.sweep import reuse
 from fedscale.sweep._execution import earlier_results
 from fedscale.sweep._execution.requeue import Attempt
+from fedscale.sweep._execution.state import Progress
 from fedscale.sweep._planning.metric_choice import MetricChoice
 from fedscale.sweep.axes import Space
 from fedscale.sweep.ledger import Ledger
@@ -48,63 +49,86 @@ ABORTED = "the sweep ended early"
 """Key in `Plan.reasons` for an error that aborted the whole sweep."""
 
 
-@dataclass
+Value = TypeVar("Value")
+
+
+class _InProgress(Generic[Value]):
+    """An attribute of `Plan` that stands for the attribute of the same name in its `progress`."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, plan: Plan | None, owner: type) -> Value:
+        return cast(Value, self if plan is None else getattr(plan.progress, self._name))
+
+    def __set__(self, plan: Plan, value: Value) -> None:
+        setattr(plan.progress, self._name, value)  # Released programs may assign to a plan.
+
+
 class Plan:
-    """The list of training runs in a sweep, with a record of which have started or completed.
+    """What was requested for one results folder. Whatever changes later is in `progress`.
 
-    Suppose that a grid has the runs A, B and C, and that an earlier invocation has completed A:
-
-        after the call of    full_grid, run_ids    grid, every    done    started
-        make                 A B C                 A B C
-        skip_completed       A B C                 B C            A
-        clear                A B C                 B C            A       B C
-
-    The plan also collects the messages that the sweep prints:
-
-        notes, split_notes    before the runs start
-        untested              after tuning
-        reasons, findings     after the runs have ended
+    Attributes:
+        base: The first method's configuration without any swept values.
+        space: The search space; None for a grid.
+        address: The address of the Ray cluster, or "local".
+        notes: Warnings and hints to print before the runs start.
+        attempt: The state that the sweep shares with its other attempts if Slurm requeues its job.
+        progress: The runs that are known, reused and started. The plan offers its fields too.
     """
 
-    sweep: SweepSpec
-    request: Request
-    base: RunConfig
-    """The first method's configuration without any swept values."""
-    space: Space | None
-    """The search space; None for a grid."""
-    address: str
-    """The address of the Ray cluster, or "local"."""
-    grid: list[tuple[RunConfig, str]]
-    """The grid and reference runs that are still to be executed, as (configuration, label)."""
-    run_ids: set[str] = field(default_factory=set)
-    """IDs of the runs planned so far, including reused ones and those of a search's trials."""
-    labels: dict[str, str] = field(default_factory=dict)
-    """Labels of reference runs, by run ID."""
-    started: set[str] = field(default_factory=set)
-    """IDs of the runs that have been prepared to start."""
-    planned: int = 0
-    """Number of grid and reference runs, including reused ones."""
-    reasons: dict[str, str] = field(default_factory=dict)
-    """Failure reasons by run ID, for failures that may be missing from the saved results. A failure
-    of the whole sweep has a key such as `ABORTED` instead."""
-    findings: list[str] = field(default_factory=list)
-    """Summary lines of a finished search."""
+    grid = _InProgress[list[tuple[RunConfig, str]]]()
+    full_grid = _InProgress[tuple[tuple[RunConfig, str], ...]]()
+    run_ids = _InProgress[set[str]]()
+    labels = _InProgress[dict[str, str]]()
+    planned = _InProgress[int]()
+    done = _InProgress[frozenset[str]]()
+    started = _InProgress[set[str]]()
+    reasons = _InProgress[dict[str, str]]()
+    findings = _InProgress[list[str]]()
+    untested = _InProgress[list[str]]()
+
     notes: tuple[str, ...] = ()
-    """Warnings and hints to print before the runs start."""
-    done: frozenset[str] = frozenset()
-    """IDs of completed runs, which are reused."""
-    full_grid: tuple[tuple[RunConfig, str], ...] = ()
-    """The initial value of `grid`, before completed runs were removed."""
-    untested: list[str] = field(default_factory=list)
-    """A message for each grid point at which tuning found no working configuration."""
-    attempt: Attempt = field(default_factory=Attempt)
-    """The state that the sweep shares with its other attempts if Slurm requeues its job."""
     _reports_other_runs = True
     """Whether the sweep's report also shows saved runs that are not planned.
 
     The code that reproduces a paper sets it to False on its plan, because a paper's report shows
     only the planned runs.
     """
+
+    def __init__(
+        self,
+        sweep: SweepSpec,
+        request: Request,
+        base: RunConfig,
+        space: Space | None,
+        address: str,
+        grid: list[tuple[RunConfig, str]],
+        *,
+        notes: tuple[str, ...] = (),
+        attempt: Attempt | None = None,
+        **progress: Any,
+    ) -> None:
+        self.sweep: Final = sweep
+        self.request: Final = request
+        self.base: Final = base
+        self.space: Final = space
+        self.address: Final = address
+        self.notes = notes
+        self.attempt: Final = attempt or Attempt()
+        self.progress: Final = Progress(grid, **progress)
+
+    def _replace(self, **attributes: object) -> Plan:
+        """Return a plan with other `attributes`, which otherwise shares this one's progress."""
+        other = copy.copy(self)
+        vars(other).update(attributes)
+        return other
+
+    def _for_this_attempt(self) -> Plan:
+        """Return the plan for this execution of a Slurm job, which applies `--fresh` only once."""
+        run_ids = self.run_ids or [self.base.run_id]  # A search has not chosen its runs yet.
+        attempt = Attempt.of(self.folder, self.request, run_ids)
+        return self._replace(attempt=attempt, request=attempt.adjust(self.request))
 
     @staticmethod
     def make(sweep: SweepSpec, request: Request) -> Plan:
@@ -146,11 +170,7 @@ class Plan:
 
         The label is a baseline's display name, and "" for all other runs.
         """
-        self.grid = grid
-        self.full_grid = tuple(grid)
-        self.run_ids = {config.run_id for config, _ in grid}
-        self.planned = len(self.run_ids)
-        self.labels = {config.run_id: label for config, label in grid if label}
+        self.progress.set_grid(grid)
 
     def _preflight(self) -> None:
         """Raise ConfigError if a run needs more CPUs or GPUs than this machine has."""
@@ -302,7 +322,7 @@ class Plan:
         # The ledger normally combines the small result files of finished runs into larger ones.
         # This flag stops it from doing so in a folder that now belongs to the other process.
         self.ledger.lost = True
-        self.reasons["stopped"] = "another sweep has taken over the results folder"
+        self.progress.reasons["stopped"] = "another sweep has taken over the results folder"
         # The sweep stops as it does after Ctrl-C. This method runs in the lock's background thread,
         # so it sends the signal to the main thread, which alone handles signals.
         main_thread = threading.main_thread().ident
@@ -333,9 +353,9 @@ class Plan:
         Print how many results are reused, and update their saved labels to match this sweep.
         """
         if not self.request.fresh:
-            self.done = self.ledger._completed()
+            self.progress.done = self.ledger._completed()
             missing = [config for config, _ in self.grid if config.run_id not in self.done]
-            self.done |= earlier_results.copy_from_other_sweeps(
+            self.progress.done |= earlier_results.copy_from_other_sweeps(
                 self.ledger, missing, self.labels, self.request, console
             )
         planned_runs = self.every  # The completed runs are removed from `grid` only below.
@@ -347,7 +367,7 @@ class Plan:
         )
         self._relabel_reused(saved_runs, console)
 
-        self.grid = [
+        self.progress.grid = [
             (config, label) for config, label in self.grid if config.run_id not in self.done
         ]
         for line in reuse.describe_code_changes(self.grid, saved_runs):
@@ -380,7 +400,7 @@ class Plan:
         # rounds with the same settings, and returns the number of runs that do so.
         num_extended = self.ledger.ready(runs, self.done)
         earlier_results.report_extended(num_extended, self.ledger.restarts, console)
-        self.started |= {run.run_id for run in runs}
+        self.progress.started |= {run.run_id for run in runs}
 
     def _discard_saved_search(self) -> list[RunConfig]:
         """Delete the log of the search that `--fresh` replaces, and return its trials' runs."""
@@ -405,10 +425,17 @@ class Plan:
 
         Partial results from an earlier attempt are deleted unless they have a usable checkpoint.
         """
-        self.ledger.ready(self._unprepared(runs), self.done)
-        self.started |= {run.run_id for run in runs}
-        self.run_ids |= {run.run_id for run in runs}
+        if unprepared := self._unprepared(runs):
+            self.ledger.ready(unprepared, self.done)
+        self.progress.started |= {run.run_id for run in runs}
+        self.progress.run_ids |= {run.run_id for run in runs}
         return runs
+
+    def _rounds_left(self, run: RunConfig) -> int:
+        """Return the number of rounds that a prepared run has yet to train."""
+        if run.run_id in self.done:
+            return 0
+        return run.total_steps - self.ledger.begun.get(run.run_id, 0)
 
     def _unprepared(self, runs: list[RunConfig]) -> list[RunConfig]:
         """Return those of `runs` that are neither complete nor prepared to start."""
@@ -502,7 +529,7 @@ class Plan:
                         self.request.results, self.sweep.name, run_id, "pruned", reason
                     )
             # Another search in the same folder may have deleted some of the trial's runs.
-            self.run_ids |= set(trial_run_ids) & saved_ids
+            self.progress.run_ids |= set(trial_run_ids) & saved_ids
 
     def failed_points(self) -> set[int]:
         """Return the indices of the search trials that have a failed or diverged run."""

@@ -1,7 +1,7 @@
 """Progress display for a sweep: finished runs and rounds, remaining time and best score.
 
-A Ray Tune trial trains the runs of one configuration in turn, and returns a `result` dict after
-each evaluation. Tune passes every result to `ShowProgress`, which hands it to the `Display`.
+A Ray Tune trial trains one run, and returns a `result` dict after each evaluation.
+Tune passes every result to `ShowProgress`, which hands it to the `Display`.
 
 The display has three forms of output: a Rich progress bar in a terminal, one updated line in a
 notebook, and separate log lines anywhere else. `_show` draws the first two, and `_log` the third.

@@ -52,8 +52,7 @@ class Pruning(Recovery):
     def on_trial_result(self, controller: Any, trial: Any, result: dict[str, Any]) -> str:
         """Report an evaluation to the pruner and return whether the trial continues or stops."""
         super().on_trial_result(controller, trial, result)
-        # A trial runs its seeds one after another, and sends a `result` after each evaluation.
-        # "status" is that of the current seed's run, and "done" means that all seeds have ended.
+        # Only the searchers of earlier releases give a Tune trial several seeds.
         is_first_seed = result["seed_index"] == 0
         can_be_pruned = is_first_seed and result["status"] == "running" and not result["done"]
         if not can_be_pruned:

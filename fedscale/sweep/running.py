@@ -1,7 +1,7 @@
 """Run a planned sweep and determine its exit status.
 
 A `Plan` lists the sweep's runs, and its `request` holds the user's options. Training records its
-progress and errors in the plan, from which the module `_summary` then prints the report.
+runs and errors in `plan.progress`, from which the module `summary` then prints the report.
 
 With `--tune`, a sweep has two phases and two plans. First, a `TuningPlan` searches for
 hyperparameters on validation data. The best values of a search are its winner. Then, the runs of
@@ -22,7 +22,6 @@ from fedscale.records import _inherited
 from fedscale.sweep import dry_run
 from fedscale.sweep._boards import stored_baselines
 from fedscale.sweep._execution import unfinished
-from fedscale.sweep._execution.requeue import Attempt
 from fedscale.sweep._output import summary
 from fedscale.sweep._planning import starting_values
 from fedscale.sweep.interrupt import STOPPED, StopHandler
@@ -45,11 +44,11 @@ def run(plan: Plan) -> int:
     """
     from fedscale.sweep._execution import fetching
 
-    # A benchmark may come with the results of baselines, which the module `_stored` handles.
+    # A benchmark may come with the results of baselines, which `stored_baselines` handles.
     # `baselines` is None if the report does not show any.
     baselines = stored_baselines.comparable(plan)
-    plan.notes += (*stored_baselines.notes(plan, baselines), *starting_values.notes(plan))
-    _adjust_for_requeueing(plan)
+    notes = (*plan.notes, *stored_baselines.notes(plan, baselines), *starting_values.notes(plan))
+    plan = plan._replace(notes=notes)._for_this_attempt()
     tuning = TuningPlan.of(plan) if plan.request.tune else None
 
     console = _console()
@@ -68,17 +67,6 @@ def run(plan: Plan) -> int:
         return 0
     was_interrupted = _train(plan, tuning, baselines, console)
     return _report(plan, tuning, was_interrupted, console)
-
-
-def _adjust_for_requeueing(plan: Plan) -> None:
-    """Keep a requeued Slurm job from discarding its own results with `--fresh`.
-
-    Each execution of the job is an `Attempt`. If an earlier attempt has already discarded the old
-    results, `adjust` returns the options with `--fresh` turned off.
-    """
-    run_ids = plan.run_ids or [plan.base.run_id]  # A search has not chosen its runs yet.
-    plan.attempt = Attempt.of(plan.folder, plan.request, run_ids)
-    plan.request = plan.attempt.adjust(plan.request)
 
 
 def _console() -> Console:
@@ -151,7 +139,7 @@ def _report(plan: Plan, tuning: TuningPlan | None, was_interrupted: bool, consol
     for message in failed_searches:
         console.print(message)
 
-    if tuning and not tuning._has_reached_tests:
+    if tuning and not plan.progress.has_winners:
         if failed_searches and not was_interrupted:
             return FAILED  # Resuming would not help.
         progress = summary.describe_progress(tuning, "validation runs")

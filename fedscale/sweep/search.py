@@ -4,7 +4,7 @@ Every suggestion and score is logged to a JSON file, the journal, in the sweep's
 resume, the log is replayed on a new Optuna study with the same seed, which restores the sampler
 exactly. Trials without a score then run again.
 
-`Study` wraps the Optuna study and keeps the journal, and `StudySearcher` connects it to Ray Tune.
+`Study` wraps the Optuna study and keeps the journal; `_proposers.trials` proposes its runs.
 As in Optuna, "ask" requests the hyperparameters of a new trial, and "tell" passes the trial's final
 score back to the study. Within `Study`, `_apply` passes an event to Optuna, `_write` appends it to
 the journal, and `_replay` repeats the saved events.
@@ -17,10 +17,9 @@ import math
 import random
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import optuna
-from ray.tune.search import Searcher
 
 from fedscale.records import files, journal
 from fedscale.records.journal import SearchJournalError
@@ -28,9 +27,6 @@ from fedscale.report import importance
 from fedscale.sweep._tuning import saved_searches
 from fedscale.sweep._tuning.saved_searches import DEFAULT_STARTUP
 from fedscale.sweep.suggestions import Point, combinations, points_equal, suggest_value
-
-if TYPE_CHECKING:
-    from fedscale.config import RunConfig
 
 ATTEMPTS = 10
 """Number of attempts to get a point from Optuna that has not been tried yet."""
@@ -153,6 +149,34 @@ class Study:
         number = len(self.points) - 1
         self._write("ask", number, self.points[number])
         return number
+
+    def _awaits_startup_results(self, num_running: int) -> bool:
+        """Return whether the search must pause until its random start-up trials have finished.
+
+        The sampler draws at random until those trials have their scores. On a large cluster, all
+        trials of a small search could start before that, and so all would be random. For example, a
+        search of 8 trials has 4 random ones, and starts the fifth only when those 4 have finished.
+        """
+        startup = self.startup
+        is_small_search = startup < DEFAULT_STARTUP  # `startup_trials` gives small searches fewer.
+        num_finished = len(self.told)
+        num_started = num_finished + num_running
+        return is_small_search and num_started >= startup and num_finished < startup
+
+    def _num_prerequisites(self, number: int) -> int:
+        """Return how many trials must have ended for trial `number` not to depend on timing."""
+        # The first trials are random, so only a pruner makes them depend on earlier scores.
+        if number < self.startup and "prune" not in self.about:
+            return 0
+        return number
+
+    def _can_start_trial(self, budget: int) -> bool:
+        """Return whether a trial within the `budget` is left, and its prerequisites have ended."""
+        # The interrupted trials in `waiting` are repeated before a new one is suggested.
+        upcoming = min(self.waiting, default=len(self.points))
+        if upcoming >= budget or self.is_exhausted:
+            return False
+        return all(earlier in self.told for earlier in range(self._num_prerequisites(upcoming)))
 
     def tell(self, number: int, value: float) -> None:
         """Record the final score of trial `number`, unless it already has one.
@@ -409,96 +433,3 @@ def pruner(rule: str, rounds: int) -> optuna.pruners.BasePruner:
             min_resource=1, max_resource=max(rounds, 1), reduction_factor=3
         )
     return optuna.pruners.NopPruner()
-
-
-class StudySearcher(Searcher):
-    """Ray Tune searcher that gets hyperparameters from an Optuna `Study` and reports scores."""
-
-    def __init__(
-        self,
-        study: Study,
-        mode: str,
-        prepare: Callable[[Point], list[RunConfig]],
-        width: Callable[[], float] = lambda: math.inf,
-    ) -> None:
-        """Create a Ray Tune searcher that draws points (hyperparameter values) from `study`.
-
-        Args:
-            study: The study, which no other process may use.
-            mode: "max" or "min".
-            prepare: Called with each point before it starts; returns the point's runs.
-            width: Returns the current limit on the number of concurrent trials. Trials that are
-                still waiting for resources count towards it.
-        """
-        super().__init__(metric="score", mode=mode)
-        self.study = study
-        self.prepare = prepare
-        self.width = width
-        self.numbers: dict[str, int] = {}
-        """The study's number of each running trial, by Ray Tune's trial ID."""
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Give Ray Tune an empty state to pickle when it checkpoints this searcher.
-
-        No state is needed because the search resumes from its history in the results folder.
-        """
-        return {}
-
-    def set_search_properties(self, *_: Any, **__: Any) -> bool:
-        """Return True to accept Ray Tune's metric and mode, which the study already has."""
-        return True
-
-    def suggest(self, trial_id: str) -> Any:
-        """Give Ray Tune the run configurations of the next trial, one per seed.
-
-        Return None if Tune must wait for running trials, or FINISHED if nothing is left to try.
-        """
-        if self._awaits_startup_results():
-            return None
-        num_running = len(self.numbers)
-        if num_running >= self.width():
-            return None
-        number = self.study.next(self.numbers.values())
-        if number is None:
-            is_finished = self.study.is_exhausted and not self.study.waiting
-            return self.FINISHED if is_finished else None
-        self.numbers[trial_id] = number
-        return {"runs": self.prepare(self.study.points[number])}
-
-    def _awaits_startup_results(self) -> bool:
-        """Return whether the search must pause until its random start-up trials have finished.
-
-        The sampler draws at random until those trials have their scores. On a large cluster, all
-        trials of a small search could start before that, and so all would be random. For example, a
-        search of 8 trials has 4 random ones, and starts the fifth only when those 4 have finished.
-        """
-        startup = self.study.startup
-        is_small_search = startup < DEFAULT_STARTUP  # `startup_trials` gives small searches fewer.
-        num_finished = len(self.study.told)
-        num_started = num_finished + len(self.numbers)
-        return is_small_search and num_started >= startup and num_finished < startup
-
-    def report(self, trial_id: str, step: int, value: float) -> int | None:
-        """Pass a trial's score at round `step` to Optuna's pruner.
-
-        Return the trial's index in the search if it should stop early, otherwise None.
-        """
-        number = self.numbers[trial_id]
-        return number if self.study.report(number, step, value) else None
-
-    def on_trial_complete(
-        self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False
-    ) -> None:
-        """Record a finished trial's score; interrupted trials run again when the search resumes."""
-        number = self.numbers.pop(trial_id, None)  # Tune may call this twice
-        if number is None or error or not result:
-            return
-        # A result is not `conclusive` after an infrastructure failure, such as a dead worker.
-        if result.get("done") and result["conclusive"]:
-            self.study.tell(number, float(result["score"]))
-
-    def save(self, checkpoint_path: str) -> None:
-        """Do nothing when Ray Tune checkpoints; the search saves its own log after every event."""
-
-    def restore(self, checkpoint_path: str) -> None:
-        """Do nothing when Ray Tune restores; the search resumes from its own event log."""

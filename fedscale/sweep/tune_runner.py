@@ -1,9 +1,8 @@
 """Run the training runs of a sweep as Ray Tune trials.
 
 `TuneRunner` loads the data, connects to Ray, decides which resources each worker reserves, and then
-trains the unfinished runs of the sweep's `Plan`. It does so in up to two stages. The first has one
-trial per run of the grid. The second is a hyperparameter search, in which each trial trains all
-seeds of one point, that is, of one combination of hyperparameter values.
+trains the runs that the sweep's proposers choose, with one Tune trial per run. It does so in up to
+two stages: first the grid, and then the hyperparameter searches.
 
 `TuneRunner` only prepares the stages, and `_run_all` executes them. The methods that return
 `Stages` are generators, in which `yield stage` can be read as "run this stage's trials, and then
@@ -12,7 +11,7 @@ continue". This design lets `--tune` chain the stages of two runners and reuse t
 These generators are nested: `_stages` keeps the experiment trackers running, `_training_stages`
 loads the data and stays connected to Ray, and `_grid_and_search_stages` shows the progress.
 
-`--tune` uses the subclass `tuning_stage.ValidationRunner`, which runs several searches at once.
+`--tune` uses the subclass `tuning_stage.ValidationRunner` to supply its proposers.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ import json
 import logging
 import math
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from threading import Thread
 from typing import TYPE_CHECKING, Any
@@ -37,6 +36,10 @@ from fedscale.records import files, packs, provenance, store
 from fedscale.report.sequential import save_precision
 from fedscale.sweep._counting import counted
 from fedscale.sweep._execution import admission, backlog
+from fedscale.sweep._execution.dispatcher import Dispatcher
+from fedscale.sweep._proposers.base import Proposer, Work
+from fedscale.sweep._proposers.grid import Grid, GrowingGrid
+from fedscale.sweep._proposers.trials import SearchTrials
 from fedscale.sweep.adaptive_seeds import AdaptiveSeeds
 from fedscale.sweep.interrupt import StopHandler, _keeping_sigterm
 from fedscale.sweep.memory_budget import MemoryBudget
@@ -44,8 +47,6 @@ from fedscale.sweep.plan import ABORTED, Plan
 from fedscale.sweep.tracking import Tracking
 
 if TYPE_CHECKING:
-    from ray.tune.search import Searcher
-
     from fedscale.engine.problems import Problem
     from fedscale.sweep._execution.experiment import Stage, Stages
     from fedscale.sweep.progress import Display
@@ -100,6 +101,9 @@ class TuneRunner:
         It is measured when it is first needed. With `--tune`, the runner of the test runs instead
         receives the value of the earlier runner, whose workers it reuses.
         """
+        self._proposers: list[Proposer] = []
+        self._started_runs = 0
+        self._started_rounds = 0
         self.unpacked: set[str] = set()
         """IDs of completed runs whose result files have not been compacted yet."""
         request = plan.request
@@ -140,7 +144,7 @@ class TuneRunner:
         if has_search_results:
             # The report prints these lines. The study's `findings` name the best values, and the
             # `split_notes` warn if they were selected on the test set.
-            plan.findings = [*plan.study.findings(plan.failed_points()), *plan.split_notes]
+            plan.progress.findings = [*plan.study.findings(plan.failed_points()), *plan.split_notes]
 
     def _start_adaptive_seeds(self, adaptive_seeds: AdaptiveSeeds) -> None:
         """Save the target of `--until`, and plan more seeds if all planned runs are complete."""
@@ -149,7 +153,7 @@ class TuneRunner:
         # reads that value from the sweep's folder.
         save_precision(plan.folder, adaptive_seeds.within)
         if not plan.grid:  # No unfinished run is left.
-            plan.grid = adaptive_seeds.next()
+            plan.progress.grid = adaptive_seeds.next()
 
     def _leave_unfinished(self) -> None:
         """Note the runs and trials that `--no-train` does not start, for the final report."""
@@ -158,9 +162,9 @@ class TuneRunner:
         # `recorded` returns the table of stored runs. `plan.reasons` maps a run's ID to the reason
         # why it has no result. The special key `ABORTED` stands for the whole sweep.
         missing = {run.run_id for run, _ in plan.grid} - set(plan.recorded()["run_id"])
-        plan.reasons |= dict.fromkeys(missing, reason)
+        plan.progress.reasons |= dict.fromkeys(missing, reason)
         if self.remaining_samples:
-            plan.reasons[ABORTED] = f"{self.remaining_samples} trials are {reason}"
+            plan.progress.reasons[ABORTED] = f"{self.remaining_samples} trials are {reason}"
 
     def _load_and_estimate_memory(
         self,
@@ -298,6 +302,9 @@ class TuneRunner:
     def _grid_and_search_stages(self) -> Stages:
         """Yield the grid's stage and then the search's, while showing and tracking progress."""
         plan = self.plan
+        grid = self._grid_proposer()
+        searches = self._search_proposers()
+        self._proposers = [grid, *searches]
         self._save_totals_and_create_display()
         # Runs that were already complete produce no results, so they are sent to the trackers now.
         reused_ids = plan.done & plan.run_ids
@@ -305,35 +312,32 @@ class TuneRunner:
         with self.progress:
             self.stop.check()
             if plan.grid:
-                yield self._grid_stage()
-            if self.remaining_samples and not self.stop.requested:
-                yield self._search_stage()
+                # With a known number of runs, Tune can release idle workers before the last ends.
+                num_runs = -1 if self.adaptive_seeds else len(plan.grid)
+                yield self._stage([grid], num_samples=num_runs)
+            if searches and not self.stop.requested:
+                yield self._search_stage(searches)
         # The display has collected the reasons why runs failed, which the final report prints.
-        plan.reasons |= self.progress.reasons
+        plan.progress.reasons |= self.progress.reasons
 
     def _save_totals_and_create_display(self) -> None:
         """Count the remaining work, save the totals for `fedscale watch`, and set `progress`."""
         from fedscale.sweep.progress import Display
 
         plan = self.plan
-        search_runs, search_rounds = self._search_work()
-        # `plan.ledger` manages the saved results. Its dict `begun` has the number of rounds that
-        # each resumed run has saved, by run ID. These rounds need not be trained again.
-        saved_rounds = plan.ledger.begun
-        grid_rounds = sum(config.total_steps for config, _ in plan.grid)
-        remaining_rounds = search_rounds + grid_rounds - sum(saved_rounds.values())
+        work = self._total_work()
         totals = {
             "runs": plan.count,  # This counts all runs of the sweep, including the reused ones.
-            "rounds": remaining_rounds,
-            "begun": saved_rounds,
+            "rounds": work.rounds,
+            "begun": plan.ledger.begun,  # the saved rounds of each resumed run
             "since": provenance.now(),
         }
         files.write_bytes(plan.folder, "_plan.json", json.dumps(totals).encode())
 
         self.progress = Display(
             self.console,
-            rounds=remaining_rounds,
-            runs=len(plan.grid) + search_runs,
+            rounds=work.rounds,
+            runs=work.runs,
             metric=plan.metric,
             mode=plan.mode,
             complete=self._on_completed,
@@ -344,68 +348,55 @@ class TuneRunner:
         # This one has the experiment trackers send the run's new rows.
         self.progress.track = lambda result: self.tracking.changed([result["run_id"]])
 
-    def _search_work(self) -> tuple[int, int]:
-        """Return how many runs and training rounds remain in the hyperparameter search."""
-        plan = self.plan
-        if plan.space:
-            # A small search space may allow fewer trials than the user has requested. With 20
-            # requested trials and only 6 distinct points, `plan.samples` is 6.
-            possible_trials = plan.samples
-            finished_trials = len(plan.study.told)
-            trials = max(0, possible_trials - finished_trials)
-        else:
-            trials = 0
-        runs = trials * len(plan.request.seeds)
-        # The estimate uses `plan.base`, the first method's configuration without any swept values.
-        rounds_per_run = plan.base.total_steps
-        return runs, runs * rounds_per_run
-
-    def _grid_stage(self) -> Stage:
-        """Return the stage that trains every configuration in the sweep's grid, and its baselines.
-
-        With `--until`, keep adding seeds until the score differences are statistically conclusive.
-        """
-        from fedscale.sweep.stages import BatchSearcher
-
-        runs = [config for config, _ in self.plan.grid]
-        if self.adaptive_seeds:
-            # Whenever all its runs have ended, the searcher gets the next ones from `_next_seeds`.
-            # With `num_samples=-1`, Tune continues until there are no more.
-            return self._stage(BatchSearcher(runs, self._next_seeds), num_samples=-1)
-        return self._stage(BatchSearcher(runs), num_samples=len(runs))
-
-    def _search_stage(self) -> Stage:
-        """Return the stage that trains with Optuna's suggestions until the budget is used up."""
-        from fedscale.sweep.pruning import Pruning
-        from fedscale.sweep.search import StudySearcher
-
-        plan = self.plan
-        # Optuna suggests better points if it knows more results, so it should not run far ahead of
-        # the trials. On the other hand, the autoscaler adds nodes only while trials are waiting.
-        # The searcher therefore calls `width()` for the number of trials that may be running or
-        # waiting. That is the number that fits now, plus one, and more if the cluster can grow.
-        runs_on_grown_cluster = self._fitting_runs(capacity.possible_nodes(plan.address))
-        random_trials = plan.study.startup  # The first trials are random, so they need no results.
-        width = backlog.SearchWidth(self.parallel_runs, runs_on_grown_cluster, random_trials)
-        searcher = StudySearcher(plan.study, plan.mode, self._prepare_point, width)
-        return self._stage(
-            searcher,
-            max_concurrent_trials=self.memory_limit,
-            scheduler=Pruning(searcher, self._on_pruned) if plan.request.prune else None,
-            metric="score",
-            mode=plan.mode,
-            num_samples=self.remaining_samples,
+    def _total_work(self) -> Work:
+        """Return the work of this invocation: what has started, and what the proposers expect."""
+        remaining = [proposer.remaining() for proposer in self._proposers]
+        return Work(
+            runs=self._started_runs + sum(work.runs for work in remaining),
+            rounds=self._started_rounds + sum(work.rounds for work in remaining),
         )
 
-    def _stage(self, searcher: Searcher, **options: Any) -> Stage:
-        """Return the stage that runs a searcher's trials; `options` go to `tune.TuneConfig`."""
+    def _grid_proposer(self) -> Proposer:
+        """Return the proposer of the grid's and the references' unfinished runs."""
+        runs = [config for config, _ in self.plan.grid]
+        if self.adaptive_seeds:
+            return GrowingGrid(runs, self.plan._rounds_left, self._next_seeds)
+        return Grid(runs, self.plan._rounds_left)
+
+    def _search_proposers(self) -> list[Proposer]:
+        """Return a proposer for each unfinished hyperparameter search."""
+        if not self.remaining_samples:
+            return []
+        plan = self.plan
+        # Optuna suggests better points if it knows more results, so it should not run far ahead of
+        # them. On the other hand, the autoscaler adds nodes only while runs are waiting.
+        runs_on_grown_cluster = self._fitting_runs(capacity.possible_nodes(plan.address))
+        random_runs = plan.study.startup * len(plan.request.seeds)  # They need no results.
+        width = backlog.SearchWidth(self.parallel_runs, runs_on_grown_cluster, random_runs)
+        return [SearchTrials(plan, width)]
+
+    def _search_stage(self, searches: Sequence[Proposer]) -> Stage:
+        """Return the stage of a search, which limits its number of parallel runs itself."""
+        return self._stage(searches, max_concurrent_trials=self.memory_limit)
+
+    def _stage(self, proposers: Sequence[Proposer], num_samples: int = -1, **options: Any) -> Stage:
+        """Return the stage that trains the runs of `proposers`.
+
+        The other arguments go to `tune.TuneConfig`; -1 stands for an unknown number of runs.
+        """
         from fedscale.sweep._execution.experiment import Stage
         from fedscale.sweep._execution.recovery import Recovery
+        from fedscale.sweep.pruning import Pruning
         from fedscale.sweep.trial import resources
 
         plan = self.plan
-        if not options.get("scheduler"):
-            options["scheduler"] = Recovery()  # It runs the trials in order and handles crashes.
+        dispatcher = Dispatcher(proposers, self._prepare)
+        scheduler = Pruning(dispatcher, self._on_pruned) if plan.request.prune else Recovery()
+        # While proposers wait for results, this machine keeps its idle workers for the next runs.
+        # On a cluster, they would block other jobs or cost money.
+        if num_samples < 0 and plan.address == "local":
+            scheduler.kept_workers = self.parallel_runs()
+        options |= {"scheduler": scheduler, "num_samples": num_samples}
         # Every trial reserves a Ray placement group that fits the run with the most workers.
         placement_group = resources(plan.widest, self.gpus_per_worker, self.memory_per_worker)
         parallel_trials = self.parallel_runs()
@@ -414,7 +405,7 @@ class TuneRunner:
         max_concurrent_trials = parallel_trials if plan.address == "local" else None
         options.setdefault("max_concurrent_trials", max_concurrent_trials)
         return Stage(
-            searcher=searcher,
+            dispatcher=dispatcher,
             context=self.shared,
             resources=placement_group,
             tune_options=options,
@@ -422,11 +413,11 @@ class TuneRunner:
             on_abort=self._on_abort,
         )
 
-    # Ray Tune calls the remaining methods while a stage runs, through its searcher, its scheduler
-    # or the progress display.
+    # Ray Tune calls the remaining methods while a stage runs, through the dispatcher, the
+    # scheduler or the progress display.
 
     def _on_abort(self, reason: str) -> None:
-        self.plan.reasons[ABORTED] = reason
+        self.plan.progress.reasons[ABORTED] = reason
 
     def _on_completed(self, run_id: str) -> None:
         """Record that a run has completed, and periodically combine the small result files."""
@@ -435,61 +426,32 @@ class TuneRunner:
             self.plan.ledger.pack(self.console, self.unpacked)
             self.unpacked.clear()
 
-    def _prepare_point(self, point: dict[str, Any]) -> list[RunConfig]:
-        """Return one run per seed for Optuna's suggested values, ready to start or resume."""
-        return self._prepare_runs(self.plan.runs(point), assumed=self.plan.base)
-
-    def _prepare_runs(self, runs: list[RunConfig], assumed: RunConfig) -> list[RunConfig]:
-        """Add a search trial's runs to the sweep and return them, ready to start or resume.
-
-        Until now, the progress bar has assumed that each of these runs trains for as many rounds as
-        the configuration `assumed`. This method replaces that estimate by the true number.
-        """
-        plan = self.plan
-        # A run needs no training if it is complete, or if another trial has already prepared it.
-        runs_to_train = plan._unprepared(runs)
-        plan.prepare_runs(runs)
-
-        # For example, if 100 rounds were assumed and the trial's only run resumes after round 30,
-        # 70 rounds remain, and the bar's total changes by 70 − 100 = −30.
-        saved_rounds = plan.ledger.begun  # It has an entry for each resumed run, by run ID.
-        remaining_rounds = sum(
-            run.total_steps - saved_rounds.get(run.run_id, 0) for run in runs_to_train
-        )
-        assumed_rounds = assumed.total_steps * len(runs)
-        self.progress.expect(remaining_rounds - assumed_rounds)  # `expect` adds this to the total.
-        return runs
+    def _prepare(self, run: RunConfig) -> None:
+        """Make a proposed run ready to start or resume, and correct the display's totals."""
+        self.plan.prepare_runs([run])
+        self._started_runs += 1
+        if run.run_id not in self.progress.finished:  # Two searches may propose the same run.
+            self._started_rounds += self.plan._rounds_left(run)
+        self.progress.total_runs, self.progress.total = self._total_work()
 
     def _next_seeds(self) -> list[RunConfig]:
         """Prepare and return runs with more seeds for comparisons that are still inconclusive."""
         assert self.adaptive_seeds
-        self.plan.grid = self.adaptive_seeds.next(self.parallel_runs())
+        self.plan.progress.grid = self.adaptive_seeds.next(self.parallel_runs())
         self.plan.clear(self.console)  # This deletes the stored results that these runs replace.
-        runs = [config for config, _ in self.plan.grid]
-        self.progress.expect(sum(run.total_steps for run in runs), len(runs))
-        return runs
+        return [config for config, _ in self.plan.grid]
 
-    def _on_pruned(self, number: int, result: dict[str, Any]) -> None:
-        """Record that the search trial `number` was stopped after its evaluation `result`."""
-        study = self.plan.study
-        runs = self.plan.runs(study.points[number])
-        self._record_pruned(runs, study.pruning_reason(number), result)
-
-    def _record_pruned(self, runs: list[RunConfig], reason: str, result: dict[str, Any]) -> None:
-        """Mark a run that the pruner stopped early as "pruned" in the saved results.
-
-        `runs` has the trial's run for each seed, and only the first of them can be pruned. The
-        others are removed from the plan and never start.
-        """
+    def _on_pruned(self, pruned: tuple[RunConfig, str], result: dict[str, Any]) -> None:
+        """Mark a run as "pruned" in the saved results. Its trial's other seeds never start."""
         plan = self.plan
-        store.set_status(plan.request.results, plan.sweep.name, result["run_id"], "pruned", reason)
-        self.tracking.changed([result["run_id"]])
-        skipped_runs = runs[1:]
-        plan.run_ids -= {run.run_id for run in skipped_runs}
-        # The progress display subtracts the skipped runs and rounds from its totals.
-        trained_rounds = result["reached"]  # The first run was stopped after this round.
-        skipped_rounds = sum(run.total_steps for run in runs) - trained_rounds
-        self.progress.pruned(result["title"], runs=len(skipped_runs), rounds=skipped_rounds)
+        run, reason = pruned
+        store.set_status(plan.request.results, plan.sweep.name, run.run_id, "pruned", reason)
+        self.tracking.changed([run.run_id])
+        untrained_rounds = run.total_steps - result["reached"]
+        self._started_rounds -= untrained_rounds
+        skipped_runs = len(plan.request.seeds) - 1
+        skipped_rounds = untrained_rounds + skipped_runs * run.total_steps
+        self.progress.pruned(result["title"], runs=skipped_runs, rounds=skipped_rounds)
 
 
 @contextmanager

@@ -17,10 +17,10 @@ import json
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import count, islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from rich.console import Console
 
@@ -42,7 +42,6 @@ FIRST_SEED = 1000
 """Trials use seeds from this one on, skipping those of the test runs."""
 
 
-@dataclass
 class TuningPlan(Plan):
     """The hyperparameter searches that `--tune` runs on validation data before the final test.
 
@@ -50,12 +49,12 @@ class TuningPlan(Plan):
     `Plan` of that sweep, and inherits the bookkeeping of its runs, such as which are complete.
     """
 
-    searches: list[Search] = field(default_factory=list)
-    _has_reached_tests = False
-    """Whether the searches have ended with winners, and the sweep has gone on to test them."""
+    def __init__(self, *args: Any, searches: Sequence[Search] = (), **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.searches: Final = list(searches)
 
     @staticmethod
-    def of(final: Plan) -> TuningPlan:
+    def of(final: Plan, *, _sampler_offset: int = 0) -> TuningPlan:
         """Plan a hyperparameter search for each method and grid point, without starting any.
 
         `final` is the plan of the runs that will be scored on the test set after tuning.
@@ -69,6 +68,7 @@ class TuningPlan(Plan):
         user_ranges |= request.ranges  # These are the ranges given on the command line.
         # Each search combines the user's ranges with the default ranges of its method.
         searches = _plan_searches(final, user_ranges)
+        searches = [replace(search, _sampler_offset=_sampler_offset) for search in searches]
         tuned_axes = {key: axis for search in searches for key, axis in search.space.axes.items()}
         _check_axes(final, tuned_axes, user_ranges)
 
@@ -123,7 +123,7 @@ class TuningPlan(Plan):
         _delete_results(self, validation_runs, done=self.done)
         # `started` has the IDs of the prepared runs. If a new trial has the same values as a saved
         # one, its runs are thus not prepared a second time.
-        self.started |= {run.run_id for run in validation_runs}
+        self.progress.started |= {run.run_id for run in validation_runs}
 
     def describe(self) -> Iterator[str]:
         """Yield lines with the tuning budget, validation split, metric and search ranges."""
@@ -275,10 +275,10 @@ class Search:
     """The configuration of the test runs before tuning."""
     space: TuningSpace
     """The search ranges. `space.run` builds a validation run from one trial's values."""
-    _repetition: int = 0
+    _sampler_offset: int = 0
     """A number that is added to the sampler's seed.
 
-    It is normally 0. The module `_second_search` sets it to 1 to repeat a search with other values.
+    It is normally 0. The module `second_search` sets it to 1 to repeat a search with other values.
     """
 
     @property
@@ -322,12 +322,24 @@ class Search:
     @property
     def remaining(self) -> int:
         """The number of trials of this hyperparameter search that have not finished yet."""
+        return len(self._unfinished_trials)
+
+    @property
+    def _num_suggested(self) -> int:
+        """The number of trials that come from `study`."""
+        return self.trials
+
+    @property
+    def _unfinished_trials(self) -> list[int]:
+        """The numbers of the study's trials that have no score yet."""
         study = self.study
         # A search ends early if it has tried every combination of values in a finite space.
-        # `study.points` lists the hyperparameter values of the trials so far.
-        total = len(study.points) if study.is_exhausted else self.trials
-        finished = study.told  # This maps the numbers of the finished trials to their scores.
-        return sum(number not in finished for number in range(total))
+        total = len(study.points) if study.is_exhausted else self._num_suggested
+        return [number for number in range(total) if number not in study.told]
+
+    def _comparable_round(self, run: RunConfig, reached: int) -> int:
+        """Return the round in which the untuned run is as far as `run` is in round `reached`."""
+        return round(reached * self.space.base.total_steps / run.total_steps)
 
     def runs(self, point: Mapping[str, Any]) -> list[RunConfig]:
         """Return one validation run per seed for one trial's hyperparameter values.
@@ -363,7 +375,7 @@ class Search:
             place=folder,
             space=self.space.distributions(),
             mode=plan.mode,  # "max" or "min"
-            seed=self.seeds[0] + self._repetition,
+            seed=self.seeds[0] + self._sampler_offset,
             about=settings,
             fresh=plan.request.fresh,
             prune=plan.request.prune,

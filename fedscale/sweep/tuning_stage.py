@@ -12,24 +12,25 @@ runs be planned while Ray Tune is still running, so that they can reuse the tria
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 
 from fedscale.compat.decorators import backward_compatible
-from fedscale.config import RunConfig
 from fedscale.records import tuning
 from fedscale.sweep import downloads
 from fedscale.sweep._execution import unfinished
 from fedscale.sweep._output import no_effect
+from fedscale.sweep._proposers.base import Proposer
+from fedscale.sweep._proposers.trials import TuningTrials
 from fedscale.sweep._tuning.shared_searches import copy_searches
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.plan import ABORTED, Plan
 from fedscale.sweep.tune_runner import TuneRunner, _run_all, import_tune, load_problems
-from fedscale.sweep.tuning_plan import Search, TuningPlan
+from fedscale.sweep.tuning_plan import TuningPlan
 
 if TYPE_CHECKING:
     from fedscale.sweep._execution.experiment import Stage, Stages
@@ -66,26 +67,22 @@ def tune(
         test: A generator function, such as `_test`, that receives a runner for `final` and yields
             its stages. If it is None, the test runs are only planned.
     """
-    # `stages` sets this flag, because `_run_all` does not pass on a generator's return value.
-    has_winners = False
 
     def stages() -> Stages:
         """Yield the stage of the validation trials, and then the stages of the test runs."""
-        nonlocal has_winners
         # 1. This line pauses until Ray Tune has run all validation trials.
         validation_runner = yield from _validate(plan, final, console, stop, stack)
         # 2. The trials' scores are now known, so the test runs can be planned.
-        has_winners = _plan_tests(plan, final, console, stop)
+        final.progress.has_winners = _plan_tests(plan, final, console, stop)
         # 3. This block pauses until Ray Tune has trained the test runs.
-        if has_winners and test:
+        if final.progress.has_winners and test:
             test_runner = _test_runner(final, validation_runner)
-            plan._has_reached_tests = True
             yield from test(test_runner)
 
     # `_run_all` takes a stage from the generator, runs its trials with Ray Tune, and only then
     # takes the next. After an error, it closes the generator, whose `finally` blocks then run.
     _run_all(stages(), stop)
-    return has_winners
+    return final.progress.has_winners
 
 
 def _validate(
@@ -123,7 +120,7 @@ def _print_searches(tuning_plan: TuningPlan, console: Console) -> None:
 def _resume_searches(tuning_plan: TuningPlan, console: Console) -> None:
     """Add the results of earlier invocations to the plan, unless `--fresh` discards them."""
     if not tuning_plan.request.fresh:
-        tuning_plan.done = tuning_plan.ledger._completed()  # the IDs of the completed runs
+        tuning_plan.progress.done = tuning_plan.ledger._completed()  # the IDs of the completed runs
         # Another sweep in the results folder may have finished more trials of the same search.
         copy_searches(tuning_plan, console)
     # `recorded` reads the table of saved runs. `restore_search_runs` finds the runs of a search's
@@ -153,7 +150,7 @@ def _plan_tests(
     adopt_winners(tuning_plan, test_plan)
     # `findings` holds lines for the sweep's final summary. These warnings name the settings whose
     # values made no difference to the trials.
-    test_plan.findings += no_effect.warnings(tuning_plan.folder, tuning_plan.run_ids)
+    test_plan.progress.findings += no_effect.warnings(tuning_plan.folder, tuning_plan.run_ids)
     has_test_runs = bool(test_plan.grid)  # `adopt_winners` has filled this list.
     if has_test_runs:
         seeds = ", ".join(map(str, test_plan.request.seeds))
@@ -182,7 +179,7 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
     for search in plan.searches:
         selected = search.select()
         if selected is None:
-            final.untested.append(
+            final.progress.untested.append(
                 f"{search.title}: not tested, because every trial failed or diverged, or recorded "
                 f"no {plan.metric}; change the ranges, settings or objective"
             )
@@ -196,7 +193,7 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
             test_runs[run.run_id] = (run, search.point.label)
         for key in selection.at_edge:  # These settings' best values lie at an end of their range.
             search_range = search.space.axes[key].text(search=True)
-            final.findings.append(
+            final.progress.findings.append(
                 f"warning: {search.title}: {key}={selection.chosen[key]:.4g} is at the edge of its "
                 f"range ({search_range}); a wider range may score better"
             )
@@ -225,16 +222,7 @@ def _test(runner: TuneRunner) -> Stages:
 
 
 class ValidationRunner(TuneRunner):
-    """Runs the validation trials of `--tune`, and keeps their workers for the test runs.
-
-    The inherited generator `_stages` does the work, and calls three methods that this class
-    overrides. After it has loaded the data, it proceeds as follows:
-
-    1. It enters the context that `_session` returns, in which Ray is connected.
-    2. It creates a progress display for the amount of work that `_search_work` returns.
-    3. It yields the stage that `_search_stage` returns, and waits until the trials have ended.
-    4. It exits the context of step 1.
-    """
+    """Runs the validation trials of `--tune`, and keeps their workers for the test runs."""
 
     plan: TuningPlan
 
@@ -255,63 +243,10 @@ class ValidationRunner(TuneRunner):
         self.stack.enter_context(ray_connection)
         return nullcontext()
 
-    def _search_work(self) -> tuple[int, int]:
-        """Return how many runs and training rounds remain in all searches."""
-        runs_per_trial = len(self.plan.request.seeds)
-        # A search's `space.base` is its untuned configuration, which has `total_steps` rounds.
-        rounds_per_seed = sum(
-            search.remaining * search.space.base.total_steps for search in self.plan.searches
-        )
-        return runs_per_trial * self.remaining_samples, runs_per_trial * rounds_per_seed
+    def _search_proposers(self) -> list[Proposer]:
+        """Return a proposer for each search."""
+        return [TuningTrials(search, self.console.print) for search in self.plan.searches]
 
-    def _search_stage(self) -> Stage:
-        """Return one stage with the remaining trials of all searches."""
-        from fedscale.sweep._execution.recovery import Recovery
-        from fedscale.sweep.pruning import Pruning
-        from fedscale.sweep.tuning_searcher import TuningSearcher
-
-        plan = self.plan
-        # The searcher suggests the trials, and calls `_prepare_trial` before each of them starts.
-        searcher = TuningSearcher(plan.searches, plan.mode, self._prepare_trial)
-        # `Recovery` is the scheduler that only handles crashes. `Pruning` also stops poor trials,
-        # and calls `_on_trial_pruned` for each of them.
-        scheduler = Pruning(searcher, self._on_trial_pruned) if plan.request.prune else Recovery()
-        # On this machine, idle workers are kept for as many runs as fit at once, so that they can
-        # be reused. On a cluster, they would block other jobs or cost money.
-        if plan.address == "local":
-            scheduler.kept_workers = self.parallel_runs()
-        # `_stage` combines the searcher with the resources that a trial needs, and passes the other
-        # arguments to Ray Tune. With `num_samples=-1`, trials start until the searcher has no more.
-        stage = self._stage(
-            searcher, scheduler=scheduler, num_samples=-1, metric="score", mode=plan.mode
-        )
-        # Ray Tune ends its workers when an experiment ends. With `is_followed`, the experiment
-        # instead continues with the next stage, which has the test runs.
-        return replace(stage, is_followed=True)
-
-    def _prepare_trial(self, search: Search, number: int) -> list[RunConfig]:
-        """Return the runs of a search's trial `number`, or [] if its values are invalid."""
-        # A search's `study` wraps Optuna, and lists each trial's suggested values in `points`.
-        hyperparameters = search.study.points[number]
-        if error := search.space.error(hyperparameters):  # It says why the values are invalid.
-            self._report_invalid_trial(search, number, error)
-        runs = search.runs(hyperparameters)  # There is one run per seed, or none if it is invalid.
-        # `_prepare_runs` adds the runs to the plan and returns them. It also corrects the display's
-        # total, which assumed that each run has as many rounds as the untuned configuration.
-        return self._prepare_runs(runs, assumed=search.space.base)
-
-    def _report_invalid_trial(self, search: Search, number: int, error: str) -> None:
-        """Print why a trial cannot run, and remove its work from the progress display."""
-        self.console.print(f"{search.title}: trial {number + 1} counts as failed: {error}")
-        num_runs = len(search.seeds)
-        num_rounds = num_runs * search.space.base.total_steps
-        self.progress.expect(-num_rounds, runs=-num_runs)  # `expect` adds these to the totals.
-
-    def _on_trial_pruned(self, trial: tuple[Search, int], result: dict[str, Any]) -> None:
-        """Save that the scheduler stopped a trial early; `result` is the trial's last report."""
-        search, number = trial
-        hyperparameters = search.study.points[number]
-        runs = search.runs(hyperparameters)
-        # Only the run of the first seed has started. `_record_pruned` saves it with the status
-        # "pruned", and removes the runs of the other seeds from the plan.
-        self._record_pruned(runs, search.study.pruning_reason(number), result)
+    def _search_stage(self, searches: Sequence[Proposer]) -> Stage:
+        """Return the stage of all searches, whose experiment and workers the test runs join."""
+        return replace(self._stage(searches), is_followed=True)

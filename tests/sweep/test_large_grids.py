@@ -12,8 +12,9 @@ from fedscale.records import listing, packs, reading
 from fedscale.sweep import _counting
 from fedscale.sweep._execution import backlog
 from fedscale.sweep._execution.recovery import Recovery
+from fedscale.sweep._released.study_searcher import StudySearcher
 from fedscale.sweep.ledger import Ledger
-from fedscale.sweep.search import Study, StudySearcher
+from fedscale.sweep.search import Study
 from tests.support import inline_tune, records
 
 TINY = {"backbone.name": "linear", "data.clients": 2, "data.train_size": 20, "data.test_size": 10}

@@ -11,9 +11,10 @@ from rich.console import Console
 import fedscale as fs
 from fedscale.records import journal
 from fedscale.sweep import Axis, Request, Sweep
+from fedscale.sweep._released.study_searcher import StudySearcher
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.progress import Display
-from fedscale.sweep.search import Study, StudySearcher
+from fedscale.sweep.search import Study
 
 SPACE = {"x": optuna.distributions.FloatDistribution(0, 1)}
 both_modes = pytest.mark.parametrize(("mode", "sign"), [("max", 1), ("min", -1)])

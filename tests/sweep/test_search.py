@@ -17,9 +17,10 @@ from fedscale.records.journal import SearchJournalError
 from fedscale.report import importance
 from fedscale.sweep import Axis, Request, Sweep, tune_runner
 from fedscale.sweep._output import failures
+from fedscale.sweep._released.study_searcher import StudySearcher
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.plan import ABORTED, Plan
-from fedscale.sweep.search import Study, StudySearcher
+from fedscale.sweep.search import Study
 from tests.support.tiny_run import KEYS, config, finish, orchestrator
 
 pytestmark = pytest.mark.usefixtures("small_transformers")

@@ -18,10 +18,10 @@ from fedscale.report.layout import render
 from fedscale.report.tables import summary_options, sweep_table
 from fedscale.report.tuning import budget_curve, comparison_table
 from fedscale.sweep import Request, shipped
+from fedscale.sweep._released.tuning_searcher import TuningSearcher
 from fedscale.sweep.options import run_command
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.tuning_plan import TuningPlan
-from fedscale.sweep.tuning_searcher import TuningSearcher
 from fedscale.sweep.tuning_stage import adopt_winners
 from tests.support import languages, records, tabular
 

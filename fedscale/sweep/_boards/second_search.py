@@ -8,13 +8,11 @@ the hyperparameter sampler, and returns by how much each validation score has im
 from __future__ import annotations
 
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from rich.console import Console
 
 from fedscale.records._baselines import Baselines
-from fedscale.sweep._execution.requeue import Attempt
 from fedscale.sweep.interrupt import STOPPED, StopHandler
 from fedscale.sweep.options import FAILED
 from fedscale.sweep.plan import Plan
@@ -56,12 +54,8 @@ def run(final: Plan, stored: Baselines) -> tuple[int, dict[str, float]]:
     """
     from fedscale.sweep import tune_runner, tuning_stage
 
-    plan = TuningPlan.of(final)  # It has one search per method.
-    # `_repetition` is added to the sampler's seed, so 1 makes it propose other values.
-    plan.searches = [replace(search, _repetition=1) for search in plan.searches]
-    # An `Attempt` records this execution of a Slurm job, so that the searches can continue if the
-    # job is requeued. Outside Slurm, it does nothing.
-    plan.attempt = Attempt.of(plan.folder, plan.request, final.run_ids)
+    final = final._for_this_attempt()
+    plan = TuningPlan.of(final, _sampler_offset=1)  # The sampler proposes other values.
     console = Console(soft_wrap=True, markup=False, emoji=False)
     stop = StopHandler(console)  # `stop.requested` tells whether a signal has stopped the searches.
     ray_session = ExitStack()  # The trials' runner adds its connection to Ray to this stack.

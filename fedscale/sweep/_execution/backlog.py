@@ -36,12 +36,11 @@ def pending_trials(parallel: int) -> AbstractContextManager[None]:
 
 
 class SearchWidth:
-    """A callable that returns how many points of a search may be running or waiting at once.
+    """A callable that returns how many runs of a search may be running or waiting at once.
 
-    A point is one set of hyperparameters that the search has suggested. A waiting point cannot
-    benefit from the results that arrive while it waits, so few points should wait. On a cluster of
-    fixed size, only one does. If the cluster can grow, further points wait so that the autoscaler
-    adds nodes. A user who sets `PENDING_VARIABLE` chooses the number of waiting points directly.
+    A waiting run cannot benefit from the results that arrive while it waits, so few should wait. On
+    a cluster of fixed size, only one does. If the cluster can grow, further runs wait so that the
+    autoscaler adds nodes. A user who sets `PENDING_VARIABLE` chooses their number directly.
     """
 
     def __init__(self, parallel: Callable[[], int], possible: int, startup: int) -> None:
@@ -50,7 +49,7 @@ class SearchWidth:
         Args:
             parallel: Returns the number of runs that fit on the running nodes.
             possible: The number of runs that fit once the autoscaler has added all its nodes.
-            startup: The number of initial points, which are random and so need no earlier results.
+            startup: The number of initial runs, which are random and so need no earlier results.
         """
         self.parallel = parallel
         self.possible = possible
@@ -64,15 +63,15 @@ class SearchWidth:
         if time.monotonic() - self.measured_at > REFRESH_S:
             current_capacity = self.parallel()
             self.measured_at = time.monotonic()
-            self.width = current_capacity + self._waiting_points(current_capacity)
+            self.width = current_capacity + self._waiting_runs(current_capacity)
         return self.width
 
-    def _waiting_points(self, current_capacity: int) -> int:
-        """Return how many points may wait while the cluster can run `current_capacity` of them."""
+    def _waiting_runs(self, current_capacity: int) -> int:
+        """Return how many runs may wait while the cluster can run `current_capacity` of them."""
         if self.users_limit.isdigit():
             return int(self.users_limit)
-        # The cluster should double, or grow to fit all initial points, but not beyond its maximum.
+        # The cluster should double, or grow to fit all initial runs, but not beyond its maximum.
         target_capacity = min(self.possible, max(2 * current_capacity, self.startup))
-        points_for_new_nodes = max(0, target_capacity - current_capacity)
-        # One more point always waits, ready to start as soon as a running one finishes.
-        return points_for_new_nodes + 1
+        runs_for_new_nodes = max(0, target_capacity - current_capacity)
+        # One more run always waits, ready to start as soon as a running one finishes.
+        return runs_for_new_nodes + 1

@@ -25,6 +25,7 @@ from fedscale.engine.worker_group import MAX_WORKER_LOSSES
 from fedscale.placement import output
 from fedscale.records import files
 from fedscale.sweep._execution import backlog
+from fedscale.sweep._execution.dispatcher import Dispatcher
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.progress import ShowProgress, SilentReporter
 from fedscale.sweep.trial import Trial, TrialContext
@@ -38,18 +39,17 @@ class Stage:
     """The trials of a grid or a search, and what Ray Tune needs to run them.
 
     Attributes:
-        searcher: The source of the trials' configurations.
+        dispatcher: The source of the runs, each of which is one Tune trial.
         context: The settings and data that all trials read.
         resources: The placement group of one trial.
         tune_options: Further arguments of `tune.TuneConfig`.
         parallel_trials: The number of trials that fit on the cluster now.
         on_abort: Receives the reason if the experiment fails as a whole.
         is_followed: Whether the next stage may join this one's experiment. It may be set only
-            if the searcher returns FINISHED after its last trial has ended, and if Ray stays
-            connected after this stage.
+            if Ray stays connected after this stage.
     """
 
-    searcher: Searcher
+    dispatcher: Dispatcher
     context: TrialContext
     resources: tune.PlacementGroupFactory
     tune_options: dict[str, Any]
@@ -74,8 +74,8 @@ def run_stages(first: Stage, later_stages: Stages, stop: StopHandler) -> None:
         relay = _Relay(stage, later_stages, stop)
         if not stop.requested:  # Neither Ctrl-C nor a termination signal has arrived.
             _run_experiment(relay, stop)  # This runs `stage` and every stage that joins it.
-        if relay.preparation_error is not None:
-            raise relay.preparation_error
+        if relay.error is not None:
+            raise relay.error
         # A stage that could not join comes next. Otherwise, the generator prepares another now.
         stage = relay.postponed_stage or next(later_stages, None)
 
@@ -86,7 +86,8 @@ class _Relay(Searcher):
     Attributes:
         stage: The stage whose trials are running.
         postponed_stage: The next stage, if it is prepared but needs an experiment of its own.
-        preparation_error: What the preparation of the next stage raised.
+        error: What ends the whole sweep: an error in the preparation of the next stage, or one
+            that a run has reported as fatal, such as an unusable GPU.
     """
 
     def __init__(self, stage: Stage, later_stages: Stages, stop: StopHandler) -> None:
@@ -95,7 +96,7 @@ class _Relay(Searcher):
         self.later_stages = later_stages
         self.stop = stop
         self.postponed_stage: Stage | None = None
-        self.preparation_error: BaseException | None = None
+        self.error: BaseException | None = None
         self.extra_config: dict[str, Any] = {}
         """The items that are added to each trial's configuration; see `_join_next_stage`."""
 
@@ -104,17 +105,22 @@ class _Relay(Searcher):
         return {}
 
     def set_search_properties(self, *_: Any, **__: Any) -> bool:
-        """Return True to accept Ray Tune's metric and mode, which the searchers already have."""
+        """Return True to accept Ray Tune's metric and mode, which the proposers do not need."""
         return True
 
     def suggest(self, trial_id: str) -> Any:
         """Return the next trial's configuration, None to wait, or FINISHED."""
-        config = self.stage.searcher.suggest(trial_id)
-        if config == self.FINISHED and self._join_next_stage():
-            return self.suggest(trial_id)  # `self.stage` is now the next stage.
-        if isinstance(config, dict):
-            return config | self.extra_config
-        return config
+        if self.error is not None:
+            return self.FINISHED
+        dispatcher = self.stage.dispatcher
+        run = dispatcher.start(trial_id)
+        if run is not None:
+            return {"runs": [run], **self.extra_config}
+        if not dispatcher.is_idle:
+            return None
+        if self._join_next_stage():
+            return self.suggest(trial_id)
+        return self.FINISHED
 
     def _join_next_stage(self) -> bool:
         """Let the generator prepare the next stage; return whether it joins this experiment."""
@@ -127,7 +133,7 @@ class _Relay(Searcher):
         except BaseException as error:
             # If the error reached Tune, Tune would skip its clean-up or report a failure of its
             # own. `run_stages` raises it instead, after the experiment has ended.
-            self.preparation_error = error
+            self.error = error
             return False
         if stage is None or not stage.can_join(self.stage):
             self.postponed_stage = stage  # `run_stages` starts an experiment for it, if any.
@@ -138,21 +144,34 @@ class _Relay(Searcher):
         self.extra_config = {"shared": ray.put(stage.context)}
         return True
 
-    def on_trial_result(self, trial_id: str, result: dict[str, Any]) -> None:
-        """Pass an evaluation to the current searcher."""
-        self.stage.searcher.on_trial_result(trial_id, result)
-
     def on_trial_complete(
         self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False
     ) -> None:
-        """Tell the current searcher that a trial has ended."""
-        self.stage.searcher.on_trial_complete(trial_id, result, error)
+        """Tell the current dispatcher that a trial has ended."""
+        self.stage.dispatcher.finish(trial_id, None if error else result)
+        if result and self.error is None:
+            self.error = result.get("fatal")
 
     def save(self, checkpoint_path: str) -> None:
         """Do nothing when Ray Tune checkpoints; sweeps resume from their saved results."""
 
     def restore(self, checkpoint_path: str) -> None:
         """Ignore Tune's checkpoint; sweeps resume from their saved results."""
+
+
+class _StopAfterFatalError(ShowProgress):
+    """Also ends the experiment after an error that would make every further run fail."""
+
+    has_fatal_error = False
+
+    def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
+        """Show a result, and note whether it has a fatal error."""
+        self.has_fatal_error |= result.get("fatal") is not None
+        return super().__call__(trial_id, result)
+
+    def stop_all(self) -> bool:
+        """Return whether Ray Tune is to stop all trials."""
+        return self.has_fatal_error
 
 
 def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
@@ -177,8 +196,8 @@ def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
             run_config=tune.RunConfig(
                 name="sweep",
                 storage_path=scratch,
-                # Tune shows every result to its stopper. This one only updates the display.
-                stop=ShowProgress(),
+                # Tune shows every result to its stopper, which updates the display.
+                stop=_StopAfterFatalError(),
                 # Runs write their own checkpoints to the results folder.
                 checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=False),
                 verbose=0,

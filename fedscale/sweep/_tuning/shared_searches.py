@@ -96,7 +96,7 @@ def _copy_runs(plan: TuningPlan, search: Search, study: Study) -> bool:
     # sweep's partial results. Only baseline runs have `labels`, so there are none here.
     all_trials = range(len(study.points))
     copied_ids = plan.ledger.copy(missing_runs(all_trials), labels={}, replace=True)
-    plan.done |= copied_ids
+    plan.progress.done |= copied_ids
 
     # `told` maps each finished trial to its score, which is infinite if the trial failed. A trial
     # that neither failed nor was pruned has completed all its runs, so none may be missing now.

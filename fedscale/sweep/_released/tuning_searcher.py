@@ -67,7 +67,7 @@ class TuningSearcher(Searcher):
         # The searches take turns: the one with the fewest trials comes first. `study.points` has
         # the hyperparameters of each trial that was suggested so far.
         for search in sorted(self.searches, key=lambda search: len(search.study.points)):
-            if _can_start_trial(search):
+            if search.study._can_start_trial(search.trials):
                 # `next` returns None if every point of a finite search space has been tried.
                 number = search.study.next()
                 if number is not None:
@@ -87,8 +87,7 @@ class TuningSearcher(Searcher):
         # fraction of their training. If the untuned run has 100 rounds, then round 10 of a trial
         # with 50 rounds is reported as round 20.
         trial_run = search.space.run(search.study.points[number])
-        untuned_run = search.space.base
-        scaled_step = round(step * untuned_run.total_steps / trial_run.total_steps)
+        scaled_step = search._comparable_round(trial_run, step)
         should_stop = search.study.report(number, scaled_step, value)
         return (search, number) if should_stop else None
 
@@ -110,19 +109,3 @@ class TuningSearcher(Searcher):
 
     def restore(self, checkpoint_path: str) -> None:
         """Do nothing when Ray Tune restores; each search resumes from its own event log."""
-
-
-def _can_start_trial(search: Search) -> bool:
-    """Return whether a search has a trial left that need not wait for a running one."""
-    study = search.study
-    # The interrupted trials in `waiting` are repeated before a new one is suggested.
-    upcoming = min(study.waiting, default=len(study.points))  # the number of the next trial
-    is_budget_spent = upcoming >= search.trials
-    if is_budget_spent or study.is_exhausted:
-        return False
-    # The first `startup` trials are random, so only a pruner makes them depend on earlier scores.
-    has_pruner = "prune" in study.about  # `about` is a dict of the search's settings.
-    if upcoming < study.startup and not has_pruner:
-        return True
-    # `told` has the score of each finished trial, by number.
-    return all(earlier in study.told for earlier in range(upcoming))
