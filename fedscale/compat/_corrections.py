@@ -195,6 +195,12 @@ def _has_metric_function_on_custom_task(run: RunConfig) -> bool:
 # the first causes that apply, so the privacy bugs of a release come before its other bugs.
 CORRECTIONS = (
     Correction(
+        "0.8.0",
+        lambda run: run.devices and run.devices.key == "csv" and run.data.key == "natural",
+        "the device file spells every client's name with other punctuation than the data",
+        required_setting="devices.file",
+    ),
+    Correction(
         "0.7.0",
         _trains_thin_resnet,
         "they ran on a CPU, where oneDNN could corrupt the gradients of a thin ResNet's shortcuts",

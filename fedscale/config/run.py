@@ -410,6 +410,7 @@ def _compatible_components(fields: Mapping[str, Any]) -> dict[str, Any]:
     }
     # The task and the data must agree on whether the labels are classes, numbers or masks.
     task, data = reconcile_task_and_data(parts["task"], parts["data"])
+    data = data._for_run(stops_early=parts.get("early_stopping") is not None)
     # Unless the user has chosen how prompts are initialized, they get the model's default.
     prompts = parts["prompts"].suited(parts["backbone"])
     # A graph that refers to clients by name looks those names up in the dataset.

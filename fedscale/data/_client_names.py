@@ -5,27 +5,41 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
-from fedscale.data.custom.table import join_first
+from fedscale.data._text_tables import to_number
+from fedscale.data.custom.table import join_first, name_key, normalize_name
 
 MAX_SAVED_NAMES = 10_000
 """Every checkpoint repeats the names, so those of a larger population are not saved."""
 
 
 class NameIndex:
-    """Finds a client by name. Case and punctuation matter only where they distinguish clients."""
+    """Finds a client by name.
+
+    Case, punctuation and leading zeros matter only where they distinguish clients. A name that fits
+    several clients equally well selects none.
+    """
 
     def __init__(self, names: Iterable[object]) -> None:
         self.names = [str(name) for name in names]
-        self._exact = {name: number for number, name in enumerate(self.names) if name}
-        keys = [_loose_key(name) for name in self.names]
-        counts = Counter(keys)
-        self._loose = {key: number for number, key in enumerate(keys) if key and counts[key] == 1}
+        self._numbers_by_key: dict[Callable[[str], str], dict[str, int]] = {}
 
     def find(self, name: str) -> int | None:
         """Return the number of the client with this name, or None."""
-        return self._exact.get(name, self._loose.get(_loose_key(name)))
+        for to_key in _KEYS:
+            number = self._unique_keys(to_key).get(to_key(name))
+            if number is not None:
+                return number
+        return None
+
+    def _unique_keys(self, to_key: Callable[[str], str]) -> dict[str, int]:
+        if to_key not in self._numbers_by_key:
+            keys = [to_key(name) for name in self.names]
+            counts = Counter(keys)
+            unique = {key: number for number, key in enumerate(keys) if key and counts[key] == 1}
+            self._numbers_by_key[to_key] = unique
+        return self._numbers_by_key[to_key]
 
     def number(self, name: str) -> int:
         """Return the number of the client with this name, or raise a ValueError."""
@@ -35,11 +49,44 @@ class NameIndex:
             raise ValueError(f"no client is named {name[:40]!r}; choose from {choices}")
         return number
 
+    def numbers(self, pieces: Sequence[str]) -> list[int]:
+        """Return the clients in a list that was split at each "+", which a name may also contain.
+
+        Raises:
+            ValueError: a name is unknown, or the list can be read in two ways.
+        """
+        whole = "+".join(pieces)
+        if None not in map(self.find, pieces):
+            if len(pieces) > 1 and whole in self.names:
+                raise ValueError(
+                    f"{whole!r} names one client, but also lists {len(pieces)} others; write "
+                    f"{'_'.join(pieces)} for the one, or list the others in another order"
+                )
+            return [self.number(piece) for piece in pieces]
+        for end in range(len(pieces), 1, -1):
+            name = "+".join(pieces[:end])
+            number = self.find(name)
+            if number is not None and self.names[number].count("+") == end - 1:
+                return [number, *self.numbers(pieces[end:])]
+        return [self.number(pieces[0]), *self.numbers(pieces[1:])]
+
+
+def id_key(name: str) -> str:
+    """Normalize a client ID, so that North equals north, and 7.0 and 007 equal 7."""
+    number = int(name) if name.isdecimal() else to_number(name)
+    if number is not None and number % 1 == 0:
+        return str(int(number))
+    return name_key(name)
+
 
 def _loose_key(name: str) -> str:
     text = unicodedata.normalize("NFKC", name).strip().casefold()
     text = re.sub(r"^(\d+)\.0$", r"\1", text)  # Spreadsheets store integers as floats.
     return re.sub(r"[\s_.,+-]+", "_", text)
+
+
+_KEYS: tuple[Callable[[str], str], ...] = (str, normalize_name, _loose_key, id_key)
+"""The normalizations under which names are compared, in order."""
 
 
 def with_names(message: str, names: Sequence[str]) -> str:

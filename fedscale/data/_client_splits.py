@@ -63,14 +63,16 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
     """Return the training samples of a run's clients.
 
     The result is a `ClientPartition` if clients hold out samples or have distribution shifts.
-    `validation` is the fraction that they hold out for early stopping.
+    `validation` is the fraction that they hold out for early stopping, unless the data has
+    validation files.
 
     Raises:
         ValueError: the settings cannot be satisfied with these samples.
     """
-    early_stopping_fraction = validation
+    has_validation_files = train._validates is not None
+    early_stopping_fraction = 0 if has_validation_files else validation
     splits = data.client_splits
-    holds_out_samples = splits.local_test or splits.public_size or early_stopping_fraction
+    holds_out_samples = splits.local_test or splits.public_size or validation
     if not holds_out_samples and not data.client_shift.active:
         return data.partition_of(train, seed)  # This applies just the scheme `data.partition`.
 
@@ -89,13 +91,42 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
     # `train.partition` handles only a single `Partition`, which is now cut into the three kinds of
     # parts. With M = 3 and N = 1, these are the parts 0 to 3, 4 to 7, and 8 to 10.
     all_clients = data.clients + splits.unseen_clients  # M + N
+    early_stopping_parts = parts[2 * all_clients :]
+    if validation and has_validation_files:
+        early_stopping_parts = _deal_validation_files(data, train, parts[: data.clients], seed)
     return ClientPartition(
         training=parts[:all_clients],
         held_out=parts[all_clients : 2 * all_clients],
-        validation=parts[2 * all_clients :],
+        validation=early_stopping_parts,
         data=data,
         seed=seed,
     )
+
+
+def _deal_validation_files(data: Data, train: Split, parts: Partition, seed: int) -> Partition:
+    """Divide the samples of the validation files among the clients that train on `parts`.
+
+    A natural client gets its own samples. Any other sample goes to the client of a random training
+    sample of its class, so that a client validates on its own label distribution.
+    """
+    assert train._validates is not None
+    rows = np.flatnonzero(train._validates)
+    trainers = np.repeat(np.arange(len(parts)), parts.sizes)
+    training_labels = train.labels[parts.indices]
+    rng = seeds.component_stream(seed, "<validation files>")
+    owners = np.empty(len(rows), np.int64)
+    for positions in partitioning.group_rows(train.labels[rows]):
+        candidates = trainers[training_labels == train.labels[rows[positions[0]]]]
+        owners[positions] = rng.choice(candidates if len(candidates) else trainers, len(positions))
+    if data._keeps_natural_clients and train.clients is not None:
+        part_of_client = np.full(train.clients.max() + 1, -1)  # −1 if the run has not selected it
+        part_of_client[train.clients[parts.indices]] = trainers
+        named = train.clients[rows]
+        owners = np.where(named >= 0, part_of_client[named], owners)
+    is_dealt = owners >= 0
+    order = np.argsort(owners[is_dealt], kind="stable")
+    sizes = np.bincount(owners[is_dealt], minlength=len(parts))
+    return Partition.from_sizes(rows[is_dealt][order], sizes)
 
 
 def _training_and_held_out_parts(data: Data, train: Split, seed: int) -> Partition:

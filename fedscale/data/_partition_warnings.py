@@ -35,7 +35,7 @@ def sample_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> list[s
 def _unscored_clients(dataset: Dataset) -> list[str]:
     """Return a warning if some natural clients have test samples of their own, but not all."""
     # These arrays have the client index of each sample, or −1 if it is unknown.
-    train_owners = dataset.train.clients
+    train_owners = dataset.train._without_validation().clients
     test_owners = dataset.test.clients
     if train_owners is None or test_owners is None or not (test_owners >= 0).any():
         return []
@@ -58,7 +58,7 @@ def _unscored_clients(dataset: Dataset) -> list[str]:
 def _test_client_warnings(data: Data, dataset: Dataset) -> list[str]:
     """Return warnings if the held-out clients' samples are not comparable with the training set."""
     problems = []
-    missing = np.setdiff1d(dataset.test.labels, dataset.train.labels)
+    missing = np.setdiff1d(dataset.test.labels, dataset.train._without_validation().labels)
     if len(missing) and data.labels_are == "classes":
         classes = join_first([dataset.class_names[label] for label in missing])
         problems.append(f"no training client has these classes of the test set: {classes}")

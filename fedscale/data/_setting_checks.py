@@ -71,10 +71,10 @@ def check_test_names(test_names: list[str], client_names: list[str], dataset_nam
         )
     index = NameIndex(client_names)
     try:
-        test_ids = {index.number(name) for name in test_names}
+        test_ids = index.numbers(test_names)
     except ValueError as error:  # A name is unknown.
         raise ValueError(f"{setting}: {error}") from None
-    if len(test_ids) < len(test_names):
+    if len(set(test_ids)) < len(test_ids):
         raise ValueError(f"{setting}: a client is listed twice; name each one once")
     if len(test_ids) == len(client_names):
         raise ValueError(f"{setting}: no client would train; hold out fewer clients")

@@ -57,7 +57,7 @@ def _sizes_by_domain(data: Data, dataset: Dataset, split: Any) -> list[int] | No
 
     # With any other partition, a split of sequences still lists its texts in `examples`. A split
     # that was not cut has no such attribute, and its own samples are counted.
-    examples = getattr(split, "examples", split)
+    examples = getattr(split, "examples", split)._without_validation()
     # `examples.domains` has the domain index of each sample.
     sizes: list[int] = np.bincount(examples.domains, minlength=len(dataset.domains)).tolist()
     return sizes

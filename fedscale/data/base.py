@@ -413,7 +413,7 @@ class Natural(Data):
         metadata = self.dataset_metadata  # None for built-in images and for unavailable data
         if not metadata:
             return 0
-        return metadata.clients - len(self.client_splits._test_names)
+        return metadata.clients - len(self._test_clients())
 
     @model_validator(mode="after")
     def _derive_clients(self) -> Natural:

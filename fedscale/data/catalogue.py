@@ -91,6 +91,8 @@ class Split:
         scale: the standardization that `groups` applies, if any.
         targets: regression targets (N,) or multi-label indicators (N, K), in which case `labels`
             holds the groups used for partitioning; None for classification.
+        _validates: bool (N,), which samples of a training set come from validation files. They
+            follow the other samples, and no client trains on them.
     """
 
     images: tuple[NDArray[np.uint8], ...]
@@ -100,6 +102,7 @@ class Split:
     rows: NDArray[np.int64] | None = None
     scale: Scale | None = None
     targets: NDArray[Any] | None = None
+    _validates: NDArray[np.bool_] | None = field(default=None, kw_only=True)
 
     def __len__(self) -> int:
         """Return the number of samples."""
@@ -114,7 +117,14 @@ class Split:
             clients=None if self.clients is None else self.clients[chosen],
             targets=None if self.targets is None else self.targets[chosen],
             rows=chosen if self.rows is None else self.rows[chosen],
+            _validates=None if self._validates is None else self._validates[chosen],
         )
+
+    def _without_validation(self) -> Split:
+        """Return the samples that do not come from validation files. They keep their indices."""
+        if self._validates is None:
+            return self
+        return replace(self, _validates=None).at(np.flatnonzero(~self._validates))
 
     @property
     def has_images(self) -> bool:
@@ -143,7 +153,7 @@ class Split:
 
         Tokenized splits override this method to keep all sequences of a text on one client.
         """
-        return scheme(self)
+        return scheme(self._without_validation())
 
     def groups(
         self, indices: NDArray[np.integer]
@@ -202,6 +212,7 @@ class Dataset:
         vocabulary: the vocabulary size of tokenized text, otherwise 0.
         preprocessing: a JSON description of how the raw samples of custom data were encoded.
         client_names: the ID of each natural client in the user's data.
+        _left_out: the number of samples that were read, but belong to neither split.
         layout: the pattern by which the paths of a custom folder were read.
         _mean_image: the pixels (H, W, 3) that models subtract, with `data.scale=center`.
     """
@@ -217,6 +228,7 @@ class Dataset:
     preprocessing: str = field(default="", kw_only=True)
     client_names: NDArray[Any] | tuple[()] = field(default=(), kw_only=True)
     layout: str = field(default="", kw_only=True)
+    _left_out: int = field(default=0, kw_only=True)
     _mean_image: NDArray[np.float32] | None = field(default=None, kw_only=True)
 
     @property
@@ -228,20 +240,23 @@ class Dataset:
         """Return a copy whose test set is a validation set held out from the training set.
 
         `share` is the fraction of each class to hold out. The selection is deterministic, and every
-        class keeps at least one training sample.
+        class keeps at least one training sample. Stated validation files replace that selection.
         """
 
         def held_out(class_size: int) -> int:
             return min(max(1, round(share * class_size)), class_size - 1)
 
-        is_held_out = stratified_holdout(self.train.labels, held_out)
-        train = self.train.at(np.flatnonzero(~is_held_out))
-        validation = self.train.at(np.flatnonzero(is_held_out))
+        is_held_out = self.train._validates
+        if is_held_out is None:
+            is_held_out = stratified_holdout(self.train.labels, held_out)
+        samples = replace(self.train, _validates=None)
+        train = samples.at(np.flatnonzero(~is_held_out))
+        validation = samples.at(np.flatnonzero(is_held_out))
         return replace(self, train=train, test=validation)
 
     def standardised(self) -> Dataset:
         """Return a dataset whose features are standardized with the training set's statistics."""
-        rows = self.train.rows
+        rows = self.train._without_validation().rows
         rows = np.arange(len(self.train)) if rows is None else rows
         scale = FeatureStatistics.of(self.train.images[0], rows).scale()
         return self._with_splits(scale=scale)
@@ -255,7 +270,7 @@ class Dataset:
                 "mean image; set data.image_size=32, for example"
             )
         pixel_sums = np.zeros(shapes.pop(), np.int64)
-        num_images = len(self.train)
+        num_images = len(self.train._without_validation())
         images_per_chunk = max(1, _CHUNK_BYTES // pixel_sums.size)
         chunk_starts = range(images_per_chunk, num_images, images_per_chunk)
         for indices in np.split(np.arange(num_images), chunk_starts):

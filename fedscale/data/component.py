@@ -22,10 +22,12 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from fedscale import seeds
 from fedscale.data import _sample_checks, _setting_checks, catalogue, partitioning, synthetic
+from fedscale.data._client_names import NameIndex
 from fedscale.data._shifts import Shift
 from fedscale.data._split_result import checked_partition
-from fedscale.data.custom import _named, loading
+from fedscale.data.custom import _named, hashing, loading
 from fedscale.data.custom._layout import CLIENT as CLIENT_PLACEHOLDER
+from fedscale.data.custom._layout import has_field
 from fedscale.data.custom._mask_encoding import as_setting
 from fedscale.data.custom._per_client import lacks_dataset
 from fedscale.data.custom.table import NO_CLIENTS
@@ -41,7 +43,10 @@ STANDARDIZATION_NOTE = (
     "features are standardized with the training set's mean and standard deviation; set "
     "data.scale=none to disable this"
 )
-
+_VALIDATION_FILES_NOTE = (
+    "the validation files replace the fraction that data.validation or early_stopping.fraction "
+    "would hold out"
+)
 
 _SYNTHETIC_SETTINGS = ("synthetic_alpha", "synthetic_beta", "synthetic_iid", "synthetic_samples")
 _READ_SETTINGS = (
@@ -70,7 +75,7 @@ class ClientSplits(NamedTuple):
 
     @property
     def _test_names(self) -> list[str]:
-        """The names of the clients, such as hospitals, whose samples form the test set."""
+        """The texts between the plus signs of `test_client`, for `NameIndex.numbers`."""
         return self.test_client.split("+") if self.test_client else []
 
     @property
@@ -102,7 +107,7 @@ class Data(Part):
     # (`selector`). `derived` lists the settings that are computed rather than set by the user.
     slot: ClassVar[str] = "data"
     selector: ClassVar[str] = "partition"
-    derived: ClassVar[tuple[str, ...]] = ("amounts", "masks", "public_sha256")
+    derived: ClassVar[tuple[str, ...]] = ("amounts", "masks", "public_sha256", "split_sha256")
     _keeps_natural_clients: ClassVar[bool] = False
     """Whether the partition keeps the natural clients, whose test samples are then known.
 
@@ -155,7 +160,8 @@ class Data(Part):
     """Test samples per domain; 0 uses the dataset's default size."""
     validation: Annotated[float, Field(ge=0, lt=1)] = 0
     """Fraction of the training set that is held out and evaluated instead of the test set, for
-    hyperparameter tuning. With `local_test`, it is a fraction of each client's training samples."""
+    hyperparameter tuning. With `local_test`, it is a fraction of each client's training samples.
+    Otherwise, the validation files that `layout` states replace this fraction."""
     local_test: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """Fraction of each client's samples that is held out. Every client is then evaluated on its own
     held-out samples instead of the global test set."""
@@ -199,6 +205,9 @@ class Data(Part):
     sha256: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
     """Content hash of a custom dataset, computed automatically. It identifies the data in the run
     ID, and data with a different hash is rejected."""
+    split_sha256: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
+    """Hash of a custom dataset's samples if the run also uses its validation files, or trains on
+    the fifth that `test_client` frees from the test set. Computed automatically."""
 
     # 2. What the settings describe. The first properties collect related settings in small objects.
 
@@ -245,7 +254,33 @@ class Data(Part):
             return None
         if parameters := self._synthetic:
             return synthetic.describe(parameters)
-        return loading.cached_metadata(self.sha256, self.read_options)
+        return loading.cached_metadata(*self._reading)
+
+    @property
+    def _reading(self) -> tuple[str, loading.ReadOptions]:
+        """The hash and the options under which the run's custom data is cached."""
+        if self._uses_validation_files:
+            return self.split_sha256, self.read_options._replace(validation=True)
+        return self.sha256, self.read_options
+
+    @property
+    def _uses_validation_files(self) -> bool:
+        return bool(self.split_sha256) and self.split_sha256 != self._whole_clients_hash
+
+    @property
+    def _whole_clients_hash(self) -> str:
+        return hashing.hash_text(f"{self.sha256} whole clients")
+
+    def _test_clients(self) -> list[str]:
+        """Return the names, as the data spells them, of the clients that form the test set."""
+        if not self.client_splits.test_client:
+            return []
+        names = self._names_in_data()
+        if not names:
+            return []
+        return [
+            names[number] for number in NameIndex(names).numbers(self.client_splits._test_names)
+        ]
 
     @property
     def labels_are(self) -> str | None:
@@ -385,7 +420,7 @@ class Data(Part):
         """Return the names of all natural clients, or None if the data is not on this machine."""
         if not self.sha256 or self._synthetic:  # Only custom data has named clients.
             return []
-        return loading._client_names(self.sha256, self.read_options)
+        return loading._client_names(*self._reading)
 
     # 4. Overriding settings, and deriving other settings from these
 
@@ -400,7 +435,7 @@ class Data(Part):
         switches_dataset = overrides.get("name", self.name) != self.name
         dataset_has_clients = switches_dataset and _defines_clients(str(overrides["name"]))
         sets_client_column = str(overrides.get("client", "")) not in ("", NO_CLIENTS)
-        layout_has_clients = CLIENT_PLACEHOLDER in str(overrides.get("layout", ""))
+        layout_has_clients = has_field(str(overrides.get("layout", "")), CLIENT_PLACEHOLDER)
         if not (dataset_has_clients or sets_client_column or layout_has_clients):
             return {}
         is_custom_partition = bool(self.origin)  # A user's own subclass is never replaced.
@@ -452,7 +487,8 @@ class Data(Part):
         changes_parsing = any(key in overrides for key in _READ_SETTINGS)
         if changes_parsing or cls._changes_meaning_of_subfolders(old):
             return kept_without_hash
-        return {**kept, "sha256": old.sha256}  # The data is unchanged, and is not read again.
+        # The data is unchanged, and is not read again.
+        return {**kept, "sha256": old.sha256, "split_sha256": old.split_sha256}
 
     @classmethod
     def _changes_meaning_of_subfolders(cls, old: Data) -> bool:
@@ -483,7 +519,35 @@ class Data(Part):
         if not changed:
             return self
         # With an empty hash, the next validation reads the data again.
-        return self.model_copy(update={**changed, "sha256": ""})
+        return self.model_copy(update={**changed, "sha256": "", "split_sha256": ""})
+
+    def _for_run(self, stops_early: bool) -> Self:
+        """Return these settings with the `split_sha256` of a run with or without early stopping."""
+        split_hash = self._split_hash(stops_early)
+        if split_hash == self.split_sha256:
+            return self
+        return self.model_copy(update={"split_sha256": split_hash})
+
+    def _split_hash(self, stops_early: bool) -> str:
+        splits = self.client_splits
+        validates = (stops_early or self.validation) and not splits.local_test
+        if self._uses_validation_files:
+            return self.split_sha256 if validates else ""
+        if not (validates or splits.test_client):
+            return ""
+        metadata = self.dataset_metadata
+        if not metadata:  # The machine that planned the run has decided.
+            return self.split_sha256
+        if splits.test_client and metadata._has_drawn_test_set:
+            return self._whole_clients_hash
+        if not (validates and metadata._has_validation_files and loading.exists(self.name)):
+            return ""
+        options = self.read_options._replace(validation=True)
+        extended = _setting_checks.inspect_custom_dataset(
+            self.name, options, self._keeps_natural_clients
+        )
+        loading.report_once(self.name, extended, _VALIDATION_FILES_NOTE)
+        return extended.sha256
 
     # 5. Loading and partitioning
 
@@ -508,8 +572,7 @@ class Data(Part):
         if self.sha256:  # custom data
             return loading.load(
                 self.name,
-                self.sha256,
-                self.read_options,
+                *self._reading,
                 self.train_size,
                 self.test_size,
                 self._keeps_natural_clients,
@@ -703,7 +766,7 @@ class Data(Part):
             raise ValueError(f"data.name={self.name}: {ambiguous_subfolders}")
         domains = source_domains(self)
         # `domain.size` returns the number of samples that a split gets for a requested size.
-        training_share = 1 - self._global_validation
+        training_share = 1 if self._uses_validation_files else 1 - self._global_validation
         train_sizes = [
             round(training_share * domain.size(train=True, asked=self.train_size))
             for domain in domains

@@ -22,6 +22,7 @@ from fedscale.data._client_splits import (
 )
 from fedscale.data._partition_plots import draw_bubbles, draw_heat_map, label_clients, label_groups
 from fedscale.data._partition_warnings import sample_warnings
+from fedscale.data._unused_samples import unused_sample_warnings
 from fedscale.data.base import Data, Natural
 from fedscale.data.catalogue import Dataset
 from fedscale.data.custom import loading
@@ -71,6 +72,7 @@ class PartitionSummary:
     counts: np.ndarray
     classes: tuple[str, ...]
     parts: partitioning.Partition | None = None
+    _unused: tuple[str, ...] = ()
 
     @staticmethod
     def of(data: Data, seed: int) -> PartitionSummary:
@@ -81,12 +83,14 @@ class PartitionSummary:
             DataUnavailableError: the dataset cannot be found or downloaded.
         """
         data.check_images()
+        data = data._for_run(stops_early=False)
         dataset = data.load()
         parts = partition_clients(data, dataset.train, seed)
         # A distribution shift may change the labels, so they are counted as the clients see them.
         labels = shift_training_set(data, dataset, parts, seed).train.labels
         counts = partitioning.count_labels(labels, parts, dataset.num_classes)
-        return PartitionSummary(data, dataset, counts, dataset.class_names, parts)
+        unused = unused_sample_warnings(data, dataset, parts, seed)
+        return PartitionSummary(data, dataset, counts, dataset.class_names, parts, tuple(unused))
 
     @property
     def _groups(self) -> np.ndarray | None:
@@ -125,6 +129,7 @@ class PartitionSummary:
             *self._client_lines(client_sizes),
             *self._split_lines(),
             *sample_warnings(self.data, self.dataset, client_sizes),
+            *self._unused,
         ]
 
     def _dataset_lines(self) -> list[str]:

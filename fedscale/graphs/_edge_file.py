@@ -65,16 +65,33 @@ def _by_number_or_name(content: list[Line] | str, clients: int, names: NodeNames
     """Read the clients as numbers if that is possible, and otherwise as names."""
     try:
         pairs, warnings = _by_number(content, clients)
-    except ValueError:
+    except ValueError as number_error:
         if not names.training:  # The dataset's clients have no names.
             raise
-        return _by_name(content, clients, names)
+        try:
+            return _by_name(content, clients, names)
+        except ValueError:
+            if _has_mostly_numbers(content, names):
+                raise number_error from None
+            raise
     if names.training and _names_give_other_edges(pairs, content, clients, names):
         warnings.append(
             "the IDs are read as client numbers from 0, although they are also the names of "
             "other clients; `fedscale data show` lists both"
         )
     return pairs, warnings
+
+
+def _has_mostly_numbers(content: list[Line] | str, names: NodeNames) -> bool:
+    """Return whether more cells are client numbers than names, which shows what the user meant."""
+    if isinstance(content, str):
+        cells = re.split(r"[\s-]+", content)
+    else:
+        cells = [cell for _, line in content for cell in line]
+    index = NameIndex([*names.training, *names.held_out])
+    values = [value for value in map(to_number, cells) if value is not None]
+    number_count = sum(0 <= value < len(names.training) for value in values)
+    return number_count > sum(index.find(cell) is not None for cell in cells)
 
 
 def _names_give_other_edges(

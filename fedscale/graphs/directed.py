@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 from pydantic import model_validator
 
-from fedscale.data._client_names import NameIndex, with_names
+from fedscale.data._client_names import with_names
 from fedscale.data.settings_files import file_hash, with_file_hash
 from fedscale.graphs._edge_file import NodeNames, read_edges
 from fedscale.graphs.base import Graph, draw_graph
@@ -145,11 +145,7 @@ class GivenEdges(Directed):
             has_default_names = self._names == NodeNames()
             return self._with_names(None) if has_default_names else self
 
-        # `data.test_client` names the clients that form the test set instead of training. The
-        # index finds each one's position, even if its case or punctuation differs.
-        index = NameIndex(client_names)
-        test_names = data.client_splits._test_names if client_names else []
-        held_out_names = tuple(client_names[index.number(name)] for name in test_names)
+        held_out_names = tuple(data._test_clients()) if client_names else ()
         training_names = tuple(name for name in client_names if name not in held_out_names)
         return self._with_names(training_names, held_out_names)
 

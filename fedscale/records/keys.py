@@ -66,6 +66,7 @@ LATER: dict[str, Any] = {
     "data.public": "",
     "data.public_sha256": "",
     "data.rotation": 0.0,
+    "data.split_sha256": "",
     "data.synthetic_alpha": 1.0,
     "data.synthetic_beta": 1.0,
     "data.synthetic_iid": False,

@@ -13,10 +13,10 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 from pydantic import model_validator
 
+from fedscale.data._client_names import NameIndex, id_key
 from fedscale.data._client_splits import client_names, partition_clients
-from fedscale.data._text_tables import to_number
 from fedscale.data.catalogue import Dataset
-from fedscale.data.custom.table import join_first, name_key, normalize_name
+from fedscale.data.custom.table import join_first, normalize_name
 from fedscale.data.settings_files import file_hash, with_file_hash
 from fedscale.part import RunSettings
 from fedscale.timing._device_file import read_device_file
@@ -114,15 +114,14 @@ class DeviceTable(Devices):
 
         # Case 1: every client's name is the ID of a row.
         natural_names = _natural_clients(run, dataset)  # Only a natural partition has names.
-        if named_devices := _devices_by_name(device_file.devices, row_ids, natural_names):
-            return named_devices, ""
+        row_by_name = _rows_by_name(row_ids, natural_names)
+        unmatched = [name for name in natural_names if name not in row_by_name]
+        has_repeated_id = len(set(map(normalize_name, row_ids))) < len(row_ids)
+        if natural_names and not unmatched and not has_repeated_id:
+            return [device_file.devices[row_by_name[name]] for name in natural_names], ""
 
         row_numbers = _numbers(row_ids)
-        id_keys = set(map(_id_key, row_ids))
-        # `join_first` lists the first three items for a message, as in "a, b, c and 4 more".
-        unmatched_text = join_first(
-            [repr(name) for name in natural_names if _id_key(name) not in id_keys]
-        )
+        unmatched_text = join_first([*map(repr, unmatched)])
 
         # Case 2: the IDs number the rows. This needs a warning only if the clients have names.
         if _count_from_0_or_1(row_numbers):
@@ -135,12 +134,12 @@ class DeviceTable(Devices):
             return sorted_devices, note
 
         # Case 3: some IDs are clients' names, but a name is missing or an ID occurs twice.
-        if any(_id_key(name) in id_keys for name in natural_names):
-            problem = (
-                f"no row has the ID {unmatched_text}"
-                if unmatched_text
-                else "a client ID is repeated"
-            )
+        clients = NameIndex(dict.fromkeys(natural_names))
+        named_clients = [client for client in map(clients.find, row_ids) if client is not None]
+        if named_clients or row_by_name:
+            problem = f"no row has the ID {unmatched_text}"
+            if has_repeated_id or len(set(named_clients)) < len(named_clients):
+                problem = "a client ID is repeated"
             raise _id_error(self.file, problem, "give each client of the dataset one row")
 
         # Case 4: the IDs are other numbers, although they were meant to identify the clients.
@@ -173,20 +172,10 @@ def read_devices(path: str, digest: str) -> list[Device]:
     return device_file.devices
 
 
-def _devices_by_name(devices: list[Device], row_ids: list[str], names: list[str]) -> list[Device]:
-    """Return the device of each client in `names`, where `devices[i]` has the ID `row_ids[i]`.
-
-    The result is empty if there are no names, if a name is not an ID, or if an ID is repeated.
-    """
-    # The first attempt distinguishes "North" from "north" and "007" from "7". The second does not.
-    for normalize in (normalize_name, _id_key):
-        id_keys = list(map(normalize, row_ids))
-        name_keys = list(map(normalize, names))
-        ids_are_distinct = len(set(id_keys)) == len(id_keys)
-        if names and ids_are_distinct and set(name_keys) <= set(id_keys):
-            device_by_key = dict(zip(id_keys, devices, strict=True))
-            return [device_by_key[key] for key in name_keys]
-    return []
+def _rows_by_name(row_ids: list[str], names: list[str]) -> dict[str, int]:
+    """Return the row of each client whose name matches exactly one of the IDs."""
+    index = NameIndex(row_ids)
+    return {name: row for name in names if (row := index.find(name)) is not None}
 
 
 def _count_from_0_or_1(numbers: list[int]) -> bool:
@@ -196,16 +185,8 @@ def _count_from_0_or_1(numbers: list[int]) -> bool:
 
 def _numbers(ids: Sequence[str]) -> list[int]:
     """Return the client IDs as integers, or [] if any of them is not a non-negative integer."""
-    keys = list(map(_id_key, ids))
+    keys = list(map(id_key, ids))
     return list(map(int, keys)) if all(map(str.isdecimal, keys)) else []
-
-
-def _id_key(name: str) -> str:
-    """Normalize a client ID, so that North equals north, and 7.0 and 007 equal 7."""
-    number = int(name) if name.isdecimal() else to_number(name)
-    if number is not None and number % 1 == 0:
-        return str(int(number))
-    return name_key(name)  # This lowers the case, and replaces spaces and hyphens by underscores.
 
 
 def _natural_clients(run: RunSettings, dataset: Dataset | None) -> list[str]:

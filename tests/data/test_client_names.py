@@ -8,6 +8,7 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
+from fedscale.data._client_names import NameIndex
 from fedscale.data.custom import conversion
 from fedscale.data.show import PartitionSummary
 from fedscale.report.html_report import sweep_data
@@ -204,6 +205,7 @@ def test_edges_may_name_the_clients():
     [
         (f"client_1,client_2\n{PATH}", {}, "line 1 has 'client_1', which is no client's name"),
         (f"{PATH}0,client_2", {}, "line 4 has '0'"),
+        ("0,1\n1,7\n2,3", {}, "line 2 must have two client IDs"),
         ("oslo,rome\nrome,bern", {}, "no line names two clients"),
         (PATH, {"data.clients": 3}, "each seed trains another 3 of the 4"),
         (PATH, {"data.partition": "iid"}, "set data.partition=natural"),
@@ -232,3 +234,26 @@ def test_named_devices_follow_the_clients_that_train(seed):
     devices = run.devices._for_dataset(run, summary.dataset)
     speeds = np.array([devices.device(client, None).speed for client in range(3)])
     assert speeds / speeds[0] == pytest.approx(summary.parts.sizes / summary.parts.sizes[0])
+
+
+def test_a_name_that_fits_several_clients_selects_none():
+    index = NameIndex(["St. Olav", "st-olav", "007", "7", "08"])
+    spellings = ["St. Olav", "ST_OLAV.", "ST.OLAV", "007", "7.0", "07", "8"]
+    assert [*map(index.find, spellings)] == [0, None, None, 2, 3, None, 4]
+
+
+def test_all_settings_match_names_alike():
+    data = dict(zip(["007", "A+E", "St. Olav"], (table(n, "train") for n in SIZES), strict=False))
+    for text, remaining in [("A+E", ["007", "St. Olav"]), ("7+A+E", ["St. Olav"])]:
+        run = config(data=data, **{"data.test_client": text})
+        assert run.data.load().client_names.tolist() == remaining
+        assert run.data.clients == len(remaining)
+    assert edges(gossip("st olav,7\na+e,st olav\n", data=data)) == [(0, 2), (1, 2)]
+    rows = "st olav,3,1,1,0,1\n7,1,1,1,0,1\na+e,2,1,1,0,1\n"
+    Path("devices.csv").write_text(f"client,speed,upload,download,latency,availability\n{rows}")
+    run = config(data=data, **{"devices.name": "csv", "devices.file": "devices.csv"})
+    devices = run.devices._for_dataset(run, run.data.load())
+    speeds = np.array([devices.device(client, None).speed for client in range(3)])
+    assert speeds / speeds[0] == pytest.approx([1, 2, 3])
+    with pytest.raises(ValueError, match="names one client, but also lists 2 others"):
+        NameIndex(["A", "E", "A+E"]).numbers(["A", "E"])

@@ -23,8 +23,8 @@ import numpy as np
 from fedscale.data.custom import arrays, table_folders
 from fedscale.data.custom._guess_tables import guess_tables
 from fedscale.data.custom._joining import Tables, join_clients
-from fedscale.data.custom._layout import Assignment, Entry, Layout
-from fedscale.data.custom._roles import assign_roles, offer, stated_roles
+from fedscale.data.custom._layout import LABEL, Assignment, Entry, Layout
+from fedscale.data.custom._roles import NO_PATH_LABELS, assign_roles, offer, stated_roles
 from fedscale.data.custom._sample_paths import enclosing_pattern
 from fedscale.data.custom.listing import File, choose_splits, paths_of, strip_enclosing_folders
 from fedscale.data.custom.table import NO_CLIENTS, BadDataError, Info, RawSplit, join_first
@@ -71,6 +71,8 @@ def read_folder(
     # `choose_splits` returns the names of the two splits to use, such as "train" and "test", and a
     # note that tells the user about any others, such as "val".
     train_name, test_name, unused_note = choose_splits({group.split for group in ordered_groups})
+    if roles.validation_files():  # Whether they are used depends on the run.
+        unused_note = ""
     used_groups = [group for group in ordered_groups if group.split in (train_name, test_name)]
     train_by_client, test_by_client = _read_by_client(
         used_groups, train_name, files, label_setting=label, client_setting=client
@@ -92,7 +94,8 @@ def _group_by_layout(files: Sequence[File], layout: Layout) -> tuple[Assignment,
     Returns:
         An `Assignment`, whose `entries` have the split and client of each group, and the groups.
     """
-    # Like tables, NumPy files contain their labels, so their paths may not state any.
+    if layout.has(LABEL):
+        raise BadDataError(NO_PATH_LABELS)
     file_roles = stated_roles(files, "tables", layout)
     groups: _Groups = {}
     first_entries: dict[tuple[str, str, File | None], Entry] = {}

@@ -5,7 +5,8 @@ north/test/cat/1.png is a test sample of the class cat at the client north. A * 
 within a name, a final /* also matches subfolders, and **/ matches any number of folders.
 
 A pattern consists of literal text and tokens. A token is a wildcard, or a field in braces. The
-field {split} accepts the usual names of splits, or states others, as in {split:test=fold5}.
+field {split} accepts the usual names of splits, or states others, as in {split:test=fold5}. If a
+name can be divided in several ways, {client:longest} or {label:shortest} says which one is meant.
 
 `Layout` parses the patterns of the setting `data.layout` and matches files against them. Each match
 is an `Entry`, and an `Assignment` holds the entries of a whole dataset. Without that setting, other
@@ -18,18 +19,20 @@ import re
 import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import NamedTuple
 from unicodedata import normalize
 
 from fedscale.data.custom._split_names import ROLES
 from fedscale.data.custom.listing import File, choose_splits
-from fedscale.data.custom.table import BadDataError, RawSplit, join_first
+from fedscale.data.custom.table import BadDataError, Info, RawSplit, join_first
 
 CLIENT = "{client}"
 LABEL = "{label}"
 SPLIT = "{split}"
 _TOKEN = re.compile(r"(\{[^{}]*\}|\*\*/|\*+)")
 """Matches a field in braces or a wildcard."""
+_STATED_LENGTH = re.compile(r"\{(client|label):(longest|shortest)\}")
 _EXTENSION = r"(?:\.[A-Za-z0-9]+(?:\.(?:gz|bz2|xz|zst))?)?"
 """Matches an optional extension, such as .png or .csv.gz, which a pattern may leave out."""
 
@@ -122,11 +125,31 @@ class Assignment:
             [entry for entry in self.entries if test_name and entry.split == test_name],
         )
 
+    def validation_files(self) -> frozenset[str]:
+        """Return the paths of the validation files that a {split} states beside test files."""
+        if not self.stated or not any(entry.split == "test" for entry in self.entries):
+            return frozenset()
+        return frozenset(
+            entry.file.path
+            for entry in self.entries
+            if entry.split == "val" and has_field(entry.pattern, SPLIT)
+        )
+
+    def _validation_hint(self) -> str:
+        """Say how to use the validation files of a guess that also has test files."""
+        if self.stated:
+            return ""
+        names = {entry.split for entry in self.entries if SPLIT in entry.pattern}
+        if names.isdisjoint(ROLES["val"]) or names.isdisjoint(ROLES["test"]):
+            return ""
+        setting = as_settings([self.pattern])
+        return Info(f"with {setting}, the validation files serve early stopping and tuning")
+
     def describe(self, train: RawSplit) -> RawSplit:
         """Return a copy of the parsed training set `train` that also records this assignment."""
         # Only the `RawSplit` reaches the dataset's metadata, so the fields are copied to it.
         return replace(
-            train.with_notes(self.note),
+            train.with_notes(self.note, self._validation_hint()),
             layout=self.pattern,
             client_layouts=self.client_layouts,
             two_readings=self.two_readings,
@@ -134,19 +157,21 @@ class Assignment:
             client=train.client or self.level,  # A table's client column takes precedence.
             revision=max(train.revision, self.revision),
             files=train.files | self.lists,  # the paths of all files that were read
+            _validation_files=self.validation_files(),
         )
 
 
 class Layout:
     """A value of `data.layout`: one or more patterns, separated by |. The first match counts."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, skips_test_files: bool = False) -> None:
         """Parse the patterns.
 
         Raises:
             BadDataError: a pattern is malformed.
         """
         self.text = text
+        self._skips_test_files = skips_test_files
         self._patterns = [_Pattern(part.strip()) for part in text.split("|")]
 
     def has(self, field: str) -> bool:
@@ -164,7 +189,28 @@ class Layout:
                 if entry := pattern.match(file, path):
                     entries.append(entry)
                     break
+        if self._skips_test_files:
+            return [entry for entry in entries if entry.split != "test"]
         return entries
+
+    def ambiguity_warning(self, entries: Iterable[Entry]) -> str:
+        """Return a warning if a pattern can give one of the matched files other roles, or ""."""
+        patterns = {pattern.text: pattern for pattern in self._patterns}
+        for entry in entries:
+            other = patterns[entry.pattern].opposite_match(entry.file)
+            for role in ("client", "label", "split"):
+                chosen = getattr(entry, role)
+                alternative = getattr(other, role)
+                if chosen == alternative:
+                    continue
+                remedy = "make the pattern more specific"
+                if role != "split":
+                    remedy = f"write {{{role}:longest}} or {{{role}:shortest}}, or {remedy}"
+                return (
+                    f"the pattern {entry.pattern} in data.layout is ambiguous: {entry.file.name} "
+                    f"gets the {role} {chosen!r}, but {alternative!r} also fits; {remedy}"
+                )
+        return ""
 
     def missing_splits(self, files: Iterable[File]) -> list[str]:
         """Return the names that a field such as {split:test=NAME} states, but that no file has."""
@@ -191,10 +237,16 @@ class _Pattern:
         # and the usual names of the other two splits, such as "train" and "validation".
         self._split_by_name: dict[str, str] = {}
 
-        literals, tokens = _tokenize(text)
-        for token in tokens:
+        self._literals, tokens = _tokenize(text)
+        self._stated_greed = _stated_greed(self._literals, tokens)
+        self._tokens = [_STATED_LENGTH.sub(r"{\1}", token) for token in tokens]
+        for token in self._tokens:
             self._record_field(token)
-        self._expression = self._compile(literals, tokens)
+        self._expression = self._compile(greedy=False)
+
+    @cached_property
+    def _opposite_expression(self) -> re.Pattern[str]:
+        return self._compile(greedy=True)
 
     def _record_field(self, token: str) -> None:
         """Append to `fields` what a token captures."""
@@ -222,27 +274,32 @@ class _Pattern:
         usual_names = {name: split for split in unstated_splits for name in ROLES[split]}
         self._split_by_name = usual_names | self.stated_splits
 
-    def _compile(self, literals: Sequence[str], tokens: Sequence[str]) -> re.Pattern[str]:
-        """Return the regular expression for the pattern's literal texts and tokens."""
+    def _compile(self, greedy: bool) -> re.Pattern[str]:
+        """Return the regular expression; `greedy` applies to tokens without a stated length."""
+        literals = self._literals
         expression = re.escape(literals[0])
-        for index, token in enumerate(tokens):
+        for index, token in enumerate(self._tokens):
             after = literals[index + 1]
-            is_file_name = index == len(tokens) - 1 and _ends_with_lone_token(literals)
-            expression += self._group(token, after, is_file_name) + re.escape(after)
+            ends_pattern = index == len(self._tokens) - 1 and not after
+            is_file_name = ends_pattern and _ends_with_lone_token(literals)
+            # A greedy token at the end would take the optional extension.
+            is_greedy = self._stated_greed.get(index, greedy) and not ends_pattern
+            expression += self._group(token, after, is_file_name, is_greedy) + re.escape(after)
         return re.compile(expression + _EXTENSION, re.S)
 
-    def _group(self, token: str, after: str, is_file_name: bool) -> str:
+    def _group(self, token: str, after: str, is_file_name: bool, is_greedy: bool) -> str:
         """Return the regular expression for a token.
 
         `after` is the literal text that follows the token. `is_file_name` says that the token is
         the whole last component of the pattern. There, a * also matches subfolders.
         """
+        lazy = "" if is_greedy else "?"
         if token == "**/":  # It matches any number of folders.
-            return "(?:[^/]+/)*?"
+            return f"(?:[^/]+/)*{lazy}"
         if token.startswith("*"):
-            return "(.+?)" if is_file_name else "([^/]*?)"
+            return "(.+?)" if is_file_name else f"([^/]*{lazy})"
         if token in (CLIENT, LABEL):
-            return "([^/]+?)"
+            return f"([^/]+{lazy})"
         return self._split_group(after)
 
     def _split_group(self, after: str) -> str:
@@ -265,8 +322,15 @@ class _Pattern:
     def match(self, file: File, name: str) -> Entry | None:
         """Return a file with its roles if `name`, its normalized path, matches; or else None."""
         found = self._expression.fullmatch(name)
-        if found is None:
-            return None
+        return None if found is None else self._entry(file, found)
+
+    def opposite_match(self, file: File) -> Entry:
+        """Return a matching file's roles if the first tokens take the most text, not the least."""
+        found = self._opposite_expression.fullmatch(normalize("NFC", file.name))
+        assert found is not None
+        return self._entry(file, found)
+
+    def _entry(self, file: File, found: re.Match[str]) -> Entry:
         split = "train"
         rest = ""
         # A repeated field joins its distinct texts: {label}/{label}/* can give "animal/cat".
@@ -279,6 +343,28 @@ class _Pattern:
             elif text not in parts[field]:
                 parts[field].append(text)
         return Entry(file, split, "/".join(parts[CLIENT]), "/".join(parts[LABEL]), self.text, rest)
+
+
+def has_field(pattern: str, field: str) -> bool:
+    """Return whether a pattern has a field such as "{split}", with or without statements."""
+    return field in pattern or field.replace("}", ":") in pattern
+
+
+def _stated_greed(literals: Sequence[str], tokens: Sequence[str]) -> dict[int, bool]:
+    """Return whether a token is greedy, by index, where a field such as {label:longest} decides."""
+    is_greedy: dict[int, bool] = {}
+    name_start = 0
+    for index, token in enumerate(tokens):
+        if "/" in literals[index]:
+            name_start = index
+        if token == "**/":
+            name_start = index + 1
+        if stated := _STATED_LENGTH.fullmatch(token):
+            is_greedy[index] = stated[2] == "longest"
+            # The earlier tokens of the same name must give way, or take the rest.
+            for earlier in range(name_start, index):
+                is_greedy.setdefault(earlier, not is_greedy[index])
+    return is_greedy
 
 
 def _tokenize(text: str) -> tuple[list[str], list[str]]:

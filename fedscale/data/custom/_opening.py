@@ -86,6 +86,7 @@ def open_files(
         options.client,
         options.layout,
         natural,
+        options.validation,
     )
 
     def hash_read(paths: frozenset[str]) -> str:

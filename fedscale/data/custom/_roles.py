@@ -38,6 +38,7 @@ from fedscale.data.custom._layout import (
     LayoutError,
     as_settings,
     check_complete,
+    has_field,
 )
 from fedscale.data.custom._split_names import names_both_splits, split_words, twins_within_words
 from fedscale.data.custom.listing import File
@@ -45,6 +46,10 @@ from fedscale.data.custom.table import TRAINS, BadDataError, RawSplit, join_firs
 
 Reader = Callable[[Sequence[Entry]], tuple[RawSplit, Sequence[int]]]
 """Reads the files of one split. Also returns the index of each sample's file."""
+NO_PATH_LABELS = (
+    f"only images, texts and tables take their classes from file names; remove {LABEL} from "
+    "data.layout"
+)
 
 
 def assign_roles(
@@ -66,11 +71,8 @@ def assign_roles(
 def stated_roles(files: Sequence[File], kind: Kind, layout: Layout) -> Assignment:
     """Return the roles that the user's `data.layout` gives the files, after checking them."""
     with offering_layouts(files, kind):
-        if layout.has(LABEL) and kind not in ("images", "texts"):
-            raise LayoutError(
-                f"only images and texts take their classes from file names; remove {LABEL} from "
-                "data.layout"
-            )
+        if layout.has(LABEL) and kind == "unlabelled":
+            raise LayoutError(NO_PATH_LABELS)
         assignment = Assignment(layout.match(files), stated=True, numeric_clients=True)
         train, test = assignment.splits()
         if not train:
@@ -82,12 +84,29 @@ def stated_roles(files: Sequence[File], kind: Kind, layout: Layout) -> Assignmen
         check_complete([*train, *test], LABEL)
         check_complete(train, CLIENT)
         check_complete(test, CLIENT)
-    # The user's pattern is never refused for its names. Twins still get a warning, because the
-    # pattern may have overlooked test files.
-    note = ""
-    if twins_warning := _twins_warning(train):
-        note = f"{twins_warning}; add {SPLIT} to data.layout if they are splits"
-    return replace(assignment, note=note)
+    # The user's pattern is never refused for its names, but it may have overlooked test files.
+    notes = [layout.ambiguity_warning(assignment.entries)]
+    if overlooked := _twins_warning(train) or _overlooked_splits_warning(train):
+        notes.append(f"{overlooked}; add {SPLIT} to data.layout if they are splits")
+    return replace(assignment, note="; ".join(filter(None, notes)))
+
+
+def _overlooked_splits_warning(train: Sequence[Entry]) -> str:
+    """Return a warning if wildcards take names such as test.csv into the training set, or ""."""
+    paths = [entry.file.name for entry in train if _wildcard_matches_test_word(entry)]
+    if not 0 < len(paths) < len(train):  # A word that all files share cannot separate splits.
+        return ""
+    return f"these files look like test or validation data, but are trained on: {join_first(paths)}"
+
+
+def _wildcard_matches_test_word(entry: Entry) -> bool:
+    if has_field(entry.pattern, SPLIT):
+        return False
+    words = {word.split for word in split_words(entry.file.name)}.difference(TRAINS)
+    if not words:
+        return False
+    explained = split_words(f"{entry.pattern}/{entry.client}/{entry.label}")
+    return bool(words - {word.split for word in explained})
 
 
 class _Doubt(NamedTuple):

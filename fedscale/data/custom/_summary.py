@@ -164,6 +164,8 @@ def _metadata(
         layout=train.layout,
         client_layouts=train.client_layouts,
         two_readings=train.two_readings,
+        _has_drawn_test_set=len(splits) == 1,
+        _has_validation_files=bool(train._validation_files),
     )
 
 

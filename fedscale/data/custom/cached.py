@@ -28,6 +28,7 @@ import numpy as np
 from fedscale.data import sources
 from fedscale.data._process_memory import address_space
 from fedscale.data.custom import hashing
+from fedscale.data.custom._validation_files import mark_validation
 from fedscale.data.custom.conversion import convert_splits
 from fedscale.data.custom.decoding import Decoder
 from fedscale.data.custom.mapped import map_array
@@ -38,7 +39,7 @@ from fedscale.data.custom.values import TEXT_NOT_IMAGES, resize_to_square
 
 log = logging.getLogger(__name__)
 
-CACHE_VERSION = "18"
+CACHE_VERSION = "19"
 """Cache version. Increment it whenever the same files would be read differently."""
 MANY_IMAGES = 5_000
 """Number of images above which decoding is announced, and grayscale is stored as one channel."""
@@ -76,6 +77,8 @@ def _other_options_tag(options: ReadOptions) -> str:
         tag += f"client{hashing.hash_text(options.client)[:8]}"
     if options.layout:
         tag += f"layout{hashing.hash_text(options.layout)[:16]}"
+    if options.validation:
+        tag += "validation"
     return tag
 
 
@@ -236,6 +239,8 @@ def _write(
         side=options.side,
         encoding=options._encoding,
     )
+    if test and test._parts:
+        data = mark_validation(data, train, test)
     # New runs store `sha` as their `data.sha256`. Runs of earlier releases stored a hash that also
     # covered the skipped files, so the metadata keeps that one too if it differs.
     sha = _corrected_hash(sha_of_read_files, corrected, data.revision)

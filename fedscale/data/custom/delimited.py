@@ -29,11 +29,13 @@ from fedscale.data.custom import conversations, parsing
 from fedscale.data.custom._csv_body import any_cell_matches, parse_body
 from fedscale.data.custom._csv_header import Structure, detect_structure, is_numbering
 from fedscale.data.custom._csv_non_data_rows import drop_non_data_rows
-from fedscale.data.custom.columns import find_optional_label
+from fedscale.data.custom.columns import find_column, find_optional_label
 from fedscale.data.custom.table import (
+    _PATH_LABEL,
     LABELS,
     REVISION,
     BadDataError,
+    client_keys,
     name_key,
 )
 
@@ -85,7 +87,11 @@ def read(
     table, notes, separator = read_cells(place, label)
     # `label_name` is "" if the table has no labels, and `client_name` is None if it has no IDs.
     # The third result is an error message for callers that need labels, which this one does not.
-    label_name, client_name, _ = find_optional_label(table, label, client)
+    if label == _PATH_LABEL:  # The caller adds this column.
+        label_name = ""
+        client_name = find_column(table.column_names, client_keys(client))
+    else:
+        label_name, client_name, _ = find_optional_label(table, label, client)
     file_format = parsing.FileFormat.of(table)  # `read_cells` has stored it in the table.
 
     # Prompts and responses stay strings, and only their empty cells become nulls.
@@ -211,7 +217,7 @@ def _label_keys(label: str, feature_names: Sequence[str]) -> set[str]:
 
     Column names are always compared by their `name_key`, which ignores case and spacing.
     """
-    if feature_names:  # The file has no labels.
+    if feature_names or label == _PATH_LABEL:  # The file has no labels.
         return set()
     if label:
         return {name_key(label)}

@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedscale.data.custom import _next_character, delimited
-from fedscale.data.custom._layout import CLIENT, Layout
+from fedscale.data.custom._layout import CLIENT, LABEL, Layout
 from fedscale.data.custom._leaf_splits import STAGES, folders_of, guess_splits, split_of
-from fedscale.data.custom._roles import assign_roles
+from fedscale.data.custom._roles import NO_PATH_LABELS, assign_roles
 from fedscale.data.custom.listing import (
     IMAGE_EXTENSIONS,
     File,
@@ -85,6 +85,8 @@ def read(
     }
     if layout and layout.has(CLIENT):
         raise BadDataError(f"LEAF files name their own clients; remove {CLIENT} from data.layout")
+    if layout and layout.has(LABEL):
+        raise BadDataError(NO_PATH_LABELS)
     assignment = assign_roles(
         files,
         kind="tables",  # Like a table, a LEAF file holds many samples with their labels.

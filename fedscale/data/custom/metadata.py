@@ -39,6 +39,7 @@ class ReadOptions(NamedTuple):
         mask_ignore: the values of the mask pixels that have no label.
         client: the column or folder level of the client IDs; empty to detect it.
         layout: the pattern of a folder's paths; empty to detect it.
+        validation: whether to read the validation files that `layout` states beside test files.
     """
 
     label: str = ""
@@ -50,6 +51,7 @@ class ReadOptions(NamedTuple):
     mask_ignore: str = ""
     client: str = ""
     layout: str = ""
+    validation: bool = False
 
     @property
     def _encoding(self) -> MaskEncoding:
@@ -88,6 +90,9 @@ class DatasetMetadata:
             the run asks for natural clients, and the class otherwise.
         earlier_sha256: the hash that earlier releases computed, which also covered the files that
             are not read; "" if there is no such other hash.
+        _has_drawn_test_set: whether the data has no test set, so that a fifth was held out.
+        _has_validation_files: whether `data.layout` states validation files beside the test files.
+        _validation: the number of samples that were read from those files. They come last.
     """
 
     sha256: str
@@ -109,6 +114,9 @@ class DatasetMetadata:
     client_layouts: tuple[str, ...] = ()
     two_readings: bool = False
     earlier_sha256: str = ""
+    _has_drawn_test_set: bool = False
+    _has_validation_files: bool = False
+    _validation: int = 0
 
     @property
     def _hashes(self) -> tuple[str, ...]:
@@ -151,6 +159,14 @@ class DatasetMetadata:
         return DatasetMetadata(**values)
 
 
+class _Uses(NamedTuple):
+    """Three disjoint (N,) masks that say what a run does with each sample."""
+
+    trains: np.ndarray
+    validates: np.ndarray
+    tests: np.ndarray
+
+
 @dataclass(frozen=True, eq=False)
 class UserData:
     """The model-ready samples and labels of a custom dataset, with N training and test samples.
@@ -162,7 +178,7 @@ class UserData:
         labels: (N,) int64 class indices.
         clients: (N,) int64 client indices, −1 if the client is unknown or has no training samples;
             None if the dataset has no client IDs.
-        testing: (N,) mask of the test samples.
+        testing: (N,) mask of the samples that do not train: the test and validation samples.
         targets: regression or multi-label targets; None for classification.
         revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
             It enters the dataset's hash, so that runs on misread data are not reused.
@@ -224,27 +240,49 @@ class UserData:
         # The copy has only the selected samples, so the indices that `at` put in `rows` are reset.
         return replace(selected, images=(copied,), rows=None)
 
-    def _hold_out(self, names: Sequence[str]) -> tuple[Split, Split, np.ndarray]:
-        """Hold out the clients `names`, and return (training set, test set, remaining names).
+    def _select(self, is_selected: np.ndarray) -> Split:
+        """Return the samples in the (N,) mask `is_selected`, without a copy where possible."""
+        for is_train in (True, False):
+            is_in_split = self.testing != is_train
+            if is_selected[~is_in_split].any():
+                continue
+            split = self._split(train=is_train)
+            is_kept = is_selected[is_in_split]
+            return split if is_kept.all() else split.at(np.flatnonzero(is_kept))
+        return self._select_from_both_splits(is_selected)
 
-        The test set consists of all samples of the held-out clients.
-        """
+    def _uses(self) -> _Uses:
+        validates = np.zeros(len(self.labels), bool)
+        validates[len(validates) - self.metadata._validation :] = True
+        return _Uses(trains=~self.testing, validates=validates, tests=self.testing & ~validates)
+
+    def _hold_out(self, names: Sequence[str]) -> tuple[UserData, _Uses]:
+        """Return the data without the clients `names`, whose samples become the test set."""
         assert self.clients is not None
-        name_index = NameIndex(self.client_names)  # Its `number` returns a name's client index.
-        held_out_ids = sorted(name_index.number(name) for name in names)
+        held_out_ids = sorted(NameIndex(self.client_names).numbers(names))
         is_held_out = np.isin(self.clients, held_out_ids)  # one value per sample
 
         # To leave no gaps, each client index drops by the number of held-out clients before it.
         # If client 1 is held out, the indices 0, 1, 2, 3 become 0, −1, 1, 2.
         held_out_before = np.searchsorted(held_out_ids, self.clients)
         new_clients = np.where(is_held_out, -1, self.clients - held_out_before)
-        renumbered = replace(self, clients=new_clients)
+        new_names = np.delete(self.client_names, held_out_ids)
 
-        is_training = ~self.testing
-        is_kept = ~is_held_out[is_training]  # one value per row of the training split
-        train = renumbered._split(train=True).at(np.flatnonzero(is_kept))
-        test = renumbered._select_from_both_splits(is_held_out)
-        return train, test, np.delete(self.client_names, held_out_ids)
+        trains, validates, _ = self._uses()
+        if self.metadata._has_drawn_test_set:  # It is not needed now, so its samples train again.
+            trains = self.clients >= 0
+        # Validation files stay out of the test set, which is thus the same with early stopping.
+        uses = _Uses(trains & ~is_held_out, validates & ~is_held_out, is_held_out & ~validates)
+        return replace(self, clients=new_clients, client_names=new_names), uses
+
+    def _training_split(self, uses: _Uses, size: int) -> Split:
+        """Return `size` of the training samples, followed by all validation samples."""
+        if not uses.validates.any():
+            return _limit_size(self._select(uses.trains), size)
+        train = _limit_size(self._combined().at(np.flatnonzero(uses.trains)), size)
+        assert train.rows is not None
+        rows = np.concatenate([train.rows, np.flatnonzero(uses.validates)])
+        return replace(self._combined(), _validates=uses.validates).at(rows)
 
     def dataset(
         self, name: str, train_size: int = 0, test_size: int = 0, test_clients: Sequence[str] = ()
@@ -254,17 +292,15 @@ class UserData:
         A nonzero `train_size` or `test_size` limits that split to a class-balanced subset. The
         samples of the clients named in `test_clients` replace the test set.
         """
-        if test_clients:
-            train, test, client_names = self._hold_out(test_clients)
-        else:
-            train = self._split(train=True)
-            test = self._split(train=False)
-            client_names = self.client_names
-        domain = replace(self.metadata.domain(name), train_size=len(train), test_size=len(test))
+        data, uses = self._hold_out(test_clients) if test_clients else (self, self._uses())
+        train_count, validation_count, test_count = (int(mask.sum()) for mask in uses)
+        domain = replace(self.metadata.domain(name), train_size=train_count, test_size=test_count)
         # `domain.size` returns the number of samples to keep. It rounds a requested size down to a
         # multiple of the number of classes.
-        train_subset = _limit_size(train, domain.size(train=True, asked=train_size))
-        test_subset = _limit_size(test, domain.size(train=False, asked=test_size))
+        train_subset = data._training_split(uses, domain.size(train=True, asked=train_size))
+        test_subset = _limit_size(
+            data._select(uses.tests), domain.size(train=False, asked=test_size)
+        )
         class_names = self.metadata.classes
         return Dataset(
             name=domain.name,
@@ -275,8 +311,9 @@ class UserData:
             named=class_names,
             black_white=self.metadata.black_white,
             preprocessing=self.metadata.preprocessing,
-            client_names=client_names,
+            client_names=data.client_names,
             layout=self.metadata.layout,
+            _left_out=len(self.labels) - train_count - validation_count - test_count,
         )
 
 

@@ -37,6 +37,7 @@ from fedscale.data.custom._fitting_layouts import Kind
 from fedscale.data.custom._layout import CLIENT, Layout
 from fedscale.data.custom._mask_pairs import read_pairs
 from fedscale.data.custom._roles import offer
+from fedscale.data.custom._validation_files import append_validation
 from fedscale.data.custom.listing import (
     IMAGE_EXTENSIONS,
     File,
@@ -72,6 +73,7 @@ class _Settings(NamedTuple):
     client: str
     layout: str
     natural: bool
+    validation: bool
 
 
 def read_path(  # noqa: PLR0917 (released signature)
@@ -83,6 +85,7 @@ def read_path(  # noqa: PLR0917 (released signature)
     client: str = "",
     layout: str = "",
     natural: bool = False,
+    _validation: bool = False,
 ) -> Tables:
     """Read a dataset from a file or folder.
 
@@ -97,14 +100,16 @@ def read_path(  # noqa: PLR0917 (released signature)
             {client}/{split}/{label}/*.
         natural: whether the run asks for natural clients, which the data itself identifies. This
             decides whether the outer folder in a path A/B/FILE is a client or a class.
+        _validation: whether to append the validation files that `layout` states to the test split.
 
     Raises:
         BadDataError: the format is unsupported or the content is invalid.
     """
-    settings = _Settings(label, text, masks, client, layout, natural)
+    settings = _Settings(label, text, masks, client, layout, natural, _validation)
     if os.path.isdir(place):
         train, test = _read_folder(files, settings)
         read_paths = (train.files | test.files) if test else train.files
+        read_paths |= train._validation_files  # A run that does not use them says so.
         return train.with_notes(unread_note(files, read_paths)), test  # Warn of the other files.
     extension = delimited.file_extension(place)
     if extension in (".zip", ".tar", ".tgz"):
@@ -128,11 +133,25 @@ def read_path(  # noqa: PLR0917 (released signature)
 
 
 def _read_folder(listed_files: Sequence[File], settings: _Settings) -> Tables:
-    """Read a dataset folder as LEAF files, images, tables, texts or arrays, in this order."""
+    """Read a dataset folder, including its validation files if the settings ask for them."""
     layout = Layout(settings.layout) if settings.layout else None
     # Excel keeps a lock file such as ~$north.csv beside an open table. Such files are dropped.
     all_files = [file for file in listed_files if "/~$" not in f"/{file.name}"]
     selected = _match_layout(all_files, settings, layout) if layout else all_files
+    train, test = _read_files(all_files, selected, settings, layout)
+    if not (settings.validation and train._validation_files and test):
+        return train, test
+    without_test = Layout(settings.layout, skips_test_files=True)
+    train_again, validation = _read_files(all_files, selected, settings, without_test)
+    assert validation is not None
+    train = replace(train, files=train.files | train_again.files)
+    return train, append_validation(train, test, validation)
+
+
+def _read_files(
+    all_files: list[File], selected: list[File], settings: _Settings, layout: Layout | None
+) -> Tables:
+    """Read the `selected` files as LEAF files, images, tables, texts or arrays, in this order."""
     has_images = any(file.name.lower().endswith(IMAGE_EXTENSIONS) for file in selected)
     non_images = [file for file in selected if not file.name.lower().endswith(IMAGE_EXTENSIONS)]
     json_files = _with_extension(non_images, ".json")

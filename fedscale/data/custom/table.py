@@ -56,6 +56,8 @@ CLIENTS = (
 """Recognized names of the client column or array, in order of preference."""
 NO_CLIENTS = "none"
 """The value of `data.client` that reads no column or folder as clients."""
+_PATH_LABEL = "label (from the file names)"
+"""The name of the label column that is added to tables whose paths name their classes."""
 NOT_A_FOLDER = (
     "data.layout={}: this setting describes the files in a folder or archive; remove it, or set "
     "data.name to one"
@@ -141,6 +143,10 @@ class RawSplit:
     two_readings: bool = False
     """Whether a folder is read in two ways: its outer subfolders are clients in a run that asks for
     natural clients, and classes in any other run."""
+    _validation_files: frozenset[str] = frozenset()
+    """The paths of the validation files that `data.layout` states beside the test files."""
+    _parts: tuple[RawSplit, ...] = ()
+    """The test and the validation split, if this split joins them."""
 
     def __post_init__(self) -> None:
         """Check that every sample has exactly one label and one client."""

@@ -25,10 +25,12 @@ from fedscale.data.custom import columns, delimited, parsing, table_files
 from fedscale.data.custom._client_level import LEVELS
 from fedscale.data.custom._guess_tables import guess_tables, without_clients
 from fedscale.data.custom._joining import client_ids, extra_columns
-from fedscale.data.custom._layout import CLIENT, Assignment, Layout, LayoutError
+from fedscale.data.custom._layout import CLIENT, LABEL, Assignment, Layout, LayoutError
 from fedscale.data.custom._roles import assign_roles
 from fedscale.data.custom.listing import File, choose_splits, paths_of
 from fedscale.data.custom.table import (
+    _PATH_LABEL,
+    LABELS,
     NO_CLIENTS,
     TESTS,
     TRAINS,
@@ -62,6 +64,7 @@ class _Shard:
     split: str
     client: str
     rows: pa.Table = None  # `_read_shards` fills this in.
+    label: str = ""
 
 
 def read_folder(
@@ -76,6 +79,14 @@ def read_folder(
     Raises:
         BadDataError: the role of a file is unclear, or the files have different columns.
     """
+    if layout and layout.has(LABEL):
+        if label:
+            raise BadDataError(
+                f"data.label={label}: data.layout already names the classes; remove the setting or "
+                f"the pattern's {LABEL}"
+            )
+        label = _PATH_LABEL
+
     # 1. Find the files' roles.
     level = 0 if layout else _client_level(files, label, text, client)
     roles = assign_roles(files, kind="tables", layout=layout, guess=lambda: _guess(files, level))
@@ -86,6 +97,10 @@ def read_folder(
     shards, file_notes = _read_shards(to_shards(roles), label, text, client_setting_for_files)
     # Of the splits "train", "val" and "test", for example, "val" is left out with a note.
     train_name, test_name, unused_note = choose_splits({shard.split for shard in shards})
+    # Unusable files have been skipped, so the paths alone do not show which splits exist.
+    has_validation_files = bool(unused_note and roles.validation_files())
+    if has_validation_files:  # Whether they are used depends on the run.
+        unused_note = ""
     shards = [shard for shard in shards if shard.split in (train_name, test_name)]
     shards, revision, class_notes = _align_classes(_unify_types(shards, label))
     shards, extra_column_notes = _drop_extra_columns(shards)
@@ -113,7 +128,10 @@ def read_folder(
     train = train.with_notes(client_note, join_first(file_notes, 6), *class_notes, unused_note)
     read_paths = paths_of(entry.file for entry in roles.entries)
     # `describe` returns a copy of the training split that also records the files' pattern.
-    return roles.describe(replace(train, revision=revision, files=read_paths)), test
+    train = roles.describe(replace(train, revision=revision, files=read_paths))
+    if not has_validation_files:
+        train = replace(train, _validation_files=frozenset())
+    return train, test
 
 
 def _client_level(files: Sequence[File], label: str, text: str, client: str) -> int:
@@ -169,7 +187,9 @@ def _pattern_at_level(pattern: str, level: int) -> str:
 
 def to_shards(roles: Assignment) -> list[_Shard]:
     """Return the files with their splits and clients, training files first."""
-    shards = [_Shard(entry.file, entry.split, entry.client) for entry in roles.entries]
+    shards = [
+        _Shard(entry.file, entry.split, entry.client, label=entry.label) for entry in roles.entries
+    ]
     return sorted(shards, key=lambda shard: shard.split not in TRAINS)
 
 
@@ -184,6 +204,16 @@ def _read_shards(
     notes: list[str] = []
     spellings: dict[str, str] = {}
 
+    class_names = sorted({shard.label for shard in shards})
+    # Like clients, classes that are all integers sort as numbers.
+    class_by_name = dict(zip(class_names, client_ids(class_names).tolist(), strict=True))
+
+    def read(shard: _Shard) -> tuple[pa.Table, list[str]]:
+        table, file_notes = table_files.read_table(shard.file.path, label, text, client)
+        if shard.label:
+            table = _with_class(table, class_by_name[shard.label])
+        return table, file_notes
+
     def accept(shard: _Shard, table: pa.Table, file_notes: Sequence[str]) -> None:
         """Add a file with its table to the result, together with the reader's warnings."""
         usable.append(replace(shard, rows=_with_common_spelling(table, spellings)))
@@ -195,7 +225,7 @@ def _read_shards(
     training_has_labels = True
     for shard in training_shards:
         try:
-            table, file_notes = table_files.read_table(shard.file.path, label, text, client)
+            table, file_notes = read(shard)
             # Only a training file must have the column that `client` names.
             columns.check_client(table.column_names, client)
             training_has_labels = _has_labels(table, label, client)
@@ -206,7 +236,7 @@ def _read_shards(
     test_shards = [shard for shard in shards if shard.split not in TRAINS]
     for shard in test_shards:
         try:
-            table, file_notes = table_files.read_table(shard.file.path, label, text, client)
+            table, file_notes = read(shard)
             if training_has_labels:
                 _require_labels(table, label, client)
             elif not _has_labels(table, label, client):
@@ -217,6 +247,19 @@ def _read_shards(
             continue
         accept(shard, table, file_notes)
     return usable, notes
+
+
+def _with_class(table: pa.Table, class_name: str | int) -> pa.Table:
+    """Add the class that a file's path names as its label column."""
+    import pyarrow as pa
+
+    label_names = [name for name in LABELS if name != "y"]  # Sensor data often has the axis y.
+    if column := columns.find_column(table.column_names, label_names):
+        raise BadDataError(
+            f"both the column {column} and data.layout name the classes; remove {LABEL} from the "
+            "pattern, or rename the column if it is a feature"
+        )
+    return table.append_column(_PATH_LABEL, pa.repeat(class_name, len(table)))
 
 
 def _with_common_spelling(table: pa.Table, spellings: dict[str, str]) -> pa.Table:

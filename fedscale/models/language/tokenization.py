@@ -95,7 +95,7 @@ class SequenceSplit(Split):
         """Partition the examples, and give each client the token sequences of its examples."""
         # A `Partition` stores its groups like a CSR matrix: group g has the items
         # `indices[offsets[g] : offsets[g + 1]]`. Indexing it with an array selects those groups.
-        examples_by_client = scheme(self.examples)
+        examples_by_client = self.examples.partition(scheme)
         # This has one group of sequences per example, with the examples ordered client by client.
         sequences_by_example = self.sequences[examples_by_client.indices]
         # Keeping only the offsets at which a new client starts merges each client's groups.
@@ -365,7 +365,10 @@ def _packing_groups(split: Split) -> list[np.ndarray]:
     clients = np.zeros(len(split), np.int64) if split.clients is None else split.clients
     # Each distinct (client, label) pair is a group. For example, the group numbers [1, 0, 1] sort
     # the texts as [1, 0, 2], which is then cut into [1] and [0, 2].
-    _, inverse = np.unique(np.stack([clients, split.labels], 1), axis=0, return_inverse=True)
+    keys = [clients, split.labels]
+    if split._validates is not None:  # Validation texts form groups of their own, which come last.
+        keys.insert(0, split._validates.astype(np.int64))
+    _, inverse = np.unique(np.stack(keys, 1), axis=0, return_inverse=True)
     group_numbers = inverse.ravel()
     group_ends = np.cumsum(np.bincount(group_numbers))
     return np.split(np.argsort(group_numbers, kind="stable"), group_ends[:-1])
@@ -423,7 +426,9 @@ def _split_from_sequences(sources: Split, sequences: Sequence[np.ndarray], lengt
     tokens: Any = np.full((len(sequences), length), PADDING_ID, np.int64)
     for row, sequence in enumerate(sequences):
         tokens[row, : len(sequence)] = sequence
-    return Split((tokens,), sources.labels, sources.domains, sources.clients)
+    return Split(
+        (tokens,), sources.labels, sources.domains, sources.clients, _validates=sources._validates
+    )
 
 
 @lru_cache(maxsize=8)

@@ -210,7 +210,7 @@ def test_splits_can_have_any_names():
     truth = write("{client}/{split}.csv", splits=("fold1", "holdout", "fold2", "spare"))
     data = convert("d", layout="{client}/{split:train=fold1+fold2:val=spare:test=holdout}")
     assert roles(data).items() <= truth.items() and len(data.labels) == 36
-    assert "val split is not used" in warnings_of(data)
+    assert data.metadata._has_validation_files  # Runs that do not use them say so.
 
 
 def test_a_pattern_selects_natural_clients_and_is_stored():
