@@ -1,9 +1,7 @@
 """FedLC: logit calibration against label distribution skew."""
 
-from typing import Any
-
 from pydantic import Field
-from torch import Tensor, nn
+from torch import Tensor
 
 import fedscale as fs
 
@@ -32,13 +30,8 @@ class FedLC(fs.Algorithm):
         """Search a decade on each side of the default."""
         return {"tau": "0.1..10:log"}
 
-    def client_update(self, client: fs.Client, message: dict[str, Any]) -> dict[str, Any]:
-        """Train with the calibrated cross-entropy."""
+    def client_loss(self, client: fs.Client, outputs: Tensor, y: Tensor) -> Tensor:
+        """Return the calibrated cross-entropy."""
         # The lower bound gives a missing class the offset τ (1e-8)^(−1/4) = 100 τ.
         offsets = self.tau * client.label_counts.float().clamp(min=1e-8) ** -0.25
-
-        def loss(model: nn.Module, x: Any, y: Tensor) -> Tensor:
-            return client.loss(client.predict(model, x) - offsets, y)
-
-        client.train(client.model, loss)
-        return {"model": client.model.state_dict()}
+        return client.loss(outputs - offsets, y)

@@ -41,7 +41,11 @@ class FedSAM(fs.Algorithm):
             )
 
     def client_update(self, client: fs.Client, message: dict[str, Any]) -> dict[str, Any]:
-        """Train with the gradients at the perturbed weights."""
+        """Train with the gradients at the perturbed weights.
+
+        For small models, the engine takes the same steps for many clients at once. A copy of this
+        file, or an override of this method, always runs as it is written.
+        """
 
         def loss(model: nn.Module, x: Any, y: Tensor) -> Tensor:
             w = {name: value for name, value in model.named_parameters() if value.requires_grad}

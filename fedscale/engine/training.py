@@ -67,6 +67,7 @@ class LocalTrainer:
         step: Step,
         update: Update | None = None,
         private_bytes: int = 0,
+        batched_clients: int = 0,
     ) -> None:
         """Prepare a round.
 
@@ -76,11 +77,13 @@ class LocalTrainer:
                 aggregate.
             update: the training function of the run's algorithm; None if `local` trains instead.
             private_bytes: the size of the state that the algorithm keeps for one client.
+            batched_clients: how many clients the algorithm trains together; 0 if it is not batched.
         """
         self.context = context
         self.step = step
         self.update = update
         self.private_bytes = private_bytes
+        self.batched_clients = batched_clients
         self.report = StageReport()
 
     def train(
@@ -128,9 +131,11 @@ class LocalTrainer:
         read: Callable[[np.ndarray], Block],
         store: Callable[[np.ndarray, Block, LocalResult], None],
     ) -> None:
-        """Train the clients of an algorithm in groups, whose size does not affect the result."""
-        if transforms(self.context.run):
-            group_size = 1  # Each client's update is transformed relative to its own start.
+        """Train the clients of an algorithm in groups."""
+        if self.batched_clients:
+            group_size = min(self.batched_clients, MAX_ALGORITHM_CLIENTS)
+        elif transforms(self.context.run):
+            group_size = 1  # Transformed results cannot be joined, so a group would save no time.
         else:
             memory_budget = scheduling.CHUNK_BYTES["cpu"]
             clients_that_fit = memory_budget // max(1, row_bytes, self.private_bytes)

@@ -29,6 +29,7 @@ from fedscale.algorithms._runtime.entries import WEIGHTS
 from fedscale.config import RunConfig
 from fedscale.data.partitioning import Partition
 from fedscale.engine import blocks, devices
+from fedscale.engine._algorithms import batched_training
 from fedscale.engine._algorithms.client_updates import ClientUpdates
 from fedscale.engine._algorithms.custom_aggregation import aggregate_updates
 from fedscale.engine._algorithms.initial_state import initial_state
@@ -358,7 +359,10 @@ class ClientWorker:
         # For each group of clients, the trainer calls `train_group` in place of built-in training.
         # It limits the size of the groups by the bytes of one client's individual state.
         train_group = partial(_call_client_update, self.algorithm, inbox)
-        return LocalTrainer(self.context, step, train_group, self.state.private_row_bytes)
+        is_batched = not batched_training.obstacle(self.algorithm, step)
+        batched_clients = batched_training.group_size(self.algorithm) if is_batched else 0
+        private_bytes = self.state.private_row_bytes
+        return LocalTrainer(self.context, step, train_group, private_bytes, batched_clients)
 
     def aggregate(self, step: Step, exchange: Exchange, report: StageReport) -> Block:
         """Aggregate models, and return the receivers' new parameters and state.

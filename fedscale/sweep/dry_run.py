@@ -190,13 +190,17 @@ def _describe_training_paths(
     run_by_model: dict[tuple[Any, ...], RunConfig] = {}
     for run in runs:
         with_fixed_seed = run.model_copy(update={"seed": 0})
-        run_by_model[learner_key(with_fixed_seed, precision="")] = run
+        # Whether an algorithm is batched also depends on its class, protocol and optimizer.
+        method = run.algorithm and (run.method, type(run.algorithm), type(run.optimizer))
+        run_by_model[learner_key(with_fixed_seed, precision=""), method] = run
     lines = []
     try:
         with downloads.hub_offline(), _measurement_time_limit():
             for run in run_by_model.values():
-                model = run.backbone.as_setting
-                lines.append(f"{model}: {_describe_training_path(run, load(run))}")
+                subject = run.backbone.as_setting
+                if run.algorithm is not None:
+                    subject = f"{run.algorithm.as_setting} with {subject}"
+                lines.append(f"{subject}: {_describe_training_path(run, load(run))}")
     except Exception as error:  # a real run reports the error in full
         lines.append(f"the training path could not be determined: {files.one_line(error)}")
     return list(dict.fromkeys(lines))  # Equal lines are shown once.
@@ -204,11 +208,12 @@ def _describe_training_paths(
 
 def _describe_training_path(run: RunConfig, problem: Problem) -> str:
     """Name the code that trains a run's model, which may require building the model on the CPU."""
+    from fedscale.engine._algorithms.training_path import describe_training_path
     from fedscale.engine.problems import precision_of
     from fedscale.lazy import with_float32_default
 
     if run.algorithm is not None:
-        return "plain module (an fs.Algorithm trains it with its own code)"
+        return describe_training_path(run, problem)
     if not run.backbone._has_plain_path:  # This kind of model offers no choice of path.
         return "the backbone's own training code"
     # A learner is the object that trains and evaluates the model; it chooses the path when built.

@@ -41,6 +41,8 @@ class Activity:
     """The number of optimizer steps."""
     train_steps: int = 0
     """The number of optimizer steps that `client.train` has taken."""
+    used_loss_hook: bool = False
+    """Whether training has used the algorithm's `client_loss`, if it has one."""
     has_new_optimizer_state: bool = False
     """Whether an optimizer that the hook created itself has built up a state, such as momentum,
     from nothing. The engine uses this to warn about momentum that is lost between calls."""

@@ -63,6 +63,12 @@ def update_warnings(client: Client, sends_model: bool, is_unchanged: bool) -> li
     if not activity.samples or not is_training:
         return []
     warnings = []
+    has_skipped_hook = client._environment.has_custom_loss and not activity.used_loss_hook
+    if has_gradients and has_skipped_hook:
+        warnings.append(
+            "client_update() trains with its own loss, so client_loss() has no effect; call "
+            "client.train() without a loss, or call self.client_loss() in that loss"
+        )
 
     # `client.train` records its losses and obeys `local.epochs` and `local.steps`. A call without
     # recorded losses has a training loop of its own, which may ignore both settings.

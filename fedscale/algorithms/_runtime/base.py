@@ -18,7 +18,7 @@ from fedscale.algorithms._runtime.unread_settings import unread_settings
 from fedscale.part import Part, RunSettings, overrides_hook
 
 if TYPE_CHECKING:
-    from torch import nn
+    from torch import Tensor, nn
     from torch.utils.data import DataLoader
 
     from fedscale.algorithms._runtime.parties import Client, Server, Update
@@ -96,8 +96,16 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         """
         # `client.model` already has the received weights. A subclass may change the message before
         # it calls this method, so `_model_from` loads such changes and then returns `client.model`.
-        client.train(client._model_from(message))
+        client.train(client._model_from(message), client._hook_loss())
         return {"model": client.model.state_dict()}
+
+    def client_loss(self, client: Client, outputs: Tensor, y: Tensor) -> Tensor:
+        """Return `client`'s scalar training loss on one mini-batch; by default the task's.
+
+        `outputs` are the model's logits, and `y` the targets. Evaluation keeps the task's loss.
+        Unlike a custom `client_update`, this hook lets clients with small models train together.
+        """
+        return client.loss(outputs, y)
 
     def aggregate(self, server: Server, updates: list[Update]) -> None:
         """Change `server.model` or `server.state`, given the round's `updates`.
@@ -216,8 +224,8 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         raise TypeError(f"self.{name} cannot be set: {STATE_ADVICE}")
 
 
-# The `LATER_HOOKS`, `select` and `metrics`, did not exist in earlier releases, so a user's subclass
-# may have a setting with one of these names. pydantic would warn that it shadows the method. Each
-# of the two is therefore wrapped in a descriptor that works as usual, but is invisible to pydantic.
-for _name in declarations.LATER_HOOKS:
+# `select`, `metrics` and `client_loss` did not exist in earlier releases, so a user's subclass may
+# have a setting with one of these names. pydantic would warn that it shadows the method. Each of
+# them is therefore wrapped in a descriptor that works as usual, but is invisible to pydantic.
+for _name in (*declarations.LATER_HOOKS, declarations.LOSS_HOOK):
     setattr(Algorithm, _name, declarations.LaterHook(vars(Algorithm)[_name]))

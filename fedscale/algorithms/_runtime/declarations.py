@@ -18,13 +18,15 @@ import sys
 from collections.abc import Callable
 from functools import lru_cache
 from itertools import pairwise
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from pydantic import BaseModel
 
-from fedscale._bytecode import code_objects
+from fedscale import _bytecode
+from fedscale.compat._member_names import bind
 from fedscale.compat.decorators import package_of
-from fedscale.compat.members import is_builtin_class, names_used
+from fedscale.compat.members import is_builtin_class
 
 if TYPE_CHECKING:
     from pydantic._internal._model_construction import ModelMetaclass
@@ -34,6 +36,8 @@ else:
 LATER_HOOKS = {"select": ("server", "candidates"), "metrics": ("client", "model", "loader")}
 """The hooks (methods that fedscale calls) that were added in later releases, with their arguments.
 An older class may use their names for a helper or a setting."""
+LOSS_HOOK = "client_loss"
+"""Another such hook, which `loss_hook` tells from an older class's member."""
 PROTOCOLS = {"server": "fedavg", "gossip": "dpsgd", "push_sum": "sgp", "fedbuff": "fedbuff"}
 """For each `protocol` that a class may declare, the built-in method that gives its defaults."""
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -94,7 +98,7 @@ class AlgorithmClass(ModelMetaclass):
 class LaterHook:
     """A descriptor that wraps `Algorithm`'s default of a later hook, and hides it from pydantic.
 
-    The module that defines `Algorithm` applies it to each of the `LATER_HOOKS`.
+    The module that defines `Algorithm` applies it to the `LATER_HOOKS` and the `LOSS_HOOK`.
 
     If a subclass has a setting named `metrics`, pydantic looks for `Algorithm.metrics` and warns
     that the setting shadows it. The method cannot be hidden from all code, because a subclass may
@@ -109,7 +113,13 @@ class LaterHook:
         calling_package = package_of(sys._getframe(1))
         if calling_package == "pydantic":
             raise AttributeError(self.__func__.__name__)
-        return self.__func__.__get__(instance, owner)  # This binds it like an ordinary method.
+        member = self.__func__
+        if member.__name__ == LOSS_HOOK:
+            # In `class Mine(fs.Algorithm, Mixin)`, the default must not hide the mixin's member.
+            position = next(i for i, cls in enumerate(owner.__mro__) if "slot" in vars(cls))
+            mixins = [cls for cls in owner.__mro__[position + 1 :] if LOSS_HOOK in vars(cls)]
+            member = vars(mixins[0])[LOSS_HOOK] if mixins else member
+        return bind(member, instance, owner)
 
 
 def own_classes(algorithm_class: type) -> list[type]:
@@ -122,13 +132,17 @@ def own_classes(algorithm_class: type) -> list[type]:
 
 
 @_cached
-def referenced_names(algorithm_class: type) -> frozenset[str]:
-    """Return the attribute and global names that an algorithm's methods refer to.
+def referenced_names(algorithm_class: type, skip: str = "") -> frozenset[str]:
+    """Return the attribute and global names in an algorithm's methods and the functions they call.
 
     For example, a method that contains `torch.zeros(client.exchange)` contributes "torch", "zeros"
     and "exchange". The names of arguments and local variables, such as `client`, are not included.
+    The methods named `skip` are left out.
     """
-    return frozenset(name for cls in own_classes(algorithm_class) for name in names_used(cls))
+    namespaces = [vars(cls) for cls in own_classes(algorithm_class)]
+    members = [member for names in namespaces for name, member in names.items() if name != skip]
+    codes = [function.__code__ for function in _bytecode.reachable_functions(members, classes=())]
+    return frozenset(name for code in codes for name in _bytecode.referenced_names(code))
 
 
 @_cached
@@ -136,7 +150,7 @@ def attributes_read(algorithm_class: type) -> frozenset[str]:
     """Return expressions such as "server.client" that occur in an algorithm's methods."""
     expressions = set()
     # `code_objects` finds the compiled code of a class's methods.
-    codes = (code for cls in own_classes(algorithm_class) for code in code_objects(cls))
+    codes = (code for cls in own_classes(algorithm_class) for code in _bytecode.code_objects(cls))
     for code in codes:
         # In bytecode, `a.b` is an instruction that loads `a`, followed by one that looks up `b`.
         for load, lookup in pairwise(dis.get_instructions(code)):
@@ -170,6 +184,53 @@ def has_hook(algorithm_class: type, name: str) -> bool:
     # taken for a helper if the class calls it itself, because a hook is called by fedscale.
     is_helper = f"self.{name}" in attributes_read(algorithm_class)
     return not is_helper
+
+
+@_cached
+def loss_hook(algorithm_class: type) -> FunctionType | None:
+    """Return the class's hook `client_loss`, or None if it trains with the task's loss.
+
+    A member of that name is an older class's helper if the class calls it itself, or if it takes
+    other arguments. These include `(model, x, y)`, the arguments of a loss for `client.train`.
+    """
+    for cls in own_classes(algorithm_class):
+        method = vars(cls).get(LOSS_HOOK)
+        if not isinstance(method, FunctionType) or not _has_loss_arguments(method):
+            continue
+        is_helper = LOSS_HOOK in referenced_names(algorithm_class, skip=LOSS_HOOK)
+        if is_builtin_class(cls) or not is_helper:
+            return method
+    return None
+
+
+def _has_loss_arguments(method: FunctionType) -> bool:
+    signature = inspect.signature(method)
+    try:
+        signature.bind("self", "client", "outputs", "y")
+    except TypeError:
+        return False
+    return "model" not in signature.parameters
+
+
+def unused_loss_warnings(algorithm_class: type) -> list[str]:
+    """Return the warnings about methods that look like the loss hook, for a class without one."""
+    texts = []
+    for cls in own_classes(algorithm_class):
+        for name, member in vars(cls).items():
+            if "loss" not in name or not isinstance(member, FunctionType | staticmethod):
+                continue
+            method = f"{algorithm_class.__name__}.{name}()"
+            if name not in referenced_names(algorithm_class, skip=name):
+                texts.append(
+                    f"{method} is never called; to train with it, define it as "
+                    "client_loss(self, client, outputs, y)"
+                )
+            elif name == LOSS_HOOK and _has_loss_arguments(getattr(cls, name)):
+                texts.append(
+                    f"{method} is not the default training loss, because the class calls it "
+                    "itself; to make it the default, move the shared code to another method"
+                )
+    return texts
 
 
 def ignores_message(algorithm_class: type, name: str) -> bool:

@@ -233,6 +233,11 @@ class Party:
 
     def new_model(self, **factory_arguments: Any) -> nn.Module:
         """Return a newly initialized model; `factory_arguments` go to the model's function."""
+        if self.config.warm_start:
+            self._environment.warnings.add(
+                "warm_start: the models that this algorithm creates with new_model() do not get "
+                "the saved weights"
+            )
         # Building may run the model, and those operations must not count as simulated time.
         with self._activity.uncounted():
             model = self._environment.models.factory.build(**factory_arguments)
@@ -602,7 +607,8 @@ class Client(Party):
 
         Args:
             model: the module, which is put in training mode.
-            loss: a function `loss(model, x, y)` that returns a scalar; by default the task's loss.
+            loss: a function `loss(model, x, y)` that returns a scalar. The default is the task's
+                loss or, in `client_update`, the `client_loss` that your algorithm defines.
             parameters: the tensors or parameter groups to update; by default those of `model`.
             epochs: by default `local.epochs`. `local.steps` limits the number of steps.
             loader: the `(x, y)` batches of one epoch; by default `client.loader()`.
@@ -611,6 +617,9 @@ class Client(Party):
             The mean mini-batch `loss` and the number of `steps`.
         """
         activity = self._activity
+        if loss is None and self._is_in_client_update():
+            hook_loss = self._hook_loss()
+            loss = hook_loss if self._environment.has_custom_loss else None
         optimizer = self._optimizer(parameters, model, is_internal=True)
         trained_parameters = [
             tensor for group in optimizer.param_groups for tensor in group["params"]
@@ -665,6 +674,21 @@ class Client(Party):
         )
 
     # The steps of `train`
+
+    def _hook_loss(self) -> Callable[[nn.Module, Any, Tensor], Tensor] | None:
+        """Return the algorithm's `client_loss` as a loss for `train`, or None if it has none."""
+        hook = self._environment.loss_hook
+        if hook is None:
+            return None
+        self._activity.used_loss_hook = True
+
+        def loss(model: nn.Module, x: Any, y: Tensor) -> Tensor:
+            value = hook(self, self.predict(model, x), y)
+            if not isinstance(value, Tensor) or value.numel() != 1:
+                raise TypeError("client_loss() must return a scalar tensor; use .mean()")
+            return value
+
+        return loss
 
     def _last_layers_and_inputs(
         self, model: nn.Module, trained_parameters: list[Tensor], epochs: int | None

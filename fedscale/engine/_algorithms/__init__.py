@@ -6,5 +6,6 @@ calls. A round has one or more exchanges, in each of which clients train, send a
 `runner` creates the clients and servers that the hooks receive, and `initial_state` starts the run.
 An exchange then passes through `selection`, `broadcast`, `client_updates` and `custom_aggregation`.
 The `live_*` modules replace the last two in gossip rounds with several exchanges, where they keep
-each client's tensors (`node`) on the device.
+each client's tensors (`node`) on the device. The `batched_*` modules run the default
+`client_update` for many clients at once.
 """

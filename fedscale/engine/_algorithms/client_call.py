@@ -29,6 +29,9 @@ class ClientCall:
         sent_tensors: the model tensors that its update contains, by entry name. They have been
             written to the client's row of `ClientUpdates.new_models`, and these are views of that
             row.
+        trains: whether the client participates in a step with training, and has samples.
+        stored_weights: its stored model as a state dict, if it trains.
+        custom_message: the encoded result of a custom `broadcast`, if there is one.
     """
 
     id: int
@@ -36,6 +39,9 @@ class ClientCall:
     block: Entries
     result: LocalResult
     sent_tensors: dict[str, Tensor] = field(default_factory=dict)
+    trains: bool = False
+    stored_weights: dict[str, Tensor] = field(default_factory=dict)
+    custom_message: np.ndarray | None = None
 
     @property
     def join_key(self) -> object:
@@ -76,8 +82,7 @@ def concatenate_results(results: list[LocalResult]) -> LocalResult:
         notes=notes,
         fits=np.array([result.fits for result in results]),
         steps=sum(result.steps for result in results),
-        # Only the transforms read `start` from here on, and a run with transforms joins no results,
-        # because its chunks have a single client.
+        # Only the transforms read `start` from here on, and a run with transforms joins no results.
         start={},
         extra_bytes=np.array([result.extra_bytes for result in results]),
         download=np.concatenate(downloads) if downloads else None,

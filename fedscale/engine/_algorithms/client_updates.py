@@ -1,9 +1,10 @@
-"""Call an `Algorithm`'s `client_update` for a chunk of clients, one after another.
+"""Compute the results of an `Algorithm`'s `client_update` for a chunk of clients.
 
-A chunk is the group of clients that a worker processes at a time. `ClientUpdates.results` passes
-each client to `_train`, which calls the hook and fills in the client's `LocalResult`. A client that
-does not train gets its result from `idle_result`. The results of consecutive clients are then
-joined where possible, so that they pass through the rest of the round together.
+A chunk is the group of clients that a worker processes at a time. Each client passes through three
+stages: `_prepare` delivers its message, it trains, and `_finish` fills in its `LocalResult`. To
+train, the hook is called for one client after another, unless `batched_training` can take the same
+steps for all of them at once. The results of consecutive clients are then joined where possible, so
+that they pass through the rest of the round together.
 
 The clients' state is stored as a block: a dict of named arrays, called entries, each with one row
 per client or a single row that all share. There is an entry for each of the model's tensors. The
@@ -15,7 +16,8 @@ results, counts their traffic, and passes the entries to the aggregation.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import cached_property
 from itertools import groupby
 from typing import Any
@@ -37,6 +39,8 @@ from fedscale.algorithms._runtime.outcomes import untrained_module_warnings
 from fedscale.algorithms._runtime.parties import Client
 from fedscale.algorithms._runtime.values import EMPTY
 from fedscale.engine import blocks
+from fedscale.engine._algorithms import batched_training
+from fedscale.engine._algorithms.batched_loss import NeedsPlainLoopError
 from fedscale.engine._algorithms.client_call import ClientCall, concatenate_results
 from fedscale.engine._algorithms.idle_clients import idle_result
 from fedscale.engine._algorithms.runner import AlgorithmRunner, Inbox, as_notes
@@ -105,96 +109,175 @@ class ClientUpdates:
 
         The slices stop before the end of the chunk if the results exceed `MAX_ENCODED_BYTES`.
         """
-        is_active = self.step.cohort.at(self.ids).tolist()  # whether each client participates
-        # Only a client that trains needs its model tensors, so `_train` fetches them itself.
-        other_entries = {
-            name: rows for name, rows in self.block.items() if name not in self._stored_models
-        }
-        calls = []
-        encoded_bytes = 0
         # The session counts the hooks' optimizer steps, and afterwards restores the global random
         # generators.
         with self.hooks.session():
-            for place, client_id in enumerate(self.ids.tolist()):
-                block = _client_row(other_entries, place)
-                try:
-                    call = self._process_client(client_id, place, block, is_active[place])
-                except WORKER_ERRORS:  # These already have a complete message for the user.
-                    raise
-                except Exception as error:
-                    text = failure_text(f"round {self.step.round}", [client_id], error)
-                    raise ClientFailedError(text) from error
-                calls.append(call)
-                encoded_bytes += sum(value.nbytes for value in call.result.changed.values())
-                if encoded_bytes > MAX_ENCODED_BYTES:
-                    break
+            if batched_training.obstacle(self.runner, self.step):
+                calls = self._plain_calls()
+            else:
+                calls = self._batched_calls()
+        if self.runner.has_transforms:  # Each update is transformed relative to its own start.
+            return [self._joined([call]) for call in calls]
         # A group consists of consecutive clients whose results can be joined.
         groups = groupby(calls, key=lambda call: call.join_key)
         return [self._joined(list(group)) for _, group in groups]
 
-    def _process_client(
-        self, client_id: int, place: int, block: Entries, is_active: bool
-    ) -> ClientCall:
-        """Return a client's finished call, in which it has trained unless it is idle or empty."""
+    def _plain_calls(self) -> list[ClientCall]:
+        """Train one client after another, until their results reach `MAX_ENCODED_BYTES`."""
+        calls = []
+        encoded_bytes = 0
+        for call in self._prepared_calls():
+            if call.trains:
+                self._train_alone(call)
+            calls.append(call)
+            encoded_bytes += sum(value.nbytes for value in call.result.changed.values())
+            if encoded_bytes > MAX_ENCODED_BYTES:
+                break
+        return calls
+
+    def _batched_calls(self) -> list[ClientCall]:
+        """Train all clients together, or one after another if their loss turns out to need that."""
+        calls = list(self._prepared_calls())
+        training = [call for call in calls if call.trains]
+        # The next round tries again. Remembering a failure would make a resumed run differ.
+        if training and not self._train_together(training):
+            for call in training:
+                self._train_alone(call)
+        return calls
+
+    @contextmanager
+    def _naming_clients(self, ids: list[int]) -> Iterator[None]:
+        """Add the round and the clients to the message of an error."""
+        try:
+            yield
+        except WORKER_ERRORS:  # These already have a complete message for the user.
+            raise
+        except Exception as error:
+            raise ClientFailedError(failure_text(f"round {self.step.round}", ids, error)) from error
+
+    def _prepared_calls(self) -> Iterator[ClientCall]:
+        """Yield the call of each client of the chunk, before any training."""
+        is_active = self.step.cohort.at(self.ids).tolist()  # whether each client participates
+        # Only a client that trains needs its model tensors, so `_prepare` fetches them itself.
+        other_entries = {
+            name: rows for name, rows in self.block.items() if name not in self._stored_models
+        }
+        for place, client_id in enumerate(self.ids.tolist()):
+            block = _client_row(other_entries, place)
+            with self._naming_clients([client_id]):
+                call = self._prepare(client_id, place, block, is_active[place])
+            yield call
+
+    def _prepare(self, client_id: int, place: int, block: Entries, is_active: bool) -> ClientCall:
+        """Return a client's call with its model and message; an idle client's is finished."""
         has_data = bool(self.runner.context.client_stats["samples"][client_id])
         if not (self.step.train and is_active and has_data):
             result = idle_result(self.runner, self.step, block, is_active, has_data)
             return ClientCall(client_id, place, block, result)
-        result = LocalResult(changed={}, loss=np.full(1, np.nan, np.float32))
-        call = ClientCall(client_id, place, block, result)
-        self._train(call)
-        self._record_sent_tensors(call)
+        start = _client_row(self._start_models, place)
+        result = LocalResult(changed={}, loss=np.full(1, np.nan, np.float32), start=start)
+        call = ClientCall(client_id, place, block | start, result, trains=True)
+        # If all clients have the same model, they reuse one state dict.
+        call.stored_weights = self._shared_weights or self.models.state_dict(start)
+        if self.runner.has_custom_broadcast:
+            call.custom_message = self._receive_message(call)
         return call
 
-    def _train(self, call: ClientCall) -> None:
-        """Call `client_update`, and store the client's update, state and costs in `call`."""
-        runner = self.runner
-        result = call.result
+    def _arguments(self, call: ClientCall) -> tuple[Client, dict[str, Any], dict[str, Tensor]]:
+        """Return a new `client` and `message` for the hook, and the weights that it has received.
 
-        # 1. Fetch the client's stored model, both as entries and as a state dict. If all clients
-        # have the same model, they reuse one state dict.
-        result.start = _client_row(self._start_models, call.place)
-        call.block |= result.start
-        stored_weights = self._shared_weights or self.models.state_dict(result.start)
-
-        # 2. Create the hook's arguments, `client` and `message`. The client gets its `client.state`
-        # and any saved optimizer states from `block`. The message is the decoded result of a custom
-        # `broadcast` if there is one, and otherwise {"model": stored_weights}.
-        custom_message = self._receive_message(call) if runner.has_custom_broadcast else None
-        # `received_weights` is the state dict that is loaded into the client's model. It may be
-        # partial or empty if it comes from a custom message.
-        client, message, received_weights = runner.client(
+        These weights may be partial or empty if they come from a custom message.
+        """
+        client, message, received_weights = self.runner.client(
             self.step,
             call.id,
             "client_update",
             block=call.block,
-            default_weights=stored_weights,
-            custom_message=custom_message,
+            default_weights=call.stored_weights,
+            custom_message=call.custom_message,
         )
-        if runner.has_private_layers:  # Some layers stay on the clients, as FedPer's head does.
-            result.not_downloaded = self._private_entries(client, received_weights)
+        if self.runner.has_private_layers:  # They stay on the clients, as FedPer's head does.
+            call.result.not_downloaded = self._private_entries(client, received_weights)
+        return client, message, received_weights
 
-        # 3. Call the hook, and store its update. `sent_weights` is the update's state dict.
-        update = self._call_hook(call, client, message)
-        sent_weights = self._store_update(call, client, update, stored_weights)
+    def _train_alone(self, call: ClientCall) -> None:
+        """Call `client_update`, and finish `call`."""
+        with self._naming_clients([call.id]):
+            client, message, received_weights = self._arguments(call)
+            update = self._call_hook(call, client, message)
+            self._finish(call, client, update, received_weights)
+
+    def _train_together(self, calls: list[ClientCall]) -> bool:
+        """Train on the batched loop and finish the `calls`, or return False and change nothing."""
+        runner = self.runner
+        clients = []
+        received = []
+        with self._naming_clients([call.id for call in calls]):
+            for call in calls:
+                client, _, received_weights = self._arguments(call)
+                clients.append(client)
+                received.append(received_weights)
+            start = self._stacked_starts(calls, received)
+            try:
+                trained = batched_training.train_together(runner, self.step, clients, start)
+            except NeedsPlainLoopError:
+                return False
+        if runner.outcomes.claim_mistake_checks(self.step.round):  # These checks need a module.
+            clients[0]._activity.checks_mistakes = True
+            clients[0].model = self.models.copy(trained[0])
+        for call, client, weights, before in zip(calls, clients, trained, received, strict=True):
+            with self._naming_clients([call.id]):
+                self._finish(call, client, {"model": self.models.with_frozen(weights)}, before)
+        return True
+
+    def _stacked_starts(
+        self, calls: list[ClientCall], received: list[dict[str, Tensor]]
+    ) -> dict[str, Tensor]:
+        """Return the entries from which the clients train, with one row per call."""
+        if not self.runner.has_custom_broadcast:
+            models = blocks.views(self._start_models, self.runner.context.device, len(self.ids))
+            if len(calls) == len(self.ids):
+                return models
+            return models.at(torch.tensor([call.place for call in calls]))
+        # The tensors that a custom message leaves out have the run's initial values.
+        initial = self.models.state_dict(self.models.initial)
+        starts: dict[str, Tensor] = {}
+        for row, weights in enumerate(received):
+            self.models.write(initial | weights, self.models.initial, starts, row, len(calls))
+        return starts
+
+    def _finish(
+        self,
+        call: ClientCall,
+        client: Client,
+        update: Mapping[Any, Any],
+        received_weights: Mapping[str, Tensor],
+    ) -> None:
+        """Store a trained client's update, state and costs in `call`."""
+        runner = self.runner
+
+        # 1. Store the update. `sent_weights` is its state dict.
+        sent_weights = self._store_update(call, client, update, call.stored_weights)
         # The client's change counts from `result.start`. That stays the stored model, unless the
         # algorithm itself decides both what is sent and how the updates are combined.
         if runner.has_custom_broadcast and runner.has_custom_aggregate:
             self._set_start_to_received(call, received_weights)
 
-        # 4. Warn about likely mistakes in the hook. The run reports the set `context.warnings`.
+        # 2. Warn about likely mistakes in the hook. The run reports the set `context.warnings`.
         if sent_weights:
             warn_if_model_was_missed(runner, client, received_weights)
         # A loss may have used new parameters, such as a projection head, that nothing has trained.
         # Those that came with the message, such as a teacher's, are not new.
-        runner.context.warnings.update(untrained_module_warnings(client, custom_message))
+        runner.context.warnings.update(untrained_module_warnings(client, call.custom_message))
+        call.custom_message = None  # The chunk must not keep every message alive.
 
-        # 5. Store what stays on the client, and its loss and costs.
+        # 3. Store what stays on the client, and its loss and costs.
         self._store_state(call, client, received_weights)
-        self._store_measurements(result, client)
+        self._store_measurements(call.result, client)
 
-        # 6. Check that the training takes effect.
+        # 4. Check that the training takes effect.
         check_training_is_used(runner, call, client, update, received_weights, sent_weights)
+        self._record_sent_tensors(call)
 
     @cached_property
     def _stored_models(self) -> Block:

@@ -1,0 +1,183 @@
+"""Run an algorithm's default `client_update` for many clients at once, on the batched loop.
+
+That is the loop of the built-in FedAvg. It draws the same mini-batches and augmentations as
+`client.train`, so the results agree up to rounding. `obstacle` lists the cases in which they would
+not. `train_together` also fills in each client's `Activity`, so that the rest of the round treats
+the client as if its hook had been called.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from fedscale.algorithms._runtime import declarations
+from fedscale.algorithms._runtime.effort import ALL_CONDITIONS, Effort
+from fedscale.algorithms._runtime.parties import Client
+from fedscale.algorithms._runtime.side_effects import possible_side_effect
+from fedscale.config import RunConfig
+from fedscale.engine._algorithms.batched_loss import BatchedLoss, NeedsPlainLoopError
+from fedscale.engine._algorithms.runner import AlgorithmRunner
+from fedscale.local import cohort
+from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
+from fedscale.machine import is_out_of_memory
+from fedscale.models._group_loss import GroupLoss
+from fedscale.part import has_custom_hook, overrides_hook
+from fedscale.payload import Payload
+from fedscale.steps.step import Step
+from fedscale.timing.fleet import step_samples
+
+GROUP_BYTES = {"cpu": 2**22, "cuda": 2**27}
+"""The total size of the models that train together. Training holds several copies of them."""
+
+
+class _SharpnessAwareSGD(SGD):
+    """SGD with the gradient at w + ρ g / ‖g‖, which is FedSAM's local step."""
+
+    rho: float
+
+    def perturb(self, params: Payload, grads: Payload) -> Payload:
+        """Return the parameters after the ascent step."""
+        norms = [grad.reshape(len(grad), -1).norm(dim=1) for grad in grads.values()]
+        return params + grads * (self.rho / (torch.stack(norms).norm(dim=0) + 1e-12))
+
+
+def group_size(runner: AlgorithmRunner) -> int:
+    """Return how many clients train together.
+
+    Groups affect rounding, so their size must not depend on anything that changes during a run.
+    """
+    model_bytes = sum(rows[0].nbytes for rows in runner.models.initial.values())
+    device_type = "cpu" if runner.context.device == "cpu" else "cuda"
+    return int(GROUP_BYTES[device_type] // model_bytes)
+
+
+def obstacle(runner: AlgorithmRunner, step: Step) -> str:
+    """Return why the clients of `step` must train one at a time, or "" if they need not."""
+    if reason := configuration_obstacle(runner.run):
+        return reason
+    optimizer = runner.run.optimizer
+    has_state = not isinstance(optimizer, SGD) or optimizer.momentum
+    if has_state and (step.remember or optimizer.carry):  # The loops store it in different forms.
+        return "the optimizer keeps its state between rounds"
+    learner = runner.context.learner
+    if learner._plain:
+        return f"the model runs as a {learner._describe_path()}"
+    if learner.random:  # The two loops draw their masks from different generators.
+        return "the model has dropout"
+    if group_size(runner) < 2:
+        return "the model is too large to gain from batching"
+    # A module's own `loss` may read its weights, which `client.loss` finds only on the plain loop.
+    network = getattr(learner, "network", None)
+    if getattr(network, "loss", None) and runner.environment.loss_hook:
+        return "the model defines its own loss"
+    return ""
+
+
+def configuration_obstacle(run: RunConfig) -> str:
+    """Return the part of `obstacle` that is known without building the model."""
+    assert run.algorithm is not None
+    algorithm_class: type = type(run.algorithm)
+    loss = declarations.loss_hook(algorithm_class)
+    is_sam = _sam_radius(run) is not None and not loss
+    if overrides_hook(run.algorithm, "client_update") and not is_sam:
+        return "it defines client_update()"
+    if not run.fast_paths:
+        return "fast_paths=false"
+    if not run.backbone._has_plain_path:
+        return "the backbone has its own training code"
+    if type(run.optimizer) not in ((SGD,) if is_sam else (SGD, Adam, AdamW)):
+        return run.optimizer.as_setting
+    mixes_every_batch = run.regime._batches_per_round(run, 1) > 0
+    if mixes_every_batch or declarations.exchanges(run.algorithm) > 1:
+        return "a round has several exchanges"
+    if run.devices is not None and not run.devices.sample_flops:
+        return "simulated time counts each client's operations"
+    if loss and (effect := possible_side_effect(loss, algorithm_class)):
+        return f"client_loss() {effect}"
+    return ""
+
+
+def _sam_radius(run: RunConfig) -> float | None:
+    """Return ρ if the run has FedSAM's `client_update`; a copy of it may have been edited."""
+    assert run.algorithm is not None
+    if has_custom_hook(run.algorithm, "client_update"):
+        return None
+    owner = next(cls for cls in type(run.algorithm).__mro__ if "client_update" in vars(cls))
+    return vars(run.algorithm)["rho"] if getattr(owner, "key", "") == "fedsam" else None
+
+
+def train_together(
+    runner: AlgorithmRunner,
+    step: Step,
+    clients: Sequence[Client],
+    start: Mapping[str, Tensor],
+) -> list[dict[str, Tensor]]:
+    """Train `clients` from the entries `start`, which have a row for each; return the state dicts.
+
+    Raises:
+        NeedsPlainLoopError: the attempt has failed, and `clients` must be discarded.
+    """
+    run = runner.run
+    models = runner.models
+    optimizer: Optimizer = run.optimizer
+    if (rho := _sam_radius(run)) is not None:
+        optimizer = _SharpnessAwareSGD.model_construct(**vars(optimizer), rho=rho)
+    payload = Payload(start)
+    frozen_keys = runner.environment.fixed  # the parameters that `initialize` has frozen
+    names = [name for name in payload.trained if models.factory.keys[name] not in frozen_keys]
+    if not names:
+        raise NeedsPlainLoopError("all parameters are frozen")
+    hook = runner.environment.loss_hook
+    ids = np.array([client.id for client in clients])
+    try:
+        view = runner.context.view(ids, payload, step, uses_data=True)
+        fit = cohort.train(
+            view.model,
+            payload,
+            view.data.stored,
+            run.local,
+            optimizer,
+            seed=run.seed,
+            round=step.round,
+            clients=view.ids,
+            active=np.ones(len(ids), bool),
+            names=names,
+            loss=GroupLoss(BatchedLoss(hook, clients)) if hook else None,
+            context=view,
+        )
+    except Exception as error:
+        if is_out_of_memory(error):
+            raise NeedsPlainLoopError("the GPU ran out of memory") from error
+        raise
+    if hook:
+        runner.hooks.check_shared_values("client_loss")
+
+    sizes = np.array([client.num_samples for client in clients])
+    samples = step_samples(run.local, step, ids, sizes)
+    _record_training(clients, fit, samples.tolist(), passes_per_step=1 if rho is None else 2)
+    trained = payload | fit.params | fit.buffers
+    return [
+        models.factory.to_state({name: trained[name][row] for name in models.names})
+        for row in range(len(clients))
+    ]
+
+
+def _record_training(
+    clients: Sequence[Client], fit: cohort.Fit, samples: list[int], passes_per_step: int
+) -> None:
+    """Leave in each client's `Activity` what `client.train` would have recorded."""
+    num_weights = sum(rows[0].numel() for rows in fit.params.values())
+    results = zip(clients, fit.loss.tolist(), fit.steps.tolist(), samples, strict=True)
+    for client, loss, steps, num_samples in results:
+        activity = client._activity
+        activity.losses.append(loss)
+        activity.samples = num_samples
+        activity.steps = activity.train_steps = activity.batches = steps
+        activity.meter.passes = passes_per_step * steps
+        activity.used_loss_hook = True
+        effort = Effort(passes_per_step * num_samples, num_weights, applied=set(ALL_CONDITIONS))
+        activity.effort.add(effort)

@@ -1,0 +1,52 @@
+"""Say for `--dry-run` whether an algorithm's clients train on the batched loop, and why not."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from fedscale.algorithms._runtime.entries import CLIENT
+from fedscale.algorithms._runtime.values import EMPTY
+from fedscale.config import RunConfig
+from fedscale.engine import blocks
+from fedscale.engine._algorithms import batched_training
+from fedscale.engine._algorithms.batched_loss import NeedsPlainLoopError
+from fedscale.engine.problems import Problem, partition_data
+from fedscale.engine.worker import ClientWorker
+from fedscale.lazy import with_float32_default
+from fedscale.steps.waves import count_clients, uniform_step
+
+
+def describe_training_path(run: RunConfig, problem: Problem) -> str:
+    """Return how the clients of a run with an `Algorithm` train, as a phrase."""
+    reason = batched_training.configuration_obstacle(run) or _obstacle_in_trial(run, problem)
+    return f"one client at a time ({reason})" if reason else "batched (clients train together)"
+
+
+@with_float32_default
+def _obstacle_in_trial(run: RunConfig, problem: Problem) -> str:
+    """Build the model on the CPU and try one step on the batched loop; return why that fails."""
+    partition, client_stats = partition_data(run, problem.dataset)
+    client_id = int(client_stats["samples"].argmax())
+    worker = ClientWorker(threads=0)  # 0 keeps PyTorch's thread count.
+    worker.setup(run, problem, range(run.data.clients), partition, client_stats)
+    worker.probe(dense=False)
+    vars(worker.context)["cached_data"] = None  # Only the one client's samples are loaded.
+    runner = worker.algorithm
+    assert runner is not None
+
+    ids = np.array([client_id])
+    one_batch = count_clients(run.data.clients, ids)
+    step = uniform_step(round=1, clients=run.data.clients, ids=ids)
+    # Protocols with cycles keep the optimizer's state within each cycle.
+    step = step.replace(step_limits=one_batch, remember=run.regime.cycles)
+    if reason := batched_training.obstacle(runner, step):
+        return reason
+    initial = runner.models.initial
+    weights = runner.models.state_dict(initial)
+    client, _, _ = runner.client(step, client_id, "client_update", {CLIENT: EMPTY}, weights, None)
+    try:
+        with runner.hooks.session():
+            batched_training.train_together(runner, step, [client], blocks.views(initial))
+    except NeedsPlainLoopError as error:
+        return str(error)
+    return ""
