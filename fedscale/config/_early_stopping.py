@@ -63,11 +63,15 @@ class EarlyStopping(Part):
             if holds:
                 raise ValueError(f"early_stopping: {cause}; remove the early_stopping settings")
         if self.patience and run._depends_on_length:
-            raise ValueError(
-                f"early_stopping.patience={self.patience}: this method depends on the number of "
-                "rounds, so stopping could skip its last phase; set early_stopping.patience=0 to "
-                "choose the best of all rounds"
-            )
+            raise ValueError(self._length_conflict())
+
+    def _length_conflict(self) -> str:
+        """Return the message that refuses a method which depends on the number of rounds."""
+        return (
+            f"early_stopping.patience={self.patience}: this method depends on the number of "
+            "rounds, so stopping could skip its last phase; set early_stopping.patience=0 to "
+            "choose the best of all rounds"
+        )
 
     def _direction(self, run: RunSettings) -> measures.Direction | None:
         """Return whether the monitored value is maximized or minimized, or None if unknown."""
