@@ -53,18 +53,18 @@ class WarmStart(Part):
                 "to a file from --save-model"
             )
 
-    def _load(self) -> tuple[SavedWeights, ...]:
+    def _load(self, test_client: str) -> tuple[SavedWeights, ...]:
         """Return the weights of each saved seed, or raise a ConfigError if they have changed."""
         from fedscale.models import _saved_weights
         from fedscale.records import files
 
         try:
             saved = _saved_weights.read(self.path, self.run)
+            if _saved_weights.digest(saved) == self.sha256:
+                return _saved_weights.for_test_client(saved, test_client)
         except files.StoreError as error:
             raise ConfigError(f"warm_start.path={self.path}: {error}") from None
-        if _saved_weights.digest(saved) != self.sha256:
-            raise ConfigError(
-                f"warm_start.path={self.path}: the weights have changed since this run was "
-                "configured; restore them, or configure the run again"
-            )
-        return saved
+        raise ConfigError(
+            f"warm_start.path={self.path}: the weights have changed since this run was "
+            "configured; restore them, or configure the run again"
+        )

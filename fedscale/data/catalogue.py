@@ -215,6 +215,7 @@ class Dataset:
         _left_out: the number of samples that were read, but belong to neither split.
         layout: the pattern by which the paths of a custom folder were read.
         _mean_image: the pixels (H, W, 3) that models subtract, with `data.scale=center`.
+        _target_scale: a saved model's mean and standard deviation of the regression targets.
     """
 
     name: str
@@ -230,6 +231,7 @@ class Dataset:
     layout: str = field(default="", kw_only=True)
     _left_out: int = field(default=0, kw_only=True)
     _mean_image: NDArray[np.float32] | None = field(default=None, kw_only=True)
+    _target_scale: list[float] | None = field(default=None, kw_only=True)
 
     @property
     def num_classes(self) -> int:

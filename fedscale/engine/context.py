@@ -108,7 +108,9 @@ class RunContext:
     @cached_property
     def _starting_weights(self) -> StartingWeights | None:
         """The saved weights that replace the initial model in a warm start; otherwise None."""
-        return StartingWeights(self.run, self.problem) if self.run.warm_start else None
+        if not self.problem.saved_weights:
+            return None
+        return StartingWeights(self.run, self._unshifted_problem, self.partition)
 
     @property
     def ids(self) -> np.ndarray:

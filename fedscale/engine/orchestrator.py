@@ -36,6 +36,7 @@ from fedscale.engine._history import (
     record_effort,
     recorded_effort,
 )
+from fedscale.engine._leakage import trained_samples
 from fedscale.engine.checkpointing import Checkpointer
 from fedscale.engine.errors import ClientFailedError, DenseLayoutError, DivergedError
 from fedscale.engine.execution import PendingStep, StepExecutor
@@ -46,7 +47,16 @@ from fedscale.engine.steps import protocol_error_context, steps
 from fedscale.engine.worker_group import WorkerGroup
 from fedscale.graphs.rounds import topology_warnings
 from fedscale.graphs.topology import NotConnectedError
-from fedscale.records import checkpoint, files, provenance, reading, schemas, store
+from fedscale.part import overrides_hook
+from fedscale.records import (
+    _trained_samples,
+    checkpoint,
+    files,
+    provenance,
+    reading,
+    schemas,
+    store,
+)
 from fedscale.records.answers import write_answers
 from fedscale.records.files import StoreError
 from fedscale.records.keys import RUNS
@@ -278,6 +288,19 @@ class RoundOrchestrator:
             saved = self._accept_checkpoint(saved)  # None if the run must restart instead
         self._form_clusters()
         self._restore(saved)
+        if self.sink.root and not saved:
+            self._record_for_warm_starts()
+
+    def _record_for_warm_starts(self) -> None:
+        """Add to the history what a later run must know if it starts from this one's weights."""
+        run = self.config
+        builds_models = bool(run.algorithm and run.algorithm._evaluates_separately)
+        replaces_weights = any(overrides_hook(part, "eval_parameters") for part in run.parts)
+        self._history["evaluates_other_models"] = builds_models or replaces_weights
+        if run.total_steps and not run.privacy:  # The hashes would reveal the private samples.
+            samples = self.pool.get(self.pool.call(0, trained_samples))
+            folder = files.join(self.sink.root, self.sink.sweep)
+            self._history.update(_trained_samples.write(folder, samples))
 
     def _create_executor(self) -> None:
         """Check that the run fits in memory, and create the executor, which submits its rounds."""

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedscale.config import ConfigError, RunConfig
-from fedscale.data import _client_splits, catalogue, partitioning
+from fedscale.data import _client_splits, _saved_format, catalogue, partitioning
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom import loading
 from fedscale.engine._public_data import load_public_dataset
@@ -47,11 +47,20 @@ def load_problem(run: RunConfig, saved_weights: tuple[SavedWeights, ...] = ()) -
     """Load a run's data and the pretrained weights of its backbone.
 
     A warm start also needs the saved weights of an earlier run. They are loaded too, unless the
-    caller passes them as `saved_weights`.
+    caller passes them as `saved_weights`. The data is then preprocessed like that of the saved run.
 
     Raises:
         ConfigError: the data or weights are unavailable, or unsuitable for the task.
     """
+    if not run.warm_start:
+        return _load_in_format(run, {})
+    saved_weights = saved_weights or run.warm_start._load(run.data.client_splits.test_client)
+    problem = _load_in_format(run, saved_weights[0].input_format)
+    return replace(problem, saved_weights=saved_weights)
+
+
+def _load_in_format(run: RunConfig, input_format: _saved_format.InputFormat) -> Problem:
+    """Load a run's problem in the input format of a saved model, unless that format is empty."""
     from fedscale.models.registry import UnknownModelError
     from fedscale.models.weights import WeightsUnavailableError
 
@@ -66,6 +75,7 @@ def load_problem(run: RunConfig, saved_weights: tuple[SavedWeights, ...] = ()) -
         # The backbone converts the samples to the form that it needs, for example by tokenizing.
         # `note` is a message about this conversion for the user, or "".
         dataset, note = run.backbone.read(run, dataset)
+        dataset, format_warnings = _saved_format.conform(run.data, dataset, input_format)
         run.task.check_data(dataset)
     except WeightsUnavailableError as error:
         raise ConfigError(str(error)) from None
@@ -74,11 +84,9 @@ def load_problem(run: RunConfig, saved_weights: tuple[SavedWeights, ...] = ()) -
     # Custom and synthetic datasets have metadata, by which the note is logged once per dataset.
     if note and run.data.dataset_metadata:
         loading.report_once(run.data.name, run.data.dataset_metadata, note)
-    grey = _is_grey(run, dataset)
+    grey = input_format.get("grey", True) and _is_grey(run, dataset)
     public = load_public_dataset(run, dataset, grey)
-    if run.warm_start and not saved_weights:
-        saved_weights = run.warm_start._load()
-    return Problem(dataset, weights, grey, model_files, public, saved_weights)
+    return Problem(dataset, weights, grey, model_files, public, (), tuple(format_warnings))
 
 
 def _is_grey(run: RunConfig, dataset: catalogue.Dataset) -> bool:

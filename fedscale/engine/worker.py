@@ -38,6 +38,7 @@ from fedscale.engine._algorithms.live_nodes import LiveNodes, Parcel
 from fedscale.engine._algorithms.live_training import LiveTraining
 from fedscale.engine._algorithms.runner import AlgorithmRunner, Inbox
 from fedscale.engine._exchange import Exchange
+from fedscale.engine._leakage import LeakCheck
 from fedscale.engine._local_result import LocalResult
 from fedscale.engine._validation import Validator
 from fedscale.engine.aggregation import aggregate
@@ -234,6 +235,8 @@ class ClientWorker:
             starting_weights = context._starting_weights  # None unless this is a warm start
             if starting_weights:
                 context.warnings.update(starting_weights.warnings())
+                if 0 in context.clients:  # One worker's check covers all clients.
+                    context.warnings.update(LeakCheck(starting_weights).check())
             initial_tensors = self.initial.shared  # those of client 0, the default for all clients
             sent_names = self._sent_names(initial_tensors)
             # `model_entries` keeps the parameters and buffers, and drops the algorithm state.

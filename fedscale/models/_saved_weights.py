@@ -1,7 +1,7 @@
 """Read the weights from which a run starts: those of a sweep's completed runs, or a model file.
 
 This implements the settings `warm_start.path` and `warm_start.run`. `read` returns one
-`SavedWeights` per seed, and `current_digest` hashes them.
+`SavedWeights` per seed and held-out client, and `current_digest` hashes them.
 """
 
 from __future__ import annotations
@@ -10,20 +10,30 @@ import hashlib
 import json
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from pyarrow import fs
 from safetensors import SafetensorError
 
+from fedscale.algorithms._runtime.entries import CLIENT, SERVER
+from fedscale.heads.base import STATS
 from fedscale.models._entries import is_model_entry
-from fedscale.records import _safetensors, checkpoint, files, loading
+from fedscale.records import _safetensors, _trained_samples, checkpoint, files, loading
 from fedscale.records._nested import leaves
 from fedscale.records.files import StoreError
 from fedscale.records.keys import fill_added_settings
 from fedscale.records.state import Block, PopulationPayload
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_NOT_A_MODEL = (
+    "this is not a complete fedscale model file; use a file from --save-model or a sweep's folder, "
+    "or load other weights with backbone.weights"
+)
 
 
 @dataclass(frozen=True)
@@ -34,14 +44,16 @@ class SavedWeights:
         models: the parameters and buffers by name. Each array has one row per client, or a single
             row if all clients have the same value.
         settings: the run's settings by dotted key.
-        class_names: the classes in the order of the model's outputs.
-        other_state: the names of the run's non-empty state besides the models.
+        input_format: the description of the training data, with its classes and preprocessing.
+        has_other_models: whether the run has evaluated or kept more than these models.
+        trained_samples: the hashes of the samples that the models have trained on.
     """
 
     models: Block
     settings: Mapping[str, Any]
-    class_names: tuple[str, ...]
-    other_state: tuple[str, ...] = ()
+    input_format: Mapping[str, Any]
+    has_other_models: bool = False
+    trained_samples: _trained_samples.TrainedSamples = _trained_samples.UNKNOWN
 
     @property
     def seed(self) -> int:
@@ -60,14 +72,31 @@ def read(path: str, selected: str) -> tuple[SavedWeights, ...]:
     `selected` is a method or run ID, or "" for all of a folder's completed runs.
 
     Raises:
-        StoreError: there are no such weights, or several for one seed.
+        StoreError: there are no such weights, or several for one seed and held-out client.
     """
     if path.endswith(checkpoint.EXTENSION) or os.path.isfile(path):
         if selected:
             raise StoreError("a model file holds only one run; remove warm_start.run")
         return (_read_file(path),)
-    # This is a DataFrame with one row for each completed run of the sweep in the folder `path`.
-    runs = loading.load(path, "runs", {"status": "completed"}).sort_values(["seed", "run_id"])
+    runs = completed_runs(path, selected, "warm_start.run")
+    is_ambiguous = runs.filter(["seed", "data.test_client"]).duplicated(keep=False)
+    if ambiguous_ids := runs.loc[is_ambiguous, "run_id"].tolist():
+        raise StoreError(
+            "several runs have the same seed; set warm_start.run to a method with one run per "
+            f"seed, or to a run ID such as {' or '.join(ambiguous_ids[:3])}"
+        )
+    hashes: dict[str, np.ndarray] = {}
+    pairs = zip(runs["run_id"], runs["config"], strict=True)
+    return tuple(_read_run(path, run_id, config, hashes) for run_id, config in pairs)
+
+
+def completed_runs(folder: str, selected: str, argument: str) -> pd.DataFrame:
+    """Return a sweep's completed runs with the method or ID `selected`, or all if that is "".
+
+    Raises:
+        StoreError: there are none. The message calls the selection `argument`.
+    """
+    runs = loading.load(folder, "runs", {"status": "completed"}).sort_values(["seed", "run_id"])
     if runs.empty:
         raise StoreError("no run in this folder has completed; finish its sweep first")
     method_names = ", ".join(runs["method"].unique())
@@ -75,48 +104,65 @@ def read(path: str, selected: str) -> tuple[SavedWeights, ...]:
         runs = runs[(runs["run_id"] == selected) | (runs["method"] == selected)]
     if runs.empty:
         raise StoreError(
-            f"no completed run matches warm_start.run={selected}; use a run ID or one of "
-            f"{method_names}"
+            f"no completed run matches {argument}={selected}; use a run ID or one of {method_names}"
         )
-    ambiguous_ids = runs.loc[runs["seed"].duplicated(keep=False), "run_id"].tolist()
-    if ambiguous_ids:
+    return runs
+
+
+def for_test_client(saved: tuple[SavedWeights, ...], test_client: str) -> tuple[SavedWeights, ...]:
+    """Return the runs of a leave-one-site-out sweep that held out `test_client`, else all runs.
+
+    Raises:
+        StoreError: none of them held out these clients.
+    """
+    if len({weights.seed for weights in saved}) == len(saved):
+        return saved
+    by_site: dict[str, list[SavedWeights]] = {}
+    for weights in saved:
+        by_site.setdefault(weights.settings.get("data.test_client", ""), []).append(weights)
+    if test_client not in by_site:
         raise StoreError(
-            "several runs have the same seed; set warm_start.run to a method with one run per "
-            f"seed, or to a run ID such as {' or '.join(ambiguous_ids[:3])}"
+            "the saved runs hold out other clients than this run; set data.test_client to "
+            f"{' or '.join(sorted(filter(None, by_site))[:8])}, or warm_start.run to a run ID"
         )
-    pairs = zip(runs["run_id"], runs["config"], strict=True)
-    return tuple(_read_run(path, run_id, config) for run_id, config in pairs)
+    return tuple(by_site[test_client])
 
 
-def _read_run(folder: str, run_id: str, config: str) -> SavedWeights:
+def _read_run(folder: str, run_id: str, config: str, hashes: dict[str, np.ndarray]) -> SavedWeights:
     """Read the checkpoint of a sweep's run, whose settings `config` holds as JSON."""
     saved = checkpoint.read(folder, run_id)
     if saved is None:
         raise StoreError(
-            f"the checkpoint of {run_id} is missing or damaged; repeat its sweep with --fresh"
+            f"the checkpoint of {run_id} was deleted or is damaged; repeat its sweep with --fresh"
         )
     # `result()` is the best round's checkpoint under early stopping, and otherwise the last one.
     # `payload` maps the name of each of its tensors to an array with one row per client.
     payload = PopulationPayload.of(saved.result().payload)
     models = {name: payload[name] for name in payload if is_model_entry(name)}
-    # Find the other state, such as momentum, that is not simply zero for all clients. Every tensor
-    # has a default value in `payload.shared`. It is also in `payload.store.private` if some clients
-    # have a value of their own.
-    other_state = tuple(
-        name
+    # Every tensor has a default value in `payload.shared`. It is also in `payload.store.private` if
+    # some clients have a value of their own.
+    has_method_state = any(
+        name in payload.store.private or default.any()
         for name, default in payload.shared.items()
-        if name not in models and (name in payload.store.private or default.any())
+        if name.startswith((CLIENT, SERVER, STATS))
     )
-    return _to_saved_weights(models, json.loads(config), saved.samples, other_state)
+    return replace(
+        _to_saved_weights(models, json.loads(config), saved.samples),
+        has_other_models=has_method_state or saved.past.get("evaluates_other_models", False),
+        trained_samples=_trained_samples.read(folder, saved.past, hashes),
+    )
 
 
 def _read_file(path: str) -> SavedWeights:
     """Read a file that `--save-model` has written."""
-    content = files.get(*files.locate(path))
-    if content is None:
-        raise StoreError("this file does not exist; create it with --save-model")
     try:
-        arrays, metadata = _safetensors.parse(content)
+        is_model_file = {"config", "samples"} <= _safetensors.metadata_keys(path)
+    except files.MissingResultError:
+        raise StoreError("this file does not exist; create it with --save-model") from None
+    if not is_model_file:
+        raise StoreError(_NOT_A_MODEL)
+    try:
+        arrays, metadata = _safetensors.parse(files.get(*files.locate(path)) or b"")
         # The file has one row per distinct model, and its array "clients" gives each client's row.
         client_rows = arrays.pop("clients")
         all_use_row_0 = not client_rows.any()
@@ -127,19 +173,17 @@ def _read_file(path: str) -> SavedWeights:
         }
         return _to_saved_weights(models, metadata["config"], metadata["samples"])
     except (SafetensorError, LookupError, ValueError):
+        raise StoreError(_NOT_A_MODEL) from None
+    except MemoryError:
         raise StoreError(
-            "this is not a complete fedscale model file; use a file from --save-model or a "
-            "sweep's folder, or load other weights with backbone.weights"
+            "the saved models do not fit in memory; use a machine with more memory"
         ) from None
 
 
 def _to_saved_weights(
-    models: Block,
-    config: dict[str, Any],
-    data_description: Mapping[str, Any],
-    other_state: tuple[str, ...] = (),
+    models: Block, config: dict[str, Any], input_format: Mapping[str, Any]
 ) -> SavedWeights:
-    """Bundle a run's models with its settings and the class names of its training data."""
+    """Bundle a run's models with its settings and the description of its training data."""
     if not models:
         raise StoreError("the saved run trained no weights; choose a run of another method")
     # A `ClientStore` keeps a tensor that is equal for all clients only once. Reading all clients
@@ -149,8 +193,7 @@ def _to_saved_weights(
     compact = store.read(all_clients)
     # Add the settings that an earlier release lacked, and flatten all of them to dotted keys.
     settings = dict(leaves(fill_added_settings(config)))
-    class_names = tuple(data_description.get("names", ()))
-    return SavedWeights(compact, settings, class_names, other_state)
+    return SavedWeights(compact, settings, input_format)
 
 
 def digest(saved: Sequence[SavedWeights]) -> str:

@@ -52,6 +52,7 @@ class Problem:
         model_files: a language model's files, which replace `weights`.
         public: the samples of another dataset that `data.public` names.
         saved_weights: the models of `warm_start.path`, one item per saved seed.
+        format_warnings: what the saved model's preprocessing leaves out of the dataset.
     """
 
     dataset: Dataset
@@ -60,6 +61,7 @@ class Problem:
     model_files: ModelFiles | None = None
     public: Split | None = None
     saved_weights: tuple[SavedWeights, ...] = ()
+    format_warnings: tuple[str, ...] = ()
 
     def sent(self, machines: int) -> Problem:
         """Return the dataset and weights in a form that Ray can send to the workers.

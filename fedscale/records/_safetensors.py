@@ -8,6 +8,11 @@ from typing import Any
 import numpy as np
 from safetensors.numpy import load
 
+from fedscale.records import files
+
+_MAX_HEADER_BYTES = 100_000_000
+"""The limit of the safetensors format."""
+
 
 def parse(content: bytes) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
     """Return the arrays and the JSON metadata of a safetensors file."""
@@ -17,3 +22,19 @@ def parse(content: bytes) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
     header = json.loads(content[8 : 8 + header_size])
     metadata = {key: json.loads(text) for key, text in header["__metadata__"].items()}
     return arrays, metadata
+
+
+def metadata_keys(path: str) -> set[str]:
+    """Return the names of a file's metadata without reading its arrays; none for another format.
+
+    Raises:
+        StoreError: the file cannot be read.
+    """
+    filesystem, location = files.locate(path)
+    with files.as_store_error(location), filesystem.open_input_file(location) as source:
+        header_size = int.from_bytes(source.read(8), "little")
+        header = source.read(header_size) if header_size <= _MAX_HEADER_BYTES else b""
+    try:
+        return set(json.loads(header)["__metadata__"])
+    except (LookupError, TypeError, ValueError):
+        return set()

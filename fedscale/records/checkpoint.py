@@ -28,7 +28,7 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
-from fedscale.records import _safetensors, files, reading, state
+from fedscale.records import _safetensors, _trained_samples, files, reading, state
 from fedscale.records.provenance import OTHER_VERSIONS
 from fedscale.records.state import PopulationPayload, Rows
 
@@ -162,6 +162,8 @@ def copy(root: str, source: str, sweep: str, run_id: str) -> None:
         StoreError: the checkpoint cannot be read or written.
     """
     if saved := read(files.join(root, source), run_id):
+        samples = _trained_samples.read(files.join(root, source), saved.past, {})
+        _trained_samples.write(files.join(root, sweep), samples)
         write(root, sweep, run_id, saved)
     else:
         remove(root, sweep, run_id)

@@ -195,8 +195,9 @@ class Trial(tune.Trainable):
 
         # The weights file of a warm start may exist only on the driver. Take the weights from any
         # shared problem whose `problem_key` contains their checksum.
+        test_client = config.data.client_splits.test_client  # It may select among the saved runs.
         for key, problem_ref in self.shared.problems.items():
-            if config.warm_start and config.warm_start.sha256 in key:
+            if config.warm_start and config.warm_start.sha256 in key and test_client in key:
                 shared_problem: Problem = ray.get(problem_ref)
                 return load_problem(config, shared_problem.saved_weights)
         return load_problem(config)

@@ -76,7 +76,9 @@ class Regression(Task):
         return {"rmse": deviation * np.sqrt((1 - scores) * variance)}
 
     def unit(self, data: Any) -> tuple[float, float]:
-        """Return mean and standard deviation of the training labels."""
+        """Return mean and standard deviation of the training labels, or a warm start's."""
+        if saved := getattr(data, "_target_scale", None):
+            return saved[0], saved[1]
         return float(data.train.targets.mean()), float(data.train.targets.std())
 
     def in_unit(self, values: Any, unit: Any) -> Any:

@@ -103,14 +103,13 @@ def test_privacy_treats_other_data_as_public():
         ({}, {"backbone.width": 5}, "in the saved model, but"),
         ({}, {"privacy.noise": 1}, "same data"),
         ({}, {"data.local_test": 0.2}, "test samples"),
-        ({"data.local_test": 0.2}, {"seed": 1}, "seed=0, so it may"),
+        ({"data.local_test": 0.2}, {"seed": 1}, "saved run's seed=0"),
         ({"backbone.train": "head"}, {"seed": 1}, "frozen weights"),
         ({}, {"warm_start.run": "fedprox"}, "no completed run matches"),
         ({}, {"warm_start.path": "absent.safetensors"}, "does not exist"),
         ({}, {"warm_start.path": "absent"}, "warm_start.path=absent"),
     ],
 )
-@pytest.mark.slow
 def test_unsuitable_weights_are_refused_before_starting(both, keys, cause, tmp_path):
     save(keys=both)
     with pytest.raises(fs.ConfigError, match=cause):

@@ -32,6 +32,8 @@ from fedscale.data.custom.values import TEXT_NOT_IMAGES, resize_to_square
 
 held: dict[str, UserData] = {}
 """Datasets that were passed as Python objects, keyed by content hash."""
+raw_splits: dict[str, tuple[RawSplit, RawSplit | None]] = {}
+"""The parsed training and test data of the datasets that this process has registered."""
 
 
 # Registration converts a dataset only once, without any settings. This is its first reading. The
@@ -96,7 +98,9 @@ def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
 
     @cache
     def as_regression() -> str:
-        return _hash_and_hold(_convert(train, test, is_regression=True))
+        sha = _hash_and_hold(_convert(train, test, is_regression=True))
+        raw_splits[sha] = train, test
+        return sha
 
     @cache
     def as_masks(encoding: MaskEncoding) -> str:
@@ -104,6 +108,7 @@ def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
         return _hash_and_hold(data, np.array(encoding))  # The hash also covers the encoding.
 
     sha = _register_first_reading(train, test, as_regression)
+    raw_splits[sha] = train, test
     _regression_loaders[sha] = as_regression
     if are_masks(train.labels):
         _mask_loaders[sha] = as_masks

@@ -1,0 +1,34 @@
+"""Return a dataset's table before it was encoded, which loses missing cells and rare categories."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedscale.data.custom import _in_memory, loading
+from fedscale.data.custom._opening import open_source
+from fedscale.data.custom.metadata import ReadOptions
+from fedscale.data.custom.table import BadDataError
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+
+def raw_table(name: str, sha: str, options: ReadOptions, natural: bool) -> pa.Table:
+    """Return a tabular dataset's input columns, with one row per stored sample.
+
+    The arguments are those of `loading.load`.
+
+    Raises:
+        BadDataError: the table is not available in this process, or has changed.
+    """
+    if sha in _in_memory.raw_splits:
+        train, test = _in_memory.raw_splits[sha]
+    elif sha not in loading.held and sha in loading.inspect_dataset(name, options, natural)._hashes:
+        train, test = open_source(loading._location(name), options, natural).read()
+    else:
+        raise BadDataError(
+            "the table must be encoded like that of the saved model, but it has changed or is in "
+            "another process; save it as a file, and configure the run again"
+        )
+    frame = train.items.joined(test.items) if test else train.items
+    return frame.columns

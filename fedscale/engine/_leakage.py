@@ -1,0 +1,173 @@
+"""Check whether the model of a warm start has trained on samples that the new run holds out.
+
+The check compares sample hashes. Where these are missing or inconclusive, it can still refuse a run
+that divides the saved run's dataset differently.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any, cast
+
+import numpy as np
+
+from fedscale.data import _sample_hashes
+from fedscale.data._client_splits import ClientPartition
+from fedscale.data._sample_hashes import Overlap, sorted_hashes
+from fedscale.data.catalogue import CATALOGUE, Split
+from fedscale.engine._warm_start import StartingWeights
+from fedscale.records._trained_samples import TrainedSamples
+
+if TYPE_CHECKING:
+    from fedscale.engine.worker import ClientWorker
+
+_NOT_SPLIT_KEYS = ("name", "validation", "eval_size", "eval_clients")
+"""The data settings that do not determine which samples a client is tested on."""
+_SUBSET_OF = {"fashion": "fmnist"}
+"""Maps a built-in dataset to the one from which its samples are taken."""
+
+
+def trained_samples(worker: ClientWorker) -> TrainedSamples:
+    """Return the record of the samples that the run's model trains on, or has before its start."""
+    context = worker.context
+    start = context._starting_weights
+    earlier = LeakCheck(start).record if start else TrainedSamples({}, is_complete=True)
+    return earlier.including(sorted_hashes(context.unshifted_samples, context.partition.indices))
+
+
+class LeakCheck:
+    """Compares a run's test, validation and private samples with those of its saved model."""
+
+    def __init__(self, start: StartingWeights) -> None:
+        self.start = start
+        self.run = start.run
+        self.dataset = start.problem.dataset
+        self.partition = cast(ClientPartition, start.partition)
+        self.saved_settings = start.saved.settings
+        self.settings = start.run.flat()
+        self.shares_dataset = bool(_datasets(self.saved_settings) & _datasets(self.settings))
+        self.record = start.saved.trained_samples
+        if start.encoding_differences or self._tokenizes_differently():
+            self.record = self.record._replace(is_complete=False)
+
+    def check(self) -> list[str]:
+        """Raise a ConfigError for a leak into the test set or past the privacy budget.
+
+        Return warnings about possible leaks, and about leaks into the validation set.
+        """
+        texts = [*self._check_privacy(), *self._check_test_set(), *self._check_validation_sets()]
+        if not self.record.is_complete:
+            texts.append(
+                "the overlap of the saved model's training samples with this run's test samples is "
+                "unknown, because only the results folder of a run without privacy records them, "
+                "and they can be compared only in the same input format"
+            )
+        return [f"warm_start: {text}" for text in texts]
+
+    def _check_privacy(self) -> Iterator[str]:
+        if not self.run.privacy:
+            return
+        found = self._overlap(self.dataset.train, self.partition.indices)
+        if found.exceeds_chance or self.shares_dataset:
+            raise self.start.refusal(
+                "the saved run was trained on the same data, which this run's privacy budget "
+                "would not cover; start from a run on public data, or remove the privacy settings"
+            )
+        yield "the privacy budget treats the saved run's training data as public"
+        if found.matches:
+            yield _possible_leak(found, "private")
+
+    def _check_test_set(self) -> Iterator[str]:
+        if self.run.data.validation:  # The run is never scored on a test set.
+            return
+        found = self._scored_overlap()
+        changed = self._changed_split(self._test_keys())
+        if found.exceeds_chance:
+            remedy = f"use the saved run's {changed}" if changed else "keep the saved run's split"
+            raise self.start.refusal(
+                f"the saved model was trained on {found.matches:,} of this run's {found.total:,} "
+                f"test samples; {remedy}, or provide a test set that the model has not seen"
+            )
+        if changed and (found.matches or not self.record.is_complete):
+            raise self.start.refusal(
+                f"the saved run has {changed}, so it may have been trained on this run's test "
+                "samples; use the same value in both runs"
+            )
+        if found.matches:
+            yield _possible_leak(found, "test")
+
+    def _check_validation_sets(self) -> Iterator[str]:
+        overlaps = []
+        keys = []
+        if self.run.data.validation:
+            overlaps.append(self._scored_overlap())
+            keys += ["data.validation", *self._test_keys()]
+        if self.run.early_stopping:
+            overlaps.append(self._overlap(self.dataset.train, self.partition.validation.indices))
+            keys += ["data.validation", "early_stopping.fraction", *self._client_split_keys()]
+        follows_from_settings = not self.record.is_complete and self._changed_split(keys)
+        if follows_from_settings or any(found.exceeds_chance for found in overlaps):
+            yield (
+                "the saved run was trained on this run's validation samples, so validation scores "
+                "are optimistic"
+            )
+        else:
+            yield from (_possible_leak(found, "validation") for found in overlaps if found.matches)
+
+    def _scored_overlap(self) -> Overlap:
+        """Return the overlap of the samples on which the run's score is measured."""
+        if self.run.data.client_splits.local_test:
+            return self._overlap(self.dataset.train, self.partition.held_out.indices)
+        return self._overlap(self.dataset.test, None)
+
+    def _overlap(self, split: Split, indices: np.ndarray | None) -> Overlap:
+        trained = [hashes for hashes in self.record.hashes.values() if len(hashes)]
+        if not trained:
+            return Overlap(0, 0, exceeds_chance=False)
+        splits = self.dataset.train, self.dataset.test
+        return _sample_hashes.overlap(trained, sorted_hashes(split, indices), splits)
+
+    def _tokenizes_differently(self) -> bool:
+        """Return whether the same text may become other token sequences in the two runs."""
+        if not self.dataset.vocabulary:
+            return False
+        keys = ["backbone.length", "backbone.template"]
+        partitions = self.settings.get("data.partition"), self.saved_settings.get("data.partition")
+        if self.start.predicts_tokens and "natural" in partitions:  # A client's texts are packed.
+            keys += ["data.sha256", "data.partition", "data.test_client", "data.validation"]
+        return bool(self.start.changed_settings(keys))
+
+    def _test_keys(self) -> list[str]:
+        """Return the settings that decide which training samples this run holds out as its test."""
+        splits = self.run.data.client_splits
+        if splits.local_test:
+            return self._client_split_keys()
+        return ["data.test_client"] if splits.test_client else []
+
+    def _client_split_keys(self) -> list[str]:
+        """Return the settings that decide which samples each client gets and holds out."""
+        keys = [key for key in self.settings if key.startswith("data.")]
+        split_keys = [key for key in keys if key.removeprefix("data.") not in _NOT_SPLIT_KEYS]
+        return [*split_keys, "seed"]
+
+    def _changed_split(self, keys: list[str]) -> str:
+        """Return a saved KEY=VALUE by which the runs divide a common dataset differently."""
+        changed = self.start.changed_settings(keys)
+        if not (changed and self.shares_dataset):
+            return ""
+        return f"{changed[0]}={self.saved_settings.get(changed[0], 'none')}"
+
+
+def _possible_leak(found: Overlap, kind: str) -> str:
+    return (
+        f"{found.matches:,} of {found.total:,} {kind} samples equal training samples of the saved "
+        "model, which is a leak unless different samples can have the same values"
+    )
+
+
+def _datasets(settings: Mapping[str, Any]) -> set[str]:
+    """Return a built-in dataset's source datasets (domains), or another's name and content hash."""
+    name = settings["data.name"]
+    if domains := CATALOGUE.get(name, ()):
+        return {_SUBSET_OF.get(domain.name, domain.name) for domain in domains}
+    return {name, settings.get("data.sha256") or name}

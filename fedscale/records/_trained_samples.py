@@ -1,0 +1,80 @@
+"""Store the hashes of the samples that a run's model has trained on.
+
+Each training set is a file `_samples/DIGEST.safetensors` in the sweep's folder, which all runs with
+that training set share. A checkpoint's history lists the files of its run and of the runs that it
+has started from. The hashes reveal membership, so private runs and model files have none.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+from safetensors import SafetensorError
+from safetensors.numpy import load, save
+
+from fedscale.records import files
+
+_FOLDER = "_samples"
+_ENTRY = "trained_samples"
+_FILE_NAME = re.compile(r"[0-9a-f]{32}\.safetensors")
+
+
+class TrainedSamples(NamedTuple):
+    """The sorted sample hashes of each run in a chain of warm starts, by file name."""
+
+    hashes: Mapping[str, np.ndarray]
+    is_complete: bool
+    """Whether every run of the chain is included, with its samples in the same encoding."""
+
+    def including(self, hashes: np.ndarray) -> TrainedSamples:
+        """Return the record after the model has trained on another set of samples."""
+        name = f"{hashlib.sha256(hashes.data).hexdigest()[:32]}.safetensors"
+        return self._replace(hashes={**self.hashes, name: hashes})
+
+
+UNKNOWN = TrainedSamples({}, is_complete=False)
+
+
+def write(folder: files.Place, record: TrainedSamples) -> dict[str, Any]:
+    """Write the files that a sweep's folder lacks; return the entry for a checkpoint's history."""
+    stored = _stored_names(folder)
+    for name in record.hashes.keys() - stored:
+        files.write_bytes(folder, f"{_FOLDER}/{name}", save({"hashes": record.hashes[name]}))
+    return {_ENTRY: {"files": list(record.hashes), "complete": record.is_complete}}
+
+
+def read(
+    folder: files.Place, history: Mapping[str, Any], loaded: dict[str, np.ndarray]
+) -> TrainedSamples:
+    """Return a checkpoint's record, without any missing or damaged files.
+
+    `loaded` collects the files that have been read, so that several runs share their arrays.
+    """
+    if _ENTRY not in history:
+        return UNKNOWN
+    names = history[_ENTRY]["files"]
+    for name in _stored_names(folder).intersection(names) - loaded.keys():
+        try:
+            loaded[name] = load(files.read_bytes(folder, f"{_FOLDER}/{name}") or b"")["hashes"]
+        except (SafetensorError, KeyError):
+            continue
+    hashes = {name: loaded[name] for name in names if name in loaded}
+    return TrainedSamples(hashes, history[_ENTRY]["complete"] and len(hashes) == len(names))
+
+
+def remove_unused(folder: files.Place, histories: Iterable[Mapping[str, Any]]) -> None:
+    """Delete the files that none of the `histories` of a sweep's checkpoints lists."""
+    unused = _stored_names(folder)
+    for history in histories:
+        unused.difference_update(history.get(_ENTRY, {}).get("files", ()))
+    for name in unused:
+        files.remove(folder, f"{_FOLDER}/{name}")
+
+
+def _stored_names(folder: files.Place) -> set[str]:
+    infos = files._list_folder(*files.locate(files.join(folder, _FOLDER)))
+    return {info.base_name for info in infos if _FILE_NAME.fullmatch(info.base_name)}
