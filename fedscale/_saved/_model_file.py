@@ -19,14 +19,16 @@ def read_model_file(path: Path) -> tuple[dict[str, np.ndarray], dict[str, str]]:
     try:
         with safe_open(path, framework="np") as file:
             metadata = file.metadata() or {}
-            tensors = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-    except (OSError, SafetensorError) as error:
+            # Another safetensors file may be too large to read.
+            names = file.keys() if {"config", "samples"} <= metadata.keys() else []
+            tensors = {name: file.get_tensor(name) for name in names}
+    except (MemoryError, OSError, SafetensorError) as error:
         reason = str(error).partition("\n")[0]
         raise ConfigError(
             f"{path}: the model file cannot be read ({reason}); pass a file written by "
             "--save-model or fedscale.save_model"
         ) from None
-    if "clients" not in tensors or not {"config", "samples"} <= metadata.keys():
+    if "clients" not in tensors:
         raise ConfigError(
             f"{path}: this is not a fedscale model file; create one with --save-model"
         )

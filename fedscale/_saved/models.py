@@ -32,6 +32,7 @@ from fedscale._saved._final_models import can_read_alone, model_reader
 from fedscale._saved._model_file import inference_config, read_model_file
 from fedscale._saved._rebuilding import LoadedClient, client_number, rebuild_client
 from fedscale._saved._stand_in import worker_without_data
+from fedscale._saved.runs import is_sweep_folder, load_selected_run
 from fedscale.config import ConfigError, RunConfig
 from fedscale.data.custom.preprocessing import Preprocessor
 from fedscale.data.scaling import Scale
@@ -122,19 +123,31 @@ def pack_models(
 
 @with_float32_default
 def load_model(
-    source: Run | str | Path, client: int | str = 0, backbone: Any = None, device: str = "cpu"
+    source: Run | str | Path,
+    client: int | str = 0,
+    backbone: Any = None,
+    device: str = "cpu",
+    *,
+    run: str = "",
+    seed: int | None = None,
+    **own: Any,
 ) -> Model:
     """Load a client's model as it was evaluated after the final round, or early stopping's best.
 
     Args:
-        source: the result of `fedscale.run`, or a file written by `save_model` or `--save-model`.
+        source: the result of `fedscale.run`, a file written by `save_model` or `--save-model`, or
+            a sweep's folder or URI, such as `results/dfrost_eps`.
         client: the client's ID or name; it matters for decentralized and personalized methods.
-        backbone: the model definition, needed if the file was saved from a custom model:
+        backbone: the model definition, needed if a file or folder has a custom model:
             "FILE.py:function", a function, a class or a module.
         device: the device to load the model on.
+        run: a run ID or method, if the sweep has several completed runs.
+        seed: the run's seed, if the sweep has several.
+        own: the other custom components of a sweep's run, as for `load_run`.
 
     Raises:
-        ConfigError: the file or client does not exist, or the custom model is missing or differs.
+        ConfigError: the file, run or client does not exist, several runs match, or the custom
+            model is missing or differs.
 
     Examples:
         >>> import fedscale as fs
@@ -145,6 +158,14 @@ def load_model(
         >>> fs.load_model(run)(x[:5]).shape
         torch.Size([5, 4])
     """
+    if not isinstance(source, Run) and is_sweep_folder(source):
+        components = own if backbone is None else {**own, "backbone": backbone}
+        source = load_selected_run(source, run, seed, components)
+    elif run or own or seed is not None:
+        raise ConfigError(
+            f"the arguments {', '.join(['run', 'seed', *own])} need a sweep, but the source is not "
+            "an existing folder; pass the sweep's folder, or remove them"
+        )
     loaded = _load_client(source, client, backbone, device)
     return Model(loaded.learner, loaded.payload, loaded.input_format, loaded.config).eval()
 

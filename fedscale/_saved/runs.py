@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from fedscale.config import ConfigError, RunConfig, from_json
 from fedscale.config.recorded import changed_components
 from fedscale.engine.api import Run
+from fedscale.models._saved_weights import completed_runs
 from fedscale.part import CORRECTION_PREFIX
 from fedscale.records import checkpoint, files, provenance, reading, schemas
 from fedscale.records.state import PopulationPayload
@@ -77,6 +78,32 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
         client_stats=saved.facts,
         samples=dict(saved.samples),
     )
+
+
+def is_sweep_folder(path: str | Path) -> bool:
+    """Return whether a path names a folder of results rather than a model file."""
+    is_remote = "://" in str(path) and not str(path).endswith(checkpoint.EXTENSION)
+    return is_remote or Path(path).expanduser().is_dir()
+
+
+def load_selected_run(
+    folder: str | Path, selected: str, seed: int | None, own: dict[str, Any]
+) -> Run:
+    """Load a sweep's only completed run with the method or ID `selected`, and with `seed`."""
+    place = files.display_path(folder)
+    try:
+        runs = completed_runs(str(folder), selected, "run")
+    except files.StoreError as error:
+        raise ConfigError(f"{place}: {error}") from None
+    matching = runs if seed is None else runs[runs["seed"] == seed]
+    if len(matching) != 1:
+        examples = (runs if matching.empty else matching).head(4).itertuples()
+        choices = ", ".join(f"{run.run_id} ({run.method}, seed {run.seed})" for run in examples)
+        raise ConfigError(
+            f"{place}: {len(matching)} completed runs match; select one with the arguments run and "
+            f"seed, for example from {choices}"
+        )
+    return load_run(folder, matching["run_id"].iloc[0], **own)
 
 
 def _result_frame(table: pd.DataFrame, record: dict[Any, Any], last_round: int) -> pd.DataFrame:

@@ -11,6 +11,9 @@ from fedscale.part import NotNegative, Part, RunSettings
 from fedscale.tasks import measures
 from fedscale.tasks.measures import BEST_ROUND, VALIDATION_VALUE
 
+_GENERATED = ("rouge_l", "exact_match")
+"""The metrics of generated answers, which exist only for the test set."""
+
 
 class Best(NamedTuple):
     """The best round so far, its validation value, and the number of evaluations since then."""
@@ -18,6 +21,8 @@ class Best(NamedTuple):
     round: int = 0
     value: float = math.nan
     waited: int = 0
+    ties: int = 0
+    """How many of the later evaluations had the same value."""
 
 
 class EarlyStopping(Part):
@@ -34,14 +39,16 @@ class EarlyStopping(Part):
     min_delta: NotNegative = 0.0
     """An improvement must exceed this amount; 0.01 is one point of accuracy."""
     monitor: str = "score"
-    """`score` for the task's primary metric, `loss`, or a column of `metric.name`."""
+    """`score` (the primary metric), `loss`, or a metric's name, such as `accuracy` or `rmse`."""
     fraction: Annotated[float, Field(gt=0, lt=1)] = 0.1
     """Share of each client's training samples that is held out for validation."""
 
     def check(self, run: RunSettings) -> None:
         """Reject runs in which the chosen round would be undefined or misleading."""
         metric_columns = run.metric.columns if run.metric else ()
-        if self.monitor not in (known := ("score", "loss", *metric_columns)):
+        task_metrics = [name for name in run.task.measures.split() if name not in _GENERATED]
+        known = dict.fromkeys(["score", "loss", *task_metrics, *metric_columns])
+        if self.monitor not in known:
             raise ValueError(
                 f"early_stopping.monitor={self.monitor}: the run does not measure this on "
                 f"validation data; use {' or '.join(known)}"
@@ -73,11 +80,17 @@ class EarlyStopping(Part):
             "choose the best of all rounds"
         )
 
+    def _metric(self, run: RunSettings) -> str:
+        """Return the monitored metric as evaluations name it, where the primary one is "score"."""
+        is_custom = run.metric and self.monitor in run.metric.columns
+        is_primary = self.monitor == run.task.measures.split()[0] and not is_custom
+        return "score" if is_primary else self.monitor
+
     def _direction(self, run: RunSettings) -> measures.Direction | None:
         """Return whether the monitored value is maximized or minimized, or None if unknown."""
-        if self.monitor == "score":
+        if self._metric(run) == "score":
             return "max"
-        return measures.direction(self.monitor, [run.metric] if run.metric else [])
+        return measures.direction(self.monitor, filter(None, (run.metric, run.task)))
 
     def _updated(self, run: RunSettings, best: Best, round: int, value: float) -> Best:
         """Return the best round after `round` has reached the validation `value`.
@@ -87,7 +100,7 @@ class EarlyStopping(Part):
         gain = value - best.value if self._direction(run) == "max" else best.value - value
         if math.isnan(best.value) or gain > self.min_delta:
             return Best(round, value)
-        return best._replace(waited=best.waited + 1)
+        return best._replace(waited=best.waited + 1, ties=best.ties + int(gain == 0))
 
     def _stops(self, best: Best) -> bool:
         """Return whether the patience has run out."""

@@ -81,7 +81,7 @@ class Validator(Evaluator):
         The first row has each client's value, and the second its weight in the mean over clients.
         """
         assert self.run.early_stopping is not None
-        name = self.run.early_stopping.monitor
+        name = self.run.early_stopping._metric(self.run)
         parts = [np.empty((2, 0))]  # The empty array is the result if there are no clients.
         reports, _ = self.clients(ids)  # the result of `report` for each group of clients
         for report in reports:

@@ -287,9 +287,12 @@ def _drive_session(call: Callable[[str], Any], on_measure: _OnMeasure) -> Run:
     `call` invokes a `_Session` method by name, either directly or on a Ray actor.
     """
     done = call("start")
+    reported_round = 0
     while not done:
         record, done = call("advance")
-        if on_measure is not None:
+        # A run that diverges under early stopping ends with an earlier round.
+        if on_measure is not None and record["round"] > reported_round:
+            reported_round = record["round"]
             on_measure(record)
     result: Run = call("finish")
     return result

@@ -29,7 +29,7 @@ from fedscale.data import partitioning, show
 from fedscale.data._client_names import MAX_SAVED_NAMES, with_names
 from fedscale.data._client_splits import client_names
 from fedscale.data.catalogue import Dataset
-from fedscale.engine import blocks, problems, rows, scheduling
+from fedscale.engine import _stopping, blocks, problems, rows, scheduling
 from fedscale.engine._history import (
     list_ignored_conditions,
     new_history,
@@ -84,6 +84,7 @@ RUN_ERRORS = (
 """The errors that end a run with a message that the user can act on."""
 
 _Result = TypeVar("_Result")
+_Tables = dict[str, list[dict[str, Any]]]
 
 
 @dataclass(frozen=True)
@@ -166,7 +167,7 @@ class RoundOrchestrator:
         if sink.root and self.tables["clusters"]:  # `_start` has clustered the clients.
             store.write_rows(*self.location, "clusters", self.tables["clusters"])
         if self.done:  # The run has no rounds, or has resumed after its last one.
-            self._record("completed")
+            self._complete()
 
     @property
     def _history(self) -> dict[str, Any]:
@@ -232,6 +233,7 @@ class RoundOrchestrator:
         self.warnings += show.partition_warnings(run.data, dataset, self.client_stats["samples"])
         self.warnings += [with_names(text, self.client_names) for text in topology_warnings(run)]
         self.warnings += timing_warnings(run)
+        self.warnings += _stopping.split_warnings(run, self._client_partition)
         for component in components:
             self.warnings += component._warnings(run, dataset)
 
@@ -448,15 +450,34 @@ class RoundOrchestrator:
 
         Raises:
             DivergedError: a client's loss or model is not finite; the status becomes `diverged`.
+                Once early stopping has a best round, the run completes with that round instead.
             ClientFailedError: a worker raised an exception; the status becomes `failed`.
         """
         self.since = time.perf_counter()
         with self._record_failure():
-            last_row = self._with_recovery(self._advance, retry=self._restore_and_advance)
+            try:
+                last_row = self._with_recovery(self._advance, retry=self._restore_and_advance)
+            except DivergedError as error:
+                if not self.committed or math.isnan(self._best.value):
+                    raise
+                self._name_clients(error)
+                self._warn(f"early_stopping: training diverged after the best round ({error})")
+                self._history["last_round"] = self.committed
+                last_row = self.last()
         self._count_seconds()
         if self.done:
-            self._record("completed")
+            self._complete()
         return last_row
+
+    @property
+    def _best(self) -> Best:
+        """The best round of early stopping so far. Its value is NaN if there is none."""
+        return Best(*self._history.get("best", ()))
+
+    def _complete(self) -> None:
+        if "best" in self._history:
+            self._warn(*_stopping.choice_warnings(self.config, self._best))
+        self._record("completed")
 
     def _restore_and_advance(self) -> dict[str, Any]:
         """Return to the last recorded round after a recoverable error, and train from there."""
@@ -466,6 +487,7 @@ class RoundOrchestrator:
 
     def _advance(self) -> dict[str, Any]:
         """Run the rounds up to the next evaluation, and return the last one's metrics."""
+        start_tables = {} if self.committed else self._evaluate_start()
         in_flight: deque[PendingStep] = deque()
         round_rows: list[dict[str, Any]] = []
         # `submit` starts a round on the workers, and `collect` waits for it and returns its row of
@@ -478,11 +500,37 @@ class RoundOrchestrator:
             while len(in_flight) > max_in_flight:
                 round_rows.append(self.executor.collect(in_flight.popleft()))
             if is_evaluated or (self.clock and self.clock.out_of_time):
-                return self._commit(step, round_rows)
+                return self._commit(step, round_rows, start_tables)
         raise RuntimeError(
             f"the run has already ended at round {self.committed}"
             "; start a run with more rounds to train longer"
         )
+
+    def _evaluate_start(self) -> _Tables:
+        """Make a warm start's model the first best round of early stopping, and return its rows."""
+        run = self.config
+        if not (run.warm_start and run.early_stopping):
+            return {}
+        self._history.pop("best", None)  # An interrupted attempt may have left it.
+        row = _stopping.start_row(run)
+        reason = _stopping.reason_to_exclude_start(run)
+        if not reason:
+            try:
+                history_update = self._validate(row)
+                reports, overall_metrics = self._evaluate(0, [row])
+            except (ClientFailedError, DivergedError) as error:
+                # A method may evaluate its models with state that only its first round creates.
+                reason = f"the method cannot evaluate it ({error})"
+        if reason:
+            note = _stopping.START_EXCLUDED.format(reason)
+            self._history["notes"] = [*self._history["notes"], note]
+            self._warn(note)
+            return {}
+        if self.sink.root or self.sink.scratch:
+            self._save_checkpoint(0, history_update, is_best=True)
+        self._history.update(history_update)
+        clients = rows.client_rows(0, reports, overall_metrics["measure"], self.client_columns)
+        return {"rounds": [row], "clients": [client | {BEST_ROUND: 0} for client in clients]}
 
     def _plans_from_results(self) -> bool:
         """Return whether a round must have ended before the next one can be planned."""
@@ -491,11 +539,14 @@ class RoundOrchestrator:
         has_select_hook = algorithm is not None and algorithm._selects
         return bool(self.config.regime.survey_each_step or self.clock or has_select_hook)
 
-    def _commit(self, step: Step, round_rows: list[dict[str, Any]]) -> dict[str, Any]:
+    def _commit(
+        self, step: Step, round_rows: list[dict[str, Any]], start_tables: _Tables
+    ) -> dict[str, Any]:
         """Evaluate the models, save the metrics of all unsaved rounds, then save a checkpoint.
 
         `round_rows` has a row of the `rounds` table for each unsaved round. The last is that of
-        `step`; it receives the evaluation's metrics and is returned.
+        `step`; it receives the evaluation's metrics and is returned. `start_tables` has the unsaved
+        rows of round 0, which are kept only if that round can still become the run's result.
         """
         last_row = round_rows[-1]
         is_out_of_time = bool(self.clock and self.clock.out_of_time)
@@ -515,11 +566,14 @@ class RoundOrchestrator:
         self._note_conditions(round_rows, is_last)
         metric_name = overall_metrics["measure"]  # such as "accuracy"
         client_rows = rows.client_rows(step.round, reports, metric_name, self.client_columns)
-        if best_round:
+        if best_round is not None:
             client_rows = [row | {BEST_ROUND: best_round} for row in client_rows]
 
         # 3. Save the metrics, and then the checkpoint.
         new_tables = {"rounds": round_rows, "clients": client_rows}
+        if best_round == 0:
+            for table, start_rows in start_tables.items():
+                new_tables[table] = start_rows + new_tables[table]
         if self.sink.root:
             for table, new_rows in new_tables.items():
                 store.write_rows(*self.location, table, new_rows)
@@ -580,8 +634,7 @@ class RoundOrchestrator:
         value = self.executor._validate(round, self.evaluated)  # the monitored metric's mean
         if math.isnan(value):
             self._warn(f"early_stopping.monitor={stopping.monitor} was undefined in some rounds")
-        earlier_best = Best(*self._history.get("best", ()))  # `Best()` precedes any round.
-        best = stopping._updated(self.config, earlier_best, round, value)
+        best = stopping._updated(self.config, self._best, round, value)
         last_row |= {VALIDATION_VALUE: value, BEST_ROUND: best.round}
         stops = stopping._stops(best)  # True once the patience has run out
         last_round = round if stops else self.config.total_steps
@@ -646,7 +699,7 @@ class RoundOrchestrator:
             return next(row for row in self.tables["clusters"] if row["chosen"])
         round = self.committed
         if self.done and "best" in self._history:
-            round = Best(*self._history["best"]).round
+            round = self._best.round
         for row in reversed(self.tables["rounds"]):
             if row["round"] == round:
                 return row

@@ -247,7 +247,7 @@ def has_rounds(root: Place, sweep: str, run_id: str, last: int) -> bool:
     # Each file holds the rounds `file.first` to `file.last`, and the files come in that order.
     covered = 0  # Rounds 1 to `covered` are stored without a gap.
     for file in without_overlaps(list_live_files(system, run_folder, "rounds"), [run_id]):
-        if file.first == covered + 1:
+        if max(file.first, 1) == covered + 1:  # A warm start may have a round 0.
             covered = file.last
     client_files = list_live_files(system, run_folder, "clients")
     return covered >= last and any(file.first <= last <= file.last for file in client_files)

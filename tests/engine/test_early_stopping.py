@@ -55,7 +55,7 @@ def train(run, root):
         ("fedavg_ft", {"data.local_test": 0.2}),
     ],
 )
-@pytest.mark.slow_except("fedavg-keys0", "dpsgd-keys1")
+@pytest.mark.slow_except("fedavg-keys0", "dpsgd-keys1", "ditto-keys3")
 def test_the_result_is_that_of_a_plain_run_that_ends_at_the_best_round(method, keys, monkeypatch):
     run = fs.run(stopping := config(method, keys))
     best = run.summary["round"]
@@ -167,6 +167,110 @@ def test_tuning_scores_the_best_round_and_longer_runs_keep_it(tmp_path, without_
     assert "are those of" in extended.summary["warnings"]
     assert extended.summary["steps"] == whole.summary["steps"]
     np.testing.assert_equal(dict(extended.payload), dict(whole.payload))
+
+
+@pytest.mark.parametrize(
+    ("monitor", "labels"), [("accuracy", Y), ("r2", X[:, 0]), ("rmse", X[:, 0])]
+)
+def test_a_metric_of_the_task_is_monitored_by_its_name(monitor, labels):
+    keys = {"rounds": 2, "local.lr": 0.02, "early_stopping.monitor": monitor}
+    run = fs.run(config(keys=keys, data=((X, labels), (X[:9] + 1, labels[:9]))))
+    rows = problems.partition_data(run.config, run.config.data.load())[0].validation.indices
+    outputs = fs.load_model(run)(X[rows]).numpy()
+    if monitor == "accuracy":
+        expected = (outputs.argmax(1) == labels[rows]).mean()
+    else:
+        error = np.square(outputs - labels[rows]).mean()
+        expected = error**0.5 if monitor == "rmse" else 1 - error / labels[rows].var()
+        assert run.summary["round"] == 2
+    assert run.summary["validation_value"] == pytest.approx(expected, abs=1e-5)
+
+
+def test_tied_rounds_and_an_enlarged_validation_set_are_reported():
+    keys = {"local.lr": 1e-5, "rounds": 3, "early_stopping.fraction": 0.1}
+    warnings = fs.run(config(keys=keys | {"data.clients": 80})).summary["warnings"]
+    assert "33 % of the training samples" in warnings
+    assert "earliest of 3 evaluations" in warnings
+    assert not fs.run(config(keys=keys | {"early_stopping.monitor": "loss"})).summary["warnings"]
+
+
+class Explodes(fs.Algorithm):
+    at: int = 3
+
+    def client_update(self, client, message):
+        update = super().client_update(client, message)
+        if client.round == self.at:
+            update["model"] = {name: value * np.nan for name, value in update["model"].items()}
+        return update
+
+
+def test_a_late_divergence_keeps_the_best_model(tmp_path):
+    reported = []
+    run = fs.run(config(Explodes), results=str(tmp_path), on_measure=reported.append)
+    assert [row["round"] for row in reported] == [1, 2]
+    assert "diverged after the best round (round 3" in run.summary["warnings"]
+    stored = fs.load_run(tmp_path / "runs", run.config.run_id, algorithm=Explodes)
+    assert (stored.summary["status"], stored.summary["steps"]) == ("completed", 2)
+    short = fs.run(config(Explodes, {"rounds": 2}))
+    np.testing.assert_equal(dict(stored.payload), dict(short.payload))
+    with pytest.raises(fs.DivergedError):
+        fs.run(config(Explodes, {"algorithm.at": 1}))
+
+
+@pytest.fixture(scope="module")
+def start(tmp_path_factory):
+    """The settings that start from a good model, which has trained on other samples."""
+    path = tmp_path_factory.mktemp("start") / "model.safetensors"
+    fs.save_model(fs.run(config(data=(-X, (-X[:, :3]).argmax(1)))), path)
+    return {"warm_start.path": str(path), "local.lr": 100, "early_stopping.monitor": "loss"}
+
+
+@pytest.mark.parametrize(
+    ("method", "keys"),
+    [
+        ("fedavg", {}),
+        ("dpsgd", {"eval_every": 2}),
+        ("fedlc", {}),
+        ("fedavg", {"devices.name": "lognormal"}),
+        ("ditto", {}),
+    ],
+)
+@pytest.mark.slow_except("fedavg-keys0")
+def test_the_starting_model_can_be_the_best_round(method, keys, start, tmp_path, monkeypatch):
+    run = config(method, keys | start)
+    write = checkpoint.write
+    saved_rounds = []
+
+    def die_once_per_round(*arguments):
+        shards = write(*arguments)
+        saved_rounds.append(arguments[3].round)
+        if saved_rounds.count(arguments[3].round) == 1:
+            raise KeyboardInterrupt
+        return shards
+
+    monkeypatch.setattr(checkpoint, "write", die_once_per_round)
+    for _ in range(3):
+        with pytest.raises(KeyboardInterrupt):
+            train(run, tmp_path)
+    summary = train(run, tmp_path)
+    assert saved_rounds == [0, 0, run.eval_every, 2 * run.eval_every]
+
+    logits = fs.load_model(start["warm_start.path"])(X[240:])
+    accuracy = pytest.approx((logits.argmax(1).numpy() == Y[240:]).mean())
+    assert (summary["round"], summary["accuracy_mean"]) == (0, accuracy)
+    np.testing.assert_array_equal(fs.load_model(tmp_path / "runs")(X[240:]), logits)
+    rounds = fs.load(tmp_path / "runs")
+    assert "no round improved" in fs.load(tmp_path / "runs", "runs")["warnings"][0]
+    assert tables.sweep_table(rounds)["accuracy"].tolist() == [accuracy]
+
+
+def test_the_start_hides_neither_an_improvement_nor_an_attack(start):
+    relabelled = (X, (Y + 1) % 3)
+    improved = fs.run(config(keys=start | {"local.lr": 0.1, "rounds": 2}, data=relabelled))
+    assert improved.rounds["best_round"].tolist() == [1, 2]
+    attacked = fs.run(config(keys=start | {"attack.name": "gaussian", "rounds": 1})).summary
+    assert attacked["round"] == 1
+    assert "hide the attack" in attacked["warnings"]
 
 
 @pytest.mark.parametrize(

@@ -110,11 +110,49 @@ def test_privacy_treats_other_data_as_public():
         ({}, {"warm_start.path": "absent"}, "warm_start.path=absent"),
     ],
 )
+@pytest.mark.slow_except("both3-keys3-saved run's seed=0")
 def test_unsuitable_weights_are_refused_before_starting(both, keys, cause, tmp_path):
     save(keys=both)
     with pytest.raises(fs.ConfigError, match=cause):
         fs.run(config(keys=both | START | keys), results="new")
     assert not (tmp_path / "new").exists()
+
+
+def test_without_sample_hashes_the_settings_reveal_a_leak():
+    keys = {"data.local_test": 0.2}
+    fs.save_model(fs.run(config(keys=keys)), "model.safetensors")
+    keys |= {"warm_start.path": "model.safetensors"}
+    with pytest.raises(fs.ConfigError, match="seed=0, so it may"):
+        fs.run(config(keys=keys | {"seed": 1}))
+    assert "is unknown" in save(keys=keys).summary["warnings"]
+    assert "is unknown" in fs.run(config(keys=keys | START)).summary["warnings"]
+
+
+@pytest.mark.parametrize("head", [b"", b"PK\x03\x04" * 2, b"\x02" + bytes(7) + b"{}"])
+def test_a_huge_file_is_refused_without_being_read(head, monkeypatch):
+    with open("huge.safetensors", "wb") as file:
+        file.write(head)
+        file.truncate(30 * 10**9)  # The file is sparse.
+    monkeypatch.delattr("fedscale.records.files.get")
+    with pytest.raises(fs.ConfigError, match="not a complete fedscale model"):
+        config(keys={"warm_start.path": "huge.safetensors"})
+
+
+def test_load_model_selects_a_run_of_a_sweep():
+    runs = [save("dpsgd", RING | {"seed": seed}) for seed in (0, 1)]
+    for run, choice in zip(
+        runs, [{"run": "dpsgd", "seed": 0}, {"run": runs[1].config.run_id}], strict=True
+    ):
+        np.testing.assert_array_equal(fs.load_model("saved/runs", 1, **choice)(X), outputs(run)[1])
+    for choice, cause in [
+        ({}, "2 completed"),
+        ({"seed": 2}, "0 completed"),
+        ({"run": "x"}, "dpsgd"),
+    ]:
+        with pytest.raises(fs.ConfigError, match=cause):
+            fs.load_model("saved/runs", **choice)
+    with pytest.raises(fs.ConfigError, match="need a sweep"):
+        fs.load_model(runs[0], seed=1)
 
 
 @pytest.mark.slow
