@@ -66,7 +66,7 @@ def _with_saved_columns(
     settings = own.settings | {"columns": [vars(encoder) for encoder in encoders]}
     result = replace(dataset, preprocessing=json.dumps(settings))
     if not _encode_alike(dataset, own.encoders, encoders):
-        table = raw_table(data.name, data.sha256, data.read_options, data._keeps_natural_clients)
+        table = raw_table(data.name, *data._reading, data._keeps_natural_clients)
         features = Preprocessor({**saved, "preprocessing": result.preprocessing})(table)
         result = result._with_splits(images=(features,))
     return result, list(_unused_values(own.encoders, encoders))

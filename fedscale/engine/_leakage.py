@@ -21,7 +21,7 @@ from fedscale.records._trained_samples import TrainedSamples
 if TYPE_CHECKING:
     from fedscale.engine.worker import ClientWorker
 
-_NOT_SPLIT_KEYS = ("name", "validation", "eval_size", "eval_clients")
+_NOT_SPLIT_KEYS = ("name", "validation", "eval_size", "eval_clients", "split_sha256")
 """The data settings that do not determine which samples a client is tested on."""
 _SUBSET_OF = {"fashion": "fmnist"}
 """Maps a built-in dataset to the one from which its samples are taken."""
@@ -105,7 +105,8 @@ class LeakCheck:
         if self.run.early_stopping:
             overlaps.append(self._overlap(self.dataset.train, self.partition.validation.indices))
             keys += ["data.validation", "early_stopping.fraction", *self._client_split_keys()]
-        follows_from_settings = not self.record.is_complete and self._changed_split(keys)
+        may_be_unrecorded = not (self.record.is_complete or self.run.data._uses_validation_files)
+        follows_from_settings = may_be_unrecorded and self._changed_split(keys)
         if follows_from_settings or any(found.exceeds_chance for found in overlaps):
             yield (
                 "the saved run was trained on this run's validation samples, so validation scores "

@@ -37,7 +37,8 @@ def start_row(run: RunConfig) -> dict[str, Any]:
 
 def split_warnings(run: RunConfig, partition: Partition) -> Iterator[str]:
     """Yield a warning if small clients hold out far more than the requested fraction."""
-    if not run.early_stopping:
+    uses_files = run.data._uses_validation_files and not run.data.validation
+    if uses_files or not run.early_stopping:
         return
     fraction = run.early_stopping.fraction
     held_out = len(cast(ClientPartition, partition).validation.indices)

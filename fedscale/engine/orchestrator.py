@@ -28,6 +28,7 @@ from fedscale.config._early_stopping import Best
 from fedscale.data import partitioning, show
 from fedscale.data._client_names import MAX_SAVED_NAMES, with_names
 from fedscale.data._client_splits import client_names
+from fedscale.data._unused_samples import unused_sample_warnings
 from fedscale.data.catalogue import Dataset
 from fedscale.engine import _stopping, blocks, problems, rows, scheduling
 from fedscale.engine._history import (
@@ -231,6 +232,9 @@ class RoundOrchestrator:
             if not component.batched
         ]
         self.warnings += show.partition_warnings(run.data, dataset, self.client_stats["samples"])
+        self.warnings += unused_sample_warnings(
+            run.data, dataset, self._client_partition, run.seed, run.personalized
+        )
         self.warnings += [with_names(text, self.client_names) for text in topology_warnings(run)]
         self.warnings += timing_warnings(run)
         self.warnings += _stopping.split_warnings(run, self._client_partition)

@@ -175,6 +175,7 @@ def problem_key(run: RunConfig) -> tuple[Any, ...]:
     return (
         data.sha256 or data.name,
         data.read_options,
+        data.split_sha256,
         data.scale,
         public_data_key,
         test_shift,

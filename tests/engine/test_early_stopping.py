@@ -209,7 +209,7 @@ def test_a_late_divergence_keeps_the_best_model(tmp_path):
     run = fs.run(config(Explodes), results=str(tmp_path), on_measure=reported.append)
     assert [row["round"] for row in reported] == [1, 2]
     assert "diverged after the best round (round 3" in run.summary["warnings"]
-    stored = fs.load_run(tmp_path / "runs", run.config.run_id, algorithm=Explodes)
+    stored = fs.load_run(tmp_path / "runs", run.config.run_id, algorithm=Explodes())
     assert (stored.summary["status"], stored.summary["steps"]) == ("completed", 2)
     short = fs.run(config(Explodes, {"rounds": 2}))
     np.testing.assert_equal(dict(stored.payload), dict(short.payload))

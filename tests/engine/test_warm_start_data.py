@@ -144,9 +144,9 @@ def test_what_cannot_carry_over_is_named():
 
 
 def test_clients_find_their_models_by_name():
-    saved = train(table(0), results="saved", method="local")
+    saved = train(table(0), results="saved", method="local_only")
     new = table(1, sites=("aarau", "bern", "oslo"))
-    run = train(new, START, method="local")
+    run = train(new, START, method="local_only")
     expected = {site: fs.load_model(saved, site)(new) for site in SITES}
     expected["aarau"] = sum(expected.values()) / 3  # The model is linear.
     for site in set(new.hospital):
@@ -179,7 +179,7 @@ def test_private_samples_are_neither_recorded_nor_already_trained_on():
 @pytest.mark.slow
 def test_a_leave_one_site_out_sweep_starts_a_second_one(without_ray):
     rows = table(0)
-    keys = KEYS | {"data": rows, "seeds": [0], "data.test_client": list(SITES)}
+    keys = KEYS | {"data": rows, "seeds": [0], "grid": {"data.test_client": list(SITES)}}
     fs.Sweep("fedavg", name="first", **keys).run(results="saved")
     start = START | {"warm_start.path": "saved/first"}
     fs.Sweep("fedavg", name="second", **keys | start).run(results="saved")

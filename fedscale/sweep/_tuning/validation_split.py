@@ -37,6 +37,13 @@ def hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
         raise ConfigError(
             "rounds=0: there is nothing to tune without training; use at least one round"
         )
+    if data._uses_validation_files and data.dataset_metadata:
+        if data.dataset_metadata._validation < MIN_VALIDATION_SAMPLES:
+            raise ConfigError(
+                f"data.name={data.name}: the validation files have fewer than "
+                f"{MIN_VALIDATION_SAMPLES} samples, too few for tuning; add samples to them"
+            )
+        return run
     # A run may combine several source datasets, called domains. The split leaves at least one
     # training sample for each class of each domain.
     domains = source_domains(data)
