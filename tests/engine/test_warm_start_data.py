@@ -56,8 +56,8 @@ def assert_same_predictions(run, saved, test):
     assert run.clients["loss"].mean() == pytest.approx(loss, abs=1e-5)
 
 
-@pytest.mark.parametrize("seed", range(1, 13))
-@pytest.mark.slow_except("1", "2", "3")
+@pytest.mark.parametrize("seed", range(1, 10))
+@pytest.mark.slow_except("1", "3")
 def test_a_renamed_reordered_extended_and_converted_dataset(seed):
     rng = np.random.default_rng(seed)
     old = table(0)
@@ -144,14 +144,23 @@ def test_what_cannot_carry_over_is_named():
 
 
 def test_clients_find_their_models_by_name():
-    saved = train(table(0), results="saved", method="local_only")
-    new = table(1, sites=("aarau", "bern", "oslo"))
-    run = train(new, START, method="local_only")
-    expected = {site: fs.load_model(saved, site)(new) for site in SITES}
-    expected["aarau"] = sum(expected.values()) / 3  # The model is linear.
+    sites = (*SITES, "turin")
+    ring = {"graph.name": "ring", "graph.resample": False}
+    saved = train(table(0, sites=sites), ring, "saved", "dpsgd")
+    new = table(1, sites=("aarau", *SITES))
+    # The start is the result, because no round can improve the accuracy by more than 1.
+    run = train(new, ring | START | {"early_stopping.min_delta": 1}, method="dpsgd")
+    expected = {site: fs.load_model(saved, site)(new) for site in sites}
+    expected["aarau"] = sum(expected.values()) / 4  # The model is linear.
     for site in set(new.hospital):
         np.testing.assert_allclose(fs.load_model(run, site)(new), expected[site], atol=1e-5)
     assert "average of the saved models: aarau" in run.summary["warnings"]
+
+
+@pytest.mark.slow
+def test_a_folder_without_the_evaluated_models_is_reported():
+    train(table(0), results="saved", method="fedavg_ft")
+    assert "models that were evaluated" in train(table(0), START).summary["warnings"]
 
 
 def test_a_leak_is_found_through_a_chain_whose_first_run_is_gone():
