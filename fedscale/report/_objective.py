@@ -170,13 +170,3 @@ def of_average_model(rounds: pd.DataFrame) -> Objective | None:
     if objective and objective.column == column and column in rounds:
         return objective
     return None
-
-
-def ranking(table: pd.DataFrame) -> pd.Series:
-    """Return a value for each row of a summary table that is higher for better rows."""
-    # `tables.sweep_table` builds the table. In its `attrs`, "ranked_by" is the `Objective` or None,
-    # and "scores" lists the columns with the tasks' scores.
-    if objective := table.attrs.get("ranked_by"):
-        return objective.sign * table[VALUE]
-    score_column = table.attrs["scores"][0]
-    return table[score_column]

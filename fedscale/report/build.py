@@ -1,31 +1,32 @@
 """Build a sweep's standard report, a summary table and figures, from its stored results.
 
-`report` is the entry point. Each table exists in two forms: a DataFrame with the raw values, which
-is saved as CSV, and a formatted Rich table, which is printed and saved as LaTeX. The functions that
-write files return the paths of those files.
+`report` is the entry point. The functions that write files return the paths of those files.
 """
 
 from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 import pandas as pd
 from matplotlib.figure import Figure
 from rich.console import Console
 from rich.table import Table
-from rich.text import Text
 
-from fedscale.records import _caveats, files
-from fedscale.report import _objective, claims, scores, tuning
+from fedscale.records import files
+from fedscale.report import claims, scores, tuning
 from fedscale.report._notes import _subsets
+from fedscale.report._results import _order
 from fedscale.report._summary import _personalization, _terminal, _worst_case
-from fedscale.report._table import _latex
+from fedscale.report._summary._layout import summary_table, with_remarks
+from fedscale.report._summary._model import SweepSummary
+from fedscale.report._table import _latex, typesetting
+from fedscale.report._table.model import TextTable
 from fedscale.report.canvas import save
-from fedscale.report.escaping import csv_text
 from fedscale.report.figures import rounds_curve, sweep_curve
-from fedscale.report.layout import latex, render
+from fedscale.report.layout import _from_rich
 from fedscale.report.tables import varying_keys
 from fedscale.report.titles import describe
 
@@ -68,16 +69,17 @@ def report(
     known_keys = [name for name in requested_keys if name in runs.columns]
     keys = known_keys or varying_keys(runs)
 
-    # The summary has one row per configuration. Only its CSV file is never shortened.
-    table = tuning.comparison_table(folder, rounds, runs, keys, order)
-    description = describe(runs)
-    displayed_rows, title_suffix = best_rows(table, sweep)
-    title = f"{sweep}: {description}{title_suffix}"
-    console = terminal()
     # The printed rows are ranked by score, but the values of `ordered_key` keep the given `order`.
     ordered_key = keys[0] if keys and len(order) else ""
-    _terminal.print_comparison(console, displayed_rows, title, ordered_key)
-    paths = save_table(results, sweep, table, shown=render(displayed_rows, title, PAGE))
+    if keys and not len(order):
+        order = _order.read(folder).get(keys[0], ())
+    summary = tuning._full_summary(folder, rounds, runs, keys, order)
+    displayed, title_suffix = _shortened(summary, sweep)
+    title = f"{sweep}: {describe(runs)}{title_suffix}"
+    console = terminal()
+    _terminal.print_comparison(console, displayed, title, ordered_key)
+    all_rows = with_remarks(summary.rows, summary.stored_remarks)  # A CSV file is never shortened.
+    paths = _save(results, sweep, replace(summary_table(displayed, title, PAGE), data=all_rows))
     # A tuned sweep also gets a plot of its best validation score against the number of trials.
     paths += tuning.save_budget_curve(results, sweep)
     if not (runs["status"] == "completed").any():
@@ -114,22 +116,18 @@ def _show_worst_cases_and_claims(
     """Print and save the two tables that only some sweeps have, and return the paths."""
     paths = []
     # A sweep over attack strengths gets a table of each configuration at its most harmful strength.
-    tuning_trials = tuning.trial_counts(files.join(results, sweep), runs)  # for the footnotes
-    worst_cases = _worst_case.table(rounds, runs, tuning_trials)
-    if len(worst_cases):
+    evidence = tuning._evidence(files.join(results, sweep), rounds, runs)
+    if worst_cases := _worst_case.table(evidence):
         title = f"{sweep}: {_worst_case.TITLE}"
         _terminal.print_comparison(terminal(), worst_cases, title, ordered_key="attack.name")
-        rendered = render(worst_cases, title, PAGE)
-        worst_with_sizes = _state_subset_sizes(worst_cases, rendered, runs)
-        paths += save_table(results, f"{sweep}_worst_case", worst_with_sizes, rendered)
+        paths += _save(results, f"{sweep}_worst_case", summary_table(worst_cases, title, PAGE))
 
     # A sweep that repeats a paper's experiment gets a table of measured and published accuracies.
     claim_rows = claims.compare(rounds, sweep)
     if len(claim_rows):
         scales = ", ".join(sorted(set(rounds["scale"])))  # such as "offline" or "paper"
         split = scores.split_name(rounds)  # such as "test" or "validation"
-        rendered = claims.render(claim_rows, scales, split)
-        paths += show_table(results, f"{sweep}_claims", claim_rows, rendered, runs)
+        paths += _show(results, f"{sweep}_claims", claims._table(claim_rows, scales, split), runs)
     return paths
 
 
@@ -140,10 +138,18 @@ def best_rows(table: pd.DataFrame, sweep: str) -> tuple[pd.DataFrame, str]:
     """
     if len(table) <= ROWS:
         return table, ""
-    best = _objective.ranking(table).nlargest(ROWS).index  # A better row has a higher ranking.
-    baselines = table.index[table["reference"]]  # This boolean column marks the sweep's baselines.
-    note = f"; the best {ROWS} of {len(table):,} rows (see {sweep}.csv for all)"
-    return table.loc[best.union(baselines)], note
+    shortened, note = _shortened(SweepSummary.from_frame(table), sweep)
+    return shortened.rows, note
+
+
+def _shortened(summary: SweepSummary, sweep: str) -> tuple[SweepSummary, str]:
+    rows = summary.rows
+    if len(rows) <= ROWS:
+        return summary, ""
+    best = summary.ranking().nlargest(ROWS).index
+    references = rows.index[rows["reference"]]
+    note = f"; the best {ROWS} of {len(rows):,} rows (see {sweep}.csv for all)"
+    return replace(summary, rows=rows.loc[best.union(references)]), note
 
 
 def axis_of(runs: pd.DataFrame, keys: Sequence[str]) -> str:
@@ -175,24 +181,12 @@ def show_table(
 
     If the summarized `runs` use a subset of their data, the table gives its sample counts.
     """
-    if runs is not None:
-        table = _state_subset_sizes(table, shown, runs)
+    converted = _converted(table, shown)
+    if runs is not None and _subsets.caption(runs):
+        converted = _subsets.stated_in(converted, runs)
+        shown.caption = typesetting.for_terminal(converted).caption
     terminal().print(shown)
-    return save_table(results, name, table, shown)
-
-
-def _state_subset_sizes(table: pd.DataFrame, rendered: Table, runs: pd.DataFrame) -> pd.DataFrame:
-    """Return `table` with sample counts if the runs use only a subset of their dataset.
-
-    The caption of `rendered` is changed in place to give the counts too.
-    """
-    sentence = _subsets.caption(runs)  # This is "" if all runs use their whole dataset.
-    if not sentence:
-        return table
-    caption = str(rendered.caption or "")
-    if sentence not in caption:
-        rendered.caption = Text(_subsets.extend_caption(caption, sentence), "table.caption")
-    return _subsets.with_counts(table, runs)
+    return _save(results, name, converted)
 
 
 def save_table(results: files.Place, name: str, table: pd.DataFrame, shown: Table) -> list[str]:
@@ -200,9 +194,22 @@ def save_table(results: files.Place, name: str, table: pd.DataFrame, shown: Tabl
 
     `table` holds the raw values for the CSV file, and `shown` is the formatted table for LaTeX.
     """
-    if caveats := table.attrs.get("caveats"):  # A CSV file has no caption that could hold them.
-        table = table.assign(**{_caveats.COLUMN: " ".join(caveats)})
-    texts = {"csv": csv_text(table), "tex": latex(shown)}
+    return _save(results, name, _converted(table, shown))
+
+
+def _converted(table: pd.DataFrame, shown: Table) -> TextTable:
+    return replace(_from_rich(shown), data=with_remarks(table, table.attrs.get("caveats", ())))
+
+
+def _show(results: files.Place, name: str, table: TextTable, runs: pd.DataFrame) -> list[str]:
+    """Print and save a table of `runs`, with the sample counts of any subsets."""
+    table = _subsets.stated_in(table, runs)
+    terminal().print(typesetting.for_terminal(table))
+    return _save(results, name, table)
+
+
+def _save(results: files.Place, name: str, table: TextTable) -> list[str]:
+    texts = {"csv": typesetting.csv(table), "tex": typesetting.plain_latex(table)}
     _latex.warn_of_problems(f"figures/{name}.tex", [texts["tex"]])
     return [
         files.write_bytes(results, f"figures/{name}.{extension}", text.encode())

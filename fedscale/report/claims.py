@@ -20,7 +20,8 @@ from rich.table import Table
 
 from fedscale.report import _objective, differences
 from fedscale.report._reproduction import listing, verdicts
-from fedscale.report.layout import add_row
+from fedscale.report._table.model import Cell, TextTable
+from fedscale.report._table.typesetting import for_terminal
 from fedscale.report.tables import (
     final_rounds,
     format_value,
@@ -337,17 +338,11 @@ def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
     `table` comes from `compare`. The title names the experiment size `scale`, such as "paper", and
     the evaluated data `split`, such as "test".
     """
-    rendered = Table(
-        title=f"Published numbers, and accuracy % measured at scale {scale} ({split} set)",
-        caption="Except at scale paper, data and models differ from the papers', so compare "
-        "differences and rankings, not values. Difference: measured method minus measured "
-        "baseline. Verdict: whether these runs confirm the direction or, if a setting is named, "
-        "the outcome of that earlier test.",
-        title_justify="left",
-        caption_justify="left",
-    )
+    return for_terminal(_table(table, scale, split))
+
+
+def _table(table: pd.DataFrame, scale: str, split: str) -> TextTable:
     headings = [
-        "claim",
         "setting",
         "method",
         "published",
@@ -358,16 +353,14 @@ def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
         "difference",
         "verdict",
     ]
-    for name in headings:
-        rendered.add_column(name, overflow="fold")
+    rows = []
     for row in table.to_dict("records"):
         no_baseline = pd.isna(row["against_measured"])
         # The title already names the usual unit, so only other units are shown.
         published = f"{row['claimed']} {row['unit']}".removesuffix("accuracy %").rstrip()
         # The verdict is followed by the setting in which it was tested, if one is recorded.
         verdict = ": ".join(filter(None, (row["verdict"], row["setting_tested"])))
-        add_row(
-            rendered,
+        texts = (
             f"{row['id']} ({row['where']})",
             row["setting"],
             row["method"],
@@ -379,4 +372,16 @@ def render(table: pd.DataFrame, scale: str, split: str = "test") -> Table:
             "" if no_baseline else f"{row['measured'] - row['against_measured']:+.1f}",
             verdict,
         )
-    return rendered
+        rows.append([*map(Cell, texts)])
+    return TextTable(
+        stubs=["claim"],
+        headings=[(heading,) for heading in headings],
+        rows=rows,
+        caption="Except at scale paper, data and models differ from the papers', so compare "
+        "differences and rankings, not values. Difference: measured method minus measured "
+        "baseline. Verdict: whether these runs confirm the direction or, if a setting is named, "
+        "the outcome of that earlier test.",
+        title=f"Published numbers, and accuracy % measured at scale {scale} ({split} set)",
+        left_aligned=range(1 + len(headings)),
+        data=table,
+    ).literal()

@@ -19,6 +19,8 @@ import numpy as np
 import pandas as pd
 from scipy.special import stdtrit
 
+from fedscale.report._results import _problems
+
 TOP_LEVEL_KEYS = ("rounds", "precision", "diagnostics")
 """The settings that affect results and have no dot in their key, unlike `data.name`."""
 _CONDITIONS = ("case", "data.", "backbone.", "graph.", "warm_start.", *TOP_LEVEL_KEYS)
@@ -36,6 +38,11 @@ def _split(runs: pd.DataFrame, keys: list[str]) -> list[pd.DataFrame]:
     if not keys:
         return [runs]
     return [group for _, group in runs.groupby(keys, dropna=False, sort=False)]
+
+
+def _split_by_data(runs: pd.DataFrame, keys: list[str]) -> list[pd.DataFrame]:
+    """Like `_split`, but runs on different datasets never share a group."""
+    return _split(runs, [*keys, _problems.DATASET] if _problems.DATASET in runs else keys)
 
 
 def _condition_keys(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
@@ -113,7 +120,7 @@ def _groups_with_best(
     differing_keys = ["name", *(key for key in keys if key not in matching_keys)]
     if len(runs[differing_keys].drop_duplicates()) < 2:
         return [(runs, runs[:0])]  # There is nothing to compare, so the baseline has no runs.
-    return [(group, _best(group, differing_keys)) for group in _split(runs, matching_keys)]
+    return [(group, _best(group, differing_keys)) for group in _split_by_data(runs, matching_keys)]
 
 
 def _comparisons_in_task(
@@ -128,10 +135,15 @@ def _comparisons_in_task(
     # If the reference was run with several values of a setting, such as 10 and 100 rounds, each
     # value gets its own group. A run is then compared with the reference at the same value.
     varying = [key for key in keys if baseline[key].nunique(dropna=False) > 1]
-    return [
-        (group, group[group["reference"] & (group["name"] == name)])
-        for group in _split(runs, varying)
-    ]
+    pairs = []
+    for group in _split_by_data(runs, varying):
+        reference = group[group["reference"] & (group["name"] == name)]
+        is_comparable = _problems.shares_partition(group, reference)
+        pairs.append((group[is_comparable], reference))
+        if not is_comparable.all():
+            others = group[~is_comparable]
+            pairs += [(part, part[:0]) for part in _split(others, _condition_keys(others, keys))]
+    return pairs
 
 
 def comparisons(runs: pd.DataFrame, keys: Sequence[str]) -> list[tuple[pd.DataFrame, pd.DataFrame]]:
@@ -234,4 +246,6 @@ def describe_baseline(runs: pd.DataFrame, keys: Sequence[str]) -> str:
     has_one_row_per_method = {*keys} <= {*matching_keys, *TOP_LEVEL_KEYS}
     compares_methods = _methods_overlap(runs, keys) and has_one_row_per_method
     best = "the best method" if compares_methods else "the best row"
+    if not matching_keys and len(_split_by_data(runs, [])) > 1:
+        return f"{best} on the same dataset"
     return f"{best} at the same {', '.join(matching_keys)}" if matching_keys else best

@@ -30,7 +30,7 @@ def report_of(
 
     def run_report(results: str, name: str) -> Sequence[str]:
         folder = store.join(results, name)
-        # Unlike `loading.load` below, this keeps the runs that a later rerun has replaced.
+        # Unlike `fedscale.load`, this keeps the runs that a later rerun has replaced.
         all_runs = store.load(folder, "runs")
         # Inside this block, all tables and figures use the sweep's saved labels and its objective,
         # the column by which it ranks runs.
@@ -39,9 +39,6 @@ def report_of(
             written = write_report(results, name)
             if has_clock(all_runs):  # The runs simulated the speeds of their devices.
                 written = [*written, *time_report(results, name)]
-        # If the runs use only a part of their dataset, say how to use all of it.
-        if advice := _subsets.advice(loading.load(folder, "runs")):
-            print(advice)
         return written
 
     return run_report
@@ -72,6 +69,9 @@ def report_all(results: str, sweep: str | None = None) -> list[str]:
     for name in find_sweeps(results, sweep):
         write_report = report_of(name)
         paths = write_report(results, name)
+        # A sweep gives this advice when it starts, so its own report does not repeat it.
+        if advice := _subsets.advice(loading.load(store.join(results, name), "runs")):
+            print(advice)
         for path in paths:
             print(store.display_path(path))
         written += paths

@@ -25,10 +25,10 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from fedscale.records import schemas
-from fedscale.report import _objective
 from fedscale.report._plots._learning_curves import draw_learning_curves, shade_attack
 from fedscale.report._plots._setting_curve import MARKERS as MARKERS  # a released name
 from fedscale.report._plots._setting_curve import SettingCurve
+from fedscale.report._summary._model import SweepSummary
 from fedscale.report.axes import (
     Panel,
     axis_label,
@@ -50,7 +50,6 @@ from fedscale.report.tables import (
     varying_keys,
 )
 from fedscale.report.titles import describe
-from fedscale.tasks import measures
 
 MAX_LINES = 24
 """Maximum number of lines in a figure. Larger sweeps use a scatter plot or show only the best."""
@@ -180,7 +179,8 @@ def configuration_scatter(
         y: The name of the column that `sweep_curve` plots instead of the primary metric.
     """
     figure, all_axes = canvas(title, shared=False)  # The panels have different x axes.
-    score = _primary_metric(table)
+    summary = SweepSummary.from_frame(table)
+    score = summary.task_scores[0]
     if y:
         column = _CHOSEN
         factor = 1.0
@@ -214,19 +214,10 @@ def configuration_scatter(
                 label=label,
             )
         axes.set_xlabel(axis_label(key))
-        split = table.attrs.get("split", "test")
-        axes.set_ylabel(plot_text(y) or score_label(score, f"on the {split} set"))
+        axes.set_ylabel(plot_text(y) or score_label(score, f"on the {summary.split} set"))
         set_x_scale(axes, list(x_by_value.items()))
     caption = "one point per configuration: mean ± standard deviation over seeds"
     return finish(figure, all_axes[0], caption, _not_completed_note(table, keys))
-
-
-def _primary_metric(table: pd.DataFrame) -> measures.Measure:
-    """Return the name, title and factor for display of a summary table's primary metric."""
-    name = table.attrs["scores"][0]  # `sweep_table` lists the primary metrics' names here.
-    # `measures.score` describes the primary metric of a run, given the run's settings. It reads
-    # only `task.measures`, the setting that names the metrics.
-    return measures.score({"task.measures": name})
 
 
 def rounds_curve(
@@ -290,7 +281,7 @@ def _swept_columns(table: pd.DataFrame) -> list[str]:
 def _best_and_references(table: pd.DataFrame) -> pd.DataFrame:
     """Return the best swept rows of a summary table, followed by all its references."""
     is_reference = table["reference"]
-    quality = _objective.ranking(table)  # one number per row, which is higher for better rows
+    quality = SweepSummary.from_frame(table).ranking()
     best = quality[~is_reference].nlargest(MAX_LINES // 2)
     return table.loc[[*best.index, *table.index[is_reference]]]
 

@@ -11,12 +11,11 @@ such as `local.lr`, hold the run's settings.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
-from rich.table import Table
 
 from fedscale.records import _baselines, files, provenance, reading, schemas
 from fedscale.records.loading import load
@@ -27,12 +26,15 @@ from fedscale.report._html._runs import Tables, runs_data
 from fedscale.report._html._topologies import MAX_NODES as MAX_NODES  # a released name
 from fedscale.report._html._values import json_value
 from fedscale.report._notes import _subsets
-from fedscale.report._results import _finals
-from fedscale.report._summary import _note_columns, _worst_case
+from fedscale.report._notes._evidence import Evidence
+from fedscale.report._results import _finals, _order
+from fedscale.report._summary import _worst_case
+from fedscale.report._summary._layout import summary_table
+from fedscale.report._summary._model import SweepSummary
+from fedscale.report._table.typesetting import for_page
 from fedscale.report.answers import answers_html
-from fedscale.report.build import best_rows
-from fedscale.report.layout import render
-from fedscale.report.simulated_time import has_clock, render_times, time_to_target
+from fedscale.report.build import _shortened
+from fedscale.report.simulated_time import _annotated_table, has_clock
 from fedscale.report.tables import extra_metrics, format_statuses
 from fedscale.report.titles import describe
 
@@ -82,7 +84,8 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     titles = _metric_titles(tables.runs, tables.evaluated)  # {column: display name}
     score = scores.primary_metrics(tables.runs)[0]  # the task's main metric, such as accuracy
     # The summary has one row per configuration, with its means over seeds.
-    summary = tuning.comparison_table(place, tables.rounds, tables.runs)
+    case_order = _order.read(place).get("case", ())
+    summary = tuning._full_summary(place, tables.rounds, tables.runs, order=case_order)
     metric_names = _objective_first(titles, summary)
     common_settings, varying_settings = _split_settings(tables.runs)
     run_entries = runs_data(place, tables, list(titles), score.name, varying_settings)
@@ -92,20 +95,20 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     # `local.lr`. `as_grid` therefore resets the tuned settings' columns to their untuned values.
     grid_rounds = tuning.as_grid(place, tables.rounds)
     grid_runs = tuning.as_grid(place, tables.runs)
-    trials = tuning.trial_counts(place, grid_runs)  # {run ID: number of tuning trials}
+    evidence = tuning._evidence(place, grid_rounds, grid_runs)
     return {
         "name": name,
         "score": score.mean,  # the main metric's column, such as "accuracy_mean"
         "comparison": _comparison_table(summary, name),
-        "worst_case": _worst_case_table(grid_rounds, grid_runs, trials),
-        "times": _time_table(grid_rounds, grid_runs, trials),
+        "worst_case": _worst_case_table(evidence),
+        "times": _time_table(evidence),
         # If any run has continued past its best round, the page says "Best-round" for "Final".
         "stops_early": bool(_finals.is_after_best(tables.evaluated).any()),
         # This sentence is "" unless some runs have evaluated only a sample of their clients.
         "sample": scores.client_sample_note(tables.rounds),
         # `describe` names the method, the data, and the numbers of clients and rounds.
         "about": f"{describe(grid_runs)}. Runs: {_count_runs(tables.runs)}",
-        "keys": _swept_settings(summary),
+        "keys": summary.swept_keys,
         "measures": metric_names,
         "titles": titles,
         "common": common_settings,
@@ -168,11 +171,10 @@ def _score_titles(runs: pd.DataFrame) -> dict[str, str]:
     return titles
 
 
-def _objective_first(columns: Iterable[str], summary: pd.DataFrame) -> list[str]:
+def _objective_first(columns: Iterable[str], summary: SweepSummary) -> list[str]:
     """Return the metrics' columns in the order of the page, which initially plots the first one."""
     metric_names = list(columns)
-    # The objective is a metric by which the sweep ranks its runs in place of the score, or None.
-    objective = summary.attrs["ranked_by"]
+    objective = summary.objective
     if objective:  # False sorts before True, and the other columns keep their order.
         metric_names.sort(key=lambda column: column != objective.column)
     return metric_names
@@ -182,7 +184,7 @@ def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, 
     """Return the settings that all runs share, and the remaining settings of each run."""
     # The schema lists the fixed columns of `runs`, such as the status. All other columns are
     # settings, and so is the fixed column `precision`.
-    record_columns = schemas.SCHEMAS["runs"].names
+    record_columns = [*schemas.SCHEMAS["runs"].names, "version_status", "trial"]
     setting_columns = [column for column in runs.columns if column not in record_columns]
     settings = runs[[*setting_columns, "precision"]]
     constant = [
@@ -192,59 +194,22 @@ def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, 
     return {str(key): json_value(settings[key].iloc[0]) for key in constant}, varying
 
 
-def _comparison_table(table: pd.DataFrame, name: str) -> dict[str, Any]:
-    """Return the formatted cells of the summary table."""
-    # A long table is cut to its best rows. The suffix then says so, and is otherwise "".
-    rows, title_suffix = best_rows(table, name)
-    return _table_data(render(rows), f"Comparison{title_suffix}")  # `render` returns a Rich table.
+def _comparison_table(summary: SweepSummary, name: str) -> dict[str, object]:
+    shortened, title_suffix = _shortened(summary, name)
+    return for_page(summary_table(shortened, f"Comparison{title_suffix}"))
 
 
-def _worst_case_table(
-    rounds: pd.DataFrame, runs: pd.DataFrame, trials: Mapping[str, int]
-) -> dict[str, Any] | None:
-    """Return the table of each attack's most harmful strength.
-
-    Return None unless the sweep has tried an attack at several strengths.
-    """
-    table = _worst_case.table(rounds, runs, trials)
-    return _table_data(render(table), _worst_case.TITLE, runs) if len(table) else None
+def _worst_case_table(evidence: Evidence) -> dict[str, object] | None:
+    """Return the table of each attack's most harmful strength, if several were tried."""
+    summary = _worst_case.table(evidence)
+    return for_page(summary_table(summary, _worst_case.TITLE)) if summary else None
 
 
-def _time_table(
-    rounds: pd.DataFrame, runs: pd.DataFrame, trials: Mapping[str, int]
-) -> dict[str, Any] | None:
-    """Return the HTML report's table of simulated times to reach target scores.
-
-    Return None if no run simulated device speeds.
-    """
-    if not has_clock(runs):
+def _time_table(evidence: Evidence) -> dict[str, object] | None:
+    """Return the table of times to reach target scores, if a run simulated device speeds."""
+    if not has_clock(evidence.runs):
         return None
-    table = time_to_target(rounds, runs=runs)
-    # This adds, in place, notes on the rows whose training or tuning effort differs from the
-    # baseline's.
-    _note_columns.add_columns(table, rounds, runs, keys=(), trials=trials)
-    rendered = render_times(table, runs)
-    return _table_data(rendered, str(rendered.title), runs)
-
-
-def _table_data(rendered: Table, title: str, runs: pd.DataFrame | None = None) -> dict[str, Any]:
-    """Convert a Rich table to the page's format.
-
-    If `runs` is given and some of them use only a subset of their dataset, the caption says so.
-    """
-    caption = str(rendered.caption)
-    subset_note = "" if runs is None else _subsets.caption(runs)
-    if subset_note and subset_note not in caption:
-        caption = _subsets.extend_caption(caption, subset_note)
-    return {
-        "title": title,
-        "caption": caption,
-        "headers": [str(column.header) for column in rendered.columns],
-        "rows": [
-            [{"text": str(cell), "bold": getattr(cell, "style", "") == "bold"} for cell in row]
-            for row in zip(*(column.cells for column in rendered.columns), strict=True)
-        ],
-    }
+    return for_page(_subsets.stated_in(_annotated_table(evidence), evidence.runs))
 
 
 def _count_runs(runs: pd.DataFrame) -> str:
@@ -254,13 +219,3 @@ def _count_runs(runs: pd.DataFrame) -> str:
     if len(trained) < len(runs):
         counts += f", {len(runs) - len(trained)} stored"
     return counts
-
-
-def _swept_settings(summary: pd.DataFrame) -> list[str]:
-    """Return the names of the swept settings.
-
-    The summary table has them between its columns "reference" and "runs". For example, the columns
-    name, reference, local.lr, data.alpha, runs, … give ["local.lr", "data.alpha"].
-    """
-    with_both_ends = summary.loc[:, "reference":"runs"].columns
-    return [*with_both_ends[1:-1]]

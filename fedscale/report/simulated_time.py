@@ -28,14 +28,15 @@ from rich.table import Table
 from fedscale.records import checkpoint, files
 from fedscale.records.timeline import ACTIVITIES, Timeline
 from fedscale.report import legends, scores, tuning
-from fedscale.report._notes import _footnotes
+from fedscale.report._notes._evidence import Evidence
 from fedscale.report._summary import _note_columns
+from fedscale.report._table.model import Cell, TextTable
+from fedscale.report._table.typesetting import for_terminal
 from fedscale.report.axes import is_wide, split_label
-from fedscale.report.build import draw_figure, show_table
+from fedscale.report.build import _show, draw_figure
 from fedscale.report.canvas import COLORS, canvas, finish
 from fedscale.report.escaping import plot_text
 from fedscale.report.figures import MAX_LINES
-from fedscale.report.layout import add_row, new_table
 from fedscale.report.lines import line_styles
 from fedscale.report.tables import (
     compared_runs,
@@ -70,13 +71,8 @@ def time_report(results: files.Place, sweep: str) -> list[str]:
     """
     folder = files.join(results, sweep)
     rounds, runs = tuning.load_for_report(results, sweep)
-    table = time_to_target(rounds, runs=runs)
-    # This adds the columns with the notes on training effort, which `render_times` prints.
-    _note_columns.add_columns(
-        table, rounds, runs, keys=(), trials=tuning.trial_counts(folder, runs)
-    )
-    # `show_table` and `draw_figure` save their results, and return the paths of the files.
-    paths = show_table(results, f"{sweep}_time", table, render_times(table, runs), runs)
+    table = _annotated_table(tuning._evidence(folder, rounds, runs))
+    paths = _show(results, f"{sweep}_time", table, runs)
     paths += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))
     run_ids = _timeline_runs(rounds)
     paths += draw_figure(results, f"{sweep}_activity", partial(activity_figure, folder, run_ids))
@@ -170,6 +166,18 @@ def _default_targets(timed: pd.DataFrame, keys: list[str]) -> list[float]:
 
 def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
     """Format the simulated times to reach target scores as a table with one column per target."""
+    return for_terminal(_text_table(table, runs))
+
+
+def _annotated_table(evidence: Evidence) -> TextTable:
+    """Return the table of times to the default targets, with its rows' notes and caveats."""
+    table = time_to_target(evidence.rounds, runs=evidence.runs)
+    by_run, keys = compared_runs(evidence.rounds, (), evidence.runs)
+    is_measured = _note_columns.add_columns(table, by_run, keys, evidence)
+    return _text_table(table, evidence.runs, is_measured)
+
+
+def _text_table(table: pd.DataFrame, runs: pd.DataFrame, is_measured: bool = True) -> TextTable:
     score = scores.primary_metrics(runs)[0]  # This describes the metric, such as accuracy.
     # `table` comes from `time_to_target`, so the columns before "target" identify a configuration.
     keys = list(table.columns[: list(table.columns).index("target")])
@@ -183,21 +191,22 @@ def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
     if len(configurations) > MAX_ROWS:
         caption += f" Only the first {MAX_ROWS} rows are shown."
         configurations = configurations[:MAX_ROWS]
-    names = [format_cell(values[0]) for values, _ in configurations]
-    # A note says how a configuration's training effort differs from that of the baseline. All rows
-    # of a group have the same note, so the first one suffices.
-    notes = [_note_columns.from_columns(group)[0] for _, group in configurations]
-    # `write` returns the mark that follows each name, and the footnotes that explain the marks.
-    marks, footnotes = _footnotes.write(notes, names)
-    rendered = new_table(
-        f"Simulated seconds to a target {scores.title(score)}",
-        "\n".join([caption, *footnotes]),
-        ["method", *keys[1:], *targets],
-    )
-    for (values, group), name, mark in zip(configurations, names, marks, strict=True):
-        cells = [_time_cell(row) for row in group.to_dict("records")]
-        add_row(rendered, _footnotes.marked(name, mark), *map(format_cell, values[1:]), *cells)
-    return rendered
+    first_rows = pd.DataFrame([group.iloc[0] for _, group in configurations])
+    names, footnotes = _note_columns.name_cells(first_rows, is_measured)
+    rows = []
+    for (values, group), name in zip(configurations, names, strict=True):
+        texts = [*map(format_cell, values[1:]), *map(_time_cell, group.to_dict("records"))]
+        rows.append([name, *map(Cell, texts)])
+    return TextTable(
+        stubs=["method", *keys[1:]],
+        headings=[(target,) for target in targets],
+        rows=rows,
+        caption=caption,
+        notes=footnotes,
+        title=f"Simulated seconds to a target {scores.title(score)}",
+        left_aligned=[0],
+        data=table,
+    ).literal()
 
 
 def _time_cell(row: Mapping[Hashable, Any]) -> str:

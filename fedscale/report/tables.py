@@ -30,7 +30,7 @@ from fedscale.records.files import StoreError
 from fedscale.records.schemas import SCHEMAS, STATUSES
 from fedscale.report import _objective, legends, scores
 from fedscale.report._notes import _experiment, _subsets
-from fedscale.report._results import _finals
+from fedscale.report._results import _finals, _problems
 from fedscale.report._results._varying import differing_conditions, varying_keys
 from fedscale.report._summary._column_names import (
     COSTS,
@@ -41,6 +41,7 @@ from fedscale.report._summary._column_names import (
     summary_column,
     with_std,
 )
+from fedscale.report._summary._model import SweepSummary
 from fedscale.report.differences import (
     count_comparisons,
     describe_baseline,
@@ -67,7 +68,8 @@ class _Options(NamedTuple):
     """The arguments of `summary_options`."""
 
     last: int = 1
-    target: float | None = None
+    target: float | Sequence[float] | None = None
+    at: Sequence[int] = ()
 
 
 _DEFAULT_OPTIONS = _Options()
@@ -110,10 +112,24 @@ def sweep_table(
         ValueError: A key is unknown, or a completed run was never evaluated.
     """
     by_run, keys = compared_runs(rounds, key, runs)
+    all_runs = rounds if runs is None else runs
+    return _summarize(rounds, all_runs, by_run, keys, order=order, until=until).to_frame()
+
+
+def _summarize(
+    rounds: pd.DataFrame,
+    runs: pd.DataFrame,
+    by_run: pd.DataFrame,
+    keys: Sequence[str],
+    *,
+    order: Sequence[Any] = (),
+    until: float | None = None,
+) -> SweepSummary:
+    """Average the result of `compared_runs` over seeds; see `sweep_table`."""
+    options = _options.get()
     keys_without_method = setting_keys(keys)
     objective = _objective.current(rounds)  # It is None if the runs are ranked by their score.
-    all_runs = rounds if runs is None else runs
-    primary_metrics = scores.primary_metrics(all_runs)
+    primary_metrics = scores.primary_metrics(runs)
     if until is not None:
         # Add the columns `verdict`, such as "better", and `half_width`, from the sequential test.
         # `until` is in percentage points, whereas the scores are fractions.
@@ -126,13 +142,14 @@ def sweep_table(
     extra_columns = [summary_column(name, rounds) for name in extra_metrics(rounds)]
     # `_objective.VALUE` is the name of the column that holds the objective.
     added_metrics = [*extra_columns, _objective.VALUE] if objective else extra_columns
+    added_metrics = [*added_metrics, *(f"at.{number}" for number in options.at)]
     table = _statistics(by_run, keys, [*standard_metrics, *added_metrics], num_comparisons)
     if objective:
         # `compared_runs` has negated an objective that is minimized, for which `sign` is −1. The
         # table shows the original direction, so a loss of 0.3 against 0.5 has the difference −0.2.
         table["difference"] *= objective.sign
     table = _sort_rows(table, keys, order)
-    optional_columns = [name for name in ("verdict", *TO_TARGET) if name in table]
+    optional_columns = [*table.filter(["verdict"]), *_target_columns(table)]
     column_order = [
         "name",
         "reference",
@@ -141,32 +158,42 @@ def sweep_table(
         *with_std(added_metrics),
         *optional_columns,
     ]
-    table = table[column_order].reset_index(drop=True)
+    return SweepSummary(
+        rows=table[column_order].reset_index(drop=True),
+        scores=[score.name for score in primary_metrics],
+        extra_metrics=extra_columns,
+        objective=objective,
+        baseline=describe_baseline(by_run, keys_without_method),
+        comparisons=num_comparisons,
+        unpaired=unpaired(by_run, keys_without_method),
+        last=options.last,
+        target=options.target,
+        at=options.at,
+        split=scores.split_name(rounds),
+        reported_round=_finals.reported_round(rounds, options.last),
+        client_sample=scores.client_sample_note(rounds),
+        subset=_subsets.caption(runs),
+        experiment=_experiment.phrases(runs),
+    )
 
-    # The code that prints or exports the table reads these attributes, mostly for the caption.
-    table.attrs |= {
-        "scores": [score.name for score in primary_metrics],
-        "noted": extra_columns,
-        # This names the baseline of the differences, such as "the best method".
-        "compared": describe_baseline(by_run, keys_without_method),
-        "comparisons": num_comparisons,
-        "ranked_by": objective,
-        # These methods share no seed with the baseline.
-        "unpaired": unpaired(by_run, keys_without_method),
-    }
-    table.attrs.update(_describe_evaluation(rounds, all_runs).items())
-    return table
+
+def _target_columns(table: pd.DataFrame) -> list[str]:
+    return [name for name in table.columns if name.startswith(TO_TARGET)]
 
 
 @contextmanager
-def summary_options(last: int = 1, target: float | None = None) -> Iterator[None]:
+def summary_options(
+    last: int = 1, target: float | Sequence[float] | None = None, at: int | Sequence[int] = ()
+) -> Iterator[None]:
     """Set how summary tables that are built inside the `with` block score each run.
 
     Args:
         last: Average the metrics of each run's last evaluations, or of all if it has fewer.
         target: A score in displayed units, such as 80 for 80 % accuracy. It adds the columns
             `target.rounds` and `target.bytes`: the mean costs up to the first evaluation that
-            reaches it, over the `target.reached` completed runs that have one.
+            reaches it, over the `target.reached` completed runs that have one. With several
+            targets, these names end in the target, as in `target.rounds@80`.
+        at: Rounds whose score is added, in columns such as `at.10` and `at.10_std`.
 
     Raises:
         ConfigError: A value is invalid.
@@ -176,11 +203,17 @@ def summary_options(last: int = 1, target: float | None = None) -> Iterator[None
             f"last={last}: the number of final evaluations to average must be an integer of at "
             "least 1; for example, 3 averages the last three evaluations of each run"
         )
-    if target is not None and not np.isfinite(target):
-        raise ConfigError(
-            f"target={target}: the target must be a finite score, such as 80 for 80 % accuracy"
-        )
-    token = _options.set(_Options(last, target))
+    targets = () if target is None else np.ravel(target).tolist()
+    for score in targets:
+        if not isinstance(score, int | float) or not np.isfinite(score):
+            raise ConfigError(
+                f"target={score}: the target must be a finite score, such as 80 for 80 % accuracy"
+            )
+    numbers = tuple(dict.fromkeys(np.ravel(at).tolist()))
+    for number in numbers:
+        if not isinstance(number, int) or number < 1:
+            raise ConfigError(f"at={number}: this is not a round; use an integer of at least 1")
+    token = _options.set(_Options(last, np.asarray(target).tolist() if targets else None, numbers))
     try:
         yield
     finally:
@@ -205,8 +238,13 @@ def compared_runs(
     by_run = _one_row_per_run(distinct_runs, finals, keys, extra_columns)
     if objective := _objective.current(rounds):
         by_run = _with_objective_as_score(by_run, finals, objective)
-    if options.target is not None:
-        by_run = by_run.join(_finals.costs_to_target(rounds, options.target), on="run_id")
+    for target, suffix in _finals.target_suffixes(options.target).items():
+        costs = _finals.costs_to_target(rounds, target)
+        by_run = by_run.join(costs.add_suffix(suffix), on="run_id")
+    for number in options.at:
+        ranked = rounds.get(objective.column) if objective else scores.round_scores(rounds)
+        values = _finals.values_at(rounds.assign(ranked=ranked), "ranked", number)
+        by_run = by_run.join(values.rename(f"at.{number}"), on="run_id")
     by_run["difference"] = differences(by_run, setting_keys(keys))
     return by_run, keys
 
@@ -344,6 +382,7 @@ def _one_row_per_run(
     run_columns = dict.fromkeys(["run_id", "label", "method", "status", "seed", *keys])
     by_run = runs[list(run_columns)].join(values, on="run_id")
     by_run["measure"] = scores.metric_names(runs)  # the name of the score, such as "accuracy"
+    by_run = by_run.assign(**_problems.columns(runs))
     by_run["reference"] = by_run["label"] != ""
     by_run["name"] = run_names(by_run)
     by_run = _without_fixed_settings_of_references(by_run, keys)
@@ -400,10 +439,9 @@ def _statistics(
     spread = grouped[metrics].std(ddof=1)
     # pandas calls `half_width(differences, num_comparisons)`, which computes a t-interval.
     table["difference_ci"] = grouped["difference"].agg(half_width, num_comparisons).astype(float)
-    if "target.reached" in by_run:
+    for name in _target_columns(by_run):
         # A run that misses the target has NaN in these columns, which `mean` and `count` skip.
-        table[[*TO_TARGET]] = grouped[[*TO_TARGET]].mean()
-        table["target.reached"] = grouped["target.reached"].count()
+        table[name] = grouped[name].agg("count" if name.startswith("target.reached") else "mean")
     if "verdict" in by_run:  # With `until`, sequential intervals replace the t-intervals.
         # All runs of a configuration have the same verdict and half-width.
         table["verdict"] = grouped["verdict"].first()
@@ -412,6 +450,10 @@ def _statistics(
     for name in metrics:
         table[f"{name}_std"] = spread[name]
     status_counts = grouped[list(STATUSES)].sum()
+    for name in (name for name in metrics if name.startswith("at.")):
+        # The seeds that stop early are no random sample, so the others' mean would be biased.
+        lacks_seeds = grouped[name].count() < status_counts["completed"]
+        table.loc[lacks_seeds.to_numpy(), [name, f"{name}_std"]] = np.nan
     return table.join(status_counts).rename(columns={"completed": "runs"}).reset_index()
 
 
@@ -426,20 +468,6 @@ def _sort_rows(table: pd.DataFrame, keys: Sequence[str], order: Sequence[Any]) -
         return column
 
     return table.sort_values(["reference", "name", *keys], kind="stable", key=rank)
-
-
-def _describe_evaluation(rounds: pd.DataFrame, runs: pd.DataFrame) -> dict[str, Any]:
-    """Return the attributes of a summary table that say how its runs were set up and scored."""
-    options = _options.get()
-    return {
-        "last": options.last,
-        "target": options.target,
-        "split": scores.split_name(rounds),  # such as "test" or "validation"
-        "sample": scores.client_sample_note(rounds),  # a note if only some clients were evaluated
-        "round": _finals.reported_round(rounds, options.last),  # such as "final evaluation"
-        "subset": _subsets.caption(runs),  # a note if only a part of the dataset was used
-        "experiment": _experiment.phrases(runs),  # such as ["model mlp", "ring graph"]
-    }
 
 
 # The remaining functions select, name and format results for other reports.

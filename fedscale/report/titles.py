@@ -108,7 +108,7 @@ def _comes_with_component(
 def _common_settings(runs: pd.DataFrame) -> dict[str, Any]:
     """Return the components' settings that have a single value in all runs that have them."""
     # Titles omit the hashes of code and files, and the sample size of intermediate evaluations.
-    ignored = (".code", ".sha256", "data.eval_size")
+    ignored = (".code", "sha256", "data.eval_size")
     keys = [name for name in runs.columns if "." in name and not name.endswith(ignored)]
     is_partly_present = _partly_present(runs, keys)
     common = {}

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import pandas as pd
@@ -24,19 +25,17 @@ from fedscale.records._nested import leaves
 from fedscale.records.keys import fill_added_settings
 from fedscale.records.loading import load
 from fedscale.records.tuning import Selection
-from fedscale.report import _objective, sequential
+from fedscale.report import _objective, scores, sequential
 from fedscale.report._notes import _rising, _subsets
+from fedscale.report._notes._evidence import Evidence
 from fedscale.report._plots._budget_curve import budget_curve
+from fedscale.report._results import _intervals
 from fedscale.report._results._selections import selections_by_run_id
-from fedscale.report._summary import _note_columns, _personalization
+from fedscale.report._summary import _note_columns, _personalization, _tuned
+from fedscale.report._summary._model import SweepSummary
 from fedscale.report.canvas import save
-from fedscale.report.tables import compared_runs, sweep_table
+from fedscale.report.tables import _summarize, compared_runs
 from fedscale.report.titles import TUNED_KEYS
-
-_UNTUNED = Selection(
-    name="", condition="", chosen={}, at_edge=[], metric="", best=[], defaults={}, content={}
-)
-"""An empty selection for the untuned rows of a table in which other rows are tuned."""
 
 
 def load_for_report(results: files.Place, sweep: str) -> tuple[pd.DataFrame, pd.DataFrame]:
@@ -122,101 +121,71 @@ def comparison_table(
     table, and this function adds the following, where they apply:
 
     - For a tuned sweep: `tuned.KEY` for each chosen value, `tuned.at_edge`, `tuned.trials`, and
-      `tuned.validation`, the winner's validation score.
+      `tuned.validation`, the winner's validation score. Repeated searches add `tuned.searches`,
+      leave `tuned.KEY` empty, and give intervals over the repeats.
     - With `data.local_test`: `clients.worst_tenth`, `clients.beat_local_only`, `clients.unseen` and
       `clients.averaged`.
     - For runs on a subset of the data: `subset.train_samples` and `subset.test_samples`.
     - If a row's effort or conditions differ from its baseline's: `effort.note`, which says how, and
       `effort.baseline`, which names the baseline.
     - `attrs["rising"]`, the names of the rows whose score was still rising at the last round.
+    - `caveats.row`, the sentences that qualify a row, such as that its tuned values are unstable.
     """
+    return _full_summary(folder, rounds, runs, keys, order).to_frame()
+
+
+def _full_summary(
+    folder: files.Place,
+    rounds: pd.DataFrame,
+    runs: pd.DataFrame,
+    keys: Sequence[str] = (),
+    order: Sequence[Any] = (),
+) -> SweepSummary:
+    """Return the summary that `comparison_table` describes."""
     rounds = as_grid(folder, rounds)
     runs = as_grid(folder, runs)
-    # `--until` adds seeds until the confidence intervals have this half-width. Without it, the
-    # value is None.
+    evidence = _evidence(folder, rounds, runs)
     until = sequential.load_precision(folder)
-    selections = all_selections(folder)
-    # Within this block, a run's score is the objective that the sweep has saved, such as its loss.
     with _objective.use(folder=folder):
-        table = sweep_table(rounds, keys, runs=runs, order=order, until=until)
-        rising = _rising.rising_rows(rounds, runs, keys)
-        # This call adds the `effort.*` columns in place.
-        _note_columns.add_columns(table, rounds, runs, keys, trial_counts(folder, runs))
-    # The next two calls add the `clients.*` and the `subset.*` columns.
-    _personalization.add_columns(table, folder, rounds, runs, keys)
-    table = _subsets.with_counts(table, runs)
-    _mark_stored_baselines(table, folder, runs)
-    # `attrs` is a DataFrame's metadata. `report.layout` reads it when it formats the table.
-    table.attrs["rising"] = rising
-    if selections and not table.empty:
-        _add_tuning_columns(table, selections, rounds, runs, keys)
-    return table
-
-
-def _mark_stored_baselines(table: pd.DataFrame, folder: files.Place, runs: pd.DataFrame) -> None:
-    """If a summary table shows stored baselines, mark their rows in the column `stored`.
-
-    The remarks that belong beside these results go to `attrs["caveats"]`.
-    """
-    stored = _baselines.read(folder, with_runs=False)
-    if not stored:
-        return
-    stored_names = [*stored.scores]
-    table[_baselines.STORED] = table["name"].isin(stored_names)
-    # The column "scale" names a run's choice of dataset and model. For a run on a benchmark, that
-    # is the benchmark's name.
-    benchmarks = runs.get("scale", ())
-    table.attrs["caveats"] = stored.notes + _caveats.sentences(benchmarks)
-
-
-def _add_tuning_columns(
-    table: pd.DataFrame,
-    selections: Sequence[Selection],
-    rounds: pd.DataFrame,
-    runs: pd.DataFrame,
-    keys: Sequence[str],
-) -> None:
-    """Add the `tuned.*` columns to a summary table, and describe the searches in its `attrs`."""
-    row_selections = _row_selections(table, selections, rounds, runs, keys)
-    tuned_keys = list(
-        dict.fromkeys(key for selection in row_selections for key in selection.chosen)
+        by_run, keys = compared_runs(rounds, keys, runs)
+        summary = _summarize(rounds, runs, by_run, keys, order=order, until=until)
+        rising = _rising.rising_rows(rounds, by_run, keys)
+    is_measured = _note_columns.add_columns(summary.rows, by_run, keys, evidence)
+    _personalization.add_columns(summary.rows, folder, rounds, by_run, keys)
+    summary = replace(
+        summary,
+        rows=_subsets.with_counts(summary.rows, runs),
+        rising=rising,
+        is_effort_measured=is_measured,
+        interval_caveats=_intervals.tuning_caveats(evidence.selections.values()),
     )
-    for key in tuned_keys:
-        table[f"tuned.{key}"] = [selection.chosen.get(key) for selection in row_selections]
-    # `at_edge` lists the settings whose chosen value lies at an end of its search range.
-    table["tuned.at_edge"] = [" ".join(selection.at_edge) for selection in row_selections]
-    table["tuned.trials"] = [len(selection.best) for selection in row_selections]
-    table["tuned.validation"] = [
-        selection.best[-1] if selection.best else None for selection in row_selections
-    ]
-    # A search is unimproved if no later trial beat its first one.
-    is_unimproved = [selection.is_unimproved for selection in row_selections]
-    table.attrs["unimproved"] = [*table["name"][is_unimproved]]
-    # "tuned" lists the tuned settings, and "objective" is the metric of `tuned.validation`.
-    table.attrs |= {"tuned": tuned_keys, "objective": selections[0].metric}
+    if stored := _baselines.read(folder, with_runs=False):
+        summary = _with_stored_baselines(summary, stored, runs)
+    if selections := selections_by_run_id(all_selections(folder), runs):
+        summary = _tuned.with_tuning(summary, by_run, keys, selections)
+    return summary
 
 
-def _row_selections(
-    table: pd.DataFrame,
-    selections: Sequence[Selection],
-    rounds: pd.DataFrame,
-    runs: pd.DataFrame,
-    keys: Sequence[str],
-) -> list[Selection]:
-    """Return the selection behind each row of a summary table."""
-    # A selection is found by run ID, which `table` lacks because each row summarizes several seeds.
-    # These seeds share their selection, so the ID of any one run of each row is enough.
-    by_run, varying_keys = compared_runs(rounds, keys, runs)  # `by_run` has one row per run.
-    # In both tables, a configuration is identified by whether it is a baseline ("reference"), by
-    # its name, and by the values of the settings that vary.
-    id_columns = ["reference", "name", *varying_keys]
-    one_run_each = by_run.drop_duplicates(id_columns)[[*id_columns, "run_id"]]
-    # A left join gives each row of `table` its run ID, and keeps the order of the rows. `merge`
-    # refuses key columns of different types, so both sides are converted to `object`.
-    table_rows = table[id_columns].astype(object)
-    with_run_ids = table_rows.merge(one_run_each.astype(object), how="left", on=id_columns)
-    selection_of = selections_by_run_id(selections, runs)
-    return [selection_of.get(run_id, _UNTUNED) for run_id in with_run_ids["run_id"]]
+def _evidence(folder: files.Place, rounds: pd.DataFrame, runs: pd.DataFrame) -> Evidence:
+    selections = {run_id: selection for run_id, (selection, _) in origins(folder, runs).items()}
+    return Evidence(rounds, runs, selections, dict.fromkeys(runs["run_id"], folder))
+
+
+def _with_stored_baselines(
+    summary: SweepSummary, stored: _baselines.Baselines, runs: pd.DataFrame
+) -> SweepSummary:
+    """Mark the stored rows, and add the benchmark's remarks and margin."""
+    is_stored = summary.rows["name"].isin([*stored.scores])
+    ranked = summary.objective.column if summary.objective else summary.task_scores[0].mean
+    margin = stored.margin if stored.margin and ranked == stored.metric else 0.0
+    margin_caveats = _intervals.margin_caveats(margin, scores.is_percent(ranked))
+    return replace(
+        summary,
+        rows=summary.rows.assign(**{_baselines.STORED: is_stored}),
+        stored_remarks=stored.notes + _caveats.sentences(runs.get("scale", ())),
+        margin=margin,
+        interval_caveats=[*summary.interval_caveats, *margin_caveats],
+    )
 
 
 def all_selections(folder: files.Place) -> list[Selection]:
@@ -258,7 +227,9 @@ def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selectio
         # Otherwise, the result has a `selection` with the values that the run still uses, and a
         # `source` such as "the sweep main".
         if origin := _inherited.kept(inherited, name, settings):
-            origin_by_run[run["run_id"]] = origin.selection, origin.source
+            # All seeds share the inherited values, even if their search was one of several.
+            selection = replace(origin.selection, repeat=0, seeds=[])
+            origin_by_run[run["run_id"]] = selection, origin.source
     return origin_by_run
 
 

@@ -9,6 +9,7 @@ import fedscale as fs
 from fedscale.records import store, tuning
 from fedscale.report import build, html_report, layout
 from fedscale.report._notes import _footnotes
+from fedscale.report._summary._model import SweepSummary
 from fedscale.report.tuning import comparison_table
 from tests.support import records
 
@@ -90,7 +91,7 @@ def test_every_format_has_the_mark_and_its_footnote(tmp_path):
     shown = layout.render(table)
     assert [*map(str, shown.columns[0].cells)] == ["Mine ᵃ", "fedavg", "fedprox"]
     assert str(shown.caption).endswith(f"\nCompared with fedavg: ᵃ {note}.")
-    page = html_report._comparison_table(table, "s")
+    page = html_report._comparison_table(SweepSummary.from_frame(table), "s")
     assert page["rows"][0][0]["text"] == "Mine ᵃ" and note in page["caption"]
     build.save_table(tmp_path, "s", table, shown)
     row = pd.read_csv(tmp_path / "figures/s.csv").iloc[0]

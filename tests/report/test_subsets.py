@@ -8,7 +8,6 @@ import fedscale as fs
 from fedscale.cli import cli
 from fedscale.config import _subsets
 from fedscale.report import dispatch, html_report, titles
-from fedscale.report.build import report
 from fedscale.report.tuning import comparison_table
 from fedscale.sweep.options import run_command
 from tests.support import records
@@ -67,7 +66,7 @@ def stored_sweep(folder, *datasets):
 
 def test_stored_results_give_the_counts_in_every_form(tmp_path, capsys):
     rounds, _ = stored_sweep(tmp_path, FMNIST)
-    dispatch.report_of("s", lambda *place: report(*place, over_rounds=False))(str(tmp_path), "s")
+    dispatch.report_all(str(tmp_path), "s")
     printed = " ".join(capsys.readouterr().out.split())
     assert COUNTS in printed and "set data.train_size=0 data.test_size=0" in printed
     assert COUNTS in (tmp_path / "figures/s.tex").read_text()

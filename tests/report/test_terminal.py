@@ -9,6 +9,7 @@ from rich.console import Console
 
 from fedscale.report import _objective, build, layout, legends, tuning
 from fedscale.report._summary import _terminal
+from fedscale.report._summary._model import SweepSummary
 from tests.report.test_export import write
 
 
@@ -20,7 +21,7 @@ def summary(results):
 
 def printed(table, width=150, ordered_key=""):
     console = Console(file=io.StringIO(), width=width)
-    _terminal.print_comparison(console, table, "title", ordered_key)
+    _terminal.print_comparison(console, SweepSummary.from_frame(table), "title", ordered_key)
     return console.file.getvalue()
 
 

@@ -4,6 +4,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.report import build, html_report
+from fedscale.report._notes._evidence import Evidence
 from fedscale.report._summary import _worst_case
 from tests.support import records
 
@@ -30,7 +31,8 @@ def worst(folder, rows, named=False, diverged=()):
         table.loc[table["attack.scale"].isin(diverged) & (table["seed"] == 1), "status"] = (
             "diverged"
         )
-    return _worst_case.table(rounds, runs)
+    summary = _worst_case.table(Evidence(rounds, runs))
+    return summary and summary.rows
 
 
 @pytest.mark.parametrize("named", [False, True])
@@ -67,7 +69,7 @@ def test_divergence_is_the_worst_outcome(tmp_path):
 
 
 def test_one_strength_per_attack_gives_no_table(tmp_path):
-    assert worst(tmp_path, {key: 0.5 for key in ACCURACY if key[2] > 1}).empty
+    assert worst(tmp_path, {key: 0.5 for key in ACCURACY if key[2] > 1}) is None
 
 
 @pytest.mark.parametrize(

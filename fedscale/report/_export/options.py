@@ -82,7 +82,6 @@ def export(
     """
     from fedscale.report._export.comparison import compare
     from fedscale.report._table._fitting import print_table
-    from fedscale.report._table.typesetting import for_terminal
     from fedscale.report.build import terminal
 
     flags = {flag: ",".join(given[f"paper_{flag}"]) for flag in _OPTIONS}
@@ -110,9 +109,7 @@ def export(
     paths = comparison.save(
         flags["name"], panels=flags["panels"], x=flags["x"], width=_WIDTHS[form]
     )
-    table = comparison._table
-    # The stubs are the leading columns, which name a row.
-    print_table(terminal(), for_terminal(table), num_stubs=len(table.stubs))
+    print_table(terminal(), comparison._table)
     for value in comparison._summary.values:
         if value.best is None:
             print(

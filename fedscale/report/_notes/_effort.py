@@ -36,9 +36,11 @@ _STEPS_TOLERANCE = 0.25
 _SAMPLING_NOISE = 0.1
 """The least tolerance between runs with other seeds or partitions, whose clients differ in size."""
 _WEIGHT_DECAY = "optimizer.weight_decay"
+_WEIGHTING = "regime.average"
+_WEIGHTINGS = {"uniform": "equally", "samples": "by samples"}
 _TRAINING_SETTINGS = (
     *("local.batch_size", "local.lr_schedule", "local.decay", "local.warmup_rounds"),
-    *("local.random_crop", "local.random_flip", _WEIGHT_DECAY),
+    *("local.random_crop", "local.random_flip", _WEIGHT_DECAY, _WEIGHTING),
 )
 """Conditions of the experiment that neither a row's name nor a measurement reveals."""
 _USUAL_BASELINES = ("fedavg", "dpsgd")
@@ -72,8 +74,8 @@ def measure(
     """Return the effort of each completed run by run ID, given each tuned run's `trials`."""
     runs = runs[runs["status"] == "completed"].drop_duplicates("run_id")
     totals = _totals(rounds).reindex(runs["run_id"]).astype(float)
-    # The size of the evaluated sample is the one data setting that leaves the clients unchanged.
-    data_settings = runs.filter(regex=r"^data\.(?!eval_size)").astype(str)
+    # These two data settings leave the clients unchanged.
+    data_settings = runs.filter(regex=r"^data\.(?!eval_size|split_sha256)").astype(str)
     # Runs with equal data settings get the same number.
     data_ids = (
         data_settings.groupby([*data_settings], dropna=False).ngroup()
@@ -181,8 +183,12 @@ def differences(
         yield f"{counted(runs[0].trials, 'trial')} against {baseline[0].trials}"
     for key, value in runs[0].settings.items():
         other = baseline[0].settings.get(key, value)
-        if value != other and key not in shown:
+        if value == other or key in shown:
+            continue
+        if key != _WEIGHTING:
             yield f"{key}={_format_setting(value)} against {_format_setting(other)}"
+        elif {value, other} == _WEIGHTINGS.keys():  # Local training has no weighting to compare.
+            yield f"weights clients {_WEIGHTINGS[value]}, not {_WEIGHTINGS[other]}"
 
 
 def _format_setting(value: object) -> str:

@@ -122,18 +122,15 @@ def _has_significant_slope(
     return bool(slope > critical_value * standard_error)
 
 
-def rising_rows(rounds: pd.DataFrame, runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
+def rising_rows(rounds: pd.DataFrame, by_run: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     """Return the names of the summary table's rows whose score still rises at the last round.
 
-    `keys` are the settings by which the table distinguishes its rows.
+    `by_run` and `keys` come from `tables.compared_runs`.
     """
     curve_by_id = curves(rounds, _scores_to_test(rounds))
     if max((len(x) for x, _ in curve_by_id.values()), default=0) < _MIN_EVALUATIONS:
         return []
-    # `by_run` has one row per run, whose `name` is its method or its label as a baseline. The runs
-    # with the same name and the same varied settings are the seeds of one row of the summary table.
-    by_run, varied_keys = tables.compared_runs(rounds, keys, runs)
-    setting_keys = tables.setting_keys(varied_keys)  # without "method"
+    setting_keys = tables.setting_keys(keys)  # without "method"
     run_ids_by_row = by_run.groupby(["name", *setting_keys], dropna=False)["run_id"]
     titles = []
     for (name, *settings), run_ids in run_ids_by_row:

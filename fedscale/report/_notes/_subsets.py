@@ -8,11 +8,14 @@ training and test samples that a run used.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Any
 
 import pandas as pd
 
 from fedscale.config._subsets import SETTINGS, Subset, subset_of
+from fedscale.report._table import markup
+from fedscale.report._table.model import TextTable
 
 COLUMNS = ("subset.train_samples", "subset.test_samples")
 _MAX_LISTED = 8
@@ -78,10 +81,12 @@ def caption(records: pd.DataFrame) -> str:
     return f"{start} a subset: {listed}."
 
 
-def extend_caption(text: str, sentence: str) -> str:
-    """Add a sentence to the first line of a caption, whose further lines are footnotes."""
-    first, newline, footnotes = text.partition("\n")
-    return f"{first} {sentence}".strip() + newline + footnotes
+def stated_in(table: TextTable, runs: pd.DataFrame) -> TextTable:
+    """Return the table with the sample counts of any subsets in its caption and its data."""
+    sentence = markup.plain(caption(runs))
+    if sentence not in table.caption:
+        table = replace(table, caption=f"{table.caption} {sentence}".strip())
+    return table if table.data is None else replace(table, data=with_counts(table.data, runs))
 
 
 def advice(records: pd.DataFrame) -> str:

@@ -16,16 +16,14 @@ from collections.abc import Sequence
 
 import pandas as pd
 from matplotlib.figure import Figure
-from rich.table import Table
-from rich.text import Text
 
 from fedscale.records import files
 from fedscale.report import _objective, scores, tuning
 from fedscale.report._papers.networks import topology_figure
+from fedscale.report._table.model import Cell, TextTable
 from fedscale.report.axes import set_integer_axis, split_label
-from fedscale.report.build import report, show_table
+from fedscale.report.build import _show, report
 from fedscale.report.canvas import canvas, finish, mean_band, save
-from fedscale.report.layout import add_row, new_table
 from fedscale.report.lines import lines
 from fedscale.report.tables import (
     completed_rounds,
@@ -190,8 +188,7 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
     table = threshold_table(finished_rounds(rounds, runs), keys)
     _, measure = _score(rounds)
     rendered = _render(table, keys, measure, scores.split_name(rounds))
-    # `show_table` prints the table, saves it as CSV and LaTeX, and returns the paths.
-    paths += show_table(results, f"{sweep}_cycles", table, rendered, runs=rounds)
+    paths += _show(results, f"{sweep}_cycles", rendered, rounds)
 
     for case in cases(rounds)[1:]:  # The main figure shows the first scenario.
         # Runs that belong to no scenario have the case "", and their file is named "others".
@@ -204,37 +201,41 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
 
 def _render(
     table: pd.DataFrame, keys: Sequence[str], measure: Measure, split: str = "test"
-) -> Table:
+) -> TextTable:
     """Format a `threshold_table`: a row per configuration and threshold, a column per method."""
     methods = list(dict.fromkeys(table["method"]))
-    rendered = new_table(
-        f"Cycles to reach a threshold on the {split} set",
-        "Mean over the seeds that reach the threshold, with their count in parentheses if some do "
-        "not. The smallest value in each row is bold.",
-        [*keys, scores.title(measure), *methods],
-    )
+    body = []
     for values, rows in table.groupby([*keys, "threshold"], dropna=False):
         method_cells = _method_cells(rows.set_index("method"), methods)
         *setting_values, threshold = values
         decimals = 0 if measure.percent else 2
         threshold_text = f"{measure.factor * float(str(threshold)):.{decimals}f}"
-        add_row(rendered, *map(format_cell, setting_values), threshold_text, *method_cells)
-    return rendered
+        names = [*map(format_cell, setting_values), threshold_text]
+        body.append([*map(Cell, names), *method_cells])
+    return TextTable(
+        stubs=[*keys, scores.title(measure)],
+        headings=[(method,) for method in methods],
+        rows=body,
+        caption="Mean over the seeds that reach the threshold, with their count in parentheses if "
+        "some do not. The smallest value in each row is bold.",
+        title=f"Cycles to reach a threshold on the {split} set",
+        data=table,
+    ).literal()
 
 
-def _method_cells(by_method: pd.DataFrame, methods: Sequence[str]) -> list[str | Text]:
+def _method_cells(by_method: pd.DataFrame, methods: Sequence[str]) -> list[Cell]:
     """Return each method's cell for one configuration and threshold, such as "4.5 (2 of 3)"."""
     # Only methods that reached the threshold with every seed compete for the bold cell.
     always_reached = by_method["reached"] == by_method["runs"]
     fewest_cycles = by_method.loc[always_reached, "cycles"].min()
-    cells: list[str | Text] = []
+    cells: list[Cell] = []
     for method in methods:
         if method not in by_method.index:  # The method has no finished run yet.
-            cells.append("")
+            cells.append(Cell(""))
             continue
         row = by_method.loc[method]
         content = f"{row['cycles']:.1f}" if row["reached"] else "–"
         if row["reached"] < row["runs"]:
             content += f" ({row['reached']:.0f} of {row['runs']:.0f})"
-        cells.append(Text(content, "bold") if row["cycles"] == fewest_cycles else content)
+        cells.append(Cell(content, bold=bool(row["cycles"] == fewest_cycles)))
     return cells

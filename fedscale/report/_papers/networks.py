@@ -24,10 +24,10 @@ from matplotlib.lines import Line2D
 
 from fedscale.records import store
 from fedscale.records.loading import load
+from fedscale.report._table.model import Cell, TextTable
 from fedscale.report.axes import set_integer_axis
-from fedscale.report.build import draw_figure, report, show_table
+from fedscale.report.build import _show, draw_figure, report
 from fedscale.report.canvas import COLORS, canvas, finish, mean_line, save
-from fedscale.report.layout import add_row, new_table
 from fedscale.report.lines import lines
 from fedscale.report.tables import format_cell, varying_keys
 from fedscale.report.titles import describe
@@ -298,18 +298,23 @@ def score_report(results: str, sweep: str, key: str = "regime.tau_a") -> list[st
         return report(results, sweep, key)
     keys = list(dict.fromkeys(["case", "regime.clustering", key, *varying_keys(clusters)]))
     table = score_table(clusters, keys)
-    rendered = new_table(
-        f"{sweep}: number of clusters, mean over seeds",
-        "Chosen: the feasible clustering that the rule selects. Lowest score: the minimum over all "
-        "candidates. Unbounded: runs without a finite score. In the paper's figure 13, the best S "
-        "falls from 4 to 2 as τ_a rises from 1 to 5.",
-        [*keys, "chosen S", "lowest score at S", "feasible", "runs", "unbounded"],
-    )
+    body = []
     for *setting_values, chosen, lowest, feasible, runs, unbounded in table.itertuples(index=False):
         cells = ["–" if pd.isna(number) else f"{number:.2f}" for number in (chosen, lowest)]
         counts = (f"{feasible:.2f}", str(runs), str(unbounded))
-        add_row(rendered, *(format_cell(value) for value in setting_values), *cells, *counts)
-    paths = show_table(results, sweep, table, rendered, clusters)
+        body.append([*map(Cell, [*map(format_cell, setting_values), *cells, *counts])])
+    headings = ["chosen S", "lowest score at S", "feasible", "runs", "unbounded"]
+    shown = TextTable(
+        stubs=keys,
+        headings=[(heading,) for heading in headings],
+        rows=body,
+        caption="Chosen: the feasible clustering that the rule selects. Lowest score: the minimum "
+        "over all candidates. Unbounded: runs without a finite score. In the paper's figure 13, "
+        "the best S falls from 4 to 2 as τ_a rises from 1 to 5.",
+        title=f"{sweep}: number of clusters, mean over seeds",
+        data=table,
+    )
+    paths = _show(results, sweep, shown.literal(), clusters)
     paths += draw_figure(results, sweep, lambda: score_curve(clusters, key))
     stem = store.join(results, "figures", f"{sweep}_network")
     return [*paths, *save(topology_figure(place), stem)]

@@ -8,8 +8,9 @@ those later rounds are not its result.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+import numpy as np
 import pandas as pd
 
 from fedscale.report import scores
@@ -112,6 +113,19 @@ def running_total(done: pd.DataFrame, name: str) -> pd.Series:
     recorded = counts.groupby(run_ids).transform("count")
     is_complete = recorded >= done["round"].groupby(run_ids).transform("max")
     return counts.groupby(run_ids).cumsum().where(is_complete)
+
+
+def values_at(rounds: pd.DataFrame, name: str, number: int) -> pd.Series:
+    """Return the value of `name` in round `number` by run ID, for the completed runs with one."""
+    done = rounds[rounds["status"] == "completed"]
+    in_round = done[done["round"] == number]
+    return by_round(in_round, name).set_axis(in_round["run_id"]).dropna()
+
+
+def target_suffixes(target: float | Sequence[float] | None) -> dict[float, str]:
+    """Return the ending of each target's column names: "@80" among several, and otherwise ""."""
+    targets = [] if target is None else [*dict.fromkeys(np.ravel(target).tolist())]
+    return {value: f"@{value:.12g}" if len(targets) > 1 else "" for value in targets}
 
 
 def costs_to_target(rounds: pd.DataFrame, target: float) -> pd.DataFrame:

@@ -13,6 +13,9 @@ import pandas as pd
 
 from fedscale.report.differences import TOP_LEVEL_KEYS
 
+_SPLIT_HASH = "data.split_sha256"
+"""This setting follows from others, such as early stopping, which tables show in its place."""
+
 
 def varying_keys(records: pd.DataFrame) -> list[str]:
     """Infer from a sweep's results which settings were swept, and return their names.
@@ -27,9 +30,16 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
     runs = records.drop_duplicates("run_id")
     # `TOP_LEVEL_KEYS` are the settings without a dot, such as `rounds`.
     keys = [name for name in runs.columns if "." in name or name in TOP_LEVEL_KEYS]
+    keys = [name for name in keys if name != _SPLIT_HASH]
     group_columns = [name for name in ("label", "method", "case") if name in runs.columns]
     varying = _keys_with_several_values(runs, keys, group_columns)
     varying += _keys_that_some_runs_lack(runs, keys, group_columns, found=varying)
+    for digest in [name for name in varying if name.endswith("sha256")]:
+        # A file's hash is needed only if its name does not tell the runs apart.
+        others = [name for name in varying if name != digest]
+        names = [name for name in others if name.startswith(digest.partition(".")[0])]
+        if not _varies_within(runs, [*group_columns, *names], digest):
+            varying = others
     return ["case", *varying] if _has_cases(records) else varying
 
 
@@ -108,7 +118,7 @@ def _differing_data_keys(
     data_keys = [
         name
         for name in runs.columns
-        if name.startswith("data.") and not name.endswith((".code", ".eval_size"))
+        if name.startswith("data.") and not name.endswith((".code", ".eval_size", _SPLIT_HASH))
     ]
 
     def priority(name: str) -> tuple[bool, bool, bool]:

@@ -4,7 +4,7 @@ A summary table has one row per configuration. A row's `Note` says how its effor
 gradient computations and bytes, differs from that of the baseline row.
 
 `add_columns` computes the notes of a sweep's table, and `as_columns` converts notes to columns.
-`from_columns` restores the notes when the table is printed.
+`name_cells` restores the notes and the rows' caveats when the table is printed.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from typing import Any
 import pandas as pd
 
 from fedscale.report import differences, legends, tables
-from fedscale.report._notes import _effort
 from fedscale.report._notes._effort import Effort
-from fedscale.report._notes._footnotes import Note, compare
+from fedscale.report._notes._evidence import Evidence
+from fedscale.report._notes._footnotes import Note, compare, marked, write
+from fedscale.report._table.model import ROW_CAVEATS, SEPARATOR, Cell
 
 Position = tuple[Any, ...]
 """The values that locate a row in a summary table, such as (False, "fedavg", 0.1).
@@ -49,46 +50,53 @@ def as_columns(notes: Sequence[Note]) -> dict[str, list[Any]]:
     return columns
 
 
-def from_columns(table: pd.DataFrame) -> list[Note]:
-    """Return the note of each row of a summary table to which `add_columns` was applied."""
-    # A table without the column `MEASURED` has the common value of its rows in `attrs`, the
-    # metadata of a DataFrame.
-    all_are_measured = table.attrs.get(MEASURED, True)
-    # `filter` selects those of the columns that exist. It includes "name", which always exists,
-    # because a table without any columns would give no records instead of one for each row.
-    records = table.filter(["name", NOTE, BASELINE, MEASURED]).to_dict("records")
-    return [
-        Note(row.get(NOTE, ""), row.get(BASELINE, ""), row.get(MEASURED, all_are_measured))
-        for row in records
+def name_cells(table: pd.DataFrame, is_measured: bool) -> tuple[list[Cell], list[str]]:
+    """Return each row's name with its marks, and the footnotes on effort.
+
+    `is_measured` is the result of `add_columns`.
+    """
+    rows = table.filter(["name", NOTE, BASELINE, MEASURED, ROW_CAVEATS]).to_dict("records")
+    names = [tables.format_value(row["name"]) for row in rows]
+    notes = [
+        Note(row.get(NOTE, ""), row.get(BASELINE, ""), row.get(MEASURED, is_measured))
+        for row in rows
     ]
+    marks, footnotes = write(notes, names)
+    cells = []
+    for row, name, mark in zip(rows, names, marks, strict=True):
+        caveats = row[ROW_CAVEATS].split(SEPARATOR) if row.get(ROW_CAVEATS) else []
+        cells.append(Cell(marked(name, mark), caveats=caveats))
+    return cells, footnotes
 
 
 def add_columns(
-    table: pd.DataFrame,
-    rounds: pd.DataFrame,
-    runs: pd.DataFrame,
-    keys: Sequence[str],
-    trials: Mapping[str, int],
-) -> None:
-    """Add the rows' notes to a summary table of the results.
+    table: pd.DataFrame, by_run: pd.DataFrame, keys: Sequence[str], evidence: Evidence
+) -> bool:
+    """Add the rows' notes and caveats to a table; return whether all effort was measured.
 
-    Each row's effort is compared within the same group of rows as its score.
-
-    Args:
-        table: The result of `sweep_table`, or a table whose columns include some of its keys.
-        rounds, runs: The sweep's result tables, with one row per round and per run.
-        keys: The names of the settings that distinguish configurations.
-        trials: The number of tuning trials behind each tuned run, by run ID.
+    `by_run` and `keys` come from `tables.compared_runs`. Each row's effort is compared within the
+    same group of rows as its score.
     """
     if table.empty:
-        return
-    by_run, varying_keys = tables.compared_runs(rounds, keys, runs)
-    setting_keys = tables.setting_keys(varying_keys)
-    efforts = _effort.measure(rounds, runs, trials)  # by run ID, for the completed runs
-    notes = _summary_notes(table, by_run, setting_keys, efforts)
+        return True
+    notes = _summary_notes(table, by_run, tables.setting_keys(keys), evidence.efforts)
     for name, values in as_columns(notes).items():
         table[name] = values
-    table.attrs[MEASURED] = all(note.is_measured for note in notes)  # `from_columns` reads this.
+    caveats = [*map(evidence.caveats, run_ids_by_row(table, by_run, keys))]
+    if any(caveats):
+        table[ROW_CAVEATS] = [*map(SEPARATOR.join, caveats)]
+    return all(note.is_measured for note in notes)
+
+
+def run_ids_by_row(
+    table: pd.DataFrame, by_run: pd.DataFrame, keys: Sequence[str]
+) -> list[list[str]]:
+    """Return the IDs of the runs that each row of a table summarizes."""
+    id_columns = [name for name in ("reference", "name", *keys) if name in table]
+    run_ids: dict[Position, list[str]] = {}
+    for row, run_id in zip(_positions(by_run, id_columns), by_run["run_id"], strict=True):
+        run_ids.setdefault(row, []).append(run_id)
+    return [run_ids.get(row, []) for row in _positions(table, id_columns)]
 
 
 def _summary_notes(

@@ -18,12 +18,12 @@ def score_text(row: Mapping[Any, Any], name: str, score: Measure) -> str:
     return mean_std_text(mean, std, _decimals(score))
 
 
-def difference_text(mean: float, half_width: float, score: Measure) -> str:
+def difference_text(mean: float, half_width: float, score: Measure, margin: float) -> str:
     """Format the mean score difference between a configuration and its baseline.
 
-    A star marks a difference whose confidence interval, `mean` ± `half_width`, excludes 0.
+    A star marks a difference whose interval, `mean` ± `half_width`, lies beyond ± `margin`.
     """
-    star = "*" if abs(mean) > half_width else ""
+    star = "*" if abs(mean) > half_width + margin else ""
     return star + mean_std_text(score.factor * mean, score.factor * half_width, _decimals(score))
 
 
@@ -39,7 +39,8 @@ def mean_std_text(mean: float, std: float, decimals: int | None = None) -> str:
     if not np.isfinite(mean):
         return number_text(mean)
     shown = number_text(mean) if decimals is None else f"{mean:.{decimals}f}"
-    if not np.isfinite(std):
+    is_constant = std == 0 and decimals is None  # such as a number of weights
+    if is_constant or not np.isfinite(std):
         return shown
     if "e" in shown:  # The mean is in scientific notation.
         return f"{shown} ± {std:.0e}"

@@ -21,11 +21,11 @@ from fedscale.records import _baselines, files
 from fedscale.records.loading import load
 from fedscale.report import scores
 from fedscale.report._results import _finals
+from fedscale.report._summary._note_columns import run_ids_by_row
 from fedscale.report.axes import split_label
 from fedscale.report.canvas import COLORS, canvas, finish, mean_band
 from fedscale.report.lines import STYLES, lines
 from fedscale.report.tables import (
-    compared_runs,
     completed_rounds,
     final_rounds,
     run_names,
@@ -119,32 +119,19 @@ def add_columns(
     table: pd.DataFrame,
     folder: files.Place,
     rounds: pd.DataFrame,
-    runs: pd.DataFrame,
+    by_run: pd.DataFrame,
     keys: Sequence[str],
 ) -> None:
     """Add the `clients.*` columns to a sweep's summary `table`, as means over the seeds.
 
-    The table has one row per configuration, and is changed in place.
+    The table is changed in place. `by_run` and `keys` come from `tables.compared_runs`.
     """
     local_test_rounds = with_local_test(rounds)
     if local_test_rounds.empty:
         return
-    # `by_run` has one row per run, and `varying_keys` are the settings that differ between runs.
-    by_run, varying_keys = compared_runs(rounds, keys, runs)
-    statistics_by_run = _client_statistics(folder, local_test_rounds, varying_keys)
-    new_columns = list(statistics_by_run.columns)
-
-    # Average over the runs of each configuration, which these columns identify. "reference" is True
-    # for a baseline that the sweep declares. "name" is that baseline's label, or else the method.
-    id_columns = ["reference", "name", *varying_keys]
-    configurations = by_run.join(statistics_by_run, on="run_id").groupby(id_columns, dropna=False)
-    means = configurations[new_columns].mean().reset_index()
-
-    # Copy each configuration's means to its row of `table`. Grouping can change a column's dtype,
-    # and `merge` refuses to match different dtypes, so both sides are converted to `object`.
-    means = means.astype(dict.fromkeys(id_columns, object))
-    table_identifiers = table[id_columns].astype(object)
-    table[new_columns] = table_identifiers.merge(means, how="left", on=id_columns)[new_columns]
+    statistics = _client_statistics(folder, local_test_rounds, keys)
+    means = [statistics.reindex(ids).mean() for ids in run_ids_by_row(table, by_run, keys)]
+    table[[*statistics.columns]] = pd.DataFrame(means, table.index)
 
 
 def _client_statistics(

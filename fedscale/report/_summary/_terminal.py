@@ -3,25 +3,23 @@
 Before printing, this module puts the best rows first, drops irrelevant columns, and spells the
 methods as their papers do, such as "FedAvg" for "fedavg". The saved files and the HTML report do
 not get these changes.
-
-A summary table is a DataFrame with one row per configuration. Its column `name` holds the method.
-Its column `reference` is True for the baselines that the sweep declares, and False for the swept
-configurations. The dict `table.attrs` says which columns are metrics, and holds the facts for
-the caption.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import pandas as pd
 from rich.console import Console
 
 from fedscale.records._baselines import STORED
-from fedscale.report import _objective, differences, layout
+from fedscale.report import differences
 from fedscale.report._export.citations import method_title
 from fedscale.report._summary import _note_columns
-from fedscale.report._summary._columns import SECONDARY_HEADINGS, swept_keys
+from fedscale.report._summary._column_names import with_std
+from fedscale.report._summary._layout import summary_table
+from fedscale.report._summary._model import SweepSummary
 from fedscale.report._table import _fitting
 from fedscale.report.tables import format_value
 from fedscale.tasks import measures
@@ -31,23 +29,18 @@ _ALWAYS_RELEVANT = (measures.ATTACK_SUCCESS_RATE, "privacy_epsilon", "sim_second
 
 
 def print_comparison(
-    console: Console, table: pd.DataFrame, title: str, ordered_key: str = ""
+    console: Console, summary: SweepSummary, title: str, ordered_key: str = ""
 ) -> None:
-    """Print a summary table from `sweep_table`.
+    """Print a sweep's summary.
 
     `ordered_key` may name a setting whose values the sweep has put in an order of its own. That
     order is kept, so rows are ranked only among those with the same value of the setting.
     """
-    keys = swept_keys(table)
-    if not table.empty:
-        table = _best_first(table, _group_keys(table, keys, ordered_key))
-        table = _without_irrelevant_metrics(table)
-        _hide_uninformative_columns(table)
-        table = _with_paper_names(table)
-    rendered = layout.render(table, title, console.width)
-    # The stubs are the columns that identify a row: the name and the swept settings. The optional
-    # columns, such as the aggregation time, are left out if the terminal is too narrow.
-    _fitting.print_table(console, rendered, num_stubs=1 + len(keys), optional=SECONDARY_HEADINGS)
+    if not summary.rows.empty:
+        group_keys = _group_keys(summary.rows, summary.swept_keys, ordered_key)
+        summary = replace(summary, rows=_best_first(summary, group_keys))
+        summary = _with_paper_names(_without_irrelevant_metrics(summary))
+    _fitting.print_table(console, summary_table(summary, title, console.width))
 
 
 def _group_keys(table: pd.DataFrame, keys: Sequence[str], ordered_key: str) -> list[str]:
@@ -76,20 +69,15 @@ def _shared_conditions(swept: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     return []
 
 
-def _best_first(table: pd.DataFrame, group_keys: Sequence[str]) -> pd.DataFrame:
+def _best_first(summary: SweepSummary, group_keys: Sequence[str]) -> pd.DataFrame:
     """Sort by score within each group of rows that agree in `group_keys`.
 
     References stay last. A row with a failed or diverged seed follows the others of its group,
     because the mean of its remaining seeds is too favourable.
     """
-    # Each task has a score column, such as "accuracy". A row has a value only in that of its own
-    # task, so the maximum selects this value.
-    task_scores = table[table.attrs["scores"]].astype(float)
-    score = task_scores.max(axis=1)
-    # The user may have chosen another objective, such as the loss, to rank by.
-    has_own_objective = bool(table.attrs.get("ranked_by"))
-    if has_own_objective:
-        score = _objective.ranking(table)  # This negates an objective that is to be minimized.
+    table = summary.rows
+    task_scores = table[[*summary.scores]]
+    score = summary.ranking()
     # The groups are numbered in the order in which they first appear.
     group = table.groupby(["reference", *group_keys], dropna=False, sort=False).ngroup()
     # The rows are sorted by these columns, in this order.
@@ -106,8 +94,9 @@ def _best_first(table: pd.DataFrame, group_keys: Sequence[str]) -> pd.DataFrame:
     return table.loc[sort_columns.sort_values(list(sort_columns.columns)).index]
 
 
-def _without_irrelevant_metrics(table: pd.DataFrame) -> pd.DataFrame:
-    """Drop the additional metrics that are empty, or that only some swept methods record."""
+def _without_irrelevant_metrics(summary: SweepSummary) -> SweepSummary:
+    """Drop the metrics that are empty, or that only some swept methods record."""
+    table = summary.rows
     # The swept rows that have a result decide what is relevant.
     has_completed_run = table["runs"] > 0
     swept = table[~table["reference"] & has_completed_run]
@@ -122,27 +111,18 @@ def _without_irrelevant_metrics(table: pd.DataFrame) -> pd.DataFrame:
         is_recorded_by_method = swept[metric].notna().groupby(swept["name"]).any()
         return metric in _ALWAYS_RELEVANT or bool(is_recorded_by_method.all())
 
-    # "noted" lists the columns of the metrics that the runs have recorded besides their scores.
-    metrics = table.attrs["noted"]
-    dropped = [metric for metric in metrics if not is_relevant(metric)]
-    table = table.drop(columns=[*dropped, *(f"{metric}_std" for metric in dropped)])
-    table.attrs["noted"] = [metric for metric in metrics if metric not in dropped]
-    return table
-
-
-def _hide_uninformative_columns(table: pd.DataFrame) -> None:
-    """Modify `table` so that `layout.render` omits the standard columns that carry no information.
-
-    These columns cannot be dropped, because `layout.render` expects them in every table.
-    """
-    # The consensus error is always 0 if the clients share the server's model. A column that has
-    # only NaN is not printed.
-    if table["consensus_error"].fillna(0).eq(0).all():
-        table["consensus_error"] = float("nan")
-    # A column such as `accuracy_own` has the score on the clients' local data. These columns are
-    # printed only if "shows_local" is True.
-    local_scores = table[[f"{score}_own" for score in table.attrs["scores"]]]
-    table.attrs["shows_local"] = bool(local_scores.notna().to_numpy().any())
+    dropped = [metric for metric in summary.extra_metrics if not is_relevant(metric)]
+    rows = table.drop(columns=with_std(dropped))
+    # The consensus error is always 0 if the clients share the server's model.
+    if rows["consensus_error"].fillna(0).eq(0).all():
+        rows["consensus_error"] = float("nan")
+    local_scores = rows[[f"{score}_own" for score in summary.scores]]
+    return replace(
+        summary,
+        rows=rows,
+        extra_metrics=[metric for metric in summary.extra_metrics if metric not in dropped],
+        shows_local=bool(local_scores.notna().to_numpy().any()),
+    )
 
 
 def _paper_titles(table: pd.DataFrame) -> dict[str, str]:
@@ -165,8 +145,9 @@ def _paper_titles(table: pd.DataFrame) -> dict[str, str]:
     return titles
 
 
-def _with_paper_names(table: pd.DataFrame) -> pd.DataFrame:
+def _with_paper_names(summary: SweepSummary) -> SweepSummary:
     """Write "FedAvg" for "fedavg" in the rows, caption and footnotes. The user's labels stay."""
+    table = summary.rows
     titles = _paper_titles(table)
 
     def retitle(name: str) -> str:
@@ -183,12 +164,11 @@ def _with_paper_names(table: pd.DataFrame) -> pd.DataFrame:
     if _note_columns.BASELINE in table:  # This column describes a baseline for the footnotes.
         table[_note_columns.BASELINE] = table[_note_columns.BASELINE].map(retitle_start)
 
-    # The caption reads the names of methods from four attributes. The first is the baseline.
-    table.attrs["compared"] = retitle(table.attrs["compared"])
-    # These methods have no seed in common with the baseline.
-    table.attrs["unpaired"] = [retitle(name) for name in table.attrs["unpaired"]]
-    # Tuning did not improve these methods.
-    table.attrs["unimproved"] = [retitle(name) for name in table.attrs.get("unimproved", ())]
-    # The scores of these configurations were still rising at the last round.
-    table.attrs["rising"] = [retitle_start(text) for text in table.attrs.get("rising", ())]
-    return table
+    return replace(
+        summary,
+        rows=table,
+        baseline=retitle(summary.baseline),
+        unpaired=[*map(retitle, summary.unpaired)],
+        unimproved=[*map(retitle, summary.unimproved)],
+        rising=[*map(retitle_start, summary.rising)],
+    )

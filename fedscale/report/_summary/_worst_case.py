@@ -8,13 +8,16 @@ the run's settings.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
 
+from fedscale.report._notes import _subsets
+from fedscale.report._notes._evidence import Evidence
 from fedscale.report._summary import _note_columns
-from fedscale.report.tables import compared_runs, sweep_table, varying_keys
+from fedscale.report._summary._model import SweepSummary
+from fedscale.report.tables import _summarize, compared_runs, varying_keys
 from fedscale.tasks.measures import ATTACK_SUCCESS_RATE
 
 TITLE = "each attack at the strength that harms the row most"
@@ -57,27 +60,20 @@ def select(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.Series:
     return by_run.loc[by_run["variant"].isin(worst_per_group), "run_id"]
 
 
-def table(
-    rounds: pd.DataFrame, runs: pd.DataFrame, trials: Mapping[str, int] | None = None
-) -> pd.DataFrame:
-    """Return the summary table of the runs that `select` chooses; it may be empty.
+def table(evidence: Evidence) -> SweepSummary | None:
+    """Return the summary of the runs that `select` chooses, or None if it chooses none.
 
     It shows no differences from a baseline, because the strengths are chosen by their results.
-    `trials` holds the number of tuning trials behind each tuned run.
     """
-    chosen = select(rounds, runs)
+    chosen = select(evidence.rounds, evidence.runs)
     if chosen.empty:
-        return pd.DataFrame()
-    rounds = rounds[rounds["run_id"].isin(chosen)].assign(case="")
-    runs = runs[runs["run_id"].isin(chosen)].assign(case="")
+        return None
+    rounds = evidence.rounds[evidence.rounds["run_id"].isin(chosen)].assign(case="")
+    runs = evidence.runs[evidence.runs["run_id"].isin(chosen)].assign(case="")
     other_keys = [key for key in varying_keys(runs) if key not in _ATTACK]
-    keys = ["attack.name", *other_keys, "attack.scale"]
-    summary = sweep_table(rounds, keys, runs=runs)
-    # The footnotes mark the rows that spent a different effort than the baseline, such as more
-    # bytes or tuning trials.
-    _note_columns.add_columns(summary, rounds, runs, keys, trials or {})
-    summary[["difference", "difference_ci"]] = np.nan
-    # The caption names the rows in "unpaired", which have no difference because they share no seed
-    # with the baseline. That remark is pointless in a table without differences.
-    summary.attrs["unpaired"] = []
-    return summary
+    by_run, keys = compared_runs(rounds, ["attack.name", *other_keys, "attack.scale"], runs)
+    summary = _summarize(rounds, runs, by_run, keys)
+    rows = summary.rows.assign(difference=np.nan, difference_ci=np.nan)
+    is_measured = _note_columns.add_columns(rows, by_run, keys, evidence)
+    rows = _subsets.with_counts(rows, runs)
+    return replace(summary, rows=rows, unpaired=[], is_effort_measured=is_measured)

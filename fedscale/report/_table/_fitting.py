@@ -6,12 +6,15 @@ Rich narrows the widest columns first, whatever they hold, and so splits "53.1 Â
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Column, Table
+
+from fedscale.report._table.model import TextTable
+from fedscale.report._table.typesetting import for_terminal
 
 _NUMBER = re.compile(r"\*?[-+âˆ’]?\d")
 """The start of a cell that holds a number. A star marks a significant difference."""
@@ -31,17 +34,10 @@ class _Sized(NamedTuple):
     """Every line of the heading fits."""
 
 
-def print_table(
-    console: Console, table: Table, *, num_stubs: int = 1, optional: Collection[str] = ()
-) -> None:
-    """Print a table of text cells. Columns that do not fit continue in a further table below.
-
-    Args:
-        console: The console, whose width is the limit.
-        table: The table, with its title and caption.
-        num_stubs: The number of leading columns that name a row, which a further table repeats.
-        optional: The headings of columns that are left out if they are empty or do not fit.
-    """
+def print_table(console: Console, text_table: TextTable) -> None:
+    """Print a table. Columns that do not fit continue below, after a repetition of the stubs."""
+    table = for_terminal(text_table)
+    optional = text_table.optional
     columns = [
         _measure(column, console.width)
         for column in table.columns
@@ -56,7 +52,7 @@ def print_table(
     soft_wrap = not console.is_terminal
     if table.title:
         console.print(table.title, soft_wrap=soft_wrap)
-    for block in _blocks(columns, num_stubs, console.width):
+    for block in _blocks(columns, len(text_table.stubs), console.width):
         console.print(_with_fixed_widths(table, block, console.width))
     if table.caption:
         console.print(table.caption, soft_wrap=soft_wrap)

@@ -1,72 +1,25 @@
-"""Write a table of text cells as LaTeX, as Markdown or for the terminal.
-
-`markdown`, `for_terminal` and `latex` each write a `TextTable`. Its texts may contain formulas and
-citations in the notation of the `markup` module, whose functions `to_markdown`, `to_text` and
-`to_latex` convert them.
-"""
+"""Render a `TextTable` for the terminal, or as LaTeX, Markdown, HTML or CSV."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from html import escape
 from itertools import groupby
-from typing import NamedTuple
 
+import pandas as pd
 from rich.table import Table
 from rich.text import Text
 
-from fedscale.report._table import _latex
-from fedscale.report._table.markup import plain, to_latex, to_markdown, to_text
-from fedscale.report.layout import add_row, new_table
-
-COLUMN_WIDTH = 66
-"""The characters that fit across one text column of a two-column paper, if slightly shrunk."""
-PAGE_WIDTH = 140
-"""The characters that fit across the whole page."""
-PAGE_ROWS = 40
-"""The rows that fit on a page below a caption."""
-_MAX_NOTES = 1500
-"""The characters of notes that fit into a float below its table."""
-_GAP = 2
-"""The space between two columns, in characters."""
-_HEADING_WIDTH = 20
-"""A longer heading is broken into two lines."""
-_SHRINK_TO_FIT = r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}"
-"""LaTeX that scales the following box down to the line width, but never enlarges it."""
-
-
-class Cell(NamedTuple):
-    """The text of a cell, and a suffix that is never bold."""
-
-    text: str
-    bold: bool = False
-    suffix: str = ""
-
-
-@dataclass(frozen=True)
-class TextTable:
-    """A table whose first columns, the stubs, name the rows. All texts may contain `markup`."""
-
-    stubs: Sequence[str]
-    headings: Sequence[tuple[str, ...]]
-    """The heading of each remaining column, from the top level down, as in ("CIFAR-10", "IID").
-
-    All headings have the same number of levels. A column index in this module refers to this list,
-    so the cell of column `i` is `row[len(stubs) + i]`.
-    """
-    rows: Sequence[Sequence[Cell]]
-    caption: str = ""
-    notes: Sequence[str] = ()
-    """Paragraphs below the table, such as its footnotes."""
-
-    @property
-    def flat_headings(self) -> list[str]:
-        """One heading for every column, for formats that have a single header row."""
-        return [*self.stubs, *(", ".join(filter(None, levels)) for levels in self.headings)]
+from fedscale.report._table._floats import latex as latex
+from fedscale.report._table._floats import plain_latex as plain_latex
+from fedscale.report._table.markup import to_markdown, to_text
+from fedscale.report._table.model import ROW_CAVEATS, SEPARATOR, TABLE_CAVEATS, Cell, TextTable
+from fedscale.report.escaping import csv_text
 
 
 def markdown(table: TextTable) -> str:
     """Return a Markdown table, followed by its caption."""
+    table = table.printed()
     rows = [[to_markdown(heading) for heading in table.flat_headings]]
     rows += [[_markdown_cell(cell) for cell in row] for row in table.rows]
     lines = [f"| {' | '.join(row)} |" for row in rows]
@@ -84,184 +37,104 @@ def _markdown_cell(cell: Cell) -> str:
 
 
 def for_terminal(table: TextTable) -> Table:
-    """Return a Rich table."""
+    """Return a Rich table, in which no text is parsed as Rich markup."""
+    table = table.printed()
+    rich_table = Table(
+        title=Text(to_text(table.title), "table.title") if table.title else None,
+        caption=Text(_text_below(table), "table.caption"),
+        title_justify="left",
+        caption_justify="left",
+    )
     headings = [*table.stubs, *("\n".join(filter(None, levels)) for levels in table.headings)]
-    caption = "\n".join(map(to_text, [table.caption, *table.notes]))
-    rich_table = new_table("", caption, [*map(to_text, headings)])  # a Rich table without a title
-    for column in rich_table.columns[: len(table.stubs)]:
-        column.justify = "left"
-    for row in table.rows:
-        add_row(rich_table, *map(_terminal_cell, row))
+    for index, heading in enumerate(headings):
+        rich_table.add_column(
+            Text(to_text(heading)),
+            justify="left" if table.is_left_aligned(index) else "right",
+            no_wrap=heading == "method",
+            overflow="fold",
+        )
+    for index, row in enumerate(table.rows):
+        rich_table.add_row(*map(_terminal_cell, row), end_section=index in table.rules_after)
     return rich_table
 
 
 def _terminal_cell(cell: Cell) -> Text:
-    style = "bold" if cell.bold else ""
-    return Text.assemble((to_text(cell.text), style), to_text(cell.suffix))
+    text = Text(to_text(cell.text), "bold" if cell.bold else "")
+    return Text.assemble(text, to_text(cell.suffix)) if cell.suffix else text
 
 
-def latex(table: TextTable, name: str) -> str:
-    """Return LaTeX floats that fit a two-column document; the first has the label `tab:NAME`.
-
-    A table that is too wide for a column spans the page. One that is too wide or too long for a
-    page continues in further floats.
-    """
-    notes = _latex.notes([*map(to_latex, table.notes)])  # small paragraphs, or ""
-    # Long notes follow as ordinary text, because a float cannot continue on the next page.
-    fits_float = len(notes) <= _MAX_NOTES
-    notes_inside = notes if fits_float else ""
-    notes_after = "" if fits_float else notes
-
-    floats: list[str] = []
-    for columns in _column_blocks(table):
-        for first_row in range(0, len(table.rows), PAGE_ROWS):
-            rows = table.rows[first_row : first_row + PAGE_ROWS]
-            is_first_float = not floats
-            if is_first_float:
-                caption = f"\\caption{{{to_latex(table.caption)}}}\n  \\label{{tab:{name}}}"
-                floats.append(_latex_float(table, columns, rows, caption, notes_inside))
-            else:
-                caption = f"\\caption{{Continuation of Table~\\ref{{tab:{name}}}.}}"
-                floats.append(_latex_float(table, columns, rows, caption, notes=""))
-    required_packages = "% \\usepackage{amsmath,amssymb,booktabs,graphicx}\n"
-    return required_packages + "".join(floats) + notes_after
+def _text_below(table: TextTable) -> str:
+    return "\n".join(map(to_text, [table.caption, *table.notes]))
 
 
-def _latex_float(
-    table: TextTable,
-    columns: Sequence[int],
-    rows: Sequence[Sequence[Cell]],
-    caption: str,
-    notes: str,
-) -> str:
-    """Return one float with some of a table's columns and rows; `caption` and `notes` are LaTeX."""
-    environment = "table" if _width(table, columns) <= COLUMN_WIDTH else "table*"
-    body = "\n    ".join(_tabular(table, columns, rows))
-    return (
-        f"\\begin{{{environment}}}[tp]\n"
-        "  \\centering\n"
-        f"  {caption}\n"
-        "  \\smallskip\n"
-        "  \\footnotesize\\setlength{\\tabcolsep}{4pt}\n"
-        f"  {_SHRINK_TO_FIT}{{%\n"
-        f"    {body}}}\n"
-        f"{notes}"
-        f"\\end{{{environment}}}\n"
-    )
+def for_page(table: TextTable) -> dict[str, object]:
+    """Return the JSON data from which the interactive HTML report draws a table."""
+    table = table.printed()
+    return {
+        "title": to_text(table.title),
+        "caption": _text_below(table),
+        "headers": [*map(to_text, table.flat_headings)],
+        "rows": [
+            [{"text": to_text(cell.text + cell.suffix), "bold": cell.bold} for cell in row]
+            for row in table.rows
+        ],
+    }
 
 
-def _heading_lines(heading: str) -> list[str]:
-    """Break a long heading at the space nearest to its middle, unless it contains a formula."""
-    spaces = [index for index, character in enumerate(heading) if character == " "]
-    has_markup = plain(heading) != heading  # `plain` removes the delimiters of formulas.
-    if len(heading) <= _HEADING_WIDTH or not spaces or has_markup:
-        return [heading]
-    middle = min(spaces, key=lambda index: abs(index - len(heading) / 2))
-    return [heading[:middle], heading[middle + 1 :]]
+def html(table: TextTable) -> str:
+    """Return a static HTML table, followed by its caption and notes."""
+    table = table.printed()
+    parts = ["<div><table><thead>", *_html_header(table), "</thead><tbody>"]
+    for row in table.rows:
+        parts.append("<tr>")
+        for index, cell in enumerate(row):
+            tag = "th" if index < len(table.stubs) else "td"
+            text = f"<b>{_to_html(cell.text)}</b>" if cell.bold else _to_html(cell.text)
+            parts.append(f"<{tag}>{text}{_to_html(cell.suffix)}</{tag}>")
+        parts.append("</tr>\n")
+    parts.append("</tbody></table></div>")
+    parts += [f"<p>{_to_html(text)}</p>" for text in (table.caption, *table.notes)]
+    return "".join(parts)
 
 
-def _latex_heading(heading: str) -> str:
-    lines = [to_latex(line) for line in _heading_lines(heading)]
-    if len(lines) == 1:
-        return lines[0]
-    upper, lower = lines
-    # A nested table of one column stacks the two lines within a cell.
-    return rf"\begin{{tabular}}[b]{{@{{}}c@{{}}}}{upper}\\{{}}{lower}\end{{tabular}}"
+def _html_header(table: TextTable) -> Iterator[str]:
+    depth = len(table.headings[0])
+    for level in range(depth):
+        yield "<tr>"
+        if level == 0:
+            for stub in table.stubs:
+                yield f'<th class="stub" rowspan="{depth}">{_to_html(stub)}</th>'
+        # Neighbouring columns that agree down to this level share one cell.
+        for labels, group in groupby(heading[: level + 1] for heading in table.headings):
+            yield f'<th colspan="{len([*group])}">{_to_html(labels[-1])}</th>'
+        yield "</tr>"
 
 
-def _top_level_groups(table: TextTable, columns: Iterable[int]) -> list[tuple[str, list[int]]]:
-    """Return each top-level heading together with the adjacent `columns` below it."""
-    groups = groupby(columns, key=lambda column: table.headings[column][0])
-    return [(top_heading, list(group)) for top_heading, group in groups]
+def _to_html(text: str) -> str:
+    return escape(to_text(text))
 
 
-def _width(table: TextTable, columns: Sequence[int]) -> int:
-    """Estimate in characters the width of the stubs and of the given other columns."""
-
-    def column_width(cell_index: int, heading: str) -> int:
-        """Return the width of a column with this heading and the cells `row[cell_index]`."""
-        cells = [row[cell_index] for row in table.rows]
-        texts = [*_heading_lines(heading), *(cell.text + cell.suffix for cell in cells)]
-        return max(len(to_text(text)) for text in texts) + _GAP
-
-    num_stubs = len(table.stubs)
-    width = sum(column_width(index, stub) for index, stub in enumerate(table.stubs))
-    # A group is as wide as its top-level heading or as its columns together, whichever is more.
-    for top_heading, group in _top_level_groups(table, columns):
-        top_width = max(len(to_text(line)) for line in _heading_lines(top_heading)) + _GAP
-        widths = [column_width(num_stubs + column, table.headings[column][-1]) for column in group]
-        width += max(top_width, sum(widths))
-    return width
+def csv(table: TextTable) -> str:
+    """Return the table's numbers as CSV, with further columns for any caveats."""
+    frame = text_frame(table) if table.data is None else table.data.copy()
+    row_caveats = [_row_caveats(table, row) for row in table.rows]
+    if any(row_caveats) and ROW_CAVEATS not in frame:
+        frame[ROW_CAVEATS] = row_caveats
+    if table.caveats:
+        frame[TABLE_CAVEATS] = to_text(" ".join(table.caveats))
+    return csv_text(frame)
 
 
-def _column_blocks(table: TextTable) -> list[list[int]]:
-    """Split the columns into blocks that each fit across a page."""
-    # The columns below one top-level heading stay together, unless they alone exceed the page.
-    inseparable: list[list[int]] = []
-    for _, group in _top_level_groups(table, range(len(table.headings))):
-        if _width(table, group) <= PAGE_WIDTH:
-            inseparable.append(group)
-        else:
-            inseparable += [[column] for column in group]
-
-    blocks: list[list[int]] = []
-    block: list[int] = []
-    for columns in inseparable:
-        if block and _width(table, block + columns) > PAGE_WIDTH:
-            blocks.append(block)
-            block = []
-        block += columns
-    return [*blocks, block]
+def text_frame(table: TextTable) -> pd.DataFrame:
+    """Return the cells' texts as a DataFrame."""
+    texts = [[to_text(cell.text + cell.suffix) for cell in row] for row in table.rows]
+    return pd.DataFrame(texts, columns=[*map(to_text, table.flat_headings)])
 
 
-def _tabular(
-    table: TextTable, columns: Sequence[int], rows: Sequence[Sequence[Cell]]
-) -> Iterator[str]:
-    """Yield the lines of a `tabular` with the stubs and the given other columns."""
-    num_stubs = len(table.stubs)
-    headings = [table.headings[column] for column in columns]
-    alignments = "l" * num_stubs + "c" * len(columns)
-    yield f"\\begin{{tabular}}{{{alignments}}}"
-    yield r"\toprule"
-    num_levels = len(headings[0])
-    for level in range(num_levels - 1):
-        yield _spanning_header(headings, level, num_stubs)
-    lowest_level = [*table.stubs, *(heading[-1] for heading in headings)]
-    yield _latex_row([_latex_heading(heading) for heading in lowest_level])
-    yield r"\midrule"
-    for row in rows:
-        shown = (*row[:num_stubs], *(row[num_stubs + column] for column in columns))
-        yield _latex_row([_latex_cell(cell) for cell in shown])
-    yield r"\bottomrule"
-    yield r"\end{tabular}"
-
-
-def _spanning_header(headings: Sequence[tuple[str, ...]], level: int, num_stubs: int) -> str:
-    """Return the header row of an upper level, followed by a rule below each of its labels.
-
-    Adjacent columns share a cell if their headings agree down to this level. At level 0, the
-    headings ("A", "x"), ("A", "y") and ("B", "x") give "A" above two columns and "B" above one.
-    """
-    cells = [""] * num_stubs
-    rules = ""
-    first_column = num_stubs + 1  # LaTeX counts columns from 1.
-    for shared_labels, group in groupby(heading[: level + 1] for heading in headings):
-        label = shared_labels[level]
-        span = len(list(group))
-        last_column = first_column + span - 1
-        cells.append(f"\\multicolumn{{{span}}}{{c}}{{{_latex_heading(label)}}}")
-        if label:
-            rules += f"\\cmidrule(lr){{{first_column}-{last_column}}}"
-        first_column = last_column + 1
-    return f"{_latex_row(cells)} {rules}"
-
-
-def _latex_row(cells: Sequence[str]) -> str:
-    # LaTeX would read a leading "[", "(" or "*" as an argument of the preceding command.
-    guard = "{}" if cells[0].lstrip().startswith(("[", "(", "*")) else ""
-    return guard + " & ".join(cells) + r" \\"
-
-
-def _latex_cell(cell: Cell) -> str:
-    text = to_latex(cell.text)
-    return (f"\\textbf{{{text}}}" if cell.bold else text) + to_latex(cell.suffix)
+def _row_caveats(table: TextTable, row: Sequence[Cell]) -> str:
+    """Join a row's caveats; that of a value follows its column's heading."""
+    texts = []
+    for index, (heading, cell) in enumerate(zip(table.flat_headings, row, strict=True)):
+        prefix = "" if index < len(table.stubs) else f"{heading}: "
+        texts += [prefix + caveat for caveat in cell.caveats]
+    return to_text(SEPARATOR.join(texts))

@@ -1,0 +1,71 @@
+"""What the notes of any table know about its runs: their effort, tuning and caveats.
+
+To add a caveat, add a function to `CHECKS`. Every table then marks the rows or cells of the runs
+that the function names, in all formats.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import pandas as pd
+
+from fedscale.records import _caveats, _stability, files
+from fedscale.records.tuning import Selection
+from fedscale.report._notes import _effort
+
+
+@dataclass(frozen=True, eq=False)
+class Evidence:
+    """The results behind a table. All mappings are by run ID."""
+
+    rounds: pd.DataFrame
+    runs: pd.DataFrame
+    selections: Mapping[str, Selection] = field(default_factory=dict)
+    """The search that chose each tuned run's values."""
+    folders: Mapping[str, files.Place] = field(default_factory=dict)
+    """The folder of each run's sweep."""
+
+    @cached_property
+    def efforts(self) -> dict[str, _effort.Effort]:
+        """The effort of the completed runs."""
+        trials = {run_id: len(selection.best) for run_id, selection in self.selections.items()}
+        return _effort.measure(self.rounds, self.runs, trials)
+
+    @cached_property
+    def _findings(self) -> list[Mapping[str, str]]:
+        return [check(self) for check in CHECKS]
+
+    def caveats(self, run_ids: Collection[str]) -> list[str]:
+        """Return the sentences that qualify a row or cell with these runs."""
+        counts = Counter(
+            found[run_id] for found in self._findings for run_id in run_ids if run_id in found
+        )
+        return [text.replace(SHARE, f"{count} of {len(run_ids)}") for text, count in counts.items()]
+
+
+SHARE = "{share}"
+"""In a caveat, this becomes the number of affected runs in the row or cell, as in "2 of 5"."""
+
+
+def _unstable_winners(evidence: Evidence) -> dict[str, str]:
+    """Find the test runs in which tuned values made the training loss spike or diverge."""
+    if not evidence.selections:
+        return {}
+    runs = evidence.runs
+    # A loss that has exploded in the first round shows no spike, but the run has warned of it.
+    has_exploded = runs["warnings"].astype(str).str.contains(_caveats.EXPLODED_LOSS, regex=False)
+    unstable = {*runs.loc[has_exploded | (runs["status"] == "diverged"), "run_id"]}
+    unstable |= _stability.unstable_run_ids(evidence.rounds)
+    text = (
+        f"The tuned values are unstable: the training loss spiked or diverged in {SHARE} test "
+        "runs, so the result may understate the method."
+    )
+    return dict.fromkeys(unstable & evidence.selections.keys(), text)
+
+
+CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [_unstable_winners]
+"""Each function returns a sentence of plain text for every run that it concerns."""

@@ -1,0 +1,80 @@
+"""Confidence intervals of paired differences between tuned methods, and their limits.
+
+The test runs of one search share its chosen values, so they are not independent measurements of the
+method. If the search was repeated, each repeat has its own test seeds and counts as one sample.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import pandas as pd
+
+from fedscale.records.tuning import Selection
+from fedscale.report import differences
+
+Searches = Sequence[frozenset[int]]
+"""The test seeds of each repeated search of one configuration; empty without repeats."""
+_WIDE = 0.05
+"""The half-width, relative to the score, above which an interval around 0 says little."""
+
+
+class Interval(NamedTuple):
+    """A mean difference and half of its confidence interval; either may be NaN."""
+
+    mean: float
+    half_width: float
+
+
+def searches_of(selection_by_seed: Mapping[int, Selection]) -> Searches:
+    """Group the seeds of a configuration's runs by the repeated search that they test."""
+    seeds_by_repeat: dict[int, set[int]] = {}
+    for seed, selection in selection_by_seed.items():
+        if selection.seeds:
+            seeds_by_repeat.setdefault(selection.repeat, set()).add(seed)
+    return [*map(frozenset, seeds_by_repeat.values())]
+
+
+def interval(by_seed: pd.Series, searches: Searches, comparisons: int) -> Interval:
+    """Return the t-interval of paired differences, given the `searches` of both sides."""
+    samples = by_seed.dropna().astype(float)
+    if searches:
+        # Seeds that share a search on either side are dependent, and so form one group.
+        group_of = pd.Series(samples.index, samples.index)
+        for seeds in searches:
+            joined = group_of[group_of.index.isin(seeds)]
+            group_of = group_of.mask(group_of.isin(joined), joined.min())
+        samples = samples.groupby(group_of).mean()
+    return Interval(samples.mean(), differences.half_width(samples, comparisons))
+
+
+def tuning_caveats(selections: Iterable[Selection]) -> list[str]:
+    """Say whether the intervals include the variation between the searches of the tuned rows."""
+    is_repeated = [bool(selection.seeds) for selection in selections if selection.chosen]
+    if not is_repeated:
+        return []
+    limit = "hold for the chosen values only, and omit the variation from tuning."
+    if not any(is_repeated):
+        return [f"The intervals {limit}"]
+    repeated = "The intervals are taken over repeated searches, and so include the tuning."
+    return [repeated] if all(is_repeated) else [repeated, f"For rows with one search, they {limit}"]
+
+
+def margin_caveats(margin: float | None, is_percent: bool) -> list[str]:
+    """State a benchmark's margin, which is given in the stored unit of its metric."""
+    if not margin:
+        return []
+    amount = f"{100 * margin:.2f} points" if is_percent else f"{margin:.2g}"
+    return [
+        f"Repeated searches on this benchmark differ by up to {amount}, so a difference counts "
+        "only if its interval clears that margin."
+    ]
+
+
+def width_caveats(intervals_and_scores: Iterable[tuple[Interval, float]]) -> list[str]:
+    """Ask for more seeds if an interval contains 0 and is wide in relation to its row's score."""
+    for (mean, half_width), score in intervals_and_scores:
+        if half_width > max(abs(mean), _WIDE * abs(score)):
+            return ["Some intervals are too wide to decide anything; more seeds are needed."]
+    return []

@@ -1,0 +1,51 @@
+"""Lay out a sweep's summary as a `TextTable`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pandas as pd
+
+from fedscale.records import _caveats
+from fedscale.report._summary import _columns, _note_columns, _table_caption
+from fedscale.report._summary._model import SweepSummary
+from fedscale.report._table.model import Cell, TextTable
+
+WIDE = 110
+"""Minimum terminal width for showing the cost columns."""
+NARROW = 80
+"""Minimum terminal width for showing the consensus error."""
+
+
+def summary_table(summary: SweepSummary, title: str = "", width: int = 140) -> TextTable:
+    """Return the table of a summary, without the secondary columns if `width` is small."""
+    name_cells, footnotes = _note_columns.name_cells(summary.rows, summary.is_effort_measured)
+    columns = [
+        _columns.Column("method", name_cells),
+        *_columns.value_columns(summary, with_consensus=width >= NARROW, with_costs=width >= WIDE),
+    ]
+    left_aligned = [0]
+    if not_completed := _columns.status_column(summary.rows):
+        left_aligned.append(len(columns))
+        columns.append(not_completed)
+    num_stubs = 1 + len(summary.swept_keys)
+    rows = zip(*(column.cells for column in columns), strict=True)
+    num_swept = int((~summary.rows["reference"]).sum())
+    return TextTable(
+        stubs=[column.heading for column in columns[:num_stubs]],
+        headings=[(column.heading,) for column in columns[num_stubs:]],
+        rows=[[Cell(cell) if isinstance(cell, str) else cell for cell in row] for row in rows],
+        caption=_table_caption.caption(summary),
+        notes=footnotes,
+        title=title,
+        caveats=_table_caption.caveats(summary),
+        rules_after=[num_swept - 1],  # The references follow.
+        left_aligned=left_aligned,
+        optional=_columns.SECONDARY_HEADINGS,
+        data=with_remarks(summary.rows, summary.stored_remarks),
+    ).literal()
+
+
+def with_remarks(rows: pd.DataFrame, remarks: Sequence[str]) -> pd.DataFrame:
+    """Return the rows of a CSV file, with a column for any remarks on stored baselines."""
+    return rows.assign(**{_caveats.COLUMN: " ".join(remarks)}) if remarks else rows
