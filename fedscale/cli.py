@@ -21,6 +21,7 @@ from rich.console import Console
 
 import fedscale
 from fedscale._cli import listings, run_output
+from fedscale._cli.runs import command as _runs
 from fedscale.config import ConfigError, RunConfig, _method_list, parse_overrides, preset, scales
 from fedscale.config._subsets import printed_by
 from fedscale.data import catalogue, check, layouts, sources
@@ -154,6 +155,7 @@ def _writable_results_folder(results: str) -> str:
 cli.add_command(sweep_)
 cli.add_command(benchmarks_)
 cli.add_command(reproduce_)
+cli.add_command(_runs.runs)
 
 
 @cli.command(

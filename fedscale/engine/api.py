@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from threading import Thread
 from typing import TYPE_CHECKING, Any
@@ -23,6 +23,7 @@ import numpy as np
 from fedscale.algorithms._runtime.entries import CLIENT, SERVER
 from fedscale.compat._member_names import with_earlier_names
 from fedscale.config import ConfigError, RunConfig
+from fedscale.config._recording import recording
 from fedscale.config._rerun import rerun_advice
 from fedscale.config._subsets import log_subset
 from fedscale.data.catalogue import Dataset
@@ -169,7 +170,7 @@ def _run(
     sink = Sink() if results is None else Sink(files.absolute_path(results))
     inline_pool = _check_model_and_make_inline_pool(config, problem, gpu_share)
     log_subset(config.data, problem.dataset)  # This reports if only part of the dataset is used.
-    try:
+    with _saving(config, sink):
         if inline_pool is not None:  # The run has no Ray workers.
             return _run_inline(config, problem, inline_pool, sink, on_measure)
         with tempfile.TemporaryDirectory(prefix="fedscale-") as scratch:
@@ -179,12 +180,20 @@ def _run(
             with sessions.session(address):  # This starts Ray or connects to the cluster.
                 result = _run_on_ray(config, problem, address, sink, on_measure)
             return _with_saved_payload(result, sink)
+
+
+@contextmanager
+def _saving(config: RunConfig, sink: Sink) -> Iterator[None]:
+    """If the results are saved, record the run's command and code, and finally pack its files."""
+    if not sink.root:
+        yield
+        return
+    try:
+        with recording(files.join(sink.root, sink.sweep), [config], lambda: [config.run_id]):
+            yield
     finally:
-        if sink.root:
-            # `pack` compacts the run's many result files in the subfolder `sink.sweep`. If that
-            # fails, the original files remain readable.
-            with suppress(files.StoreError):
-                packs.pack(sink.root, sink.sweep, [config.run_id], alone=True)
+        with suppress(files.StoreError):  # If this fails, the original files remain readable.
+            packs.pack(sink.root, sink.sweep, [config.run_id], alone=True)
 
 
 def _check_model_and_make_inline_pool(

@@ -21,7 +21,7 @@ from safetensors import SafetensorError
 from fedscale.algorithms._runtime.entries import CLIENT, SERVER
 from fedscale.heads.base import STATS
 from fedscale.models._entries import is_model_entry
-from fedscale.records import _safetensors, _trained_samples, checkpoint, files, loading
+from fedscale.records import _current, _safetensors, _trained_samples, checkpoint, files
 from fedscale.records._nested import leaves
 from fedscale.records.files import StoreError
 from fedscale.records.keys import fill_added_settings
@@ -96,7 +96,9 @@ def completed_runs(folder: str, selected: str, argument: str) -> pd.DataFrame:
     Raises:
         StoreError: there are none. The message calls the selection `argument`.
     """
-    runs = loading.load(folder, "runs", {"status": "completed"}).sort_values(["seed", "run_id"])
+    runs = _current.load(folder, "runs", {"status": "completed"}, replaced=True)
+    is_eligible = (runs[_current.COLUMN] != _current.SUPERSEDED) | (runs["run_id"] == selected)
+    runs = runs[is_eligible].sort_values(["seed", "run_id"])
     if runs.empty:
         raise StoreError("no run in this folder has completed; finish its sweep first")
     method_names = ", ".join(runs["method"].unique())

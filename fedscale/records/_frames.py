@@ -19,6 +19,10 @@ RUN_POSITION = "_order"
 """A temporary column of another table, with the position of each row's run in `runs`."""
 
 
+class UnknownColumnError(ValueError):
+    """A filter names a column that the table lacks."""
+
+
 def sort_runs(runs: pd.DataFrame) -> pd.DataFrame:
     """Sort the runs by their label, the settings in which they differ, and their seed."""
     runs["run_id"] = runs["run_id"].astype(str)
@@ -31,19 +35,21 @@ def setting_names(runs: pd.DataFrame) -> list[str]:
     return [name for name in runs.columns if name not in SCHEMAS["runs"].names]
 
 
+def as_list(value: Any) -> list[Any]:
+    """Return the values that a filter accepts, given one value or a collection."""
+    import pandas as pd
+
+    return list(value) if pd.api.types.is_list_like(value) else [value]
+
+
 def parse_filter(
     where: Mapping[str, Any] | None, table: str, columns: Sequence[str]
 ) -> dict[str, list[Any]]:
     """Return the filter `where` with a list of values for each column; reject unknown columns."""
-    import pandas as pd
-
-    wanted = {
-        name: list(value) if pd.api.types.is_list_like(value) else [value]
-        for name, value in (where or {}).items()
-    }
+    wanted = {name: as_list(value) for name, value in (where or {}).items()}
     for name in wanted:
         if name not in columns:
-            raise ValueError(
+            raise UnknownColumnError(
                 f"where: the filter uses the unknown column {name!r}; the {table} table has the "
                 f"columns {', '.join(columns)}"
             )

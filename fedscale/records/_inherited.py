@@ -8,7 +8,7 @@ in one condition (a point of the sweep's grid): `chosen` holds the best values b
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -35,6 +35,15 @@ def write(folder: files.Place, inherited: Sequence[Inherited]) -> None:
         files.write_bytes(folder, NAME, json.dumps(list(map(asdict, inherited))).encode())
     elif files.read_bytes(folder, NAME) is not None:
         files.remove(folder, NAME)
+
+
+def update(folder: files.Place, names: Collection[str], inherited: Sequence[Inherited]) -> None:
+    """Replace the inherited values of the methods `names`, and keep those of the other methods."""
+    try:
+        others = [entry for entry in read(folder) if entry.name not in names]
+    except files.StoreError:  # Repeating a command rebuilds a damaged file.
+        others = []
+    write(folder, [*others, *inherited])
 
 
 def read(folder: files.Place) -> list[Inherited]:

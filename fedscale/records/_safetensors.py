@@ -25,7 +25,12 @@ def parse(content: bytes) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
 
 
 def metadata_keys(path: str) -> set[str]:
-    """Return the names of a file's metadata without reading its arrays; none for another format.
+    """Return the names of a file's metadata; none for another format."""
+    return set(metadata_texts(path))
+
+
+def metadata_texts(path: str) -> dict[str, str]:
+    """Return a file's undecoded metadata without reading its arrays; none for another format.
 
     Raises:
         StoreError: the file cannot be read.
@@ -35,6 +40,6 @@ def metadata_keys(path: str) -> set[str]:
         header_size = int.from_bytes(source.read(8), "little")
         header = source.read(header_size) if header_size <= _MAX_HEADER_BYTES else b""
     try:
-        return set(json.loads(header)["__metadata__"])
+        return dict(json.loads(header)["__metadata__"])
     except (LookupError, TypeError, ValueError):
-        return set()
+        return {}

@@ -12,7 +12,7 @@ the last three functions inspect folders.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -51,15 +51,18 @@ def load(
 ) -> pd.DataFrame:
     """Return the rows of a sweep's result table that match `where`, with their runs' settings.
 
-    All stored runs are included. The public `fedscale.load` calls this function, and then removes
-    the runs that a rerun has replaced, for example after a change to a custom component's code.
+    All stored runs are included, whereas the public `fedscale.load` omits the superseded ones.
     """
+    _check_table(table)
+    return _retry_read(lambda: _select(_open_runs(path_or_uri), table, where))
+
+
+def _check_table(table: str) -> None:
     if table not in SCHEMAS:
         raise ValueError(
             f"table={table!r}: there is no result table of that name; choose from "
             f"{', '.join(SCHEMAS)}"
         )
-    return _retry_read(lambda: _load(path_or_uri, table, where))
 
 
 def _retry_read(attempt: Callable[[], Answer]) -> Answer:
@@ -77,10 +80,22 @@ def _retry_read(attempt: Callable[[], Answer]) -> Answer:
             previous = str(error)
 
 
-def _load(place: Place, table: str, where: Mapping[str, Any] | None) -> pd.DataFrame:
-    """Read and filter the `runs` table, and join the matching rows of `table` with it."""
+class _StoredRuns(NamedTuple):
+    """A sweep's `runs` table, and what is needed to read the other tables consistently with it."""
+
+    listing: Listing
+    runs: pd.DataFrame
+    packed_ids: set[str]
+
+
+def _open_runs(place: Place) -> _StoredRuns:
     listing, stored_runs, packed_ids = _open_sweep(place)
-    runs = _frames.sort_runs(with_defaults(stored_runs))
+    return _StoredRuns(listing, _frames.sort_runs(with_defaults(stored_runs)), packed_ids)
+
+
+def _select(stored: _StoredRuns, table: str, where: Mapping[str, Any] | None) -> pd.DataFrame:
+    """Filter the `runs` table, and join the matching rows of `table` with it."""
+    listing, runs, packed_ids = stored
     if table != "runs":  # Another table gets only these columns of `runs`.
         runs = runs[["run_id", *_RUN_COLUMNS, *_frames.setting_names(runs)]]
     # `SCHEMAS` has the fixed columns of each table. In the result, those of `runs` follow them.

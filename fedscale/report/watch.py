@@ -19,8 +19,9 @@ from rich.table import Table
 from rich.text import Text
 
 from fedscale.records import files, lock
+from fedscale.records._commands import COMMANDS
+from fedscale.records._current import COLUMN, STALE, load
 from fedscale.records.keys import RUNS
-from fedscale.records.loading import load
 from fedscale.report import _objective, scores
 from fedscale.report._notes import _subsets
 from fedscale.report._results import _finals
@@ -69,21 +70,28 @@ def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     # rerun has superseded.
     runs = load(place, "runs")
     rounds = load(place, replaced=True)
-    running = load(place, "runs", {"status": "running"}, replaced=True)
+    current = runs[runs[COLUMN] != STALE]
     plan = _plan(place)
+    running = load(place, "runs", {"status": "running"}, replaced=True)
+    # A rerun with other evaluation settings becomes current only when it has completed.
+    running = running[running["run_id"].isin(current["run_id"]) | _is_trained(running, plan)]
     # A sweep locks its folder while it runs. The folder `RUNS` collects the runs that belong to no
     # sweep. They take no lock, so that folder always counts as active.
     is_active = name == RUNS or lock.is_locked(place)
-    headline = _headline(plan, runs, rounds, is_active=is_active, has_unfinished=len(running) > 0)
+    headline = _headline(
+        plan, current, rounds, is_active=is_active, has_unfinished=len(running) > 0
+    )
+    if stale_count := len(runs) - len(current):
+        headline += f"; {stale_count} stale (see fedscale runs list)"
     parts: list[RenderableType] = [Text(f"{name}: {headline}")]
 
     # A round's score is the task's primary metric, such as accuracy, or NaN without an evaluation.
     evaluated = rounds.assign(score=scores.round_scores(rounds)).dropna(subset="score")
     runs_by_title = {"running" if is_active else "unfinished": running}
-    runs_by_title |= _best_runs(place, runs, rounds, evaluated)
+    runs_by_title |= _best_runs(place, current, rounds, evaluated)
     parts += _run_tables(runs_by_title, runs, rounds, evaluated)
 
-    failures = runs[runs["status"].isin(["failed", "diverged"])]
+    failures = current[current["status"].isin(["failed", "diverged"])]
     for _, run in failures.tail(MAX_ROWS).iterrows():
         parts.append(Text(f"{run['run_id']}: {run['status']}: {run['reason']}"))
     return parts
@@ -94,12 +102,22 @@ def _plan(place: files.Place) -> dict[str, Any]:
 
     The dict has the keys `runs` (total runs), `rounds` (rounds left to train), `since` (start time)
     and `begun` (the number of rounds that each resumed run had already completed, by run ID).
+    Since release 0.8, `reused` lists the runs that were already complete.
     """
     content = files.read_bytes(place, "_plan.json")
     try:
-        return dict(json.loads(content)) if content else {}
+        plan = dict(json.loads(content)) if content else {}
     except ValueError:
         return {}
+    # A command that has nothing to train leaves the record of an earlier one.
+    commands = COMMANDS.read(place) if "since" in plan else []
+    return plan if all(command.precedes(plan["since"]) for command in commands) else {}
+
+
+def _is_trained(runs: pd.DataFrame, plan: dict[str, Any]) -> pd.Series:
+    """Return which runs the sweep has started or resumed since it saved its `plan`."""
+    since = plan.get("since", _AFTER_ALL_DATES)  # Without a plan, no run counts as new.
+    return (runs["start"] >= since) | runs["run_id"].isin(list(plan.get("begun", ())))
 
 
 def _headline(
@@ -110,8 +128,13 @@ def _headline(
     has_unfinished: bool,
 ) -> str:
     """Return a text such as "8 of 12 runs: 2 running, 6 completed; about 5 min left"."""
-    of_planned = f" of {plan['runs']}" if plan else ""
-    counts = f"{len(runs)}{of_planned} runs: {format_statuses(runs)}"
+    planned = runs
+    if "reused" in plan:
+        planned = runs[_is_trained(runs, plan) | runs["run_id"].isin(plan["reused"])]
+    of_total = f" of {plan['runs']}" if len(planned) <= plan.get("runs", -1) else ""
+    counts = f"{len(planned)}{of_total} runs: {format_statuses(planned)}".removesuffix(": ")
+    if len(planned) < len(runs):
+        counts += f"; {len(runs) - len(planned)} more from earlier commands"
     if is_active:
         return counts + (_time_remaining(plan, runs, rounds) if has_unfinished else "")
     # The runs of an interrupted sweep keep the status "running".
@@ -124,9 +147,7 @@ def _time_remaining(plan: dict[str, Any], runs: pd.DataFrame, rounds: pd.DataFra
     # Only the rounds that were trained since the sweep last started show its speed. These are the
     # rounds of the new and the resumed runs, less those that the resumed runs already had.
     earlier_rounds_by_run = plan.get("begun", {})
-    since = plan.get("since", _AFTER_ALL_DATES)  # Without a plan, no run counts as new.
-    new_run_ids = runs.loc[runs["start"] >= since, "run_id"]
-    current_run_ids = {*new_run_ids, *earlier_rounds_by_run}
+    current_run_ids = {*runs.loc[_is_trained(runs, plan), "run_id"], *earlier_rounds_by_run}
     rounds_stored = int(rounds["run_id"].isin(current_run_ids).sum())
     rounds_trained = rounds_stored - sum(earlier_rounds_by_run.values())
     if rounds_trained <= 0:

@@ -118,7 +118,7 @@ class AdaptiveSeeds:
 
     def _load_planned(self, table: str) -> pd.DataFrame:
         """Return the rows of the planned runs in one of the sweep's result tables."""
-        from fedscale.records.loading import load
+        from fedscale.records._current import load
         from fedscale.report import tuning
 
         # In a tuned sweep, `as_grid` keeps only the runs with the selected hyperparameters, and

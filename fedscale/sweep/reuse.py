@@ -13,9 +13,12 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
 from fedscale.config import RunConfig
+from fedscale.config._recording import custom_components
 from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH
 from fedscale.part import Part
 from fedscale.records import provenance
+from fedscale.records._versions import is_code_hash
+from fedscale.records.keys import selector_key
 from fedscale.records.loading import REPETITION_KEYS, RerunKey
 from fedscale.records.schemas import SCHEMAS
 from fedscale.sweep._counting import counted
@@ -68,6 +71,16 @@ def describe_code_changes(grid: Grid, runs: pd.DataFrame) -> list[str]:
     return messages
 
 
+def _rerun_key(config_text: str) -> RerunKey:
+    """Split a configuration into settings, seed and code, however its classes were referred to."""
+    config = json.loads(config_text)
+    for slot, component in config.items():
+        if isinstance(component, dict) and is_code_hash(component.get("code")):
+            selector = selector_key(slot).partition(".")[2]
+            component[selector] = component[selector].rpartition(":")[2]
+    return RerunKey.of(json.dumps(config))
+
+
 def _saved_code_hashes(
     runs: pd.DataFrame, excluded_ids: set[str]
 ) -> dict[tuple[str, int], list[dict[str, str]]]:
@@ -78,9 +91,7 @@ def _saved_code_hashes(
     """
     versions: dict[tuple[str, int], list[dict[str, str]]] = {}
     for config_text in runs.loc[~runs["run_id"].isin(excluded_ids), "config"]:
-        # `RerunKey.of` splits a configuration into its seed and two JSON texts, which hold the
-        # settings and the code hashes.
-        saved = RerunKey.of(config_text)
+        saved = _rerun_key(config_text)
         versions.setdefault((saved.settings, saved.seed), []).append(json.loads(saved.code))
     return versions
 
@@ -98,7 +109,7 @@ def _count_reruns(
     )
     reruns = Counter[tuple[str, bool]]()
     for config in counted(custom_configs, "comparing custom code"):
-        planned = RerunKey.of(config.json_text())
+        planned = _rerun_key(config.json_text())
         hash_by_slot = json.loads(planned.code)
         earlier_versions = saved_versions.get((planned.settings, planned.seed), [])
         is_new_or_unchanged = not earlier_versions or hash_by_slot in earlier_versions
@@ -147,6 +158,7 @@ def describe_other_settings(
     # `REPETITION_KEYS`, such as the seed. The table's built-in columns record what happened rather
     # than what was requested; for example, `precision` is the dtype that a run actually used.
     skipped_columns = [*REPETITION_KEYS, *SCHEMAS["runs"].names]
+    custom = custom_components(configs)
     other_settings = []
     for key in runs.columns.intersection(list(planned_values)).difference(skipped_columns):
         is_varied = len(planned_values[key]) > 1 or key in axes or key.partition(".")[0] in axes
@@ -159,7 +171,11 @@ def describe_other_settings(
         is_compared_row = has_planned_method | must_agree_across_methods
         saved_values = runs.loc[is_compared_row, key].dropna()
         other_values = saved_values[~saved_values.isin(planned_values[key])].unique()
-        other_settings += [f"{key}={value}" for value in other_values]
+        # "rule.py:Rule" and "rule:Rule" are two spellings of one class.
+        class_names = {part.class_name for part in custom if key == selector_key(part.slot)}
+        for value in other_values:
+            if str(value).rpartition(":")[2] not in class_names:
+                other_settings.append(f"{key}={value}")
     if not other_settings:
         return []
     listed = ", ".join(other_settings[:_LISTED_SETTINGS])

@@ -10,7 +10,7 @@ the `Plan` test the winners.
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from typing import TYPE_CHECKING
 
 from rich.console import Console
@@ -23,7 +23,7 @@ from fedscale.sweep import dry_run
 from fedscale.sweep._boards import stored_baselines
 from fedscale.sweep._execution import unfinished
 from fedscale.sweep._output import summary
-from fedscale.sweep._planning import starting_values
+from fedscale.sweep._planning import code_record, starting_values
 from fedscale.sweep.interrupt import STOPPED, StopHandler
 from fedscale.sweep.options import FAILED
 from fedscale.sweep.plan import Plan
@@ -48,6 +48,7 @@ def run(plan: Plan) -> int:
     # `baselines` is None if the report does not show any.
     baselines = stored_baselines.comparable(plan)
     notes = (*plan.notes, *stored_baselines.notes(plan, baselines), *starting_values.notes(plan))
+    notes += tuple(code_record.notes(plan))
     plan = plan._replace(notes=notes)._for_this_attempt()
     tuning = TuningPlan.of(plan) if plan.request.tune else None
 
@@ -94,13 +95,16 @@ def _train(
         with (
             stop.immediate(),  # In this block, Ctrl-C, SIGTERM and SIGHUP raise KeyboardInterrupt.
             plan.only_writer(),  # The results folder is locked against other sweeps.
+            code_record.record(plan),
+            code_record.record(tuning) if tuning else nullcontext(),
             ExitStack() as ray_connection,  # Tuning connects to Ray on this stack, for both phases.
         ):
             # Later reports read these from the results folder: the metric that ranks the runs, the
             # baselines, and the values that the methods have inherited from earlier tuning.
             _objective.save(plan.folder, plan.ranking)
             stored_baselines.save(plan.folder, baselines)
-            _inherited.write(plan.folder, list(starting_values.inherited(plan)))
+            row_names = {*plan.sweep.methods, *plan.sweep.references}
+            _inherited.update(plan.folder, row_names, list(starting_values.inherited(plan)))
             plan.attempt.begin()  # A requeued job will see that this attempt has started.
             _print_notes(plan, console)
             if tuning:

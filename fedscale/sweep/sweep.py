@@ -18,6 +18,7 @@ import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -28,7 +29,7 @@ from fedscale.config import ConfigError, RunConfig, preset
 from fedscale.config._benchmarks import find as find_benchmark
 from fedscale.config._custom_methods import custom_method
 from fedscale.part import Part
-from fedscale.records import reading, schemas
+from fedscale.records import _current, schemas
 from fedscale.records.tuning import read as read_selections
 from fedscale.sweep._boards import stored_baselines
 from fedscale.sweep._planning import definition_checks, request_fields
@@ -41,6 +42,8 @@ from fedscale.sweep.spec import Report
 if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.figure import Figure
+
+    from fedscale.sweep.plan import Plan
 
 _DEFAULT_SEEDS = 3
 """The number of seeds if the user gives none, as on the command line."""
@@ -248,11 +251,8 @@ class Sweep:
         """
         if prune is True:
             prune = PRUNING_RULES[0]  # The first rule is the default.
-        request = Request(
-            **request_fields.inheritable_fields(self, {"scale": scale}),
-            search="optuna" if self.search else "grid",
-            num_samples=self.search,
-            seeds=self.seeds,
+        request = replace(
+            self._request(scale),
             workers=workers,
             address=address,
             results=results,
@@ -261,16 +261,25 @@ class Sweep:
             shared_path=shared_path,
             prune=prune or "",
             track=tuple(track),
+            download=download,
+            train=train,
+        )
+        self._run(request)
+
+    def _request(self, scale: str = "offline") -> Request:
+        """Return the request that follows from the sweep's definition."""
+        return Request(
+            **request_fields.inheritable_fields(self, {"scale": scale}),
+            search="optuna" if self.search else "grid",
+            num_samples=self.search,
+            seeds=self.seeds,
             # This is the target half-width of the confidence intervals, and 0 for "decided".
             until=half_width(self.until),
             labels=self.labels,
             colors=self.colors,
             typed=False,  # The options were not typed on the command line.
             tune=self.tune,
-            download=download,
-            train=train,
         )
-        self._run(request)
 
     def _run(self, request: Request) -> None:
         from fedscale.sweep import downloads, running
@@ -406,12 +415,27 @@ class Sweep:
 
     def _load_table(self, table: str) -> pd.DataFrame:
         if self._plan is None:
+            self._plan = self._plan_of_saved_runs()
+        # Even if a later command has superseded them, these are the runs of this sweep.
+        own_runs = {"run_id": self._plan.run_ids}
+        return _current.load(self._plan.folder, table, own_runs, replaced=True)
+
+    def _plan_of_saved_runs(self) -> Plan:
+        """Find the runs that an equal sweep has saved with the default options of `run`."""
+        from fedscale.sweep._planning import code_record
+        from fedscale.sweep.plan import Plan
+
+        request = replace(self._request(), address="local", train=False)
+        plan = Plan.make(self._named_for(request), request)
+        saved_ids = code_record.earlier_run_ids(plan).intersection(plan.recorded()["run_id"])
+        if not saved_ids:
             raise ConfigError(
-                "this sweep has not run yet: call run() before reading its results; runs that are "
-                "already saved will not be trained again"
+                f"this sweep has not run yet in results/{self.name} with these settings and this "
+                "code: call run() before reading its results; runs that are already saved will "
+                "not be trained again"
             )
-        rows = reading.load(self._plan.folder, table)
-        return rows[rows["run_id"].isin(self._plan.run_ids)].reset_index(drop=True)
+        plan.progress.run_ids = saved_ids
+        return plan
 
     def main(self) -> None:
         """Run the sweep with the options in `sys.argv`, then exit with its status."""

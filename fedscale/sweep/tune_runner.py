@@ -330,6 +330,7 @@ class TuneRunner:
             "runs": plan.count,  # This counts all runs of the sweep, including the reused ones.
             "rounds": work.rounds,
             "begun": plan.ledger.begun,  # the saved rounds of each resumed run
+            "reused": sorted(plan.done & plan.run_ids),
             "since": provenance.now(),
         }
         files.write_bytes(plan.folder, "_plan.json", json.dumps(totals).encode())

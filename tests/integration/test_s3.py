@@ -19,9 +19,11 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from fedscale import load, preset, run
 from fedscale.records import checkpoint, files, lock, packs, reading, schemas, store
 from fedscale.records.files import StoreError
 from tests.support import records
+from tests.support.edited_project import SMALL, fedscale, write_method
 from tests.support.tiny_run import config, finish, orchestrator, same, untimed, words
 
 SCRIPT = str(Path(__file__).parents[2] / "sweeps" / "dfrost_eps.py")
@@ -135,6 +137,18 @@ def test_results_match_a_local_folder(root, tmp_path):
 
 
 @pytest.mark.slow
+def test_code_is_stored_restored_and_removed_in_a_bucket(root, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for factor in (1, 2):
+        write_method(factor)
+        run(preset("mine.py:Mine", **SMALL), results=root)
+    old = f"'{root}' version_status=superseded"
+    assert fedscale(f"runs show {old} --restore copy") == 0
+    assert "1 * UNIT" in Path("copy/mine.py").read_text()
+    assert fedscale(f"runs list '{root}'") == fedscale(f"runs remove {old} --yes") == 0
+    assert load(root, "runs", replaced=True)["version_status"].tolist() == ["current"]
+
+
 def test_rounds_are_replaced_and_unregistered_runs_rejected(root):
     name = records.write(root, "s", records.config(), upto=4)
     rows = [records.round_row(r, loss=9.0) for r in range(1, 5)]

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 import pandas as pd
 
 from fedscale.config import BASES, RunConfig
+from fedscale.records import _current
 from fedscale.records.schemas import SCHEMAS, STATUSES
 from fedscale.report import scores
 from fedscale.tasks.measures import Measure
@@ -91,6 +92,7 @@ def _standard_names() -> set[str]:
     """Return the names without a dot that belong to a standard column or to a setting."""
     # `SCHEMAS` lists the standard columns of the stored tables, and `RunConfig` has the settings.
     names = {*SCHEMAS["rounds"].names, *SCHEMAS["runs"].names, *RunConfig.model_fields}
+    names.add(_current.COLUMN)
     # The keys of `BASES` are the fields of `RunConfig` that hold a component, such as `privacy`. A
     # component is stored in dotted columns such as `privacy.name`, so its bare name remains free.
     component_fields = BASES.keys()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from fedscale.config._recording import custom_components
 from fedscale.records import _inherited
 from fedscale.records.tuning import Selection
 from fedscale.sweep.plan import Plan
@@ -19,7 +20,16 @@ def notes(plan: Plan) -> tuple[str, ...]:
     winners = plan.request.winners
     if winners is None:
         return ()
-    return winners.describe({*plan.sweep.methods, *plan.sweep.references})
+    lines = list(winners.describe({*plan.sweep.methods, *plan.sweep.references}))
+    components = custom_components(plan.every).values()
+    for winner in winners.winners:
+        condition = f" for {winner.selection.condition}" if winner.selection.condition else ""
+        for name in winner.edited_classes(components):
+            lines.append(
+                f"warning: {winners.option}: the values{condition} were tuned with an earlier "
+                f"version of the code of {name}; repeat that sweep's command to tune them again"
+            )
+    return tuple(dict.fromkeys(lines))
 
 
 def inherited(plan: Plan) -> Iterator[_inherited.Inherited]:
@@ -31,6 +41,7 @@ def inherited(plan: Plan) -> Iterator[_inherited.Inherited]:
     sweep = plan.sweep
     winners = plan.request.winners  # This is None without `--from`.
     benchmark = plan.request.benchmark
+    components = custom_components(plan.every).values()
     baselines = None
     # On some benchmarks, each method starts from the values that were tuned for its baseline.
     if benchmark and benchmark._starts_tuned:
@@ -43,11 +54,13 @@ def inherited(plan: Plan) -> Iterator[_inherited.Inherited]:
     for method, label in labelled_methods:
         row_name = label or method
         if winners:
-            source = f"the sweep {winners.name}"
             # `_algorithms` maps the name of a custom method to its definition.
             definition = sweep._algorithms.get(method, method)
             # A method has several winners if it was tuned under several conditions.
             for winner in winners.candidates(definition, label):
+                source = f"the sweep {winners.name}"
+                if winner.edited_classes(components):
+                    source += " (tuned with earlier code)"
                 yield _inherited.Inherited(row_name, source, winner.selection)
         elif baselines and method in baselines.selections:
             selection = Selection(**baselines.selections[method])

@@ -12,16 +12,19 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from fedscale.config import BASES, ConfigError, RunConfig, scales
 from fedscale.config._benchmarks import names as benchmark_names
 from fedscale.config._matching import matches
+from fedscale.identity.fingerprint import identify
 from fedscale.part import Part
-from fedscale.records import files, reading, tuning
+from fedscale.records import _current, files, tuning
 from fedscale.records._nested import leaves
+from fedscale.records._run_ids import selections_by_run_id
 from fedscale.records.keys import selector_key
 from fedscale.sweep._planning import inheritance
 
@@ -40,6 +43,17 @@ class Winner:
     settings: Mapping[str, Any]
     """All of its settings, by dotted key."""
 
+    def edited_classes(self, components: Iterable[type[Part]]) -> list[str]:
+        """Name the `components` and their parent classes whose code differs from the tuned code."""
+        content = self.selection.content  # It has a custom class's name without its file.
+        hashes: dict[str, set[str]] = defaultdict(set)
+        for component in components:
+            for cls in component.__mro__:
+                if cls.__name__ == content.get(selector_key(component.slot)):
+                    hashes[component.slot].add(identify(cls).code)
+        edited = [slot for slot in hashes if content.get(f"{slot}.code") not in hashes[slot]]
+        return [content[selector_key(slot)] for slot in edited]
+
 
 @dataclass(frozen=True)
 class Winners:
@@ -54,12 +68,11 @@ class Winners:
     def load(folder: str | os.PathLike[str]) -> Winners:
         """Read a sweep's winners. Raise ConfigError if it is not a finished, tuned sweep."""
         from fedscale.report import _objective
-        from fedscale.report._results._selections import selections_by_run_id
 
         folder = os.fspath(folder)
         try:
-            runs = reading.load(folder, "runs")
-            selections = tuning.read(folder)
+            runs = _current.load(folder, "runs", replaced=True)
+            selections = [selection for selection in tuning.read(folder) if not selection.repeat]
         except files.StoreError as error:
             raise ConfigError(f"--from {files.display_path(folder)}: {error}") from None
         # A selection is the result of one search. It lacks the untuned settings. The complete
@@ -77,11 +90,14 @@ class Winners:
                 f"--from {files.display_path(folder)}: this is not a finished sweep with --tune, "
                 "so it has no winners; give the folder of one, such as results/main"
             )
+        shown_ids = runs.loc[runs[_current.COLUMN] != _current.SUPERSEDED, "run_id"]
+        shown = {id(selection_of_run.get(run_id)) for run_id in shown_ids}
         winners = []
         for selection in selections:
             config = json.loads(config_of_selection[id(selection)])
             settings = dict(leaves(config))  # {"local": {"lr": 0.1}} becomes {"local.lr": 0.1}.
-            winners.append(Winner(selection, settings))
+            if id(selection) in shown:
+                winners.append(Winner(selection, settings))
         return Winners(folder, winners, objective=_objective.read(folder))
 
     @property
@@ -98,7 +114,7 @@ class Winners:
         """Return the scale or benchmark of the winners; the `requested` one must not differ."""
         # A scale, such as "paper", is a choice of dataset and model. For a run on a benchmark, the
         # setting "scale" holds the benchmark's name.
-        tuned_scale = str(self.winners[0].settings["scale"])
+        tuned_scale = str(self.winners[-1].settings["scale"])
         if requested == tuned_scale:
             return tuned_scale
         if requested != _DEFAULT_SCALE:  # The user has asked for another scale or benchmark.
@@ -198,6 +214,11 @@ class Winners:
             if all(matches(winner.settings[key], requested_settings[key]) for key in compared_keys):
                 matching.append(winner)
 
+        # Commands with other fixed settings, such as another dataset, add winners for the same
+        # conditions. Where the user's settings do not choose among these, the latest one counts.
+        matching = _latest_per_condition(matching)
+        if not matching and len(latest := _latest_per_condition(candidates)) < len(candidates):
+            return self._winner_at(latest, changes, swept_keys)
         if len(matching) == 1:
             return matching[0]
         # Besides its runs, a sweep builds one base configuration per method, without grid values.
@@ -245,6 +266,10 @@ class Winners:
                     )
                 keys.append(selector)
         return keys
+
+
+def _latest_per_condition(winners: Sequence[Winner]) -> list[Winner]:
+    return list({winner.selection.condition: winner for winner in winners}.values())
 
 
 def _grid_keys(winners: Sequence[Winner]) -> set[str]:

@@ -1,0 +1,1 @@
+"""`fedscale runs`: list, inspect and delete stored runs."""

@@ -1,0 +1,103 @@
+"""`fedscale runs clean` and `remove`: show what will be deleted, ask, and then delete it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from rich.filesize import decimal
+
+from fedscale._cli.runs import listing, selecting
+from fedscale.config import ConfigError
+from fedscale.records import _housekeeping, checkpoint, files, reading
+from fedscale.records._current import StoredSweep
+from fedscale.records._trials import VALIDATION
+from fedscale.sweep._counting import counted
+
+
+def clean(folder: str, *, yes: bool, dry_run: bool) -> None:
+    """Delete the checkpoints of losing trials and superseded runs."""
+    sweeps = selecting.open_sweeps(folder)
+    trials = files.join(sweeps[0].root, sweeps[0].name + VALIDATION)
+    if len(sweeps) == 1 and reading.is_sweep(trials):
+        sweeps.append(StoredSweep(trials))
+    idle = [sweep for sweep in sweeps if not _housekeeping.is_running(sweep)]
+    running = ", ".join(sweep.name for sweep in sweeps if sweep not in idle)
+    if not idle:
+        raise ConfigError(f"{running}: a sweep is running there; wait until it has ended")
+    if running:
+        print(f"skipped, because a sweep is running there: {running}")
+    with _reopened(idle, dry_run) as reopened:
+        chosen = {}
+        for sweep in reopened:
+            if run_ids := _housekeeping.unneeded_checkpoints(sweep):
+                runs = selecting.table_of(sweep)
+                chosen[sweep] = runs[runs["run_id"].isin(run_ids)]
+        if not chosen:
+            print("no losing trial or superseded run has a checkpoint")
+        elif _is_confirmed(chosen, "the checkpoints", yes=yes, dry_run=dry_run):
+            _remove_checkpoints(chosen)
+        else:
+            return
+        if not dry_run:
+            for sweep in reopened:
+                _housekeeping.remove_leftovers(sweep)
+
+
+def remove(folder: str, selectors: Sequence[str], *, yes: bool, dry_run: bool) -> None:
+    """Delete the selected runs."""
+    affected = selecting.require(selecting.open_sweeps(folder), selectors)
+    with _reopened(list(affected), dry_run) as reopened:
+        chosen = selecting.require(reopened, selectors)
+        for sweep, runs in chosen.items():
+            active = _housekeeping.possibly_active(sweep).intersection(runs["run_id"])
+            if unnamed := active.difference(selectors):
+                raise ConfigError(
+                    f"{min(unnamed)}: this single run has not ended and may still be training; "
+                    "if it was interrupted, remove it by its ID"
+                )
+        if not _is_confirmed(chosen, "the results and checkpoints", yes=yes, dry_run=dry_run):
+            return
+        _remove_checkpoints(chosen)
+        for sweep, runs in chosen.items():
+            _housekeeping.remove_results(sweep, set(runs["run_id"]))
+            _housekeeping.remove_leftovers(sweep)
+
+
+@contextmanager
+def _reopened(sweeps: Sequence[StoredSweep], dry_run: bool) -> Iterator[Sequence[StoredSweep]]:
+    """Lock the sweeps and read them again, so that the user confirms exactly what is deleted."""
+    if dry_run:
+        yield sweeps
+        return
+    with _housekeeping.locked(sweeps[0].root, [sweep.name for sweep in sweeps]):
+        yield [StoredSweep(sweep.folder) for sweep in sweeps]
+
+
+def _is_confirmed(chosen: selecting.Chosen, what: str, *, yes: bool, dry_run: bool) -> bool:
+    size = decimal(listing.print_runs(chosen))
+    count = sum(map(len, chosen.values()))
+    summary = f"{what} of {count} {'run' if count == 1 else 'runs'} ({size})"
+    if dry_run:
+        print(f"would delete {summary}")
+        return False
+    if not yes:
+        print(f"Delete {summary}? [y/N] ", end="", flush=True)
+        answer = sys.stdin.readline() if sys.stdin else ""
+        if not answer:
+            print()
+            raise ConfigError("nothing was deleted, because there was no answer; add --yes")
+        if answer.strip().lower() not in ("y", "yes"):
+            print("nothing was deleted")
+            return False
+    print(f"deleting {summary}", flush=True)
+    return True
+
+
+def _remove_checkpoints(chosen: selecting.Chosen) -> None:
+    for sweep, runs in chosen.items():
+        # Only names from the folder's listing become paths, and never an ID from a table.
+        stored = _housekeeping.checkpoint_sizes(sweep.folder).keys() & set(runs["run_id"])
+        for run_id in counted(stored, "deleting", "checkpoints"):
+            checkpoint.remove(sweep.root, sweep.name, run_id)

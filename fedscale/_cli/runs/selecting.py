@@ -1,0 +1,76 @@
+"""Find the sweeps and runs that the arguments of `fedscale runs` name."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Sequence
+
+import pandas as pd
+
+from fedscale.config import ConfigError
+from fedscale.config._matching import matches
+from fedscale.records import _trials, files, reading
+from fedscale.records._current import StoredSweep
+
+Chosen = dict[StoredSweep, pd.DataFrame]
+"""The selected rows of each sweep's `runs` table, for the sweeps that have any."""
+_MIN_HASH_DIGITS = 4
+
+
+def open_sweeps(folder: str) -> list[StoredSweep]:
+    """Return the sweep in `folder`, or all sweeps if it is a results folder."""
+    folder = files.absolute_path(folder)
+    names = [] if reading.is_sweep(folder) else reading.sweeps(folder)
+    return [StoredSweep(files.join(folder, name)) for name in names] or [StoredSweep(folder)]
+
+
+def table_of(sweep: StoredSweep) -> pd.DataFrame:
+    """Return all runs of a sweep, with every column that a selector can name."""
+    return _trials.numbered(sweep.runs, sweep.trials).assign(sweep=sweep.name)
+
+
+def select(sweeps: Sequence[StoredSweep], selectors: Sequence[str]) -> Chosen:
+    """Return the runs that meet every COLUMN=VALUE, and have one of the given IDs or hashes."""
+    tables = {sweep: table_of(sweep) for sweep in sweeps}
+    if names := [word for word in selectors if "=" not in word]:
+        run_ids = set[str]().union(*(_named_runs(sweeps, name) for name in names))
+        tables = {sweep: runs[runs["run_id"].isin(run_ids)] for sweep, runs in tables.items()}
+    columns = sorted({column for runs in tables.values() for column in runs.columns})
+    for key, _, text in (word.partition("=") for word in selectors if "=" in word):
+        if key not in columns:
+            (closest,) = difflib.get_close_matches(key, columns, n=1, cutoff=0)
+            raise ConfigError(f"{key}={text}: no run has this column; did you mean {closest}?")
+        tables = {sweep: _matching(runs, key, text) for sweep, runs in tables.items()}
+    return {sweep: runs for sweep, runs in tables.items() if len(runs)}
+
+
+def require(sweeps: Sequence[StoredSweep], selectors: Sequence[str]) -> Chosen:
+    """Return the selected runs, and raise ConfigError if there are none."""
+    if chosen := select(sweeps, selectors):
+        return chosen
+    raise ConfigError(f"{' '.join(selectors)}: no run matches; see `fedscale runs list`")
+
+
+def _named_runs(sweeps: Sequence[StoredSweep], name: str) -> set[str]:
+    if any(name in sweep.versions for sweep in sweeps):
+        return {name}
+    run_ids = set()
+    for sweep in sweeps:
+        for run_id, versions in sweep.versions.items():
+            if any(version.code.startswith(name) for version in versions):
+                run_ids.add(run_id)
+    if not run_ids or len(name) < _MIN_HASH_DIGITS:
+        raise ConfigError(
+            f"{name}: no run has this ID or code hash; copy one from `fedscale runs list`, or "
+            "select by a column, as in method=fedavg"
+        )
+    return run_ids
+
+
+def _matching(runs: pd.DataFrame, key: str, text: str) -> pd.DataFrame:
+    if key not in runs:
+        return runs.iloc[:0]
+    words = [text, *text.split(",")]
+    present = runs[key].dropna().unique().tolist()
+    wanted = [value for value in present if any(matches(value, word) for word in words)]
+    return runs[runs[key].isin(wanted)]

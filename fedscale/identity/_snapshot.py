@@ -1,0 +1,171 @@
+"""Collect the source files of a custom component, so that results can store them.
+
+These are the user's modules that the fingerprint reaches, and the user's modules that those import
+when they are loaded. The latter supply constants, and the restored code cannot run without them.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib.util
+import linecache
+import os
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import CodeType, FunctionType
+from typing import Any
+
+from fedscale.identity import code, modules
+from fedscale.identity._sources import loaded_from
+from fedscale.identity.walk import Walk, _is_importable_from_package
+from fedscale.part import Part
+
+_Namespace = Mapping[str, Any]
+"""The global variables of a module."""
+
+
+@dataclass
+class Snapshot:
+    """A component's source. The fields are those of the stored records `Source` and `Use`."""
+
+    files: dict[str, bytes] = field(default_factory=dict)
+    import_roots: set[str] = field(default_factory=set)
+    edited: list[str] = field(default_factory=list)
+    reference: str = ""
+    definition: str = ""
+    is_object: bool = False
+
+
+def take_snapshot(component: type[Part]) -> Snapshot:
+    """Read the source of a custom component class, or of the object that it wraps."""
+    walk = Walk()
+    walk.hash(component)
+    functions = [node.value for node in walk.nodes if isinstance(node.value, FunctionType)]
+    functions = [each for each in functions if not modules.is_installed_module(each.__globals__)]
+    target = vars(component)["source"][0] if "__made__" in vars(component) else component
+    name = getattr(target, "__qualname__", "<lambda>")
+    snapshot = Snapshot(is_object=name.endswith("<lambda>"))
+
+    reached = [*loaded_from.get(component, ())[:1], *walk.used.values(), *walk.late.values()]
+    reached += [sys.modules[home] for home in sorted(walk.homes) if home in sys.modules]
+    namespaces = [*map(vars, reached), *(function.__globals__ for function in functions)]
+    for namespace, content in _with_imports(namespaces):
+        root, path = _stored_paths(namespace)
+        snapshot.files[path] = content
+        snapshot.import_roots.add(root)
+        if _was_edited(namespace, content, functions):
+            snapshot.edited.append(path)
+        snapshot.reference = snapshot.reference or _reference(target, namespace, path, content)
+        if not snapshot.is_object and namespace["__name__"] == target.__module__:
+            module_path = path.removeprefix("external/").removesuffix(".py").replace("/", ".")
+            snapshot.definition = f"{module_path.removesuffix('.__init__')}:{name}"
+    if not snapshot.is_object and _is_importable_from_package(target):
+        snapshot.reference = f"{target.__module__}:{name}"
+    if cells := _notebook_cells(functions):
+        snapshot.files[f"notebook_{component.slot}.py"] = cells.encode(errors="replace")
+    return snapshot
+
+
+def _with_imports(namespaces: Iterable[_Namespace]) -> Iterator[tuple[_Namespace, bytes]]:
+    """Yield the user's modules among `namespaces` and their imports, each with its source."""
+    pending = list(namespaces)
+    seen = set()
+    for namespace in pending:
+        file = str(namespace.get("__file__"))
+        if file in seen or not file.endswith(".py") or modules.is_installed_module(namespace):
+            continue
+        seen.add(file)
+        try:
+            content = Path(file).read_bytes()
+        except OSError:
+            continue
+        yield namespace, content
+        package = namespace.get("__package__") or ""
+        loaded = {**sys.modules, **namespace.get(modules.SIBLINGS, {})}
+        for name in [package, *_imported_names(_parse(content), package)]:
+            if name in loaded:
+                pending.append(getattr(loaded[name], "__dict__", {}))
+        parent_package = package.rpartition(".")[0]
+        pending.append(getattr(loaded.get(parent_package), "__dict__", {}))
+
+
+def _parse(content: bytes) -> ast.Module:
+    try:
+        return ast.parse(content)
+    except (SyntaxError, ValueError):  # The user is editing the file.
+        return ast.parse("")
+
+
+def _imported_names(node: ast.AST, package: str) -> Iterator[str]:
+    """Yield the names that may be modules in the import statements that run when a file loads."""
+    if isinstance(node, ast.Import):
+        yield from (alias.name for alias in node.names)
+    elif isinstance(node, ast.ImportFrom):
+        with suppress(ImportError):
+            module = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
+            yield module
+            yield from (f"{module}.{alias.name}" for alias in node.names)
+    elif not (isinstance(node, ast.FunctionDef | ast.expr) or _is_main_guard(node)):
+        for child in ast.iter_child_nodes(node):
+            yield from _imported_names(child, package)
+
+
+def _is_main_guard(node: ast.AST) -> bool:
+    return isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'"
+
+
+def _stored_paths(namespace: _Namespace) -> tuple[str, str]:
+    """Return a module's import root and file, relative to the working directory if inside it."""
+    file = Path(os.path.abspath(namespace["__file__"]))
+    package = namespace.get("__package__")
+    depth = len(package.split(".")) if package else 0
+    root = file.parents[min(depth, len(file.parents) - 1)]
+    if root.resolve().is_relative_to(Path.cwd()):
+        stored_root = root.resolve().relative_to(Path.cwd())
+    else:
+        stored_root = Path("external", root.name)
+    return stored_root.as_posix(), (stored_root / file.relative_to(root)).as_posix()
+
+
+def _reference(target: object, namespace: _Namespace, path: str, content: bytes) -> str:
+    """Return the reference that loads `target` from a restored module, or "" if there is none."""
+    names = [name for name, value in namespace.items() if value is target]
+    is_script = namespace["__name__"] == "__main__"
+    # Loading a script without a main guard would start its sweep.
+    if not names or (is_script and not any(map(_is_main_guard, _parse(content).body))):
+        return ""
+    location = namespace["__spec__"].name if namespace.get("__package__") else path
+    return f"{location}:{names[0]}"
+
+
+def _was_edited(namespace: _Namespace, content: bytes, functions: Iterable[FunctionType]) -> bool:
+    """Return whether a module's file no longer has the code that this process imported."""
+    file = namespace["__file__"]
+    if modules.HASH in namespace:
+        return bool(namespace[modules.HASH] != modules.digest(file))
+    running = [each.__code__ for each in functions if each.__code__.co_filename == file]
+    try:
+        compiled = compile(content, file, "exec", dont_inherit=True)
+    except (SyntaxError, ValueError):
+        return True
+    names = {each.co_name for each in running}
+    on_disk = [code.normalize_bytecode(each) for each in _nested(compiled) if each.co_name in names]
+    return any(code.normalize_bytecode(each) not in on_disk for each in running)
+
+
+def _nested(parent: CodeType) -> Iterator[CodeType]:
+    for constant in parent.co_consts:
+        if isinstance(constant, CodeType):
+            yield constant
+            yield from _nested(constant)
+
+
+def _notebook_cells(functions: Iterable[FunctionType]) -> str:
+    """Return the cells that define those `functions` that have no file."""
+    interactive = [each for each in functions if "__file__" not in each.__globals__]
+    names = dict.fromkeys(function.__code__.co_filename for function in interactive)
+    cells = ["".join(linecache.getlines(name)) for name in names]
+    return "\n".join(f"# %%\n{cell}" for cell in cells if cell)

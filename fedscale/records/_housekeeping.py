@@ -1,0 +1,155 @@
+"""Measure and delete stored runs and checkpoints.
+
+Files are deleted in an order that keeps the folder readable and its results right after every
+step, so an interrupted command only has to be repeated. Callers delete inside `locked`.
+"""
+
+from __future__ import annotations
+
+import _thread
+import json
+from collections import Counter
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack, contextmanager
+
+from fedscale.records import (
+    _logs,
+    _safetensors,
+    _trained_samples,
+    checkpoint,
+    files,
+    lock,
+    packs,
+    reading,
+    tuning,
+)
+from fedscale.records._commands import COMMANDS, SOURCE_FOLDER
+from fedscale.records._current import COLUMN, SUPERSEDED, StoredSweep
+from fedscale.records._run_ids import selections_by_run_id
+from fedscale.records._trials import VALIDATION
+from fedscale.records._versions import USES
+from fedscale.records.keys import RUNS
+from fedscale.records.listing import folder_of, list_results
+from fedscale.records.schemas import update_run_row
+from fedscale.records.tables import read_file, write
+
+
+def folder_size(folder: files.Place) -> int:
+    """Return the bytes of all files in a sweep's folder."""
+    entries = files._list_folder(*files.locate(folder), recursive=True)
+    return sum(entry.size or 0 for entry in entries)
+
+
+def checkpoint_sizes(folder: files.Place) -> Counter[str]:
+    """Return the bytes of each run's checkpoint, including its shards."""
+    system, path = files.locate(files.join(folder, "_state"))
+    sizes = Counter[str]()
+    for entry in files._list_folder(system, path, recursive=True):
+        if size := entry.size:
+            name = entry.path.removeprefix(f"{path}/").partition("/")[0]
+            sizes[name.rpartition(".")[0]] += size
+    return sizes
+
+
+def possibly_active(sweep: StoredSweep) -> set[str]:
+    """Return the runs that may be training without a lock: single runs that have not ended."""
+    if sweep.name != RUNS:
+        return set()
+    listing = list_results(*files.locate(sweep.folder))
+    return {file.run_id for file in listing.run_files["runs"] if packs._is_live(file)}
+
+
+def unneeded_checkpoints(sweep: StoredSweep) -> set[str]:
+    """Return the superseded runs and the runs of losing trials that still have a checkpoint."""
+    runs = sweep.runs
+    superseded = set(runs.loc[runs[COLUMN] == SUPERSEDED, "run_id"])
+    ended = set(runs.loc[runs["status"] != "running", "run_id"])
+    losers = {run_id for run_id, trial in sweep.trials.items() if trial.has_lost}
+    unneeded = superseded | ((losers & ended) - _selected_trials(sweep))
+    return (unneeded & checkpoint_sizes(sweep.folder).keys()) - possibly_active(sweep)
+
+
+def _selected_trials(sweep: StoredSweep) -> set[str]:
+    """Return the validation runs of tuning's winners, which a race chooses on further seeds."""
+    selections = tuning.read(files.join(sweep.root, sweep.name.removesuffix(VALIDATION)))
+    selected = set()
+    for selection in selections:
+        for run_id in sweep.trials.keys() & selection.trial_runs:
+            if sweep.trials[run_id].number - 1 == selection.trial:
+                selected.add(run_id)
+    return selected
+
+
+@contextmanager
+def locked(root: str, names: Collection[str]) -> Iterator[None]:
+    """Keep sweeps from running during a `with` block; raise SweepLockedError if one is."""
+    # A tuned sweep also reads its trials while it holds only the lock of its own folder.
+    owners = {name.removesuffix(VALIDATION) for name in names}
+    owners = {name for name in owners if files._list_folder(*folder_of(root, name))}
+    with ExitStack() as stack:
+        for name in sorted({*names, *owners}):
+            stack.enter_context(lock.hold_lock(files.join(root, name), _thread.interrupt_main))
+        yield
+
+
+def is_running(sweep: StoredSweep) -> bool:
+    """Return whether a command is writing to the sweep, or to the sweep whose trials it holds."""
+    names = {sweep.name, sweep.name.removesuffix(VALIDATION)}
+    return any(lock.is_locked(files.join(sweep.root, name)) for name in names)
+
+
+def remove_results(sweep: StoredSweep, run_ids: set[str]) -> None:
+    """Delete the logs and result rows of runs, and the records that only they needed."""
+    for run_id in run_ids & _logs.logged_runs(sweep.folder):
+        files.remove(sweep.folder, _logs.name(run_id))
+    _drop_selections(sweep, run_ids)
+    _remove_unpacked(sweep.folder, run_ids)
+    packs.remove_or_unpack(sweep.root, sweep.name, delete=run_ids)
+    if not reading.is_sweep(sweep.folder):  # Its code must no longer make other sweeps stale.
+        for name in (USES.subfolder, COMMANDS.subfolder, SOURCE_FOLDER):
+            files.remove_folder(*files.locate(files.join(sweep.folder, name)))
+        files.remove(sweep.folder, tuning.NAME)
+
+
+def _drop_selections(sweep: StoredSweep, run_ids: set[str]) -> None:
+    """Forget the tuning winners whose last runs are removed."""
+    selections = tuning.read(sweep.folder)
+    kept = []
+    for selection in selections:
+        stored = selections_by_run_id([selection], sweep.runs).keys() & sweep.versions.keys()
+        if not stored or stored - run_ids:
+            kept.append(selection)
+    if 0 < len(kept) < len(selections):  # Without any, former winners would count again.
+        tuning.write(sweep.folder, kept)
+
+
+def _remove_unpacked(folder: files.Place, run_ids: set[str]) -> None:
+    """Delete per-run files such that no run counts as completed while it lacks some rounds."""
+    listing = list_results(*files.locate(folder))
+    system = listing.system
+    for file in listing.run_files["runs"]:
+        if file.run_id in run_ids:
+            (row,) = read_file(system, "runs", file).to_pylist()
+            marked = update_run_row(row, status="failed", reason="its removal was interrupted")
+            write(system, file.path, marked)
+    # The order ends with `runs`, because rows of an unknown run make the folder unreadable.
+    run_files = [file for table in packs.ORDER for file in listing.run_files[table]]
+    paths = [file.path for file in run_files if file.run_id in run_ids]
+    for path in paths:
+        files.remove(folder, path.removeprefix(f"{listing.folder}/"))
+    for run_folder in {path.rpartition("/")[0] for path in paths}:
+        files.remove_folder(system, run_folder)
+
+
+def remove_leftovers(sweep: StoredSweep) -> None:
+    """Delete the rows that an interrupted removal has left, and unused records of samples."""
+    if possibly_active(sweep):
+        return
+    packs.clean_up(sweep.root, sweep.name)
+    _trained_samples.remove_unused(sweep.folder, _checkpoint_histories(sweep))
+
+
+def _checkpoint_histories(sweep: StoredSweep) -> Iterator[dict[str, object]]:
+    for run_id in checkpoint.saved_runs(sweep.root, sweep.name) & sweep.versions.keys():
+        path = files.join(sweep.folder, checkpoint._main_file_name(run_id))
+        yield json.loads(_safetensors.metadata_texts(path).get("past", "{}"))

@@ -1,0 +1,77 @@
+"""Describe how the user started this process, without credentials or environment variables."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Sequence
+
+_SECRET = r"(?:token|secret|passw(?:or)?d|credentials?|signature|\bsig|(?:api|[-_.?&])key(?:_id)?)"
+"""The endings of the names of options and URI parameters whose values are not stored."""
+_HIDDEN = "HIDDEN"
+
+
+def typed_arguments() -> list[str]:
+    """Return `sys.argv` without the options that slurm.sh appends for the job's own cluster."""
+    appended = ["--address", os.environ.get("RAY_ADDRESS"), "--shared-path"]
+    is_slurm_job = "FEDSCALE_PROGRESS_FILE" in os.environ  # slurm.sh exports this variable.
+    if is_slurm_job and sys.argv[-len(appended) :] == appended:
+        return sys.argv[: -len(appended)]
+    return list(sys.argv)
+
+
+def command_line() -> str:
+    """Return the command as one would type it on any machine, or "" for interactive code."""
+    program, *arguments = typed_arguments() or [""]
+    main = sys.modules["__main__"]
+    spec = getattr(main, "__spec__", None)
+    module = spec.name.removesuffix(".__main__") if spec and spec.origin == program else ""
+    if os.path.basename(program) == "fedscale" or module == "fedscale.cli":
+        start = ["fedscale"]
+    elif program in ("", "-", "-c") or not hasattr(main, "__file__"):
+        return ""
+    else:
+        start = ["python", "-m", module] if module else ["python", os.path.relpath(program)]
+    line = shlex.join([*start, *_without_credentials(arguments)])
+    return line.encode(errors="replace").decode()
+
+
+def _without_credentials(arguments: Sequence[str]) -> list[str]:
+    cleaned = []
+    for previous, argument in zip(["", *arguments], arguments, strict=False):
+        is_secret = re.fullmatch(rf"-[\w.-]*{_SECRET}", previous, re.IGNORECASE)
+        word = re.sub(r"://(?:[^/?#]*|[^/?#:]*:[^?#]*)@", "://", argument)
+        value = "[^&]*" if "://" in word else ".*"  # Further parameters of a URI are kept.
+        # A setting, such as `backbone.cls_token`, is part of the stored configuration anyway.
+        is_setting = re.match(r"\w+\.\w+=", word) and "://" not in word
+        if not is_setting:
+            word = re.sub(rf"({_SECRET})={value}", rf"\1={_HIDDEN}", word, flags=re.IGNORECASE)
+        cleaned.append(_HIDDEN if is_secret else word)
+    return cleaned
+
+
+def user_revision(source_paths: Sequence[str]) -> str:
+    """Return the commit of the working directory, or "" if it is not in a git repository.
+
+    The suffix "-dirty" says that a tracked file has changes, or that git lacks a source file.
+    """
+    status = _git("status", "--porcelain=v2", "--branch", "--untracked-files=no")
+    commit = re.search(r"^# branch\.oid ([0-9a-f]+)$", status, re.MULTILINE)
+    if not commit:
+        return ""
+    has_changes = any(not line.startswith("#") for line in status.splitlines())
+    is_dirty = has_changes or (source_paths and _git("ls-files", "--others", "--", *source_paths))
+    return commit[1] + ("-dirty" if is_dirty else "")
+
+
+def _git(*arguments: str) -> str:
+    """Return the output of a git command that changes nothing, or "" if it fails."""
+    command = ["git", "--no-optional-locks", *arguments]
+    try:
+        process = subprocess.run(command, capture_output=True, timeout=10, check=True)
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    return process.stdout.decode(errors="replace")

@@ -1,0 +1,32 @@
+"""Compute run IDs from stored settings, without building a configuration."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from fedscale.records.tuning import Selection
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+def hash_settings(content: Mapping[str, object]) -> str:
+    """Return the run ID, `METHOD-sSEED-HASH`, for the settings that affect results."""
+    text = json.dumps(content, sort_keys=True, separators=(",", ":"))
+    digest = hashlib.sha256(text.encode()).hexdigest()[:12]
+    return f"{content['method']}-s{content['seed']}-{digest}"
+
+
+def selections_by_run_id(
+    selections: Sequence[Selection], records: pd.DataFrame
+) -> dict[str, Selection]:
+    """Map each winner's run ID, at its seeds or those in `records`, to its selection."""
+    seeds = records["seed"].unique().tolist()
+    return {
+        hash_settings({**selection.content, "seed": seed}): selection
+        for selection in selections
+        for seed in selection.seeds or seeds
+    }

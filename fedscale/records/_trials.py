@@ -1,0 +1,144 @@
+"""Match a sweep's runs with the trials in the journals of its hyperparameter searches."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from fedscale.records import files, journal
+from fedscale.records._nested import leaves
+from fedscale.records._versions import is_code_hash
+from fedscale.records.keys import ALWAYS_CONNECTED, LATER, OPTIONAL_SLOTS, selector_key
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+COLUMN = "trial"
+VALIDATION = "-validation"
+"""The suffix of the folder that holds a tuned sweep's trials."""
+_SEARCH_OPTIONS = ("metric", "mode", "seed", "seeds", "space", "startup", "prune", "chosen")
+_Settings = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Trial:
+    """The trial of a search that a run belongs to."""
+
+    number: int
+    """It counts from 1, as in a sweep's messages."""
+    search: str
+    """The search's fixed settings as JSON, without those that an edit of custom code can change."""
+    has_lost: bool
+    """Whether the trial has ended, and another one has a better score."""
+
+
+def find(folder: files.Place, runs: pd.DataFrame) -> dict[str, Trial]:
+    """Return the trial of each run by run ID. The latest search numbers a run that several have."""
+    searches = list(_searches(folder))
+    if not searches:
+        return {}
+    index = _RunIndex(runs[runs["label"] == ""])
+    trials: dict[str, Trial] = {}
+    for search in searches:
+        about = search["about"]
+        losers = _losers(search)
+        seeds = [*about.get("seeds", ()), *about.get("race_seeds", ())]
+        points = [point for kind, _, point in search["events"] if kind == "ask"]
+        for number, point in enumerate(points):
+            fixed = _fixed_settings(about, point)
+            identity = _without_custom_settings(fixed)
+            for run_id in index.matching(point, fixed, seeds):
+                has_lost_others = run_id not in trials or trials[run_id].has_lost
+                trials[run_id] = Trial(number + 1, identity, number in losers and has_lost_others)
+    return trials
+
+
+def numbered(runs: pd.DataFrame, trials: Mapping[str, Trial]) -> pd.DataFrame:
+    """Add the column `trial` to the `runs` table of a search; it is null for other runs."""
+    if not trials:
+        return runs
+    numbers = {run_id: trial.number for run_id, trial in trials.items()}
+    return runs.assign(**{COLUMN: runs["run_id"].map(numbers).astype("Int64")})
+
+
+def _searches(folder: files.Place) -> Iterator[_Settings]:
+    """Yield the sweep's own searches, and those of `--tune`, which have a subfolder each."""
+    tuning_folder = files.join(folder, "_searches")
+    entries = files._list_folder(*files.locate(tuning_folder))
+    names = sorted(entry.base_name for entry in entries if not entry.is_file)
+    for place in [folder, *(files.join(tuning_folder, name) for name in names)]:
+        with suppress(journal.SearchJournalError):  # The results stay readable without it.
+            yield from journal.read(place)
+
+
+def _losers(search: _Settings) -> set[int]:
+    """Return the trials that were pruned, failed or scored worse than the best one."""
+    events = search["events"]
+    scores = {number: score for kind, number, score in events if kind == "tell"}
+    choose = min if search["about"].get("mode") == "min" else max
+    best = choose(sorted(scores), key=scores.__getitem__, default=None)
+    ended = {number for kind, number, _ in events if kind in ("tell", "prune", "fail")}
+    return ended - {best}
+
+
+def _fixed_settings(about: _Settings, point: _Settings) -> dict[str, Any]:
+    """Return the settings that a trial's runs take from the search's base configuration."""
+    # A search over methods stores the settings of all but the first as "METHOD: KEY".
+    prefix = f"{point.get('method')}: "
+    of_method = {key.removeprefix(prefix): about[key] for key in about if key.startswith(prefix)}
+    absent = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
+    base = {**LATER, **absent, **(of_method or about)}
+
+    varying = {*_SEARCH_OPTIONS, *point, "compile"}
+    if any(key.startswith("regime.tau") for key in point):  # Longer cycles mean fewer of them.
+        varying.add("rounds")
+    if base.get("graph.name") in ALWAYS_CONNECTED:
+        varying.add("graph.connect")
+    fixed = {}
+    for key, value in base.items():
+        slot = key.partition(".")[0]
+        is_replaced = bool({slot, f"{slot}.name", selector_key(slot)} & point.keys())
+        is_custom_name = key == selector_key(slot) and is_code_hash(base.get(f"{slot}.code"))
+        if not (key in varying or ": " in key or is_replaced or is_custom_name):
+            fixed[key] = value
+    return fixed
+
+
+def _without_custom_settings(fixed: _Settings) -> str:
+    code_keys = [key for key in fixed if key.endswith(".code") and is_code_hash(fixed[key])]
+    prefixes = tuple(key.removesuffix("code") for key in code_keys if key != "data.code")
+    kept = {key: fixed[key] for key in fixed if not key.startswith((*prefixes, "data.code"))}
+    return json.dumps(kept, sort_keys=True)
+
+
+class _RunIndex:
+    """Looks runs up by the values of their searched settings."""
+
+    def __init__(self, runs: pd.DataFrame) -> None:
+        absent = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
+        self._settings = {
+            run_id: absent | dict(leaves(json.loads(config)))
+            for run_id, config in zip(runs["run_id"], runs["config"], strict=True)
+        }
+        self._by_key: dict[str, dict[object, set[str]]] = {}
+
+    def matching(self, point: _Settings, fixed: _Settings, seeds: list[int]) -> Iterator[str]:
+        """Yield the IDs of the runs of one trial."""
+        candidates = [self._with_value(key, value) for key, value in point.items()]
+        for run_id in set.intersection(*candidates) if candidates else self._settings:
+            settings = self._settings[run_id]
+            agrees = all(settings.get(key, value) == value for key, value in fixed.items())
+            if agrees and settings["seed"] in seeds:
+                yield run_id
+
+    def _with_value(self, key: str, value: object) -> set[str]:
+        if key not in self._by_key:
+            self._by_key[key] = defaultdict(set)
+            for run_id, settings in self._settings.items():
+                stored = settings.get(key, settings.get(selector_key(key)))
+                self._by_key[key][stored].add(run_id)
+        return self._by_key[key][value]

@@ -1,0 +1,78 @@
+"""Record a sweep's command and code, and compare its plan with those of earlier commands."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+
+from fedscale.config._recording import custom_components, recording
+from fedscale.identity._snapshot import take_snapshot
+from fedscale.part import Part
+from fedscale.records import _versions
+from fedscale.records._commands import COMMANDS
+from fedscale.records._versions import Version
+from fedscale.sweep.plan import Plan
+
+
+def record(plan: Plan) -> AbstractContextManager[None]:
+    """Return the context in which a plan trains. No completed run may have been skipped yet."""
+    return recording(plan.folder, plan.every, lambda: plan.run_ids, _experiment(plan))
+
+
+def earlier_run_ids(plan: Plan) -> set[str]:
+    """Return the runs that this new plan had when it last ran, including those a search chose."""
+    experiment = _experiment(plan)
+    for command in reversed(COMMANDS.read(plan.folder)):
+        if command.has_ended and command.experiment == experiment:
+            return set(command.run_ids)
+    is_known_in_advance = not (plan.request.tune or plan.space) and plan.request.until is None
+    return plan.run_ids if is_known_in_advance else set()
+
+
+def _experiment(plan: Plan) -> str:
+    request = plan.request
+    run_ids = sorted(config.run_id for config in plan.every)
+    ranges = {key: [axis.low, axis.high, axis.log] for key, axis in plan.sweep.axes.items()}
+    definition = [run_ids, ranges, request.seeds, request.tune, plan.samples, request.until]
+    return hashlib.sha256(json.dumps(definition).encode()).hexdigest()[:16]
+
+
+def notes(plan: Plan) -> Iterator[str]:
+    """Say which custom components train again after being renamed or, in a dry run, edited."""
+    components = custom_components(plan.every)
+    if not components:
+        return
+    saved = {version for versions in _versions.of_runs(plan.recorded()) for version in versions}
+    for version, component in components.items():
+        earlier = [other for other in saved if other.slot == version.slot]
+        if any(other.code == version.code for other in earlier if _same_class(other, version)):
+            continue
+        if any(_same_class(other, version) for other in earlier):
+            if plan.request.dry_run:  # Otherwise, the sweep counts the runs that it repeats.
+                yield f"{version.name} has changed since its runs were saved; they will be rerun"
+        elif former := _former_names(version, component, earlier):
+            yield (
+                f"{version.class_name} seems to be {' or '.join(former)} renamed; the name is part "
+                "of the run ID, so all of its runs will be trained again; to rename it only in "
+                f"reports, keep the old name and pass --label {former[0]}={version.class_name}"
+            )
+
+
+def _same_class(first: Version, second: Version) -> bool:
+    return first.class_name == second.class_name
+
+
+def _former_names(version: Version, component: type[Part], earlier: list[Version]) -> list[str]:
+    """Return the saved classes from the component's module that its source no longer defines."""
+    names = {other.class_name for other in earlier if _module(other) == _module(version)}
+    source = b"\n".join(take_snapshot(component).files.values()) if names else b""
+    defined = re.findall(r"(?:class|def) +(\w+)", source.decode(errors="replace"))
+    return sorted(names.difference(defined)) if version.class_name in defined else []
+
+
+def _module(version: Version) -> str:
+    location = version.name.rpartition(":")[0]
+    return location.removesuffix(".py").rpartition(".")[2]

@@ -1,0 +1,172 @@
+"""The rule that says which runs are current, stale or superseded."""
+
+import json
+
+import pytest
+
+import fedscale as fs
+from fedscale.records import _current, _versions, files, store
+from fedscale.records._versions import Use, Version
+from tests.support import records
+from tests.support.edited_project import SMALL, fedscale, sweep, write_method
+
+
+def write(root, name, code, day, sweep="s", seed=0, use=None, **settings):
+    """Store a run of a custom rule; without `use`, as releases before 0.8 did."""
+    config = {**records.config(seed), "merge": {"name": name, "code": code, **settings}}
+    start = f"2026-01-0{day}T00:00:00+00:00"
+    store.write_run(root, sweep, records.run_record(config, start=start))
+    if use is not None:
+        _versions.write(root / sweep, Use(Version("merge", name, code), start, **use))
+    return records.run_id(config)
+
+
+def statuses(folder, *run_ids):
+    runs = _current.load(folder, "runs", replaced=True).set_index("run_id")
+    return runs.loc[list(run_ids), "version_status"].tolist()
+
+
+@pytest.mark.parametrize("name", ["rule.py:Rule", "rule:Rule", "lab.rule:Rule", "Rule"])
+def test_the_spelling_of_a_class_does_not_matter(tmp_path, name):
+    repeated = write(tmp_path, "rule.py:Rule", "old", 1, trim=1)
+    left = write(tmp_path, "rule.py:Rule", "old", 1, trim=2)
+    new = write(tmp_path, name, "new", 2, trim=1)
+    assert statuses(tmp_path / "s", repeated, left, new) == ["superseded", "stale", "current"]
+    with pytest.warns(UserWarning, match=r"1 run in 's' .* of Rule \(old, now new\)") as caught:
+        runs = fs.load(tmp_path / "s", "runs", {"merge.name": "rule.py:Rule"})
+    assert caught[0].filename == __file__
+    assert runs["merge.name"].tolist() == [name, name]
+    assert {json.loads(text)["merge"]["name"] for text in runs["config"]} == {name}
+
+
+@pytest.mark.parametrize("names", [("a.py:Rule", "b.py:Rule"), ("a.rule:Rule", "b.rule:Rule")])
+def test_classes_of_different_modules_are_different_components(tmp_path, names):
+    run_ids = [write(tmp_path, name, f"code{day}", day) for day, name in enumerate(names, 1)]
+    assert statuses(tmp_path / "s", *run_ids) == ["current", "current"]
+
+
+def test_versions_that_one_command_compared_both_count(tmp_path):
+    both = [write(tmp_path, "Net", code, 1, use={"used_with": ["a", "b"]}) for code in "ab"]
+    write(tmp_path, "Net", "a", 2, seed=1, use={"used_with": ["a"]})
+    assert statuses(tmp_path / "s", *both) == ["current", "current"]
+
+
+@pytest.mark.parametrize("defaults", [{"trim": 3}, {"trim": 1, "added": 0}])
+def test_a_rerun_supersedes_after_an_edit_of_the_default_settings(tmp_path, defaults):
+    old = [
+        write(tmp_path, "Rule", "old", 1, use={"defaults": {"trim": 1}}, trim=trim)
+        for trim in (1, 2)
+    ]
+    write(tmp_path, "Rule", "new", 2, use={"defaults": defaults}, **defaults)
+    assert statuses(tmp_path / "s", *old) == ["superseded", "stale"]
+
+
+@pytest.mark.parametrize(
+    ("use", "expected"),
+    [
+        (None, "stale"),
+        ({"definition": "lab.rule:Rule"}, "stale"),
+        ({"definition": "other:Rule"}, "current"),
+        ({"is_object": True}, "current"),
+    ],
+)
+def test_another_sweep_can_only_make_runs_stale(tmp_path, use, expected):
+    old = write(tmp_path, "rule.py:Rule", "old", 1)
+    new = write(tmp_path, "rule:Rule", "new", 2, sweep="ablation", use=use)
+    assert statuses(tmp_path / "s", old) == [expected]
+    assert statuses(tmp_path / "ablation", new) == ["current"]
+
+
+def test_a_results_folder_loads_as_its_sweeps(tmp_path):
+    for name in ("main", "main-validation", "runs"):
+        records.write(tmp_path, name, records.config(rounds=2))
+    records.write(tmp_path, "other", records.config(rounds=2, lam=3))
+    assert fs.load(tmp_path, where={"round": 2})["sweep"].tolist() == ["main", "other", "runs"]
+    assert fs.load(tmp_path, "runs", {"merge.lam": 3})["sweep"].tolist() == ["other"]
+    assert len(fs.load(tmp_path, where={"sweep": "main"})) == 2
+    with pytest.raises(ValueError, match="unknown column 'lam'"):
+        fs.load(tmp_path, where={"lam": 3})
+
+
+def test_a_damaged_record_is_named(tmp_path):
+    write(tmp_path, "Rule", "old", 1)
+    files.write_bytes(tmp_path / "s", "_versions/a.json", b'{"version": 1}')
+    with pytest.raises(fs.StoreError, match=r"a\.json: .*delete the file"):
+        fs.load(tmp_path / "s")
+
+
+def test_the_warning_names_the_command_that_clears_it(project, capsys):
+    write_method(0.01)
+    assert sweep("mine.py:Mine local.lr=0.1,0.2 --seeds 1 --fresh") == 0
+    write_method(1)
+    assert sweep("mine:Mine local.lr=0.1 --seeds 1") == 0
+    assert "mine:Mine has changed since 1 of these runs" in capsys.readouterr().out
+    assert fedscale("watch --once") == 0
+    assert "main: 1 of 1 runs: 1 completed; 1 stale" in capsys.readouterr().out
+    with pytest.warns(UserWarning, match="stale results") as caught:
+        fs.load("results/main")
+    assert fedscale(str(caught[0].message).partition("To rerun: fedscale ")[2]) == 0
+    assert "1 of 2 runs are complete" in capsys.readouterr().out
+    assert fs.load("results/main", "runs")["version_status"].tolist() == ["current"] * 2
+
+
+@pytest.mark.slow
+def test_tuned_sweeps_add_up_and_know_their_code(project, capsys, monkeypatch):
+    tuned = "--tune 3 --seeds 1"
+    write_method(0.01)
+    assert sweep(f"mine.py:Mine {tuned}") == 0
+    assert sweep(f"fedavg {tuned}") == 0
+    assert sweep(f"fedavg data.synthetic_alpha=0 {tuned}") == 0
+    assert sorted(fs.load("results/main", "runs")["method"]) == ["Mine", "fedavg", "fedavg"]
+
+    write_method(1, field="added: bool = True")
+    capsys.readouterr()
+    assert sweep("mine.py:Mine --from results/main --seeds 1", name="ablation") == 0
+    assert "tuned with an earlier version of the code of Mine" in capsys.readouterr().out
+    assert "(tuned with earlier code)" in fs.compare("results", "ablation").to_markdown()
+    with pytest.warns(UserWarning, match="To rerun: fedscale sweep mine.py:Mine --tune 3"):
+        fs.load("results/main")
+
+    assert sweep(f"mine.py:Mine {tuned}") == 0
+    assert fs.load("results/main", "runs")["version_status"].tolist() == ["current"] * 3
+    trials = fs.load("results/main-validation", "runs")
+    assert sorted(trials["trial"]) == [1, 1, 1, 2, 2, 2, 3, 3, 3]
+    assert sweep("mine.py:Mine --from results/main --seeds 1", name="ablation") == 0
+    assert "were tuned with" not in capsys.readouterr().out
+    assert fs.load("results/ablation", "runs")["version_status"].tolist() == ["current"]
+
+    assert fedscale("runs clean results/main --yes") == 0
+    kept = [path.stem for path in project.glob("results/main-validation/_state/*.safetensors")]
+    winners = fs.load("results/main", "runs")
+    assert sorted(trials.set_index("run_id").loc[kept, "local.lr"]) == sorted(winners["local.lr"])
+
+    monkeypatch.setattr("fedscale.sweep.dry_run._estimates", lambda *_: [])
+    write_method(2)
+    assert sweep(f"mine.py:Mine {tuned} --dry-run") == 0
+    assert "Mine has changed since its runs were saved" in capsys.readouterr().out
+    write_method(1, name="Ours")
+    assert sweep(f"mine.py:Ours {tuned} --dry-run") == 0
+    assert "Ours seems to be Mine renamed" in capsys.readouterr().out
+
+
+@pytest.mark.slow_except("search")
+@pytest.mark.parametrize("kind", ["grid", "search", "tune"])
+def test_an_equal_sweep_reads_the_saved_results_without_running(project, kind):
+    options = {
+        "grid": {"grid": {"local.lr": [0.1, 0.2]}},
+        "search": {"grid": {"local.lr": fs.Axis(low=0.01, high=1)}, "search": 3},
+        "tune": {"tune": 2},
+    }[kind]
+
+    def define(**changes):
+        return fs.Sweep("fedavg", name="main", seeds=1, overrides=SMALL | changes, **options)
+
+    first = define()
+    first.run(address="local", workers=0)
+    assert define().table().equals(first.table())
+    with pytest.raises(fs.ConfigError, match=r"call run\(\)"):
+        define(rounds=3).table()
+    if kind == "search":
+        (search,) = json.loads((project / "results/main/_search.json").read_text())
+        asked = [point["local.lr"] for event, _, point in search["events"] if event == "ask"]
+        assert first.runs.set_index("trial").loc[[1, 2, 3], "local.lr"].tolist() == asked
