@@ -45,6 +45,22 @@ class _Same:
         return other is self.tensor
 
 
+class _SameOrder:
+    """A wrapper that equals only a dict with the same items in the same order.
+
+    The order of a layer's dicts is that of its parameters, sublayers and hooks. For example,
+    `torch.nn.utils.prune` moves a weight behind its bias.
+    """
+
+    __slots__ = ("items",)
+
+    def __init__(self, items: dict[Any, Any]) -> None:
+        self.items = list(items.items())
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, dict) and self.items == list(other.items())
+
+
 class _LayerRecord(NamedTuple):
     """A layer, and the condition in which it was when the module was new."""
 
@@ -83,7 +99,7 @@ class _Snapshot:
         self._known_layers = set(module.modules())
         self._found_tensors: dict[int, Tensor] = {}  # `_record` fills this, by `id(tensor)`.
         self.layers = [
-            _LayerRecord(layer, type(layer), layer.training, self._record(vars(layer)))
+            _LayerRecord(layer, type(layer), layer.training, self._record_items(vars(layer)))
             for layer in module.modules()
         ]
         # A `FrozenParameter` is shared by all copies of the model, so it is never restored.
@@ -97,6 +113,9 @@ class _Snapshot:
             id(tensor): _TensorMemory(tensor, memory=tensor.data) for tensor in own_tensors
         }
 
+    def _record_items(self, items: dict[Any, Any]) -> dict[Any, Any]:
+        return {key: self._record(item) for key, item in items.items()}
+
     def _record(self, value: Any) -> Any:
         """Return a copy that equals `value` until `value` is changed, and collect its tensors.
 
@@ -108,7 +127,8 @@ class _Snapshot:
             self._found_tensors[id(value)] = value
             return _Same(value)
         if isinstance(value, dict):
-            return {key: self._record(item) for key, item in value.items()}
+            items = self._record_items(value)
+            return _SameOrder(items) if len(items) > 1 else items  # Most of them are empty.
         if type(value) in (list, tuple, set):
             return type(value)(map(self._record, value))
         # The module's layers have records of their own, so a reference to one is enough.
