@@ -86,10 +86,12 @@ class Torchvision:
     Attributes:
         name: the name of that class.
         unpacked: the checksums of the decompressed files, where the class states none.
+        mirrors: further base URLs, for a class that has `mirrors`.
     """
 
     name: str
     unpacked: Mapping[str, str] = field(default_factory=dict)
+    mirrors: tuple[str, ...] = ()
 
     @property
     def _class(self) -> Any:
@@ -101,7 +103,7 @@ class Torchvision:
         """Return the files to download. Each family of classes lists them in its own way."""
         dataset = self._class
         if hasattr(dataset, "resources"):  # MNIST
-            mirrors = dataset.mirrors
+            mirrors = [*dataset.mirrors, *self.mirrors]
             return [(file, [url + file for url in mirrors], md5) for file, md5 in dataset.resources]
         if hasattr(dataset, "split_list"):  # SVHN
             splits = [dataset.split_list[split] for split in ("train", "test")]

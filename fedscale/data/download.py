@@ -10,7 +10,10 @@ import hashlib
 import http.client
 import os
 import shutil
+import ssl
 import tarfile
+import time
+import urllib.error
 import urllib.request
 import zipfile
 from collections.abc import Callable, Iterable, Iterator
@@ -24,6 +27,8 @@ from fedscale.data.layouts import SOURCES
 DOWNLOAD_TIMEOUT = 20.0
 HEAD_TIMEOUT = 5.0
 AGENT = {"User-Agent": "fedscale"}
+_RETRY_DELAYS_S = (1.0, 4.0, 15.0)
+_TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
 
 
 def _origin(kind: str) -> Origin:
@@ -74,41 +79,62 @@ def _algorithm(digest: str) -> str:
 def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str], None]) -> None:
     """Download a file to `path`, trying each URL until the checksum, if any, matches.
 
+    URLs with a transient failure, such as a timeout or an interrupted transfer, are tried again.
+
     Raises:
-        OSError: all URLs failed; the message gives the reason for each.
+        OSError: all URLs failed; the message gives the last reason for each.
     """
-    failures = []
-    for address in addresses:
-        hasher = hashlib.new(_algorithm(digest).lower(), usedforsecurity=False)
-        try:
-            with (
-                _request(address, "GET", DOWNLOAD_TIMEOUT) as response,
-                path.open("wb") as out,
-            ):
-                content_length = response.headers.get("Content-Length") or ""
-                has_length = content_length.isdecimal()
-                size_text = f" ({int(content_length) / 2**20:,.1f} MiB)" if has_length else ""
-                tell(f"downloading {path.name}{size_text}")
-                with _with_progress(response, content_length) as stream:
-                    while block := stream.read(1 << 20):
-                        hasher.update(block)
-                        out.write(block)
-        # An interrupted chunked response raises HTTPException rather than OSError.
-        except (OSError, http.client.HTTPException) as error:
-            failures.append(f"{address}: {' '.join(f'{type(error).__name__}: {error}'.split())}")
-            continue
-        actual_digest = hasher.hexdigest()
-        received_bytes = path.stat().st_size
-        if digest and actual_digest != digest:
-            algorithm = _algorithm(digest)
-            failures.append(f"{address}: {algorithm} is {actual_digest}, expected {digest}")
-        elif not digest and has_length and received_bytes != int(content_length):
-            failures.append(
-                f"{address}: received {received_bytes:,} of {int(content_length):,} bytes"
-            )
-        else:
-            return
-    raise OSError("; ".join(failures))
+    reasons: dict[str, str] = {}
+    for delay_s in (*_RETRY_DELAYS_S, None):
+        to_retry = []
+        for address in addresses:
+            try:
+                _download_once(path, address, digest, tell)
+                return
+            # An interrupted chunked response raises HTTPException rather than OSError.
+            except (OSError, http.client.HTTPException) as error:
+                reasons[address] = " ".join(f"{type(error).__name__}: {error}".split())
+                if _is_transient(error):
+                    to_retry.append(address)
+        if not to_retry or delay_s is None:
+            break
+        tell(f"retrying {path.name} in {delay_s:g} s ({reasons[to_retry[0]]})")
+        time.sleep(delay_s)
+        addresses = to_retry
+    raise OSError("; ".join(f"{address}: {reason}" for address, reason in reasons.items()))
+
+
+def _download_once(path: Path, address: str, digest: str, tell: Callable[[str], None]) -> None:
+    """Download one URL to `path`, and verify the file's length and any checksum."""
+    hasher = hashlib.new(_algorithm(digest).lower(), usedforsecurity=False)
+    with _request(address, "GET", DOWNLOAD_TIMEOUT) as response, path.open("wb") as out:
+        content_length = response.headers.get("Content-Length") or ""
+        has_length = content_length.isdecimal()
+        size_text = f" ({int(content_length) / 2**20:,.1f} MiB)" if has_length else ""
+        tell(f"downloading {path.name}{size_text}")
+        with _with_progress(response, content_length) as stream:
+            while block := stream.read(1 << 20):
+                hasher.update(block)
+                out.write(block)
+    if hasher.hexdigest() == digest:
+        return
+    received_bytes = path.stat().st_size
+    if has_length and received_bytes != int(content_length):
+        raise ConnectionError(f"received {received_bytes:,} of {int(content_length):,} bytes")
+    if digest:
+        raise OSError(f"{_algorithm(digest)} is {hasher.hexdigest()}, expected {digest}")
+
+
+def _is_transient(error: Exception) -> bool:
+    """Return whether another attempt may succeed, unlike one without a network or disk space."""
+    if isinstance(error, urllib.error.HTTPError):
+        return error.code in _TRANSIENT_STATUSES
+    cause = error.reason if isinstance(error, urllib.error.URLError) else error
+    if isinstance(cause, ConnectionRefusedError | ssl.SSLCertVerificationError):
+        return False
+    return isinstance(
+        cause, ConnectionError | TimeoutError | ssl.SSLError | http.client.HTTPException
+    )
 
 
 @contextmanager

@@ -28,12 +28,18 @@ class Server:
 
     def __init__(self, folder: Path) -> None:
         server, self.requests, self.behave = self, [], "whole"
+        self.script = []  # the behaviours or HTTP statuses of the next requests
 
         class Handler(http.server.BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
 
             def do_GET(self):
                 server.requests.append(self.path)
+                if server.script:
+                    server.behave = server.script.pop(0)
+                if isinstance(server.behave, int):
+                    self.send_error(server.behave)
+                    return
                 content = (folder / self.path.removeprefix("/")).read_bytes()
                 self.send_response(200)
                 self.close_connection = True
@@ -75,6 +81,7 @@ def svhn(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     for name in ("no_proxy", "NO_PROXY"):
         monkeypatch.setenv(name, "127.0.0.1")
+    monkeypatch.setattr("fedscale.data.download._RETRY_DELAYS_S", (0, 0, 0))
     content = tiny.svhn(tmp_path / "origin")
     server = Server(tmp_path / "origin")
     listing = [
@@ -126,6 +133,18 @@ def test_interrupted_download_fails_cleanly_and_can_be_retried(svhn, behave):
     assert {path.name for path in root.iterdir()} <= {".svhn.lock"}
     server.behave = "whole"
     assert np.array_equal(sources.load("svhn", True)[0], content[True][0])
+
+
+def test_only_transient_failures_are_retried(svhn, tmp_path):
+    server, [(file, addresses, md5), _], *_ = svhn
+    server.script = ["cut", 503, "chunks", "whole"]
+    download(tmp_path / file, addresses, md5, print)
+    assert (tmp_path / file).read_bytes() == (tmp_path / "origin" / file).read_bytes()
+    for server.behave, attempts in [(404, 1), ("whole", 1), (503, 4)]:
+        server.requests.clear()
+        with pytest.raises(OSError, match=r"HTTP Error|expected 0"):
+            download(tmp_path / file, addresses, "0", print)
+        assert len(server.requests) == attempts
 
 
 def test_a_killed_download_is_not_read_and_is_fetched_again(svhn):
