@@ -9,13 +9,14 @@ of them stays in `sys.modules`, so two folders may each have their own `helpers.
 
 from __future__ import annotations
 
+import csv
 import importlib
 import importlib.util
 import os
 import sys
 import sysconfig
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
@@ -52,7 +53,26 @@ def _installed(name: str, file: str) -> bool:
         return top_name in sys.stdlib_module_names and top_name != "__main__"
     if _PACKAGE_DIRECTORIES.intersection(Path(file).parts):
         return True
-    return os.path.realpath(file).startswith(_STDLIB_FOLDERS)
+    if os.path.realpath(file).startswith(_STDLIB_FOLDERS):
+        return True
+    # `pip install --target` installs into a folder of any name, which may also hold user code.
+    path = Path(os.path.abspath(file))
+    return any(str(path.relative_to(folder)) in _recorded_paths(folder) for folder in path.parents)
+
+
+@lru_cache(maxsize=4096)
+def _recorded_paths(folder: Path) -> frozenset[str]:
+    """Return the files that installers have put into `folder`, and the folders that hold them."""
+    paths: set[str] = set()
+    with suppress(OSError, csv.Error):
+        for record in folder.glob("*.dist-info/RECORD"):
+            lines = record.read_text(encoding="utf-8", errors="replace").splitlines()
+            for path, *_ in filter(None, csv.reader(lines)):
+                ancestor = path
+                while ancestor and ancestor not in paths:
+                    paths.add(ancestor)
+                    ancestor = os.path.dirname(ancestor)
+    return frozenset(paths)
 
 
 def is_installed_module(space: Mapping[str, Any]) -> bool:
