@@ -6,6 +6,7 @@ Linux control groups (cgroups v1 or v2, at any nesting depth), and the smallest 
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import sys
@@ -13,6 +14,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+from fedscale.install import _torch_install_command
 from fedscale.lazy import torch
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
@@ -21,6 +23,10 @@ CGROUP_MEMBERSHIP = Path("/proc/self/cgroup")
 """File that lists the cgroups of this process."""
 GPU_FILES = ("nvidia", "nvhost", "nvmap", "kfd", "dxg")
 """Prefixes of GPU device files in /dev: NVIDIA (including Jetson), AMD and WSL."""
+_TORCH_BUILDS = {12: "cu126", 13: "cu130"}
+"""PyTorch's build for each major CUDA version. It runs on every driver of that major version."""
+_NO_CUDA_DEVICE = (34, 100)
+"""The results of `cuInit` with the toolkit's stub library, and without a visible GPU."""
 
 OUT_OF_MEMORY_ADVICE = (
     "close other programs or start fewer runs at once (cpus_per_worker=2 halves their number)"
@@ -170,10 +176,10 @@ def _lines(path: Path) -> list[str]:
 def local_gpus() -> int:
     """Return the number of usable GPUs on this machine.
 
-    If the installed PyTorch build does not support one of the GPUs, print a warning and return 0.
+    If the installed PyTorch build cannot use one of the GPUs, print a warning and return 0.
     """
     if problem := diagnose_gpus():
-        _warn_once(f"GPUs are not used: {problem}")
+        _warn_once(f"training runs on the CPU, because {problem}")
         return 0
     return _visible_gpus()
 
@@ -194,14 +200,46 @@ def _visible_gpus() -> int:
 
 
 def diagnose_gpus() -> str:
-    """Return an error message if this PyTorch build does not support a GPU, otherwise ""."""
-    num_gpus = _visible_gpus()
-    architectures = " ".join(torch.cuda.get_arch_list()) if num_gpus else ""
+    """Return the cause and the remedy if PyTorch cannot use an NVIDIA GPU here, otherwise ""."""
+    if num_gpus := _visible_gpus():
+        return _diagnose_kernels(num_gpus)
+    return _diagnose_driver()
+
+
+def _diagnose_driver() -> str:
+    """Explain why PyTorch sees no GPU, or return "" if NVIDIA's driver sees none either."""
+    try:
+        driver = ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return ""
+    status = driver.cuInit(0)
+    if status in _NO_CUDA_DEVICE:
+        return ""
+    if status:
+        return f"the NVIDIA driver fails with CUDA error {status}; check it with nvidia-smi"
+    version = ctypes.c_int()
+    driver.cuDriverGetVersion(ctypes.byref(version))
+    major, minor = divmod(version.value // 10, 100)  # 12020 means CUDA 12.2.
+    old_driver = f"the NVIDIA driver supports only CUDA {major}.{minor}"
+    if major < min(_TORCH_BUILDS):
+        return f"{old_driver}; update the driver"
+    command = _torch_install_command(_TORCH_BUILDS[min(major, max(_TORCH_BUILDS))])
+    built_for = torch.version.cuda
+    if not built_for:
+        return f"this PyTorch build has no CUDA support; to use the GPU, run: {command}"
+    if major < int(built_for.partition(".")[0]):
+        return f"{old_driver} and PyTorch needs {built_for}; update the driver, or run: {command}"
+    return "PyTorch cannot initialize CUDA; call torch.cuda.init() in Python to see why"
+
+
+def _diagnose_kernels(num_gpus: int) -> str:
+    """Name a GPU for which this PyTorch build has no kernels, or return "" if there is none."""
+    architectures = " ".join(torch.cuda.get_arch_list())
     # For example, "sm_86" is a build for compute capability 8.6.
     builds = [
         (kind, int(version)) for kind, version in re.findall(r"(sm|compute)_(\d+)", architectures)
     ]
-    if not builds:  # no GPU, or not a CUDA build
+    if not builds:  # not a CUDA build
         return ""
     for index in range(num_gpus):
         major, minor = torch.cuda.get_device_capability(index)
@@ -212,12 +250,16 @@ def diagnose_gpus() -> str:
         if any(kind == "compute" or version // 10 == major for kind, version in older_builds):
             continue
         # The GPU is too new for this build if it has older kernels, and too old otherwise.
-        needed_cuda = "a newer CUDA version" if older_builds else "CUDA 12.6"
-        hide = ", or hide this GPU with CUDA_VISIBLE_DEVICES" if num_gpus > 1 else ""
+        build = _TORCH_BUILDS[max(_TORCH_BUILDS) if older_builds else min(_TORCH_BUILDS)]
+        if torch.version.__version__.endswith(build):
+            remedy = "look for a build that supports it on pytorch.org"
+        else:
+            remedy = f"run: {_torch_install_command(build)}"
+        hide = "hide this GPU with CUDA_VISIBLE_DEVICES, or " if num_gpus > 1 else ""
         return (
             f"this PyTorch build has no kernels for GPU {index} "
             f"({torch.cuda.get_device_name(index)}, compute capability {major}.{minor}); "
-            f"install the build for {needed_cuda} from pytorch.org{hide}"
+            f"{hide}{remedy}"
         )
     return ""
 

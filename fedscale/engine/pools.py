@@ -11,6 +11,7 @@ from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError
 from fedscale.lazy import quick_imports
 from fedscale.machine import describe_out_of_memory
 from fedscale.placement import output
+from fedscale.placement._gpus import UnusableGpuError, require_device
 from fedscale.placement._unattended import OutputCapture
 
 if TYPE_CHECKING:
@@ -73,6 +74,7 @@ class InlinePool:
         worker_class = import_worker()
         import torch
 
+        require_device(device)
         self.threads_before = torch.get_num_threads()
         self.workers = [worker_class(threads, device)]
 
@@ -117,7 +119,8 @@ class ClientWorkerActor:
         self.capture = OutputCapture()
 
     def ready(self) -> None:
-        """Return once the actor has started."""
+        """Return once the actor has started, or raise UnusableGpuError."""
+        require_device(self.worker.device)
 
     def call(self, method: Method, *args: Any) -> Any:
         """Call a method of the worker."""
@@ -162,6 +165,7 @@ class RayPool:
 
         Raises:
             WorkerStartError: the workers did not start in time.
+            UnusableGpuError: PyTorch cannot use a worker's GPU.
         """
         self._wait(range(len(self.workers)), self.timeout_s)
 
@@ -169,7 +173,15 @@ class RayPool:
         import ray
 
         ready = [self.workers[index].ready.remote() for index in indices]
-        _, waiting = ray.wait(ready, num_returns=len(ready), timeout=timeout_s)
+        started, waiting = ray.wait(ready, num_returns=len(ready), timeout=timeout_s)
+        for answer in started:
+            try:
+                self.get(answer)
+            except WorkerLostError:
+                continue
+            except UnusableGpuError:
+                self.close()
+                raise
         if waiting:
             count = len(self.workers)
             self.close()

@@ -24,12 +24,12 @@ def describe_gpus(devices: str = "/dev") -> str:
     """Return the names of the GPUs, or the reason why none can be used."""
     if problem := machine.diagnose_gpus():
         return f"not used (training runs on the CPU): {problem}"
-    if torch.cuda.is_available():
-        return ", ".join(map(torch.cuda.get_device_name, range(torch.cuda.device_count())))
-    if torch.version.cuda and list(Path(devices).glob("nvidia[0-9]*")):
+    if num_gpus := machine.local_gpus():
+        return ", ".join(map(torch.cuda.get_device_name, range(num_gpus)))
+    if any(Path(devices).glob("nvidia[0-9]*")):
         return (
-            f"not used (training runs on the CPU): PyTorch was built for CUDA {torch.version.cuda} "
-            "and the driver may be older; check the driver's CUDA version with nvidia-smi"
+            "not used (training runs on the CPU): the NVIDIA driver is missing or shows no GPU; "
+            "check nvidia-smi and CUDA_VISIBLE_DEVICES"
         )
     return "none (training runs on the CPU)"
 
@@ -43,7 +43,7 @@ def overview() -> Table:
     table = Table(box=None, pad_edge=False, show_header=False)
     table.add_column(style="bold")
     table.add_column(overflow="fold")
-    device = "cuda" if torch.cuda.is_available() and not machine.diagnose_gpus() else "cpu"
+    device = "cuda" if not machine.diagnose_gpus() and machine.local_gpus() else "cpu"
     instruction_set = torch.backends.cpu.get_cpu_capability()
     table.add_row("CPUs", f"{sessions.cpu_count()} ({instruction_set})")
     memory = machine.total_memory() / 2**30

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from fedscale.config import ConfigError
-from fedscale.machine import cpu_count, diagnose_gpus, local_gpus
+from fedscale.machine import cpu_count, local_gpus
 from fedscale.placement import ray_internals
 
 BLOCKS_SIGNALS = sys.platform == "linux"
@@ -45,10 +45,8 @@ def session(**options: Any) -> Iterator[None]:
     Raises:
         ConfigError: The session directory cannot be created, or Ray does not start in time.
     """
-    options |= {"num_cpus": cpu_count(), "include_dashboard": False}
-    has_unsupported_gpu = bool(diagnose_gpus())
-    if has_unsupported_gpu:  # Ray would schedule work on GPUs that PyTorch cannot use.
-        options["num_gpus"] = local_gpus()  # This warns and returns 0.
+    # Ray's own count includes GPUs that PyTorch cannot use, such as that of Apple silicon.
+    options |= {"num_cpus": cpu_count(), "num_gpus": local_gpus(), "include_dashboard": False}
     with _session_directory() as folder, _token():
         with loopback_only(), _block_termination_signals():
             _start(folder, options)

@@ -29,6 +29,7 @@ from fedscale.engine.orchestrator import RUN_ERRORS, RoundOrchestrator, Sink
 from fedscale.engine.problems import Problem, load_problem, problem_key
 from fedscale.lazy import quick_imports
 from fedscale.placement import capacity, output
+from fedscale.placement._gpus import UnusableGpuError
 from fedscale.placement._unattended import OutputCapture
 from fedscale.records import _logs, files
 
@@ -249,6 +250,7 @@ class Trial(tune.Trainable):
         # remaining rounds.
         rounds_before = 0
         rounds_after = config.total_steps
+        fatal_error = None
         try:
             if self.current is None:
                 self.current = self._start_run(config)
@@ -263,6 +265,10 @@ class Trial(tune.Trainable):
             reason = ""
         except (RayError, pools.WorkerStartError):  # A node was lost; Tune reschedules the trial.
             raise
+        except UnusableGpuError as error:
+            fatal_error = error
+            self.conclusive = False
+            status, reason = "failed", str(error)
         except Exception as error:  # Retrying would raise it again, so the run ends.
             status, reason = self._record_error(error)
 
@@ -284,10 +290,12 @@ class Trial(tune.Trainable):
             "status": status,
             "reason": reason,
             "conclusive": self.conclusive,
+            "fatal": fatal_error,  # An error here stops the whole sweep.
             "rounds_done": rounds_after - rounds_before,
             "reached": rounds_after,
             "seed_index": seed_index,
-            "done": has_ended and not self.waiting,  # True makes Tune end the trial.
+            # True makes Tune end the trial.
+            "done": fatal_error is not None or not self.waiting,
         }
 
     def _record_error(self, error: Exception) -> tuple[str, str]:

@@ -344,7 +344,7 @@ def simulated_gpu(memory=2**36):
             torch.utils.checkpoint._allowed_determinism_checks_to_fns,
             default=lambda tensor: {"shape": tensor.shape, "dtype": tensor.dtype},
         ),
-        mock.patch("fedscale.placement.sessions.local_gpus", lambda: 1),
+        mock.patch.multiple("fedscale.machine", _visible_gpus=lambda: 1, gpu_memory=lambda: memory),
         mock.patch.multiple(
             "torch.cuda",
             synchronize=lambda device=None: None,

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from fedscale import machine
 from fedscale.config import gpu_share
 from fedscale.placement import capacity
+from fedscale.placement._gpus import cluster_gpu_memory
 from fedscale.sweep.memory_budget import MemoryBudget
 from fedscale.sweep.plan import Plan
 
@@ -23,8 +24,6 @@ WORKER_GPU_BYTES = 3 * 10**9
 """GPU memory allowed for a sharing worker's CUDA context, cached inputs and activations."""
 MAX_WORKERS_PER_GPU = 8
 """Workers take turns on a GPU, so their number is limited even if more would fit."""
-UNKNOWN_GPU_BYTES = 15 * 10**9
-"""The assumed memory of a cluster's GPUs, which Ray does not report: that of a T4."""
 
 
 @dataclass(frozen=True)
@@ -108,9 +107,7 @@ def _workers_per_gpu(plan: Plan, nodes: Sequence[capacity.Machine], runs_in_memo
     The number is limited by the GPU's memory, the CPUs beside it, and the sweep's remaining work.
     """
     widest_run = plan.widest
-    gpu_bytes = UNKNOWN_GPU_BYTES
-    if plan.address == "local":
-        gpu_bytes = machine.gpu_memory() or UNKNOWN_GPU_BYTES
+    gpu_bytes = machine.gpu_memory() if plan.address == "local" else cluster_gpu_memory()
     by_memory = gpu_bytes // WORKER_GPU_BYTES
 
     # Ray fills one GPU before the next. If a GPU had room for more workers than the CPUs can run or
