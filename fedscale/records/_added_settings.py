@@ -16,8 +16,11 @@ def with_defaults(rows: pa.Table) -> pd.DataFrame:
     """Convert the Arrow table of runs to pandas, filling in settings that older releases lacked.
 
     For example, a run from before the setting `data.label_noise` existed has a null in that column,
-    which becomes 0.0.
+    which becomes 0.0. The column is added if no run has it, so that the runs can be compared with
+    newer ones from another sweep or from stored baselines.
     """
+    import pandas as pd
+
     runs = rows.to_pandas()
     # `LATER` maps each setting that was added after the first release to its value in older runs.
     for key in LATER.keys() & set(runs.columns):
@@ -30,22 +33,25 @@ def with_defaults(rows: pa.Table) -> pd.DataFrame:
         # A cast can succeed but change the value, as from 2 to True. Only a change to a string, as
         # from 2 to "2", is accepted.
         if default == LATER[key] or isinstance(default, str):
-            runs.loc[_needs_default(runs, key), key] = default
-    return runs
+            runs.loc[runs[key].isna() & _applies(runs, key), key] = default
+    added = {}
+    for key, default in LATER.items():
+        if key not in runs and (applies := _applies(runs, key)).any():
+            added[key] = pd.Series(default, runs.index).where(applies)
+    return pd.concat([runs, pd.DataFrame(added, runs.index)], axis=1) if added else runs
 
 
-def _needs_default(runs: pd.DataFrame, key: str) -> pd.Series:
-    """Return a mask of the runs that have no value for a setting, although it applies to them."""
-    is_null = runs[key].isna()
+def _applies(runs: pd.DataFrame, key: str) -> pd.Series:
+    """Return a mask of the runs to which a setting applies."""
     slot = key.partition(".")[0]  # This is the kind of component, such as "backbone" or "graph".
     # `ONLY_FOR` has the settings that apply only to some components, with the names of those. For
     # example, `backbone.batch_norm` applies only to the backbone "mlp".
     if key in ONLY_FOR:
-        return is_null & _chosen_components(runs, slot).isin(ONLY_FOR[key])
+        return _chosen_components(runs, slot).isin(ONLY_FOR[key])
     # A run may have no component of some kinds. For example, a run with a server has no graph.
     if slot in SOMETIMES_EMPTY_SLOTS:
-        return is_null & _chosen_components(runs, slot).notna()
-    return is_null
+        return _chosen_components(runs, slot).notna()
+    return runs["run_id"].notna()
 
 
 def _chosen_components(runs: pd.DataFrame, slot: str) -> pd.Series:
