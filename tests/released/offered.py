@@ -36,6 +36,9 @@ BENCHMARKS = {
     "fmnist-server": "fedavg",
     "fmnist-ring": "dpsgd",
     "fmnist-personal": "ditto",
+    "fmnist-server-v2": "fedavg",
+    "fmnist-ring-v2": "dpsgd",
+    "fmnist-personal-v2": "ditto",
 }
 """The benchmarks with stored baselines, each with a method whose run ID on it is listed."""
 

@@ -2,7 +2,7 @@
 
 With that release on PYTHONPATH, run `python ../record_release.py` in its folder here. It executes
 the runs of `interrupted.py` without Ray, then the sweep of `tuned.py` and the commands of
-`benchmark.py`, and writes `interrupted.tar.xz`.
+`benchmark.py` and `stopped.py`, and writes `interrupted.tar.xz`.
 """
 
 import inspect
@@ -21,12 +21,14 @@ from unittest import mock
 
 import numpy as np
 import pandas as pd
+import pytest
 
 import fedscale as fs
 from fedscale.cli import cli
 from fedscale.compat.locations import stable_name
 from fedscale.records import tuning
 from fedscale.sweep.options import run_command
+from tests.support.inline_tune import inline_tune
 
 COLUMNS = ["round", "loss", "accuracy_mean", "bytes_sent"]
 OPTIONAL_COLUMNS = ["privacy_epsilon", "sim_seconds"]
@@ -118,6 +120,50 @@ def record_benchmark(folder):
     return table[["name", "stored", "runs", "accuracy"]].to_dict("list")
 
 
+def stored_rounds(results):
+    """Return the rounds of all runs below a results folder, by their sweep's path and run ID."""
+    return {
+        f"{table.parent.relative_to(results)} {run_id}": {"rounds": rounds[COLUMNS].values.tolist()}
+        for table in sorted(Path(results).rglob("rounds"))
+        for run_id, rounds in fs.load(table.parent).groupby("run_id", observed=True)
+    }
+
+
+def run_until(command, results, limit=None):
+    """Run a command with Ctrl-C after `limit` evaluations, and return their number."""
+    from fedscale.sweep.trial import Trial
+
+    step, results_so_far = Trial.step, []
+
+    def limited(trial):
+        if len(results_so_far) == limit:
+            raise KeyboardInterrupt
+        results_so_far.append(step(trial))
+        return results_so_far[-1]
+
+    with mock.patch.object(Trial, "step", limited):
+        status = run_command(cli, [*command.split(), "--results", results])
+    assert status == (0 if limit is None else 130)
+    return sum(result["rounds_done"] > 0 for result in results_so_far)
+
+
+def record_stopped(folder):
+    """Store each interrupted command, and return what it gives when it is not interrupted."""
+    script, expected = runpy.run_path("stopped.py"), {}
+    shutil.copytree("parts", folder / "parts")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(folder)
+        run_until(script["PRETRAINING"], "results")
+        for name, (command, limit) in script["COMMANDS"].items():
+            with tempfile.TemporaryDirectory() as whole:
+                total = run_until(command, whole)
+                remaining = total - run_until(command, name, limit % total)
+                expected[name] = {"runs": stored_rounds(whole), "remaining": remaining}
+    for unneeded in (folder / "parts", *folder.rglob("figures")):
+        shutil.rmtree(unneeded)
+    return expected
+
+
 def custom_run_ids():
     """Return the run ID of a preset with each component and model in `parts`."""
     run_ids = {}
@@ -145,7 +191,7 @@ def definitions():
             and not name.startswith("_")
         ]
         for module in names
-        if not module.startswith("fedscale.compat")
+        if not module.startswith("fedscale.compat") and "._" not in module
     }
 
 
@@ -162,7 +208,7 @@ def anonymous(entry):
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as temporary:
+    with tempfile.TemporaryDirectory() as temporary, inline_tune():
         output = Path(temporary)
         facts = {
             "python": sys.version_info[:2],
@@ -171,6 +217,7 @@ if __name__ == "__main__":
             "run_ids": custom_run_ids(),
             "tuned": record_tuning(output),
             "benchmark": record_benchmark(output),
+            "stopped": record_stopped(output),
             "definitions": definitions(),
             "hashed_names": hashed_names(),
         }

@@ -1,4 +1,4 @@
-"""A benchmark's baselines and results, as release 326b504d stored them, stay valid."""
+"""A benchmark's baselines and results, as earlier releases stored them, stay valid."""
 
 import runpy
 import shutil
@@ -12,9 +12,9 @@ from fedscale.cli import cli
 from fedscale.sweep.options import run_command
 
 
-@pytest.fixture
-def release(unpack_release, monkeypatch):
-    release = unpack_release("326b504d")
+@pytest.fixture(params=["326b504d", "fd0c20b2"])
+def release(request, unpack_release, monkeypatch):
+    release = unpack_release(request.param)
     monkeypatch.chdir(release.folder)
     release.script = runpy.run_path("benchmark.py")
     return release
@@ -23,7 +23,7 @@ def release(unpack_release, monkeypatch):
 def assert_recorded_table(table, release):
     expected = pd.DataFrame(release.benchmark).set_index("name")
     actual = table.set_index("name").loc[expected.index, expected.columns]
-    assert len(table) == len(expected) == 3
+    assert len(table) == len(expected) >= 3
     pd.testing.assert_frame_equal(actual, expected, check_dtype=False, atol=1e-6)
 
 

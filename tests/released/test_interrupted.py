@@ -4,16 +4,18 @@ import io
 import runpy
 import warnings
 from contextlib import redirect_stdout
+from dataclasses import replace
 
 import numpy as np
 import pytest
-from record_release import COLUMNS, IMAGES, node_state
+from record_release import COLUMNS, IMAGES, node_state, run_until, stored_rounds
 
 import fedscale as fs
+from fedscale._papers import PAPERS
 from fedscale.compat.older_runs import match_older_runs
 from fedscale.records import tuning
 
-VERSIONS = ("ff312ef", "ad9028a", "24fd958", "1cc4646e", "326b504d")
+VERSIONS = ("ff312ef", "ad9028a", "24fd958", "1cc4646e", "326b504d", "fd0c20b2")
 FOLDER = "results/interrupted"
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore:Field name")
 
@@ -106,7 +108,23 @@ def test_an_interrupted_sweep_resumes_to_the_same_results(release):
         assert_same_rounds(rounds[rounds["run_id"] == run_id], expected, label)
 
 
-@pytest.mark.slow_except("326b504d")
+@pytest.mark.slow
+@pytest.mark.parametrize("release", VERSIONS[5:], indirect=True)
+@pytest.mark.parametrize("name", ["tuning", "test-runs", "warm-start", "reproduce"])
+@pytest.mark.usefixtures("without_ray")
+def test_an_interrupted_command_trains_only_what_remains(release, name, monkeypatch):
+    table = [item for item in PAPERS["ssdfl"].items if item.name == "table1"]
+    monkeypatch.setitem(PAPERS, "ssdfl", replace(PAPERS["ssdfl"], items=table))  # a short report
+    command, _ = runpy.run_path("stopped.py")["COMMANDS"][name]
+    expected = release.stopped[name]
+    assert run_until(command, name) == expected["remaining"]
+    actual = stored_rounds(name)
+    assert actual.keys() == expected["runs"].keys()
+    for label, run in expected["runs"].items():
+        np.testing.assert_allclose(actual[label]["rounds"], run["rounds"], 1e-4, err_msg=label)
+
+
+@pytest.mark.slow_except("326b504d", "fd0c20b2")
 @pytest.mark.parametrize("release", VERSIONS, indirect=True)
 def test_saved_models_and_stored_runs_predict_as_before(release):
     complete = {label: run for label, run in release.runs.items() if "logits" in run}

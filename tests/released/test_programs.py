@@ -246,3 +246,10 @@ def test_documented_commands_with_benchmarks_are_accepted(line, cache, tmp_path,
     shutil.copytree(SIXTH / "parts", tmp_path, dirs_exist_ok=True)
     runpy.run_path(str(SIXTH / "digits.py"))
     assert run(without_training(line))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("line", (HERE / "fd0c20b2/commands.txt").read_text().splitlines())
+def test_documented_commands_with_phases_and_papers_are_accepted(line, cache, tmp_path, run):
+    shutil.copytree(HERE / "fd0c20b2/parts", tmp_path, dirs_exist_ok=True)
+    assert run(without_training(line))

@@ -19,7 +19,7 @@ HERE = Path(__file__).parent
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
 
 
-@pytest.fixture(scope="module", params=["ad9028a", "24fd958", "1cc4646e", "326b504d"])
+@pytest.fixture(scope="module", params=["ad9028a", "24fd958", "1cc4646e", "326b504d", "fd0c20b2"])
 def release(request, unpack_release):
     return unpack_release(request.param)
 
@@ -34,7 +34,7 @@ def test_custom_components_keep_their_run_ids(release, monkeypatch):
         method, setting = command.split()
         actual[command] = fs.preset(method, "offline", dict([setting.split("=")]), []).run_id
     assert actual == release.run_ids
-    assert len(actual) > (20 if release.version == "326b504d" else 50), "it has only new parts"
+    assert len(actual) > {"326b504d": 20, "fd0c20b2": 4}.get(release.version, 50)
 
 
 def test_released_definitions_are_importable_and_hashed_under_their_old_names(release):
