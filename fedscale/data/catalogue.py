@@ -196,6 +196,8 @@ def _take(samples: NDArray[Any], rows: NDArray[np.integer[Any]]) -> NDArray[Any]
     # returns that channel, or `samples` itself for all other data.
     stored = stored_channels(samples)
     if stored is samples:
+        if isinstance(samples, np.ndarray) and samples.flags.c_contiguous:
+            return np.asarray(samples).take(rows, axis=0)  # This is faster for short rows.
         return samples[rows]
     return np.concatenate([stored[rows]] * 3, axis=-1)
 

@@ -32,7 +32,8 @@ class TrainedSamples(NamedTuple):
 
     def including(self, hashes: np.ndarray) -> TrainedSamples:
         """Return the record after the model has trained on another set of samples."""
-        name = f"{hashlib.sha256(hashes.data).hexdigest()[:32]}.safetensors"
+        digest = hashlib.sha1(hashes.data, usedforsecurity=False).hexdigest()
+        name = f"{digest[:32]}.safetensors"
         return self._replace(hashes={**self.hashes, name: hashes})
 
 
