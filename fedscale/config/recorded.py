@@ -1,6 +1,6 @@
 """Rebuild configurations from stored results.
 
-Results store the names of custom components but not their code, and reading them never runs code.
+A stored configuration only names its custom components, and reading it never runs code.
 To rebuild such a run, the caller passes its custom components again.
 
 A custom component stores the hash of its code as the setting "code". A built-in one stores nothing

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any
@@ -137,7 +138,8 @@ def _reference(target: object, namespace: _Namespace, path: str, content: bytes)
     # Loading a script without a main guard would start its sweep.
     if not names or (is_script and not any(map(_is_main_guard, _parse(content).body))):
         return ""
-    location = namespace["__spec__"].name if namespace.get("__package__") else path
+    spec = namespace.get("__spec__")
+    location = spec.name if spec and spec.parent else path
     return f"{location}:{names[0]}"
 
 
@@ -146,6 +148,8 @@ def _was_edited(namespace: _Namespace, content: bytes, functions: Iterable[Funct
     file = namespace["__file__"]
     if modules.HASH in namespace:
         return bool(namespace[modules.HASH] != modules.digest(file))
+    if type(namespace.get("__loader__")) is not SourceFileLoader:  # It may transform the code.
+        return False
     running = [each.__code__ for each in functions if each.__code__.co_filename == file]
     try:
         compiled = compile(content, file, "exec", dont_inherit=True)

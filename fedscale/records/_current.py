@@ -18,7 +18,16 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from fedscale.compat.decorators import backward_compatible
-from fedscale.records import _frames, _reruns, _trials, _versions, files, reading, tuning
+from fedscale.records import (
+    _frames,
+    _inherited,
+    _reruns,
+    _trials,
+    _versions,
+    files,
+    reading,
+    tuning,
+)
 from fedscale.records._commands import COMMANDS, CommandLog
 from fedscale.records._run_ids import selections_by_run_id
 from fedscale.records._versions import SHORT_HASH, USES, Lineages, Use, Version
@@ -139,7 +148,8 @@ class StoredSweep:
             return set(runs["run_id"].tolist())
         was_edited = any(map(self._lineages.age, self._distinct))
         trials = self.trials if was_edited else {}
-        return _reruns.not_replaced(runs, self._lineages, self._preferred, trials)
+        tuned_keys = _tuned_keys(self.folder, selections) if was_edited else {}
+        return _reruns.not_replaced(runs, self._lineages, self._preferred, trials, tuned_keys)
 
     @cached_property
     def _preferred(self) -> list[str]:
@@ -185,6 +195,16 @@ class StoredSweep:
             runs.loc[rows, selector_key(stored.slot)] = shown.name
             runs.loc[rows, "config"] = [_renamed(text, shown) for text in runs.loc[rows, "config"]]
         return _frames.sort_runs(runs) if self._respelled else runs
+
+
+def _tuned_keys(folder: files.Place, selections: Sequence[tuning.Selection]) -> dict[str, set[str]]:
+    """Return the settings that a sweep has tuned or inherited, by method."""
+    keys: dict[str, set[str]] = defaultdict(set)
+    for selection in selections:
+        keys[selection.content["method"]].update(selection.chosen, selection.defaults)
+    for entry in _inherited.read(folder):
+        keys[entry.name].update(entry.selection.chosen)
+    return keys
 
 
 def _renamed(config_text: str, version: Version) -> str:

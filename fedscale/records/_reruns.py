@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from fedscale.records import _versions, files
+from fedscale.records._nested import leaves
 from fedscale.records._trials import Trial
 from fedscale.records._versions import Lineages, Version
 from fedscale.records.keys import LAYOUT_KEYS, fill_added_settings, selector_key
@@ -41,7 +42,7 @@ class _Run:
     age: int
     """0 if all of its custom code is up to date in this sweep."""
     requests: tuple[Hashable, ...]
-    """What the user asked for: its settings apart from the code's defaults, and its search."""
+    """What the user asked for: its settings apart from default and tuned ones, and its search."""
     evaluation: str
     is_completed: bool
     start: str
@@ -73,16 +74,23 @@ def split_config(config: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]
 
 
 def not_replaced(
-    runs: pd.DataFrame, lineages: Lineages, preferred: Sequence[str], trials: Mapping[str, Trial]
+    runs: pd.DataFrame,
+    lineages: Lineages,
+    preferred: Sequence[str],
+    trials: Mapping[str, Trial],
+    tuned_keys: Mapping[str, Collection[str]],
 ) -> set[str]:
     """Return the IDs of the `runs` that no rerun has replaced.
 
     Later code replaces all seeds of a configuration, so that no mean covers two versions. Among
     runs that differ only in their evaluation settings, a completed one is kept: the one that a
     sweep asked for last, or else the latest.
+
+    A search finds other values for other code. `trials` therefore has the search of each run ID,
+    and `tuned_keys` has the settings that tuning chose for each method.
     """
     ranks = defaultdict(lambda: -1, {version: rank for rank, version in enumerate(preferred)})
-    described = list(_describe(runs, lineages, trials))
+    described = list(_describe(runs, lineages, trials, tuned_keys))
     described.sort(key=lambda run: (-run.age, ranks[run.code], run.start))
     latest = {run.settings: run for run in described}
     repeated = {request for run in described if not run.age for request in run.requests}
@@ -98,7 +106,10 @@ def not_replaced(
 
 
 def _describe(
-    runs: pd.DataFrame, lineages: Lineages, trials: Mapping[str, Trial]
+    runs: pd.DataFrame,
+    lineages: Lineages,
+    trials: Mapping[str, Trial],
+    tuned_keys: Mapping[str, Collection[str]],
 ) -> Iterator[_Run]:
     age_of = cache(lineages.age)
     rows = runs[["run_id", "config", "status", "start"]].fillna("").to_numpy()
@@ -114,7 +125,8 @@ def _describe(
 
         requests: list[Hashable] = []
         if versions:
-            requests.append(_without_defaults(settings, versions, lineages))
+            tuned = tuned_keys.get(config["method"], ())
+            requests.append(_chosen_by_user(settings, versions, lineages, tuned))
         if run_id in trials:  # With other code, the same search suggests other values.
             requests.append((trials[run_id].search, components))
         labels = [label for label in code.values() if not _versions.is_code_hash(label)]
@@ -138,13 +150,16 @@ def set_name(config: dict[str, Any], version: Version) -> None:
     config[slot][selector] = version.name
 
 
-def _without_defaults(
-    settings: Mapping[str, Any], versions: Sequence[Version], lineages: Lineages
+def _chosen_by_user(
+    settings: Mapping[str, Any],
+    versions: Sequence[Version],
+    lineages: Lineages,
+    tuned_keys: Collection[str],
 ) -> str:
-    """Return JSON that stays the same if an edit adds a setting or changes its default."""
-    chosen = dict(settings)
+    """Return JSON that stays the same if an edit adds a setting, or changes a default or winner."""
+    chosen = {key: value for key, value in leaves(settings) if key not in tuned_keys}
     for version in versions:
-        defaults = lineages.defaults(version)
-        values = settings[version.slot].items()
-        chosen[version.slot] = {key: value for key, value in values if defaults.get(key) != value}
+        for name, default in lineages.defaults(version).items():
+            if chosen.get(f"{version.slot}.{name}") == default:
+                del chosen[f"{version.slot}.{name}"]
     return json.dumps(chosen, sort_keys=True)

@@ -151,7 +151,8 @@ def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.D
     """
     order = list(preferred)
     lineages = _versions.Lineages(_versions.with_unrecorded([], runs, order))
-    return runs[runs["run_id"].isin(_reruns.not_replaced(runs, lineages, order, trials={}))]
+    kept_ids = _reruns.not_replaced(runs, lineages, order, trials={}, tuned_keys={})
+    return runs[runs["run_id"].isin(kept_ids)]
 
 
 class RerunKey(NamedTuple):

@@ -5,8 +5,9 @@ import json
 import pytest
 
 import fedscale as fs
-from fedscale.records import _current, _versions, files, store
+from fedscale.records import _current, _inherited, _versions, files, store
 from fedscale.records._versions import Use, Version
+from fedscale.records.tuning import Selection
 from tests.support import records
 from tests.support.edited_project import SMALL, fedscale, sweep, write_method
 
@@ -77,6 +78,15 @@ def test_another_sweep_can_only_make_runs_stale(tmp_path, use, expected):
     assert statuses(tmp_path / "ablation", new) == ["current"]
 
 
+def test_a_rerun_supersedes_although_it_inherits_other_tuned_values(tmp_path):
+    old = [write(tmp_path, "Rule", "old", 1, lam=1, trim=trim) for trim in (1, 2)]
+    write(tmp_path, "Rule", "new", 2, lam=5, trim=1)
+    winner = Selection("dfrost", "", {"merge.lam": 5}, [], "", [], {}, {})
+    _inherited.write(tmp_path / "s", [_inherited.Inherited("dfrost", "the sweep main", winner)])
+    _inherited.update(tmp_path / "s", {"fedavg"}, [])  # Another method is added later.
+    assert statuses(tmp_path / "s", *old) == ["superseded", "stale"]
+
+
 def test_a_results_folder_loads_as_its_sweeps(tmp_path):
     for name in ("main", "main-validation", "runs"):
         records.write(tmp_path, name, records.config(rounds=2))
@@ -113,13 +123,13 @@ def test_the_warning_names_the_command_that_clears_it(project, capsys):
 @pytest.mark.slow
 def test_tuned_sweeps_add_up_and_know_their_code(project, capsys, monkeypatch):
     tuned = "--tune 3 --seeds 1"
-    write_method(0.01)
+    write_method(0.01, field="changed: bool = False")
     assert sweep(f"mine.py:Mine {tuned}") == 0
     assert sweep(f"fedavg {tuned}") == 0
     assert sweep(f"fedavg data.synthetic_alpha=0 {tuned}") == 0
     assert sorted(fs.load("results/main", "runs")["method"]) == ["Mine", "fedavg", "fedavg"]
 
-    write_method(1, field="added: bool = True")
+    write_method(1, field="changed: bool = True; added: bool = True")
     capsys.readouterr()
     assert sweep("mine.py:Mine --from results/main --seeds 1", name="ablation") == 0
     assert "tuned with an earlier version of the code of Mine" in capsys.readouterr().out
@@ -133,7 +143,7 @@ def test_tuned_sweeps_add_up_and_know_their_code(project, capsys, monkeypatch):
     assert sorted(trials["trial"]) == [1, 1, 1, 2, 2, 2, 3, 3, 3]
     assert sweep("mine.py:Mine --from results/main --seeds 1", name="ablation") == 0
     assert "were tuned with" not in capsys.readouterr().out
-    assert fs.load("results/ablation", "runs")["version_status"].tolist() == ["current"]
+    assert set(fs.load("results/ablation")["version_status"]) == {"current"}
 
     assert fedscale("runs clean results/main --yes") == 0
     kept = [path.stem for path in project.glob("results/main-validation/_state/*.safetensors")]

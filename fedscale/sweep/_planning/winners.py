@@ -261,7 +261,7 @@ class Winners:
                 name = differences[selector]
                 if name != preset_settings.get(selector):
                     raise ConfigError(
-                        f"{self.option}: results do not store the code of {selector}={name}; "
+                        f"{self.option}: the stored code of {selector}={name} is never executed; "
                         f"pass it again as {selector}=FILE.py:NAME"
                     )
                 keys.append(selector)
