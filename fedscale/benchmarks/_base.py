@@ -19,6 +19,7 @@ from fedscale.part import ConfigError, Part
 from fedscale.records import _baselines
 
 NAME = r"^[a-z][a-z0-9-]{0,63}$"
+TUNERS = ("tpe", "race")
 _EXPERIMENT_SLOTS = (
     "task",
     "data",
@@ -84,6 +85,7 @@ class Benchmark:
         hyperparameters: Starting values that differ between methods, by method name.
         ranges: Search ranges that replace the methods' own, such as {"local.lr": "0.01..1:log"}.
             Ranges under a method's name apply only to it: {"fedbabu": {"local.lr": "0.1..5:log"}}.
+        tuner: The protocol with which `--tune` searches on this benchmark, as in `Sweep`.
         file: The file of stored baselines. By default it is NAME.baselines.jsonl, in the folder of
             the file that defines the benchmark.
 
@@ -117,6 +119,7 @@ class Benchmark:
         baselines: Sequence[Any] = (),
         hyperparameters: Mapping[str, Mapping[str, Any]] | None = None,
         ranges: Mapping[str, Any] | None = None,
+        tuner: str = "tpe",
         file: str | Path | None = None,
     ) -> None:
         if not isinstance(name, str) or not re.fullmatch(NAME, name):
@@ -136,6 +139,7 @@ class Benchmark:
         given_baselines: tuple[Any, ...] = (baselines,) if is_single else tuple(baselines)
         self.hyperparameters = dict(hyperparameters or {})
         self.ranges = dict(ranges or {})
+        self.tuner = tuner
 
         # Paths may be relative to the file that defines the benchmark. No argument names that file,
         # so it is taken from the stack frame that called this constructor.
@@ -158,6 +162,11 @@ class Benchmark:
         return f"<Benchmark {self.name}>"
 
     def _check(self) -> None:
+        if self.tuner not in TUNERS:
+            raise ConfigError(
+                f"benchmark={self.name}: the tuner {self.tuner!r:.40} is unknown; choose from "
+                f"{', '.join(TUNERS)}"
+            )
         for slot, key in _REQUIRED.items():
             if slot not in self.settings and key not in self.settings:
                 raise ConfigError(

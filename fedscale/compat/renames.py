@@ -923,6 +923,9 @@ RENAMED_NAMES: dict[str, str] = {
     "sweep.tracking:Wandb": "sweep._output.tracker_clients:Wandb",
     "sweep.tracking:has_login": "sweep._output.tracker_clients:has_login",
     "sweep.trial:Shared": "sweep.trial:TrialContext",
+    "sweep.tuning_plan:FIRST_SEED": "sweep._tuning.search:FIRST_SEED",
+    "sweep.tuning_plan:Search": "sweep._tuning.search:Search",
+    "sweep.tuning_plan:validation_name": "sweep._tuning.search:validation_name",
     "sweep.tuning_plan:MIN_VALIDATION_SAMPLES": (
         "sweep._tuning.validation_split:MIN_VALIDATION_SAMPLES"
     ),

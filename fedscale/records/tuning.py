@@ -16,6 +16,10 @@ from fedscale.records import files
 NAME = "_tuning.json"
 
 
+class _DamagedSelectionsError(files.StoreError):
+    """The file of tuned hyperparameters was read, but its content is invalid."""
+
+
 class Finalist(TypedDict):
     """A trial's result in a race."""
 
@@ -103,7 +107,7 @@ def read(folder: files.Place) -> list[Selection]:
             Selection(**fields) for fields in json.loads(files.read_bytes(folder, NAME) or "[]")
         ]
     except (ValueError, TypeError) as error:
-        raise files.StoreError(
+        raise _DamagedSelectionsError(
             f"{files.display_path(folder)}/{NAME}: the file of tuned hyperparameters is damaged "
             f"({files.one_line(error)}); repeat the sweep's command to rebuild it"
         ) from None

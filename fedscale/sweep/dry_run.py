@@ -18,10 +18,12 @@ from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, RunConfig, gpu_share
 from fedscale.placement import sessions
 from fedscale.placement.capacity import Machine
-from fedscale.records import files
+from fedscale.records import files, reading
 from fedscale.sweep import downloads, duration
+from fedscale.sweep._estimates.schedule import Wave
 from fedscale.sweep._execution.gpu_sharing import plan_gpus
 from fedscale.sweep._execution.state import Progress
+from fedscale.sweep._tuning.search import Search
 from fedscale.sweep.axes import Axis
 from fedscale.sweep.memory_budget import MemoryBudget
 from fedscale.sweep.plan import Plan
@@ -76,7 +78,6 @@ def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
     # examples of those that a search may try.
     budget, memory_lines = _estimate_memory(plan.every, load)
     runs_in_memory = _runs_that_fit(budget) if runs_here else math.inf
-    plan_with_trials = _with_trials(plan, tuning) if tuning else plan
 
     # The duration depends on how many runs can execute at once.
     num_gpus = sessions.local_gpus() if runs_here else 0
@@ -87,7 +88,11 @@ def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
         max_parallel, gpu_lines = runs_in_memory, []
 
     # The preview has lines on completed runs and pending downloads, and ends with the duration.
-    preview = duration.preview(plan_with_trials, max_parallel, load)
+    if tuning:
+        searches = [_remaining_waves(search) for search in tuning.searches]
+        preview = duration.preview(_remaining_tests(plan, tuning), max_parallel, load, searches)
+    else:
+        preview = duration.preview(plan, max_parallel, load)
     status_lines = preview[:-1]
     duration_lines = preview[-1:]
     return [*duration_lines, *status_lines, *shortage_lines, *memory_lines, *gpu_lines]
@@ -120,18 +125,23 @@ def _share_local_gpus(
     return gpu_plan.parallel_runs, [gpu_plan.description] if uses_gpus else []
 
 
-def _with_trials(plan: Plan, tuning: TuningPlan) -> Plan:
-    """Return a copy of `plan` that also has the runs of all tuning trials, to estimate their time.
+def _remaining_waves(search: Search) -> list[Wave]:
+    """Return a search's unfinished runs, each assumed to cost as much as the untuned run."""
+    return [Wave(search.space.base, size) for size in search._waves() if size]
 
-    Every run with tuned hyperparameters is assumed to cost as much as the untuned run.
-    """
-    trial_runs: list[tuple[RunConfig, str]] = []
+
+def _remaining_tests(plan: Plan, tuning: TuningPlan) -> Plan:
+    """Return the plan of the unfinished test runs; untuned runs stand in for unknown winners."""
+    completed = reading.completed_run_ids(plan.request.results, plan.sweep.name)
+    runs = []
     for search in tuning.searches:
-        # Without any overrides, `runs` returns the untuned run for each validation seed.
-        untuned_runs = search.runs({})
-        # An entry of the grid is (configuration, label), and trials need no label.
-        trial_runs += [(run, "") for run in untuned_runs * search.trials]
-    return plan._replace(progress=Progress([*trial_runs, *plan.grid]))
+        if search.remaining:
+            runs += [search.base] * len(search.test_seeds)
+        elif selected := search.select():
+            winner, _ = selected
+            test_runs = [winner.replace({"seed": seed}) for seed in search.test_seeds]
+            runs += [run for run in test_runs if run.run_id not in completed]
+    return plan._replace(progress=Progress([(run, "") for run in runs]))
 
 
 def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -> float:

@@ -33,6 +33,7 @@ from fedscale.records.loading import RerunKey
 from fedscale.regimes.base import cohort_size
 from fedscale.sweep import downloads
 from fedscale.sweep._counting import counted
+from fedscale.sweep._estimates.schedule import Schedule, Wave
 from fedscale.sweep._estimates.time_limit import time_limit
 from fedscale.sweep._estimates.time_text import format_range
 
@@ -68,6 +69,7 @@ def preview(
     plan: Plan,
     max_parallel: float = math.inf,
     load: Callable[[RunConfig], Problem] | None = None,
+    searches: Sequence[Sequence[Wave]] = (),
 ) -> list[str]:
     """Return dry-run messages: completed runs, pending downloads and, last, the duration.
 
@@ -76,24 +78,27 @@ def preview(
         max_parallel: a limit on the number of runs at a time.
         load: returns a run's data and pretrained weights. A caller that has already loaded them
             passes this function, so that they are not loaded again.
+        searches: the validation runs of `--tune` that precede the plan's runs.
     """
     done: frozenset[str] = frozenset()
-    # --fresh reuses no run. With --tune, the final runs are unknown until the tuning has ended.
+    schedule = Schedule(max_parallel, searches)
+    # With --tune, the caller has already left out the completed runs.
     if not (plan.request.fresh or plan.request.tune):
         done = reading.completed_run_ids(plan.request.results, plan.sweep.name)
     # `plan.grid` has a (configuration, label) pair for each run that is known in advance.
     pending = [config for config, _ in plan.grid if config.run_id not in done]
     if plan.request.tune:
-        status = "the estimate covers all trials and test runs; completed ones will be reused"
+        num_validation_runs = sum(wave.size for waves in searches for wave in waves)
+        status = f"{num_validation_runs} validation runs and {len(pending)} test runs remain"
     else:
         status = f"{len(plan.grid) - len(pending)} of the runs are already complete"
     # `downloads.pending` returns a message for each dataset or model that the given runs still have
     # to download. No training step can be timed without these files.
     if download_lines := downloads.pending(pending or plan.every):
-        return [status, *download_lines, *_from_image_timings(plan, pending, max_parallel)]
+        return [status, *download_lines, *_from_image_timings(plan, pending, schedule)]
     if not pending and not plan.space:
         return [status, "nothing is left to run"]
-    return [status, *_estimate_for_dry_run(plan, pending, max_parallel, load)]
+    return [status, *_estimate_for_dry_run(plan, pending, schedule, load)]
 
 
 def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
@@ -102,6 +107,7 @@ def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     The estimate comes from saved runs or the timings per image. Without either, return [].
     """
     pending = [config for config, _ in plan.grid]
+    schedule = Schedule(max_parallel)
     runs = _runs_to_estimate(plan, pending)
     run_seconds = {}
     # --until adds seeds until the results are precise enough, so the number of runs is unknown.
@@ -110,25 +116,25 @@ def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     if run_seconds and all(
         _cost_key(run) in run_seconds for run in counted(runs, "estimating time")
     ):
-        return [_format_saved_estimate(plan, pending, run_seconds, max_parallel)]
-    return _from_image_timings(plan, pending, max_parallel)
+        return [_format_saved_estimate(plan, pending, run_seconds, schedule)]
+    return _from_image_timings(plan, pending, schedule)
 
 
 def _estimate_for_dry_run(
     plan: Plan,
     pending: Sequence[RunConfig],
-    max_parallel: float,
+    schedule: Schedule,
     load: Callable[[RunConfig], Problem] | None,
 ) -> list[str]:
     """Estimate the duration from saved runs, the timings per image, or a few training steps."""
-    examples = _examples(plan, pending)
+    examples = _examples(plan, [*schedule.examples, *pending])
     saved_seconds = {
         key: seconds for key, seconds in _saved_durations(plan).items() if key in examples
     }
     unsaved_examples = {key: run for key, run in examples.items() if key not in saved_seconds}
     if not unsaved_examples:
-        return [_format_saved_estimate(plan, pending, saved_seconds, max_parallel)]
-    if estimate := _from_image_timings(plan, pending, max_parallel):
+        return [_format_saved_estimate(plan, pending, saved_seconds, schedule)]
+    if estimate := _from_image_timings(plan, pending, schedule):
         return estimate
 
     failure = ""
@@ -139,12 +145,12 @@ def _estimate_for_dry_run(
         timed = _time_examples(unsaved_examples, load or load_problem)
         if timed.seconds:
             run_seconds = saved_seconds | timed.seconds
-            return [_format_estimate(plan, pending, run_seconds, timed.source, max_parallel)]
+            return [_format_estimate(plan, pending, run_seconds, timed.source, schedule)]
         failure = timed.failure
 
     if saved_seconds:
         source = "from earlier runs of other settings"
-        return [_format_estimate(plan, pending, saved_seconds, source, max_parallel)]
+        return [_format_estimate(plan, pending, saved_seconds, source, schedule)]
     if failure:
         return [f"the duration could not be estimated: {failure}"]
     return ["the duration could not be estimated"]
@@ -185,9 +191,7 @@ def _saved_durations(plan: Plan) -> dict[str, float]:
     return {key: sum(measured) / len(measured) for key, measured in durations.items()}
 
 
-def _from_image_timings(
-    plan: Plan, pending: Sequence[RunConfig], max_parallel: float = math.inf
-) -> list[str]:
+def _from_image_timings(plan: Plan, pending: Sequence[RunConfig], schedule: Schedule) -> list[str]:
     """Estimate the duration of a sweep that uses the `--scale pretrained` preset.
 
     The estimate uses `TRAIN_SECONDS` and `FORWARD_SECONDS`, so nothing is trained. Return [] if
@@ -196,7 +200,7 @@ def _from_image_timings(
     # This quick test avoids computing the examples for most sweeps.
     if any(run.scale != "pretrained" for run in pending):
         return []
-    examples = _examples(plan, pending)
+    examples = _examples(plan, [*schedule.examples, *pending])
     run_seconds = {}
     for key, run in examples.items():
         if not _has_image_timings(run):
@@ -210,7 +214,7 @@ def _from_image_timings(
     if not covers_all_examples or plan.request.until is not None:
         return []
     source = "as measured on an AMD EPYC"
-    return [_format_estimate(plan, pending, run_seconds, source, max_parallel)]
+    return [_format_estimate(plan, pending, run_seconds, source, schedule)]
 
 
 def _has_image_timings(run: RunConfig) -> bool:
@@ -352,11 +356,11 @@ def _extrapolate(examples: dict[str, RunConfig], timings: dict[str, _Timing]) ->
 
 
 def _format_saved_estimate(
-    plan: Plan, pending: Sequence[RunConfig], run_seconds: dict[str, float], max_parallel: float
+    plan: Plan, pending: Sequence[RunConfig], run_seconds: dict[str, float], schedule: Schedule
 ) -> str:
     """Return the message for a sweep all of whose configurations have saved durations."""
     return _format_estimate(
-        plan, pending, run_seconds, FROM_SAVED_RUNS, max_parallel, slowdown=_SAVED_RUNS_SLOWDOWN
+        plan, pending, run_seconds, FROM_SAVED_RUNS, schedule, slowdown=_SAVED_RUNS_SLOWDOWN
     )
 
 
@@ -365,7 +369,7 @@ def _format_estimate(
     pending: Sequence[RunConfig],
     run_seconds: dict[str, float],
     source: str,
-    max_parallel: float = math.inf,
+    schedule: Schedule,
     slowdown: float = PARALLEL_SLOWDOWN,
 ) -> str:
     """Return a message with the sweep's estimated duration and number of parallel runs.
@@ -380,11 +384,14 @@ def _format_estimate(
     for key, count in run_counts.items():
         durations += [run_seconds.get(key, average)] * count
 
-    parallel = _parallel_runs(plan, max_parallel)
+    parallel = _parallel_runs(plan, schedule.max_parallel)
     simultaneous = min(parallel, max(1, len(durations)))
     longest = max(durations, default=0.0)
     # At best, the work is divided evenly, but a sweep lasts at least as long as its longest run.
     best_case = max(sum(durations) / simultaneous, longest)
+    best_case += schedule.tuning_seconds(
+        lambda run: run_seconds.get(_cost_key(run), average), parallel
+    )
     # Outside a dry run, a tuned sweep is estimated for its final runs, which take over the workers
     # that the tuning has started.
     reuses_workers = plan.request.tune and not plan.request.dry_run

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from fedscale.benchmarks._base import TUNERS
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, scales
 from fedscale.config.overrides import COMMON_KEY_NAMES, normalize_flag, normalize_value
@@ -103,6 +104,26 @@ SWITCHES = (
         type=click.IntRange(0, MAX_RUNS),
         help="Tune each method at each grid point with N trials on validation data, then score "
         "the best hyperparameters on the test set.",
+    ),
+    click.option(
+        "--tuner",
+        type=click.Choice(TUNERS),
+        help="The protocol of --tune. race runs trials in batches and checks the best ones with "
+        "further seeds; tpe picks the best single trial.  [default: the benchmark's, else tpe]",
+    ),
+    click.option(
+        "--tune-batch",
+        metavar="B",
+        type=click.IntRange(1, MAX_RUNS),
+        help="The number of trials that a race suggests and runs at once.  [default: half of "
+        "--tune, at most 8]",
+    ),
+    click.option(
+        "--tune-repeats",
+        metavar="K",
+        type=click.IntRange(1, MAX_SEEDS),
+        help="Repeat each search K times, so that intervals include the variation from tuning. "
+        "The seeds are divided among the repeats.",
     ),
     click.option(
         "--from",

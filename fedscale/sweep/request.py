@@ -117,6 +117,20 @@ class Request:
     """False to report only the runs that this sweep or others in the folder have completed."""
     fresh_since: str = ""
     """In a requeued Slurm job, the time at which an earlier attempt applied `fresh`."""
+    tuner: str = ""
+    """The protocol of `tune`; "" stands for the benchmark's, or else for "tpe"."""
+    tune_batch: int = 0
+    """The number of trials that a race suggests together; 0 stands for the default."""
+    tune_repeats: int = 1
+    """The number of independent searches per method and grid point."""
+    _first_repeat: int = 0
+    """The number of the first repeat, with which a leaderboard searches a method again."""
+    _baseline_selections: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    """The winners of a leaderboard that is being stored, which its further races may try."""
+
+    @property
+    def _chosen_tuner(self) -> str:
+        return self.tuner or (self.benchmark.tuner if self.benchmark else "tpe")
 
     def __post_init__(self) -> None:
         if self.fresh and not self.train:

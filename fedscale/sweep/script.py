@@ -98,6 +98,12 @@ def _argument_lines(plan: Plan) -> list[str]:
         lines.append(f"    search={request.num_samples},")
     if request.tune:
         lines.append(f"    tune={request.tune},")
+    if request.tuner:
+        lines.append(f"    tuner={_literal(request.tuner)},")
+    if request.tune_batch:
+        lines.append(f"    tune_batch={request.tune_batch},")
+    if request.tune_repeats > 1:
+        lines.append(f"    tune_repeats={request.tune_repeats},")
     if request.objective:
         lines.append(f"    objective={_literal(request.objective)},")
     lines.append(f"    seeds={_literal(request.seeds)},")

@@ -280,6 +280,10 @@ class Study:
             self.study.tell(self.trials[number], value)
         return False
 
+    @property
+    def _worst_score(self) -> float:
+        return -math.inf if self.about["mode"] == "max" else math.inf
+
     def _rank_last(self, number: int) -> None:
         """Make Optuna's sampler treat the failed trial `number` as worse than all other trials.
 
@@ -289,7 +293,7 @@ class Study:
         """
         trial = self.trials[number]
         states = optuna.trial.TrialState
-        self.told[number] = -math.inf if self.about["mode"] == "max" else math.inf
+        self.told[number] = self._worst_score
         self.study.tell(trial, state=states.FAIL)
         self.study.add_trial(
             optuna.trial.create_trial(

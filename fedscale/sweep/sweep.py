@@ -74,6 +74,11 @@ class Sweep:
         search: Number of trials for an Optuna search; 0 runs the full grid.
         tune: Number of validation trials for each method and grid point, whose winner is then
             scored on the test set. Lists remain grid axes, and ranges are tuned.
+        tuner: "race" runs the trials in batches and checks the best ones with further seeds; "tpe"
+            picks the best single trial. The default is the benchmark's tuner, or else "tpe".
+        tune_batch: Number of trials that a race runs at once; by default half of them, at most 8.
+        tune_repeats: Number of independent searches, among which the seeds are divided. With 3 or
+            more, intervals include the variation from tuning.
         tune_seeds: Number of seeds that each validation trial averages.
         tune_overrides: Overrides for validation trials only, such as fewer `rounds`.
         start_from: The folder of a tuned sweep. Each method starts from its winner there, with
@@ -122,6 +127,9 @@ class Sweep:
         overrides: Mapping[str, Any] | None = None,
         search: int = 0,
         tune: int = 0,
+        tuner: str = "",
+        tune_batch: int = 0,
+        tune_repeats: int = 1,
         tune_seeds: int = 1,
         tune_overrides: Mapping[str, Any] | None = None,
         start_from: str | os.PathLike[str] = "",
@@ -176,6 +184,9 @@ class Sweep:
         # `tune` runs a separate search on validation data for each method and grid point, whereas
         # `search` replaces the whole grid by a single search. Both are numbers of trials.
         self.tune = tune
+        self.tuner = tuner
+        self.tune_batch = tune_batch
+        self.tune_repeats = tune_repeats
         self.tune_seeds = tune_seeds
         self.tune_overrides = tune_overrides or {}
         self.overrides = {**(overrides or {}), **more}
@@ -279,6 +290,9 @@ class Sweep:
             colors=self.colors,
             typed=False,  # The options were not typed on the command line.
             tune=self.tune,
+            tuner=self.tuner,
+            tune_batch=self.tune_batch,
+            tune_repeats=self.tune_repeats,
         )
 
     def _run(self, request: Request) -> None:

@@ -122,9 +122,9 @@ class TuningSpace(Space):
             if not axis.searched:
                 continue
             is_integer = self._is_integer(key)
-            low = _on_scale(axis, axis.low)
-            high = _on_scale(axis, axis.high)
-            position = _on_scale(axis, value)
+            low = self._on_scale(key, axis.low)
+            high = self._on_scale(key, axis.high)
+            position = self._on_scale(key, value)
             # `below` and `above` are the nearest values outside the range.
             if is_integer:
                 margin = 0.0  # An integer is at the edge only if it equals a bound.
@@ -139,6 +139,10 @@ class TuningSpace(Space):
             if high - position <= margin and self._is_valid(key, above):
                 keys.append(key)
         return keys
+
+    def _on_scale(self, key: str, value: float) -> float:
+        """Return a value on the scale on which its setting is sampled uniformly."""
+        return math.log(value) if self.axes[key].log else value
 
     def _is_valid(self, key: str, value: float) -> bool:
         """Return whether the base configuration stays valid when `key` is set to `value`."""
@@ -171,8 +175,3 @@ def _check_ranges(space: TuningSpace) -> None:
         values = (axis.low, axis.high) if axis.searched else axis.choices
         for value in values:
             space.run({key: value})
-
-
-def _on_scale(axis: Axis, value: float) -> float:
-    """Return a value on the scale on which `axis` is sampled uniformly."""
-    return math.log(value) if axis.log else value

@@ -12,7 +12,7 @@ runs be planned while Ray Tune is still running, so that they can reuse the tria
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -20,12 +20,14 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from fedscale.compat.decorators import backward_compatible
-from fedscale.records import tuning
+from fedscale.records import _selection_updates, tuning
 from fedscale.sweep import downloads
 from fedscale.sweep._execution import unfinished
 from fedscale.sweep._output import no_effect
 from fedscale.sweep._proposers.base import Proposer
+from fedscale.sweep._proposers.finalists import Finalists
 from fedscale.sweep._proposers.trials import TuningTrials
+from fedscale.sweep._tuning.search import Search
 from fedscale.sweep._tuning.shared_searches import copy_searches
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.plan import ABORTED, Plan
@@ -128,6 +130,8 @@ def _resume_searches(tuning_plan: TuningPlan, console: Console) -> None:
     saved_runs = tuning_plan.recorded()
     for search in tuning_plan.searches:
         tuning_plan.restore_search_runs(search.study, search.runs, saved_runs)
+    race_ids = {run.run_id for race in tuning_plan._races for run in race.race_runs()}
+    tuning_plan.progress.run_ids |= race_ids & set(saved_runs["run_id"])
 
 
 def _check_test_data(
@@ -186,20 +190,40 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
             continue
         winner, selection = selected  # the best configuration, and the record of its choice
         selections.append(selection)
-        for seed in final.request.seeds:
+        for seed in search.test_seeds:
             run = winner.replace({"seed": seed})
             # `search.point` is the grid point that was tuned. Its label is the display name of a
             # baseline, and "" for any other method.
             test_runs[run.run_id] = (run, search.point.label)
-        for key in selection.at_edge:  # These settings' best values lie at an end of their range.
-            search_range = search.space.axes[key].text(search=True)
-            final.progress.findings.append(
-                f"warning: {search.title}: {key}={selection.chosen[key]:.4g} is at the edge of its "
-                f"range ({search_range}); a wider range may score better"
-            )
+        final.progress.findings += _warnings(search, selection)
     if selections:
-        tuning.write(final.folder, selections)  # Reports read the chosen values from this file.
+        kept = _selection_updates.add(
+            final.folder, selections
+        )  # Reports read the chosen values there.
+        for earlier in kept:
+            if earlier.metric != final.metric:
+                final.progress.findings.append(
+                    f"warning: {earlier.name} stays in this sweep's table, but was tuned for "
+                    f"{earlier.metric}; list it again to tune it for {final.metric}"
+                )
     final.set_grid(list(test_runs.values()))
+
+
+def _warnings(search: Search, selection: tuning.Selection) -> Iterator[str]:
+    """Yield the signs that a search's ranges should change."""
+    for key in selection.at_edge:
+        search_range = search.space.axes[key].text(search=True)
+        if selection.tuner == "race":  # Its range may bound the effective rate.
+            search_range = selection.ranges[key]
+        yield (
+            f"warning: {search.title}: {key}={selection.chosen[key]:.4g} is at the edge of its "
+            f"range ({search_range}); a wider range may score better"
+        )
+    if selection.finalists and not any(finalist["stable"] for finalist in selection.finalists):
+        yield (
+            f"warning: {search.title}: the loss of every finalist spiked or diverged; lower the "
+            "range of local.lr, or clip gradients with optimizer.max_grad_norm"
+        )
 
 
 def _test_runner(test_plan: Plan, validation_runner: ValidationRunner) -> TuneRunner:
@@ -219,6 +243,12 @@ def _test(runner: TuneRunner) -> Stages:
         yield from runner._stages()
     finally:
         test_plan.ledger.pack(runner.console)
+
+
+def _proposers(plan: TuningPlan, warn: Callable[[str], None]) -> list[Proposer]:
+    """Return a proposer for the trials of each search, and one for the finalists of each race."""
+    trials = [TuningTrials(search, warn) for search in plan.searches]
+    return [*trials, *map(Finalists, plan._races)]
 
 
 class ValidationRunner(TuneRunner):
@@ -244,8 +274,8 @@ class ValidationRunner(TuneRunner):
         return nullcontext()
 
     def _search_proposers(self) -> list[Proposer]:
-        """Return a proposer for each search."""
-        return [TuningTrials(search, self.console.print) for search in self.plan.searches]
+        """Return the proposers of all searches."""
+        return _proposers(self.plan, self.console.print)
 
     def _search_stage(self, searches: Sequence[Proposer]) -> Stage:
         """Return the stage of all searches, whose experiment and workers the test runs join."""

@@ -31,6 +31,7 @@ GRID = [*itertools.product((0.1, 1.0, 10.0), (0.01, 0.5))]
         (GRID, lambda mu, lr: min(mu, 1) + lr, []),  # Only the largest values are alike.
         ([(0.3, 0.02), (0.7, 0.4)], lambda mu, lr: 1, ["algorithm.mu", "local.lr"]),
         ([(0.3, 0.02), (0.7, 0.4)], lambda mu, lr: mu, []),
+        ([(0.3, 0.02), (0.7, 1.2), (0.1, 1.5)], lambda mu, lr: min(lr, 1), []),  # Two collapse.
     ],
 )
 def test_only_settings_without_any_effect_are_named(points, loss, keys):

@@ -45,10 +45,12 @@ def warnings(folder: str, run_ids: Collection[str]) -> list[str]:
 def find(runs: pd.DataFrame, rounds: pd.DataFrame) -> Iterator[str]:
     """Yield the warnings for the completed `runs`, given their `rounds`.
 
-    A setting is reported for a method if both of these hold:
+    A setting is reported for a method if all of these hold:
 
     - Two runs with the same seed but different values of the setting agree in every round.
     - No two runs that differ only in this setting have different results.
+    - The agreeing runs differ only in this setting, or all runs with their seed agree. Otherwise,
+      they may be trials of a search that have collapsed to the same constant prediction.
     """
     if rounds.empty:
         return
@@ -72,7 +74,7 @@ def find(runs: pd.DataFrame, rounds: pd.DataFrame) -> Iterator[str]:
             seeds = method_runs["seed"]
             if _has_effect(key, varied, seeds, method_digests):
                 continue
-            if values := _tied_values(varied[key], seeds, method_digests):
+            if values := _tied_values(key, varied, seeds, method_digests):
                 yield (
                     f"warning: {method}: {key} had no effect, because {_list_values(values)} gave "
                     "identical results in every round; check that the method uses this setting, "
@@ -119,12 +121,18 @@ def _has_effect(key: str, settings: pd.DataFrame, seeds: pd.Series, digests: pd.
     return bool((digests_per_group > 1).any())
 
 
-def _tied_values(values: pd.Series, seeds: pd.Series, digests: pd.Series) -> list[Any]:
+def _tied_values(
+    key: str, settings: pd.DataFrame, seeds: pd.Series, digests: pd.Series
+) -> list[Any]:
     """Return the values of a setting that gave the same results as another of its values.
 
-    Each argument has one row per run, and only runs with the same seed are compared. If the values
+    The tables have one row per run, and only runs with the same seed are compared. If the values
     1, 2 and 3 gave the digests A, A and B, the result is [1, 2].
     """
-    # For each run, count the distinct values among the runs that have its seed and its digest.
-    value_counts = values.groupby([seeds, digests], observed=True).transform("nunique")
+    values = settings[key]
+    groups = [seeds, digests]
+    do_all_agree = (digests.groupby(seeds, observed=True).nunique() == 1).all()
+    if not do_all_agree:
+        groups += [settings[name] for name in settings.columns if name != key]
+    value_counts = values.groupby(groups, dropna=False, observed=True).transform("nunique")
     return sorted(values[value_counts > 1].dropna().unique().tolist())

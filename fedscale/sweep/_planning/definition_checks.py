@@ -8,10 +8,14 @@ from __future__ import annotations
 
 import math
 
+from fedscale.benchmarks._base import TUNERS
 from fedscale.config import ConfigError
 from fedscale.sweep.axes import check_name
 from fedscale.sweep.request import MAX_RUNS, MAX_SEARCH_RUNS, MAX_SEEDS, PRUNING_RULES, Request
 from fedscale.sweep.spec import SweepSpec
+
+_MIN_REPEATS = 3
+"""Tables show no interval over fewer repeats."""
 
 
 def check(sweep: SweepSpec, request: Request) -> None:
@@ -41,6 +45,8 @@ def check(sweep: SweepSpec, request: Request) -> None:
             "seeds=(): the sweep has no random seeds; give at least one seed, such as seeds=[0]"
         )
     _check_tuning(sweep, request)
+    _check_tuner(request)
+    _check_repeats(request)
     # Only a search or tuning can use a range, such as 0.001..1. `request.ranges` has the ranges
     # that the command line has added for tuning.
     allows_ranges = not _is_grid(request) or bool(request.tune)
@@ -79,6 +85,59 @@ def _check_tuning(sweep: SweepSpec, request: Request) -> None:
         )
 
 
+def _check_tuner(request: Request) -> None:
+    """Raise ConfigError if an option of the tuner is invalid or would have no effect."""
+    if request.tuner not in ("", *TUNERS):
+        raise ConfigError(
+            f"tuner={request.tuner!r}: unknown tuner; choose from {', '.join(TUNERS)}"
+        )
+    if type(request.tune_batch) is not int or request.tune_batch < 0:
+        raise ConfigError(
+            f"tune_batch={request.tune_batch!r}: must be the number of trials that run at once; "
+            "use an integer such as 16"
+        )
+    for name in ("tuner", "tune_batch", "tune_repeats"):
+        value = getattr(request, name)
+        if not request.tune and value != getattr(Request, name):
+            raise ConfigError(
+                f"{name}={value}: this option applies only to tuning; add --tune 12 (in Python: "
+                "tune=12)"
+            )
+    is_race = request.tune and request._chosen_tuner == "race"
+    if request.tune_batch and not is_race:
+        raise ConfigError(
+            f"tune_batch={request.tune_batch}: only a race has batches; add --tuner race (in "
+            "Python: tuner='race')"
+        )
+    if request.prune and is_race:
+        raise ConfigError(
+            f"prune={request.prune}: a race runs its trials side by side, so pruning would depend "
+            "on timing; remove this option, or use --tuner tpe (in Python: tuner='tpe')"
+        )
+
+
+def _check_repeats(request: Request) -> None:
+    """Raise ConfigError unless the test seeds can be divided evenly among the repeats."""
+    repeats = request.tune_repeats
+    if type(repeats) is not int or (repeats != 1 and repeats < _MIN_REPEATS):
+        raise ConfigError(
+            f"tune_repeats={repeats!r}: an interval needs at least {_MIN_REPEATS} repeats; use an "
+            "integer such as 5, or 1 to search once"
+        )
+    if repeats > 1 and request.until is not None:
+        raise ConfigError(
+            f"tune_repeats={repeats}: further test seeds cannot replace further searches; remove "
+            "--until (in Python: until=)"
+        )
+    num_seeds = len(request.seeds)
+    if num_seeds % repeats:
+        enough = repeats * math.ceil(num_seeds / repeats)
+        raise ConfigError(
+            f"tune_repeats={repeats}: {num_seeds} test seeds cannot be divided evenly among the "
+            f"repeats; use --seeds 0-{enough - 1} (in Python: seeds={enough})"
+        )
+
+
 def _check_size(sweep: SweepSpec, request: Request) -> None:
     """Raise ConfigError if the sweep has too many seeds, trials or runs."""
     num_seeds = len(request.seeds)
@@ -95,7 +154,7 @@ def _check_size(sweep: SweepSpec, request: Request) -> None:
             )
         max_runs = MAX_SEARCH_RUNS
     num_configs += len(sweep.references)
-    tuning_runs = num_configs * request.tune * sweep.tune_seeds
+    tuning_runs = num_configs * request.tune * sweep.tune_seeds * request.tune_repeats
     if tuning_runs > MAX_SEARCH_RUNS:
         raise ConfigError(
             f"tune={request.tune}: tuning would need {tuning_runs:,} validation runs, above "

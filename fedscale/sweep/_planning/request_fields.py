@@ -29,6 +29,9 @@ class _Sweep(SweepSpec, Protocol):
     baselines: str
     start_from: str | os.PathLike[str]
     objective: str
+    tuner: str
+    tune_batch: int
+    tune_repeats: int
     until: float | str | None
     labels: Mapping[str, str]
     colors: Mapping[str, str]
@@ -52,6 +55,7 @@ def from_command_line(sweep: _Sweep, overrides: Sequence[str], flags: Mapping[st
     converted = ("start_from", "label", "color")
     same_name = {name: value for name, value in flags.items() if name not in converted}
     fields = same_name | inheritable | _fields_with_defaults(sweep, flags)
+    fields |= _tuner_fields(sweep, flags)
 
     # With tuning, an argument such as local.lr=0.001..1 is a range to search and not a value.
     ranges = _parse_ranges(settings) if fields["tune"] else {}
@@ -159,6 +163,17 @@ def _fields_with_defaults(sweep: _Sweep, flags: Mapping[str, Any]) -> dict[str, 
         "labels": {**sweep.labels, **dict(flags.get("label", ()))},
         "colors": {**sweep.colors, **dict(flags.get("color", ()))},
         "tune": sweep.tune if tune is None else tune,
+    }
+
+
+def _tuner_fields(sweep: _Sweep, flags: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tuner's options. `--tune 0` also switches off those of the sweep's definition."""
+    defaults = Request() if flags.get("tune") == 0 else sweep
+    default_batch = 0 if flags.get("tuner") == "tpe" else defaults.tune_batch
+    return {
+        "tuner": flags.get("tuner") or defaults.tuner,
+        "tune_batch": flags.get("tune_batch") or default_batch,
+        "tune_repeats": flags.get("tune_repeats") or defaults.tune_repeats,
     }
 
 

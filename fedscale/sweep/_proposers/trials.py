@@ -13,9 +13,9 @@ from fedscale.config import RunConfig
 from fedscale.sweep._proposers.base import Proposer, Work
 
 if TYPE_CHECKING:
+    from fedscale.sweep._tuning.search import Search
     from fedscale.sweep.plan import Plan
     from fedscale.sweep.search import Study
-    from fedscale.sweep.tuning_plan import Search
 
 
 @dataclass

@@ -16,6 +16,8 @@ from rich.console import Console
 
 from fedscale.config import RunConfig
 from fedscale.records import files, journal
+from fedscale.sweep._tuning.race import Race
+from fedscale.sweep._tuning.race_log import RaceLog
 from fedscale.sweep.tuning_plan import Search, TuningPlan
 
 if TYPE_CHECKING:
@@ -30,8 +32,11 @@ def copy_searches(plan: TuningPlan, console: Console) -> None:
     """
     num_copied = 0
     for search in plan.searches:
-        if search.remaining:  # the number of unfinished trials
+        if search._unfinished_trials:
             num_copied += _copy_search(plan, search)
+    # A race that ends determines a finalist of each race that extends its method.
+    while sum(_copy_finalists(plan, race) for race in plan._races):
+        pass
     if num_copied:
         place = files.display_path(plan.request.results)
         console.print(f"{num_copied} tuning trials were copied from other sweeps in {place}")
@@ -54,6 +59,26 @@ def _copy_search(plan: TuningPlan, search: Search) -> int:
             del search.study  # This cached property will be read again from the new log.
             return len(study.told) - len(own_study.told)  # `told` has the finished trials' scores.
     return 0
+
+
+def _copy_finalists(plan: TuningPlan, race: Race) -> int:
+    """Adopt the runs of a race's finalists that other sweeps have scored; return their number."""
+    pending = race.pending_runs()
+    if not pending:
+        return 0
+    scores: dict[str, float | None] = {}
+    for sweep_name in plan.ledger._other_sweeps:
+        folder, _ = race._journal(race.final.metric, sweep_name)
+        scores |= RaceLog.read(folder).scores
+    scored = [run for run in pending if run.run_id in scores]
+    missing = [run for run in scored if run.run_id not in plan.done]
+    plan.progress.done |= plan.ledger.copy(missing, labels={}, replace=True)
+    failed = [run for run in missing if scores[run.run_id] is None and run.run_id not in plan.done]
+    plan.ledger._copy_incomplete(failed, labels={}, ended=["diverged", "failed"])
+    usable = [*failed, *(run for run in scored if run.run_id in plan.done)]
+    for run in usable:
+        race.tell(run, scores[run.run_id])
+    return len(usable)
 
 
 def _replace_log(own_study: Study, source: Study) -> None:

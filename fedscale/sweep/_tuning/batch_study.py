@@ -1,0 +1,88 @@
+"""An Optuna study that suggests its trials in batches of a fixed size."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import optuna
+
+from fedscale.sweep._tuning.race_space import RaceSpace
+from fedscale.sweep.search import Study, optuna_study
+from fedscale.sweep.suggestions import Point, suggest_value
+
+
+class BatchStudy(Study):
+    """A study in which each batch depends only on the seed and on the earlier batches' scores.
+
+    A batch has `startup` trials, and the first batch is random. Each batch gets a new Optuna study
+    with the earlier trials in order, so neither the cluster's size nor a crash changes it.
+
+    Args:
+        race_space: Converts between the trials' values and the sampler's coordinates.
+        first: The values of the first trial.
+        **options: The other arguments of `Study`.
+    """
+
+    def __init__(self, race_space: RaceSpace, first: Point, **options: Any) -> None:
+        self._race_space = race_space
+        self._first = first
+        self._distributions = race_space.sampled.distributions()
+        self._has_sampler = False
+        super().__init__(**options)
+
+    def _num_prerequisites(self, number: int) -> int:
+        return number - number % self.startup
+
+    def _replay(self, events: Sequence[Any]) -> None:
+        for kind, number, value in events:
+            if kind == "ask":
+                self.points.append(value)
+            else:
+                self._apply(kind, number, value)
+
+    def _apply(self, kind: str, number: int, value: Any) -> bool:
+        self.told[number] = self._worst_score if kind == "fail" else value
+        return False
+
+    def _ask(self) -> bool:
+        if not self.points:
+            self.points.append(self._first)
+            return True
+        start = self._num_prerequisites(len(self.points))
+        if start == len(self.points) or not self._has_sampler:
+            self._begin_batch(start)
+        return super()._ask()
+
+    def _begin_batch(self, start: int) -> None:
+        """Create the sampler of the batch that begins with the trial `start`."""
+        (seed,) = np.random.SeedSequence([self.about["seed"], start]).generate_state(1)
+        self.study = optuna_study(self.about["mode"], int(seed), "", 1, self.startup)
+        self.study.add_trials(map(self._finished_trial, range(start)))
+        self._has_sampler = True
+
+        # After a crash, the sampler repeats the batch's saved suggestions to regain its state.
+        saved_points = self.points
+        self.points = saved_points[: max(1, start)]
+        for _ in saved_points[len(self.points) :]:
+            super()._ask()
+        self.points = saved_points
+
+    def _finished_trial(self, number: int) -> optuna.trial.FrozenTrial:
+        score = self.told[number]
+        has_failed = not math.isfinite(score)
+        states = optuna.trial.TrialState
+        return optuna.trial.create_trial(
+            state=states.PRUNED if has_failed else states.COMPLETE,  # See `Study._rank_last`.
+            value=None if has_failed else score,
+            params=self._race_space.to_coordinates(self.points[number]),
+            distributions=self._distributions,
+        )
+
+    def _sample_point(self, trial: optuna.Trial) -> Point:
+        coordinates = {
+            key: suggest_value(trial, key, self._distributions[key]) for key in self.space
+        }
+        return self._race_space.to_values(coordinates)

@@ -1,0 +1,288 @@
+"""`--tuner race`: search in batches, and run the best trials again with further seeds.
+
+A single seed favours values at the edge of stability. The finalists therefore run with two more
+seeds, and those whose loss spikes rank last. A method that extends a baseline spends its last trial
+on that baseline's winner, which is always a finalist.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from statistics import fmean
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+
+from fedscale.config import RunConfig
+from fedscale.records import _stability, files, reading
+from fedscale.records.tuning import Finalist, Selection
+from fedscale.sweep._tuning.race_log import RaceLog
+from fedscale.sweep._tuning.race_space import RaceSpace
+from fedscale.sweep._tuning.search import Search, validation_name
+
+if TYPE_CHECKING:
+    from fedscale.sweep.search import Study
+
+FINALISTS = 4
+FURTHER_SEEDS = 2
+BATCH_SIZE = 8
+"""The default number of trials that are suggested together, unless it is over half the budget."""
+
+
+class _Entrant(NamedTuple):
+    """A finalist, with the runs of its trial and those with the further seeds."""
+
+    number: int
+    trial_runs: list[RunConfig]
+    further_runs: list[RunConfig]
+
+
+@dataclass
+class Race(Search):
+    """The search of one method at one grid point, with the race of its finalists."""
+
+    space: RaceSpace
+    baseline: Race | Selection | None = field(default=None, repr=False)
+    """The search whose winner this one also tries, or the stored result of that search."""
+    _num_further_seeds: ClassVar[int] = FURTHER_SEEDS
+
+    # The trials
+
+    @property
+    def batch_size(self) -> int:
+        """The number of trials that are suggested, and can run, at the same time."""
+        request = self.final.request
+        return request.tune_batch or min(BATCH_SIZE, math.ceil(request.tune / 2))
+
+    @property
+    def _num_suggested(self) -> int:
+        return self.trials - 1 if self.baseline else self.trials
+
+    def _identity(self, metric: str) -> dict[str, Any]:
+        return {
+            **super()._identity(metric),
+            "tuner": "race",
+            "race_seeds": list(self._further_seeds),
+        }
+
+    def _load_study(self, sweep_name: str) -> Study:
+        from fedscale.sweep._tuning.batch_study import BatchStudy
+
+        return BatchStudy(self.space, startup=self.batch_size, **self._study_options(sweep_name))
+
+    @cached_property
+    def _folder(self) -> str:
+        folder, _ = self._journal(self.final.metric)
+        return folder
+
+    @cached_property
+    def _log(self) -> RaceLog:
+        return RaceLog() if self.final.request.fresh else RaceLog.read(self._folder)
+
+    @property
+    def _can_inherit(self) -> bool:
+        """Whether this search has a baseline whose own search has ended."""
+        if isinstance(self.baseline, Race):
+            return not self.baseline.remaining
+        return self.baseline is not None
+
+    @cached_property
+    def _inherited_values(self) -> dict[str, Any]:
+        """The values of the last trial, once `_can_inherit`."""
+        winner = self.baseline
+        if isinstance(winner, Race):
+            selected = winner.select()
+            winner = selected[1] if selected else None
+        return self.space.nearest_to(winner) if winner else self.space.default_point()
+
+    def _scored_trials(self) -> list[tuple[dict[str, Any], float | None]]:
+        trials = super()._scored_trials()
+        if self.baseline:
+            scores = [self._log.scores[run.run_id] for run in self._inherited.trial_runs]
+            trials.append((self._inherited_values, _mean_if_complete(scores)))
+        return trials
+
+    # The finalists
+
+    @property
+    def _further_seeds(self) -> tuple[int, ...]:
+        return self._all_seeds[len(self.seeds) :]
+
+    @cached_property
+    def _raised_rates(self) -> list[str]:
+        """The learning rates that the further seeds raise to anticipate the test runs.
+
+        The test runs also train on the validation data, so their epochs have more steps. A rate
+        that is higher by the same factor reveals the values that would not survive this.
+        """
+        local = self.space.base.local
+        if local is None or local.steps:
+            return []
+        return [key for key in ("local.lr", "local.prompt_lr") if self.space.has_range(key)]
+
+    @property
+    def _rate_factor(self) -> float:
+        return 1 / (1 - self.space.base.data.validation)
+
+    def _further_runs(self, values: Mapping[str, Any]) -> list[RunConfig]:
+        if self.space.error(values):
+            return []
+        raised = {**values, **{key: values[key] * self._rate_factor for key in self._raised_rates}}
+        valid = values if self.space.error(raised) else raised
+        return [self.space.run(valid, seed) for seed in self._further_seeds]
+
+    @property
+    def _num_finalists(self) -> int:
+        return min(FINALISTS, self.trials) if self.trials > 1 else 0
+
+    @property
+    def _num_further_runs(self) -> int:
+        return self._num_finalists * FURTHER_SEEDS
+
+    @property
+    def _num_qualifying(self) -> int:
+        """The number of finalists that come from the study."""
+        return self._num_finalists - 1 if self.baseline else self._num_finalists
+
+    @cached_property
+    def _qualified(self) -> list[_Entrant]:
+        """The best of the study's trials, stable ones first, once all of them have ended."""
+        trials = super()._scored_trials()
+        scores = {number: score for number, (_, score) in enumerate(trials) if score is not None}
+        runs = {number: self.runs(self.study.points[number]) for number in scores}
+        self._look_for_spikes([run for trial_runs in runs.values() for run in trial_runs])
+        ranked = sorted(
+            scores,
+            key=lambda number: (self._count_unstable(runs[number]), -self._sign * scores[number]),
+        )
+        return [
+            _Entrant(number, runs[number], self._further_runs(self.study.points[number]))
+            for number in sorted(ranked[: self._num_qualifying])
+        ]
+
+    @cached_property
+    def _inherited(self) -> _Entrant:
+        values = self._inherited_values
+        if values not in self._log.inherited:
+            self._log.inherited.append(values)
+        return _Entrant(self._num_suggested, self.runs(values), self._further_runs(values))
+
+    def _look_for_spikes(self, runs: Sequence[RunConfig]) -> None:
+        """Read the stored losses of the ended `runs` that the log does not cover yet."""
+        run_ids = [run.run_id for run in runs if run.run_id not in self._log.spikes]
+        if not run_ids:
+            return
+        folder = files.join(self.final.request.results, validation_name(self.final))
+        unstable = _stability.unstable_run_ids(reading.load(folder, "rounds", {"run_id": run_ids}))
+        self._log.spikes.update({run_id: run_id in unstable for run_id in run_ids})
+
+    def _count_unstable(self, runs: Sequence[RunConfig]) -> int:
+        return sum(self._log.spikes[run.run_id] for run in runs)
+
+    # The runs that follow the study's trials
+
+    def race_runs(self) -> list[RunConfig]:
+        """Return the runs besides the study's trials that the results so far have determined."""
+        runs: list[RunConfig] = []
+        if not self._unfinished_trials:
+            runs += [run for entrant in self._qualified for run in entrant.further_runs]
+        if self._can_inherit:
+            runs += [*self._inherited.trial_runs, *self._inherited.further_runs]
+        return list({run.run_id: run for run in runs}.values())
+
+    def pending_runs(self) -> list[RunConfig]:
+        """Return those of the `race_runs` that have no score yet."""
+        return [run for run in self.race_runs() if run.run_id not in self._log.scores]
+
+    @property
+    def num_pending_runs(self) -> int:
+        """The number of `pending_runs`, including those that later results will determine."""
+        count = len(self.pending_runs())
+        if self._unfinished_trials:
+            count += self._num_qualifying * FURTHER_SEEDS
+        if self.baseline and not self._can_inherit:
+            count += len(self._all_seeds)
+        return count
+
+    def tell(self, run: RunConfig, score: float | None) -> None:
+        """Save the score of one of the `race_runs`; None or NaN stands for a failed run."""
+        self._log.scores[run.run_id] = score if score is not None and math.isfinite(score) else None
+        if not self.remaining:  # The choice then no longer depends on the stored runs.
+            self._look_for_spikes(self.race_runs())
+        self._log.write(self._folder)
+
+    @property
+    def remaining(self) -> int:
+        """The number of unfinished trials, which is at least 1 until the race has ended."""
+        if unfinished := self._unfinished_trials:
+            return len(unfinished) + self.trials - self._num_suggested
+        return min(1, self.num_pending_runs)
+
+    def _waves(self) -> list[int]:
+        return [*super()._waves(), self.num_pending_runs]
+
+    def _saved_trials(self) -> list[dict[str, Any]]:
+        inherited = RaceLog.read(self._folder).inherited
+        matching = [values for values in inherited if self.space.contains(values)]
+        return [*super()._saved_trials(), *matching]
+
+    def _possible_runs(self, values: Mapping[str, Any]) -> list[RunConfig]:
+        return [*self.runs(values), *self._further_runs(values)]
+
+    def _forget(self) -> None:
+        super()._forget()
+        RaceLog().write(self._folder)
+
+    # The result
+
+    def select(self) -> tuple[RunConfig, Selection] | None:
+        """Select the finalist with the fewest unstable runs, and then the best mean score."""
+        self._look_for_spikes(self.race_runs())
+        trials = self._scored_trials()
+        entrants = [*self._qualified, self._inherited] if self.baseline else self._qualified
+        finalists = []
+        ranks = {}
+        for number, trial_runs, further_runs in entrants:
+            _, trial_score = trials[number]
+            scores = [trial_score] * len(trial_runs)
+            scores += [self._log.scores[run.run_id] for run in further_runs]
+            completed = [score for score in scores if score is not None]
+            num_failed = len(scores) - len(completed)
+            num_spikes = self._count_unstable([*trial_runs, *further_runs])
+            mean = _mean_if_complete(scores)
+            finalists.append(
+                Finalist(trial=number, score=mean, stable=mean is not None and not num_spikes)
+            )
+            if trial_score is not None:
+                ranks[number] = (num_failed, num_spikes, -self._sign * fmean(completed))
+
+        selected = self._selection(min(ranks, key=ranks.__getitem__)) if ranks else super().select()
+        if selected is None:
+            return None
+        winner, selection = selected
+        run_ids = [*selection.trial_runs, *(run.run_id for run in self.race_runs())]
+        return winner, replace(
+            selection,
+            tuner="race",
+            finalists=finalists,
+            inherited_from=self.baseline.name if self.baseline else "",
+            trial_runs=list(dict.fromkeys(run_ids)),
+        )
+
+    def describe(self) -> str:
+        """Say what follows this search's trials."""
+        if not self._num_finalists:
+            return ""
+        text = f"batches of {self.batch_size}"
+        if self.baseline:
+            text += f", then the winner of {self.baseline.name}"
+        text += f"; {self._num_finalists} finalists run with {FURTHER_SEEDS} more seeds"
+        if self._raised_rates:
+            text += f", at {self._rate_factor:.3g} times their learning rate"
+        return text
+
+
+def _mean_if_complete(scores: Sequence[float | None]) -> float | None:
+    completed = [score for score in scores if score is not None]
+    return fmean(completed) if completed and len(completed) == len(scores) else None

@@ -1,0 +1,357 @@
+"""The hyperparameter search of `--tune` for one method at one grid point."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import count, islice
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from fedscale.config import LAYOUT_KEYS, RunConfig
+from fedscale.records import files, journal
+from fedscale.records.tuning import Selection
+from fedscale.sweep.axes import label, setting_value
+from fedscale.sweep.plan import Plan
+from fedscale.sweep.request import Point
+from fedscale.sweep.tuning_space import TuningSpace
+
+if TYPE_CHECKING:
+    from fedscale.sweep.search import Study
+
+FIRST_SEED = 1000
+"""Trials use seeds from this one on, skipping those of the test runs."""
+
+
+def validation_name(final: Plan) -> str:
+    """Return the name of the results subfolder for the tuning trials of the sweep `final`."""
+    return f"{final.sweep.name}-validation"
+
+
+@dataclass
+class Search:
+    """The hyperparameter search for one method at one combination of the sweep's grid values.
+
+    A search builds two kinds of runs from the same hyperparameter values. `runs` returns the
+    validation runs of a trial, and `select` returns the test run of the best trial.
+    """
+
+    final: Plan
+    """The plan of the test runs. `final.sweep` is the sweep's definition, and `final.request` holds
+    its command-line options."""
+    point: Point
+    """The grid point at which the search takes place, such as fedavg with `data.alpha=0.1`. It has
+    a `method`, its `overrides`, and a `label` if it is a named baseline."""
+    base: RunConfig
+    """The configuration of the test runs before tuning."""
+    space: TuningSpace
+    """The search ranges. `space.run` builds a validation run from one trial's values."""
+    _sampler_offset: int = 0
+    """A number that is added to the sampler's seed.
+
+    It is normally 0. The module `second_search` sets it to 1 to repeat a search with other values.
+    """
+    repeat: int = 0
+    """The number of this search among the independent repeats, each of which has its own seeds."""
+    _num_further_seeds: ClassVar[int] = 0
+
+    @property
+    def name(self) -> str:
+        """The method, or the label of a reference."""
+        return self.point.label or self.point.method
+
+    @property
+    def _untuned_test_run(self) -> RunConfig:
+        """The configuration of the test runs before the best trial's values are applied."""
+        return self.base
+
+    @property
+    def _untuned_validation_run(self) -> RunConfig:
+        """The configuration of the validation runs before a trial's values are applied."""
+        return self.space.base
+
+    @property
+    def condition(self) -> str:
+        """Text naming the grid point at which the method is tuned, such as "data.alpha=0.1"."""
+        # A case is a named group of settings that the sweep compares.
+        case = self._untuned_test_run.case
+        phrases = [case] if case else []
+        if not self.point.label:  # The overrides of a named baseline are not grid values.
+            for key, value in self.point.overrides.items():
+                if key in self.final.sweep.axes:
+                    phrases.append(f"{key}={label(value)}")
+        return ", ".join(phrases)
+
+    @property
+    def title(self) -> str:
+        """The name of this search in messages, such as "fedavg, data.alpha=0.1"."""
+        repeat = f"repeat {self.repeat + 1}" if self.repeat else ""
+        return ", ".join(filter(None, [self.name, self.condition, repeat]))
+
+    @cached_property
+    def seeds(self) -> tuple[int, ...]:
+        """The random seeds for validation runs, which differ from those of the final test runs."""
+        return self._all_seeds[: self.final.sweep.tune_seeds]
+
+    @cached_property
+    def _all_seeds(self) -> tuple[int, ...]:
+        """The trials' seeds, followed by those of any further validation runs."""
+        unused = (seed for seed in count(FIRST_SEED) if seed not in self.final.request.seeds)
+        size = self.final.sweep.tune_seeds + self._num_further_seeds
+        return tuple(islice(unused, self.repeat * size, (self.repeat + 1) * size))
+
+    @property
+    def test_seeds(self) -> tuple[int, ...]:
+        """The seeds of the winner's test runs. The sweep's seeds are dealt out to the repeats."""
+        request = self.final.request
+        return request.seeds[self.repeat - request._first_repeat :: request.tune_repeats]
+
+    @property
+    def _num_further_runs(self) -> int:
+        """The number of validation runs besides those of the trials."""
+        return 0
+
+    @cached_property
+    def _sign(self) -> int:
+        return 1 if self.final.mode == "max" else -1
+
+    @cached_property
+    def trials(self) -> int:
+        """The number of trials: the `--tune` budget, or the search space's size if smaller."""
+        return self.space.size(self.final.request.tune)
+
+    @property
+    def remaining(self) -> int:
+        """The number of trials of this hyperparameter search that have not finished yet."""
+        return len(self._unfinished_trials)
+
+    @property
+    def _num_suggested(self) -> int:
+        """The number of trials that come from `study`."""
+        return self.trials
+
+    @property
+    def _unfinished_trials(self) -> list[int]:
+        """The numbers of the study's trials that have no score yet."""
+        study = self.study
+        # A search ends early if it has tried every combination of values in a finite space.
+        total = len(study.points) if study.is_exhausted else self._num_suggested
+        return [number for number in range(total) if number not in study.told]
+
+    def _waves(self) -> list[int]:
+        """Return the sizes of the groups of remaining runs, each of which waits for the last."""
+        trial_counts = Counter(map(self.study._num_prerequisites, self._unfinished_trials))
+        return [num_trials * len(self.seeds) for num_trials in trial_counts.values()]
+
+    def _saved_trials(self) -> list[dict[str, Any]]:
+        """Return the values of the saved trials that `--fresh` replaces."""
+        return self.study.replaced
+
+    def _possible_runs(self, values: Mapping[str, Any]) -> list[RunConfig]:
+        """Return all validation runs that a trial with these values may have had."""
+        return self.runs(values)
+
+    def _forget(self) -> None:
+        """Delete the saved log of this search."""
+        self.study.forget()
+
+    def _comparable_round(self, run: RunConfig, reached: int) -> int:
+        """Return the round in which the untuned run is as far as `run` is in round `reached`."""
+        return round(reached * self.space.base.total_steps / run.total_steps)
+
+    def runs(self, point: Mapping[str, Any]) -> list[RunConfig]:
+        """Return one validation run per seed for one trial's hyperparameter values.
+
+        The argument holds these values, such as {"local.lr": 0.1}, which Optuna calls a point of
+        the search space. The list is empty if they are not a valid combination.
+        """
+        values = point  # The argument is unrelated to the grid point `self.point`.
+        if self.space.error(values):  # `error` returns the reason why the values are invalid.
+            return []
+        return [self.space.run(values, seed) for seed in self.seeds]
+
+    @property
+    def test_space(self) -> TuningSpace:
+        """The search space used to build the final test runs, which hold out no validation data."""
+        # This space has the same ranges (`axes`) as `self.space`, but its method `run` applies a
+        # trial's values to the test run instead of the validation run.
+        test_run = self._untuned_test_run
+        return TuningSpace({test_run.method: test_run}, self.space.axes)
+
+    @cached_property
+    def study(self) -> Study:
+        """The Optuna study of this search, resumed from its saved event log if there is one."""
+        return self._load_study(validation_name(self.final))
+
+    def _load_study(self, sweep_name: str) -> Study:
+        """Return this search's study as the sweep with the given name has stored it."""
+        from fedscale.sweep.search import Study, startup_trials
+
+        startup = startup_trials(self.final.request.tune)  # the number of initial random trials
+        return Study(startup=startup, **self._study_options(sweep_name))
+
+    def _study_options(self, sweep_name: str) -> dict[str, Any]:
+        plan = self.final
+        folder, settings = self._journal(plan.metric, sweep_name)
+        return {
+            "place": folder,
+            "space": self.space.distributions(),
+            "mode": plan.mode,
+            "seed": self.seeds[0] + self._sampler_offset,
+            "about": settings,
+            "fresh": plan.request.fresh,
+            "prune": plan.request.prune,
+            "rounds": self._untuned_validation_run.total_steps,
+            "first": self.space.default_point(),  # The first trial has the untuned values.
+            "reproducible": True,  # A resumed search must have the same number of random trials.
+        }
+
+    def _identity(self, metric: str) -> dict[str, Any]:
+        """Return the settings, other than the ranges, that determine this search's results."""
+        return {"metric": metric, "seeds": list(self.seeds), **self.space.base.content()}
+
+    def _journal(self, metric: str, sweep_name: str = "") -> tuple[str, dict[str, Any]]:
+        """Return the folder of this search's log, and the settings that identify the search.
+
+        The log, or journal, records the trials and their scores, so that the search can resume.
+
+        Args:
+            metric: The result column that the search optimizes.
+            sweep_name: The sweep in whose results the log lies. The default is the sweep of this
+                search's validation runs.
+        """
+        validation_run = self._untuned_validation_run
+        settings = self._identity(metric)
+        # The folder is RESULTS/SWEEP/_searches/METHOD-HASH. The hash omits the search ranges, so
+        # searches that differ only in their ranges share a folder.
+        identity = json.dumps([self._untuned_test_run.run_id, settings], sort_keys=True)
+        digest = hashlib.sha256(identity.encode()).hexdigest()[:12]
+        folder = files.join(
+            self.final.request.results,
+            sweep_name or validation_name(self.final),
+            "_searches",
+            f"{validation_run.method}-{digest}",
+        )
+        return folder, settings
+
+    def select(self) -> tuple[RunConfig, Selection] | None:
+        """Select the hyperparameters with the best validation score.
+
+        Return the configuration to evaluate on the test set and a `Selection` that describes the
+        choice, or None if every trial failed. The earliest trial wins a tie, so the default is kept
+        unless another trial beats it.
+        """
+        trials = enumerate(self._scored_trials())
+        scores = {number: self._sign * score for number, (_, score) in trials if score is not None}
+        return self._selection(max(scores, key=scores.__getitem__)) if scores else None
+
+    def _selection(self, number: int) -> tuple[RunConfig, Selection]:
+        """Return the test configuration of the winning trial, and the record of its choice."""
+        trials = self._scored_trials()
+        winning_values, _ = trials[number]
+        tuned_run = self.test_space.run(winning_values)
+        defaults = self._replaced_defaults(tuned_run)
+        chosen = dict(winning_values)
+        # Tuning can change `rounds` indirectly. In protocols such as SSD-FL, `rounds` counts cycles
+        # of several training steps. If the best trial has longer cycles, it gets fewer of them, to
+        # keep the total number of steps. The new `rounds` is then reported as a chosen value too.
+        if "rounds" in defaults:
+            chosen["rounds"] = tuned_run.rounds
+        return tuned_run, Selection(
+            name=self.name,
+            condition=self.condition,
+            chosen=chosen,
+            at_edge=self.space.keys_at_edge(winning_values),  # the keys near a bound of their range
+            metric=self.final.metric,
+            best=self._best_so_far([score for _, score in trials]),
+            defaults=defaults,
+            content=tuned_run.content(),
+            ranges=self.space.ranges,
+            trial_runs=[run.run_id for values, _ in trials for run in self.runs(values)],
+            trial=number,
+            repeat=self.repeat - self.final.request._first_repeat,
+            seeds=list(self.test_seeds) if self.final.request.tune_repeats > 1 else [],
+        )
+
+    def _scored_trials(self) -> list[tuple[dict[str, Any], float | None]]:
+        """Return each trial's values and score, which is None if it has failed or was pruned."""
+        study = self.study
+        trials = []
+        for number, values in enumerate(study.points[: self._num_suggested]):
+            score = study.told[number]
+            is_complete = math.isfinite(score) and number not in study.pruned
+            trials.append((values, score if is_complete else None))
+        return trials
+
+    def _best_so_far(self, scores: Sequence[float | None]) -> list[float | None]:
+        """Return the best score after each trial; None until a trial has completed."""
+        best: float | None = None
+        history = []
+        for score in scores:
+            if score is not None and (best is None or self._sign * score > self._sign * best):
+                best = score
+            history.append(best)
+        return history
+
+    def _replaced_defaults(self, tuned_run: RunConfig) -> dict[str, Any]:
+        """Return the untuned value of each setting that has another value in `tuned_run`."""
+        untuned = self._untuned_test_run.flat()  # `flat` returns a run's settings by dotted key.
+        # `LAYOUT_KEYS` are the resource settings, such as the number of workers.
+        return {
+            key: untuned.get(key)
+            for key, value in tuned_run.flat().items()
+            if value != untuned.get(key) and key not in LAYOUT_KEYS
+        }
+
+    def resume_hint(self) -> str:
+        """Return the command-line arguments with which a similar stored search would be resumed.
+
+        A stored search is not resumed if it had fewer ranges or another objective. The arguments
+        remove these differences. The result is "" if no search is stored, or if one matches as is.
+        """
+        hints: list[str] = []
+        default_metric = self._untuned_test_run.task.main_measure.mean  # such as "accuracy_mean"
+        # Each objective has its own log. The current and the default one are tried, once each.
+        for metric in dict.fromkeys([self.final.metric, default_metric]):
+            with suppress(files.StoreError):  # Resuming reports a damaged log.
+                hints += self._hints_for_objective(metric)
+        # There is one hint per stored search, and the shortest is the easiest for the user to add.
+        # A stored search that already matches needs no arguments, so its hint "" always wins.
+        return min(hints, key=len, default="")
+
+    def _hints_for_objective(self, metric: str) -> Iterator[str]:
+        """Yield the arguments that would resume each stored search with the objective `metric`.
+
+        For example, if this search tunes `local.lr` and `optimizer.momentum`, and the stored one
+        tuned only `local.lr`, the arguments are "optimizer.momentum=0.0", the untuned value.
+        """
+        folder, _ = self._journal(metric)
+        for stored_search in journal.read(folder):
+            # `Study` saves the ranges of a search in this entry, by the keys of their settings.
+            stored_ranges = stored_search["about"]["space"]
+            words = self._fixing_arguments(stored_ranges)
+            if metric != self.final.metric:
+                words.append(f"--objective {metric}")
+            yield " ".join(words)
+
+    def _fixing_arguments(self, stored_keys: Collection[str]) -> list[str]:
+        """Return KEY=VALUE arguments that restrict this search to the ranges of `stored_keys`.
+
+        They set every other hyperparameter to its untuned value, which excludes it from tuning.
+        """
+        words = []
+        for key in self.space.axes:
+            if key in stored_keys:
+                continue
+            value = setting_value(self._untuned_test_run, key)
+            if value is None:  # The untuned run lacks the whole component.
+                component = key.partition(".")[0]
+                words.append(f"{component}.name=none")
+            else:
+                words.append(f"{key}={value}")
+        return words
