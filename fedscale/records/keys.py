@@ -84,6 +84,7 @@ LATER: dict[str, Any] = {
     "prompts.head_init": "zeros",
     "regime.clients_per_round": 0,
     "regime.mix_after": "instance",
+    "server.follow_schedule": False,
 }
 """Settings added after the first release, each with the value that gives the previous behaviour.
 
@@ -101,6 +102,7 @@ ONLY_FOR: dict[str, tuple[str, ...]] = {
     "backbone.template": (),
     "regime.clients_per_round": ("server", "gossip"),
     "regime.mix_after": ("gossip", "ssdfl", "sdfl", "pdfl", "stc", "cstc", "tthf"),
+    "server.follow_schedule": ("sgd",),
 }
 """The keys of `LATER` that only some components have, each with the names of those components.
 

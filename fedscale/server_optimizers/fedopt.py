@@ -13,7 +13,8 @@ from __future__ import annotations
 from typing import ClassVar
 
 from fedscale.lazy import torch
-from fedscale.part import Positive, Probability
+from fedscale.local.base import schedule_factor, training_rounds
+from fedscale.part import Clients, Positive, Probability
 from fedscale.payload import Payload
 from fedscale.server_optimizers.base import ServerOptimizer
 
@@ -29,6 +30,17 @@ class ServerSGD(ServerOptimizer):
 
     momentum: Probability = 0.0
     """Server momentum β."""
+    follow_schedule: bool = False
+    """Scale the server learning rate by the clients' warm-up and `local.lr_schedule`."""
+
+    def apply(self, clients: Clients, before: Payload, merged: Payload) -> Payload:
+        """Update the global model with this round's server learning rate."""
+        if not self.follow_schedule:
+            return super().apply(clients, before, merged)
+        run = clients.run
+        factor = schedule_factor(run.local, clients.step.round, training_rounds(run))
+        scheduled = self.model_copy(update={"lr": factor * self.lr})
+        return ServerOptimizer.apply(scheduled, clients, before, merged)
 
     def init(self, params: Payload) -> Payload:
         """Start the momentum buffer at zero."""

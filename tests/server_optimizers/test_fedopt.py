@@ -58,6 +58,21 @@ def test_sgd_with_unit_learning_rate_changes_nothing(method):
     assert_close(with_server.payload, fs.run(config(method)).payload)
 
 
+def test_the_server_step_can_follow_the_clients_schedule():
+    class Cosine(fs.ServerOptimizer):
+        def init(self, params):
+            return 0 * params
+
+        def update(self, params, delta, state, round):
+            momentum = 0.9 * state + delta
+            return params + [1, 0.75, 0.25][round - 1] * momentum, momentum
+
+    keys = {"rounds": 3, "local.lr_schedule": "cosine"}
+    scheduled = fs.run(config("fedavgm", **keys, **{"server.follow_schedule": True}))
+    expected = fs.run(config(server=Cosine(), **keys))
+    torch.testing.assert_close(flat(scheduled.payload), flat(expected.payload))
+
+
 def test_state_is_stored_once_and_resumes(tmp_path):
     run = config("fedyogi")
     start(run, tmp_path).advance()

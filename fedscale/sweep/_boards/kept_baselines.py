@@ -16,6 +16,7 @@ from dataclasses import replace
 from fedscale.benchmarks._base import Benchmark
 from fedscale.config import ConfigError
 from fedscale.records._baselines import Baselines
+from fedscale.sweep._tuning.race import Race
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.tuning_plan import Search, TuningPlan
 
@@ -84,6 +85,11 @@ def _is_stored(search: Search, stored: Baselines) -> bool:
     selection = stored.selections.get(search.point.method)
     if not selection:
         return False
+    if selection.get("tuner", "tpe") != search.final.request._chosen_tuner:
+        return False
+    baseline = search.baseline if isinstance(search, Race) else None
+    if isinstance(baseline, Race) and not _is_stored(baseline, stored):
+        return False  # The search would try another winner.
     # `trial_runs` is a flat list of run IDs, trial by trial, with one ID per validation seed. It
     # therefore starts with the runs of the first trial, which uses the starting values.
     first_run_ids = [run.run_id for run in search.runs(search.space.default_point())]
@@ -96,7 +102,7 @@ def _is_stored(search: Search, stored: Baselines) -> bool:
 def merge(stored: Baselines, new: Baselines, methods: Sequence[str]) -> Baselines:
     """Return `new` with the stored results of the other `methods`, in the order of `methods`.
 
-    The controls derive from the first method, so they are kept only together with its results.
+    The controls and the margin derive from the first method, so they are kept only with it.
     """
     reused = [name for name in methods if name not in new.scores]
     merged = new.joined(stored.rows(reused)).rows(methods)
@@ -104,5 +110,10 @@ def merge(stored: Baselines, new: Baselines, methods: Sequence[str]) -> Baseline
     # The stored controls are valid only if the same method is still first and was not retrained.
     if first_method in reused and first_method == stored.methods[0]:
         with_controls = merged.joined(stored.rows(stored.controls))
-        return replace(with_controls, notes=stored.notes)
+        return replace(
+            with_controls,
+            notes=stored.notes,
+            repeated_scores=stored.repeated_scores,
+            margin=stored.margin,
+        )
     return merged

@@ -2,7 +2,7 @@
 
 The baselines are the methods with which a benchmark compares new ones. `store` first tunes and
 tests them. `_Checks` then adds controls (extra rows, such as centralized training), repeats two
-methods with twice the rounds, and repeats some searches with another seed.
+methods with twice the rounds, and repeats some searches with other seeds.
 
 Each of these stages is a sweep. `_plan` lists its runs, `running.run` trains them, and `_collect`
 reads their results into a `Baselines` object, a table with one row per method. That object is
@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from statistics import fmean
 from typing import Any
 
 from rich.console import Console
@@ -27,11 +28,15 @@ from fedscale.records._baselines import Baselines
 from fedscale.report._results import _finals
 from fedscale.sweep import running
 from fedscale.sweep._boards import control_rows, kept_baselines, second_search
+from fedscale.sweep._tuning import race
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.request import Request
 from fedscale.sweep.sweep import Sweep
 from fedscale.sweep.tuning_plan import TuningPlan
+
+MARGIN_SEARCHES = 4
+"""The number of searches of the simplest method from which a race's board takes its margin."""
 
 
 def store(
@@ -70,6 +75,7 @@ def store(
         methods_to_train = _select_methods(methods_by_name, only)
         # `load` raises ConfigError if the stored results of the other methods are out of date.
         earlier_results = kept_baselines.load(benchmark, full_plan, methods_to_train)
+        request = replace(request, _baseline_selections=earlier_results.selections)
         plan = _plan(
             benchmark._without_stored(), list(methods_to_train.values()), request, stage="baselines"
         )
@@ -92,7 +98,10 @@ def store(
         try:
             results = checks.add_controls(results)
             results = checks.add_doubled_budget(results)
-            results = checks.add_second_searches(results)
+            if benchmark.tuner == "race":
+                results = checks.add_margin(results)
+            else:
+                results = checks.add_second_searches(results)
         except _IncompleteError as error:
             return error.status
     _baselines.write(str(benchmark.file.parent), benchmark.file.name, results)
@@ -135,8 +144,11 @@ class _Checks:
         num_trials = self.request.tune
         num_seeds = len(self.request.seeds)
         # The unit of cost is one run with the benchmark's number of rounds. A baseline or a control
-        # needs one run per tuning trial, and then one test run per seed.
+        # needs its validation runs, and then one test run per seed.
+        is_race = self.benchmark.tuner == "race"
         row_cost = num_trials + num_seeds
+        if is_race:
+            row_cost += min(race.FINALISTS, num_trials) * race.FURTHER_SEEDS
         baselines_cost = len(baselines_plan.sweep.methods) * row_cost
         controls_cost = len(control_names) * row_cost
         # The simplest and the best method repeat their test runs, each at twice the cost.
@@ -144,6 +156,8 @@ class _Checks:
         doubled_cost = doubled_methods * 2 * num_seeds
         # Up to `ROWS` methods repeat their trials, without test runs.
         second_search_cost = min(second_search.ROWS, len(self.methods_by_name)) * num_trials
+        if is_race:
+            second_search_cost = (MARGIN_SEARCHES - 1) * row_cost
         added_cost = controls_cost + doubled_cost + second_search_cost
         return (
             f"the estimate covers the baselines; the controls ({', '.join(control_names)}), the "
@@ -167,7 +181,7 @@ class _Checks:
                 continue  # It already has a row as a baseline.
             print(f"control: {control.name}")
             try:
-                plan = self._plan_control(control)
+                plan = self._plan_control(control, results)
             except ConfigError as error:
                 # The message has the form "cause; remedy".
                 cause, _, _remedy = str(error).partition(";")
@@ -185,7 +199,7 @@ class _Checks:
                 results = results.joined(control.row(control_results))
         return replace(results, notes=notes)
 
-    def _plan_control(self, control: control_rows.Control) -> Plan:
+    def _plan_control(self, control: control_rows.Control, results: Baselines) -> Plan:
         """Return a control's sweep; raise ConfigError if it does not suit the benchmark."""
         from fedscale.sweep.tune_runner import load_problems
 
@@ -195,7 +209,9 @@ class _Checks:
         benchmark = benchmark._with_ranges(control.method, control.ranges)
         # A method that is not among the baselines is a built-in one, so its name is enough.
         method = self.methods_by_name.get(control.method, control.method)
-        request = replace(self.request, overrides=control.changes)
+        request = replace(
+            self.request, overrides=control.changes, _baseline_selections=results.selections
+        )
         plan = _plan(benchmark, [method], request, stage=control.key)
         # Loading the data checks that the partition and the model accept the control's settings.
         # The check uses the configuration of the tuning trials, which hold out validation data.
@@ -225,6 +241,32 @@ class _Checks:
             doubled_scores |= _collect(plan, self.benchmark, results.command).scores
         return replace(results, doubled={name: doubled_scores[name] for name in checked_names})
 
+    def add_margin(self, results: Baselines) -> Baselines:
+        """Tune and test the simplest method several times, and add how far its scores differ."""
+        if results.repeated_scores:
+            return results
+        name = self.simplest_config.method
+        scores = [results.scores[name]]
+        for repeat in range(1, MARGIN_SEARCHES):
+            print(f"search {repeat + 1} of {MARGIN_SEARCHES} for the margin: {name}")
+            request = replace(
+                self.request, _first_repeat=repeat, _baseline_selections=results.selections
+            )
+            methods = [self.methods_by_name[name]]
+            plan = _plan(self.benchmark._without_stored(), methods, request, f"search{repeat + 1}")
+            status = running.run(plan)
+            if plan.untested:  # Every trial has diverged, which resuming would not change.
+                scores.append([None] * len(results.seeds))
+            elif status:
+                raise _IncompleteError(status)
+            else:
+                scores.append(_collect(plan, self.benchmark, results.command).scores[name])
+        margin = _range_of_means(scores)
+        notes = list(results.notes)
+        if any(None in by_seed for by_seed in scores):
+            notes.append(f"Some searches of {name} led to diverged runs, which the margin omits.")
+        return replace(results, repeated_scores=scores, margin=margin, notes=notes)
+
     def add_second_searches(self, results: Baselines) -> Baselines:
         """Tune up to three methods again, and add their gains to `results`.
 
@@ -242,6 +284,13 @@ class _Checks:
                 raise _IncompleteError(status)
             gains |= new_gains
         return replace(results, second_gains={name: gains[name] for name in checked_names})
+
+
+def _range_of_means(scores: Sequence[Sequence[float | None]]) -> float | None:
+    """Return how far the searches' mean scores lie apart; None if fewer than two have one."""
+    completed = [[score for score in by_seed if score is not None] for by_seed in scores]
+    means = [fmean(by_seed) for by_seed in completed if by_seed]
+    return max(means) - min(means) if len(means) > 1 else None
 
 
 def _check_storable(benchmark: Benchmark, plan: Plan) -> None:
@@ -335,7 +384,11 @@ def _collect(plan: Plan, benchmark: Benchmark, command: str) -> Baselines:
         scores=scores,
         doubled={},  # `_Checks.add_doubled_budget` fills this in.
         # A selection describes the search of one method, and the hyperparameters that it chose.
-        selections={selection.name: asdict(selection) for selection in tuning.read(plan.folder)},
+        selections={
+            selection.name: asdict(selection)
+            for selection in tuning.read(plan.folder)
+            if selection.name in scores
+        },
         runs=encoded_runs,
     )
 

@@ -261,6 +261,10 @@ def notes(plan: Plan, shown: Baselines | None) -> Iterator[str]:
             f"warning: the baselines had {shown.trials} tuning trials each, so --tune "
             f"{request.tune} favours the sweep's own methods"
         )
+    if shown and request.tune:
+        tuners = {selection.get("tuner", "tpe") for selection in shown.selections.values()}
+        for tuner in tuners - {request._chosen_tuner}:
+            yield f"warning: the baselines were tuned with --tuner {tuner}, unlike this sweep"
     # A method starts from the hyperparameters that were tuned for its stored baseline, even without
     # `--baselines stored`. A benchmark whose `_starts_tuned` is false has this turned off.
     if benchmark and benchmark._starts_tuned and (stored := benchmark._stored()):

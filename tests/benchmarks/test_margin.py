@@ -1,0 +1,37 @@
+"""Leaderboards that are tuned by a race, and the margin that they store."""
+
+import pytest
+
+import fedscale as fs
+from analysis import draft_boards
+from fedscale.records import tuning
+from fedscale.sweep import Request
+from fedscale.sweep._boards import leaderboard
+
+
+@pytest.mark.slow
+def test_a_board_stores_how_far_its_searches_differ(tmp_path, monkeypatch, without_ray):
+    for check in ("add_controls", "add_doubled_budget"):
+        monkeypatch.setattr(leaderboard._Checks, check, lambda self, results: results)
+    monkeypatch.setattr(leaderboard, "MARGIN_SEARCHES", 2)
+    settings = {"data.name": "synthetic", "data.clients": 3, "backbone.name": "linear"}
+    settings |= {"rounds": 1, "local.lr": 1e-4}
+    ranges = {"local.lr": "0.0001..0.1:log"}
+    board = fs.Benchmark("ours", settings, ranges=ranges, tuner="race", file=tmp_path / "b.jsonl")
+    request = Request(results=str(tmp_path), tune=2, seeds=(3,), workers=0, typed=False)
+    assert leaderboard.store(board, ["fedavg"], request, "") == 0
+    assert leaderboard.store(board, ["fedavg", "fedprox"], request, "", only=["fedprox"]) == 0
+
+    stored = board._stored()
+    assert stored.selections["fedprox"]["inherited_from"] == "fedavg"
+    (again,) = tuning.read(tmp_path / "ours-search2-tuned")
+    assert {*again.trial_runs}.isdisjoint(stored.selections["fedavg"]["trial_runs"])
+    (score,) = fs.load(tmp_path / "ours-search2-tuned", where={"round": 1})["accuracy_mean"]
+    assert 0 < stored.margin == pytest.approx(abs(score - stored.scores["fedavg"][0]), abs=1e-6)
+
+
+@pytest.mark.parametrize("name", ["SERVER", "RING", "PERSONAL"])
+def test_a_draft_weights_and_clips_all_methods_alike(name):
+    board = getattr(draft_boards, name)
+    runs = [fs.preset(method, benchmark=board).flat() for method in board.baselines]
+    assert len({(run.get("regime.average"), run["optimizer.max_grad_norm"]) for run in runs}) == 1
