@@ -14,8 +14,8 @@ def test_a_board_stores_how_far_its_searches_differ(tmp_path, monkeypatch, witho
     for check in ("add_controls", "add_doubled_budget"):
         monkeypatch.setattr(leaderboard._Checks, check, lambda self, results: results)
     monkeypatch.setattr(leaderboard, "MARGIN_SEARCHES", 2)
-    settings = {"data.name": "synthetic", "data.clients": 3, "backbone.name": "linear"}
-    settings |= {"rounds": 1, "local.lr": 1e-4}
+    settings = {"data.name": "fashion", "data.clients": 3, "backbone.name": "linear"}
+    settings |= {"rounds": 1, "local.lr": 1e-4, "data.train_size": 200, "data.test_size": 200}
     ranges = {"local.lr": "0.0001..0.1:log"}
     board = fs.Benchmark("ours", settings, ranges=ranges, tuner="race", file=tmp_path / "b.jsonl")
     request = Request(results=str(tmp_path), tune=2, seeds=(3,), workers=0, typed=False)

@@ -174,7 +174,8 @@ def test_a_method_tries_the_winner_of_its_baseline_at_the_same_grid_point(tmp_pa
     assert [each.inherited_from for each in chosen[::2]] == ["Parent", "fedavg", ""]
     assert chosen[4].chosen != chosen[5].chosen
     for search, own, baseline in zip(plan.searches, chosen, chosen[2:], strict=False):
-        assert search.runs(baseline.chosen)[0].run_id == own.trial_runs[2]
+        assert search._scored_trials()[2][0] == baseline.chosen
+        assert search.runs(baseline.chosen)[0].run_id in own.trial_runs
         assert len(own.best) == 3 and own.finalists[-1]["trial"] == 2
 
 
@@ -228,7 +229,7 @@ def test_tuned_sweeps_add_up_by_method_and_dataset(tmp_path):
         "Parent", (fs.Algorithm,), {"__annotations__": {"x": int}, "x": 1, "__module__": __name__}
     )
     assert saved_after(edited, 2) == [("fedavg", 1), ("Parent", 2)]
-    assert len(saved_after("fedavg", 2, **{"data.name": "digits"})) == 3
+    assert len(saved_after("fedavg", 2, **{"data.name": "scenes"})) == 3
     assert saved_after("fedavg", 3) == [("Parent", 2), ("fedavg", 2), ("fedavg", 3)]
 
 
