@@ -128,6 +128,10 @@ def torch_noise(client, outputs, y):
     return client.loss(outputs + torch.randn_like(outputs), y)
 
 
+def late_torch_noise(client, outputs, y):
+    return (torch_noise if client.state else stateful)(client, outputs, y)
+
+
 def numpy_noise(client, outputs, y):
     return client.loss(outputs, y) * np.random.rand()
 
@@ -150,7 +154,8 @@ def global_state(client, outputs, y):
     [
         *((loss, {"batched", "vmap"}) for loss in (smoothed, weighted, coupled)),
         *((loss, {"batched"}) for loss in (branching, stateful, edits_counts)),
-        *((loss, set()) for loss in (torch_noise, late_noise, reads_weights, global_state)),
+        *((loss, set()) for loss in (torch_noise, late_noise, late_torch_noise)),
+        *((loss, set()) for loss in (reads_weights, global_state)),
         (numpy_noise, {"vmap"}),  # The draw is noticed afterwards, and the attempt is discarded.
     ],
 )

@@ -65,10 +65,11 @@ class BatchedLoss:
         self._hook = hook
         self._clients = clients
         self._may_vectorize = True
+        self._is_first_call = True
+        self._generators = _generator_states(clients[0].device)
 
     def __call__(self, places: list[int], logits: Tensor, labels: Tensor) -> Tensor:
         """Return the loss of each client in `places`, given tensors (clients, batch, …)."""
-        generators = _generator_states(logits.device)
         losses = None
         if self._may_vectorize and len(places) >= MIN_VMAP_CLIENTS:
             try:
@@ -78,11 +79,20 @@ class BatchedLoss:
         if losses is None:
             batches = zip(places, logits.unbind(), labels.unbind(), strict=True)
             losses = torch.stack([self._single(*batch) for batch in batches])
-        if _generator_states(logits.device) != generators:
-            raise NeedsPlainLoopError("client_loss() draws random numbers")
+        if self._is_first_call:  # Most random losses are noticed before any work is wasted.
+            self._is_first_call = False
+            self.check_generators()
         if not losses.requires_grad:
             raise NeedsPlainLoopError("client_loss() has no gradient")
         return losses.to(logits.dtype)
+
+    def check_generators(self) -> None:
+        """Raise a NeedsPlainLoopError if a global generator has been used; call it after training.
+
+        Reading the generators' states is too slow to do it in every step.
+        """
+        if _generator_states(self._clients[0].device) != self._generators:
+            raise NeedsPlainLoopError("client_loss() draws random numbers")
 
     def _vectorized(self, places: list[int], logits: Tensor, labels: Tensor) -> Tensor:
         def loss(outputs: Tensor, y: Tensor, label_counts: Tensor) -> Tensor:

@@ -28,7 +28,7 @@ from fedscale.models._group_loss import GroupLoss
 from fedscale.part import has_custom_hook, overrides_hook
 from fedscale.payload import Payload
 from fedscale.steps.step import Step
-from fedscale.timing.fleet import step_samples
+from fedscale.timing.fleet import processed_samples
 
 GROUP_BYTES = {"cpu": 2**22, "cuda": 2**27}
 """The total size of the models that train together. Training holds several copies of them."""
@@ -132,7 +132,10 @@ def train_together(
     if not names:
         raise NeedsPlainLoopError("all parameters are frozen")
     hook = runner.environment.loss_hook
+    loss = BatchedLoss(hook, clients) if hook else None
     ids = np.array([client.id for client in clients])
+    if step.step_limits is not None and not step.step_limits.at(ids).all():
+        raise NeedsPlainLoopError("only client.train() takes a step limit of 0 as no limit")
     try:
         view = runner.context.view(ids, payload, step, uses_data=True)
         fit = cohort.train(
@@ -146,18 +149,19 @@ def train_together(
             clients=view.ids,
             active=np.ones(len(ids), bool),
             names=names,
-            loss=GroupLoss(BatchedLoss(hook, clients)) if hook else None,
+            loss=GroupLoss(loss) if loss else None,
             context=view,
         )
     except Exception as error:
         if is_out_of_memory(error):
             raise NeedsPlainLoopError("the GPU ran out of memory") from error
         raise
-    if hook:
+    if loss:
+        loss.check_generators()
         runner.hooks.check_shared_values("client_loss")
 
     sizes = np.array([client.num_samples for client in clients])
-    samples = step_samples(run.local, step, ids, sizes)
+    samples = processed_samples(run.local, sizes, fit.steps.numpy())
     _record_training(clients, fit, samples.tolist(), passes_per_step=1 if rho is None else 2)
     trained = payload | fit.params | fit.buffers
     return [
