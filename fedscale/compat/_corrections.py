@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from fedscale.algorithms._runtime.declarations import exchanges
 from fedscale.compat.members import is_builtin_class
 from fedscale.config.run import RunConfig
 from fedscale.models._lora_targets import PATTERN_SYNTAX
@@ -94,10 +95,14 @@ def _downloads_differ_from_uploads(run: RunConfig) -> bool:
 
 def _continued_a_shorter_run(stored: Any) -> Any:
     """Return which stored runs were continued from a shorter run, as their warnings tell."""
+    return _has_warning(stored, "are those of")  # It reads "rounds 1 to N are those of RUN_ID".
+
+
+def _has_warning(stored: Any, phrase: str) -> Any:
+    """Return which stored runs have a warning that contains `phrase`."""
     # `reindex` selects a column, and fills it with NaN if an older release did not write it.
     warnings = stored.reindex(columns=["warnings"])["warnings"]
-    # The warning reads "rounds 1 to N are those of RUN_ID".
-    return warnings.map(lambda text: "are those of" in str(text))
+    return warnings.map(lambda text: phrase in str(text))
 
 
 def _trains_custom_model(run: RunConfig) -> bool:
@@ -115,6 +120,24 @@ def _has_algorithm(run: RunConfig, *names: str) -> bool:
     """Return whether a run uses one of the named built-in algorithms, or a subclass of it."""
     bases = filter(is_builtin_class, type(run.algorithm).__mro__)
     return any(getattr(base, "key", "") in names for base in bases)
+
+
+def _has_custom_algorithm(run: RunConfig) -> bool:
+    """Return whether a run's `Algorithm` is the user's."""
+    return run.algorithm is not None and not is_builtin_class(type(run.algorithm))
+
+
+def _times_custom_nodes(run: RunConfig) -> object:
+    """Return a true value if simulated time counts the operations in a gossip node's own hooks."""
+    has_node_hooks = run.algorithm and run.algorithm._has_server_hooks and not run.regime.server
+    return has_node_hooks and _has_custom_algorithm(run) and _measures_flops(run)
+
+
+def _mixes_with_custom_code(run: RunConfig) -> object:
+    """Return a true value if the user's `aggregate` decides whether the results have `rho`."""
+    if run.algorithm is None or run.regime.server:
+        return False
+    return has_custom_hook(run.algorithm, "aggregate") and getattr(run.algorithm, "protocol", "")
 
 
 _SAFE_WIDTH = 16
@@ -196,6 +219,36 @@ def _has_metric_function_on_custom_task(run: RunConfig) -> bool:
 CORRECTIONS = (
     Correction(
         "0.8.0",
+        lambda run: _has_custom_algorithm(run) and getattr(run.devices, "late", "") == "partial",
+        "the algorithm has its own training loop, which ignored the deadline",
+        required_setting="devices.deadline",
+    ),
+    Correction(
+        "0.8.0",
+        _times_custom_nodes,
+        "you compare simulated times and a node uses server.client, whose operations could be "
+        "miscounted",
+        required_setting="devices.name",
+    ),
+    Correction(
+        "0.8.0",
+        lambda run: _has_custom_algorithm(run) and getattr(run.early_stopping, "patience", 0),
+        "the algorithm or its base class reads config.rounds, and stopped before its last phase",
+        required_setting="early_stopping.patience",
+    ),
+    Correction(
+        "0.8.0",
+        lambda run: exchanges(run.algorithm) > 1,
+        "only a function outside the class reads client.exchange, so that rounds had one exchange",
+        may_affect_stored=lambda stored: _has_warning(stored, "so a round has one exchange"),
+    ),
+    Correction(
+        "0.8.0",
+        _mixes_with_custom_code,
+        "you use rho and aggregate() mixes without super(), whose weights could be misjudged",
+    ),
+    Correction(
+        "0.8.0",
         lambda run: run.devices and run.devices.key == "csv" and run.data.key == "natural",
         "the device file spells every client's name with other punctuation than the data",
         required_setting="devices.file",
@@ -219,7 +272,7 @@ CORRECTIONS = (
     ),
     Correction(
         "0.6.0",
-        lambda run: run.algorithm and not is_builtin_class(type(run.algorithm)),
+        _has_custom_algorithm,
         "the algorithm does something listed under 'Your method', such as selecting samples by "
         "boolean mask",
     ),

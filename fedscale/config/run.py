@@ -25,10 +25,11 @@ import numpy as np
 from pydantic import ConfigDict, Field, SkipValidation, ValidationError, model_validator
 
 from fedscale import seeds
+from fedscale.algorithms._runtime import features
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.benchmarks._base import NAME as SCALE_NAME
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
-from fedscale.compat.members import legacy_members, names_used
+from fedscale.compat.members import legacy_members
 from fedscale.config._benchmark_changes import overridden_keys
 from fedscale.config._early_stopping import EarlyStopping
 from fedscale.config._needs import check_needs
@@ -302,11 +303,8 @@ class RunConfig(PortableModel):
         has_extra_final_step = self.total_steps % self.rounds != 0
         if has_extra_final_step:
             return True
-        if not self.algorithm:
-            return False
-        # An algorithm may read the length of the run, as in `client.config.rounds`. `names_used`
-        # returns the attribute and global names that occur in the code of its class.
-        return bool(names_used(type(self.algorithm)) & {"rounds", "total_steps"})
+        # If a user's hook reads `client.config.rounds`, that is noticed only while it runs.
+        return bool(self.algorithm) and features.is_declared(self.algorithm, features.RUN_LENGTH)
 
     @property
     def cpus(self) -> int:

@@ -514,15 +514,12 @@ PRIVATE = {"privacy.noise": 1, "privacy.mode": "local"}
 @pytest.mark.parametrize(
     "method, algorithm, keys, reason",
     [
-        *(("dpsgd", each(), PRIVATE, "privacy") for each in (Gossiping, Picky, Addressed, Judging)),
-        ("fedavg", Metered(), PRIVATE, "privacy guarantee does not cover count_bytes"),
+        *(("dpsgd", each(), PRIVATE, "privacy") for each in (Gossiping, Picky)),
         ("dpsgd", None, PRIVATE | BATCH, "mix_after=batch: privacy"),
         ("ntkdfl", None, BATCH | {"backbone.name": "mlp"}, "does its own training"),
         ("fedbuff", ByLoss(), {}, "exchanges does not work with"),
         ("sgp", Gossiping(), {}, "exchanges does not work with"),
         ("fedavg", ByLoss(), {"devices.deadline": 10}, "remove devices.deadline"),
-        ("fedavg", Addressed(), {}, "fs.To does not work with"),
-        ("fedavg", Judging(), {}, "server.client does not work with"),
         ("dpsgd", Picky(), {"compression.name": "topk"}, "remove the compression"),
         ("dpsgd", Gossiping(exchanges=0), {}, "use an integer from 1"),
         ("dpsgd", Explicit(), {"backbone.init": "per_client"}, "broadcast.. needs one initial"),
@@ -531,6 +528,20 @@ PRIVATE = {"privacy.noise": 1, "privacy.mode": "local"}
 def test_unsupported_combinations_are_refused_before_starting(method, algorithm, keys, reason):
     with pytest.raises(fs.ConfigError, match=reason):
         tabular.config(method, algorithm=algorithm, **keys)
+
+
+@pytest.mark.parametrize(
+    "method, algorithm, keys, reason",
+    [
+        *(("dpsgd", each(), PRIVATE, "privacy") for each in (Addressed, Judging)),
+        ("fedavg", Metered(), PRIVATE, "privacy guarantee does not cover count_bytes"),
+        ("fedavg", Addressed(), {}, "fs.To does not work with"),
+        ("fedavg", Judging(), {}, "server.client does not work with"),
+    ],
+)
+def test_an_unsupported_feature_is_refused_when_it_is_used(method, algorithm, keys, reason):
+    with pytest.raises(fs.ConfigError, match=reason):
+        fs.run(tabular.config(method, algorithm=algorithm, **keys))
 
 
 def peek(party):

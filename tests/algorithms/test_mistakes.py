@@ -8,6 +8,7 @@ import torch
 from click.testing import CliRunner
 
 import fedscale as fs
+from fedscale.algorithms.fedavg import FedAvg
 from fedscale.cli import cli
 from fedscale.engine.errors import ClientFailedError, DivergedError
 from tests.algorithms.examples import Delegating, Explicit, OwnLoop, Plain
@@ -57,12 +58,11 @@ def test_a_mistake_names_the_file_and_line(body, tmp_path):
     [
         ("fedprox", Plain, {}, "replaces local.name=fedprox"),
         ("centralized", Plain, {}, "has no clients"),
-        ("fedadam", Explicit, {}, "replaces server.name=adam"),
-        ("fedavg", Explicit, {"merge.name": "median"}, "replaces merge.name=median"),
+        ("fedadam", FedAvg, {}, "replaces server.name=adam"),
+        ("fedavg", FedAvg, {"merge.name": "median"}, "replaces merge.name=median"),
         ("fedavg", Explicit, {"merge.head": "local"}, "merge.head=mixed"),
         ("fedavg", Delegating, {"privacy.epsilon": 1}, "before the server adds noise"),
         ("dpsgd", Delegating, {"regime.train_rounds": 1}, "regime.train_rounds"),
-        ("fedavg", OwnLoop, {"devices.deadline": 1, "devices.late": "partial"}, "devices.late"),
         *((each, Delegating, {}, "regime.name=") for each in ("fedasync", "adpsgd", "sdfl")),
     ],
 )

@@ -65,10 +65,10 @@ def source_line(function: Callable[..., Any]) -> str:
 
 def _is_helper(kind: type, name: str, methods: Mapping[str, Any]) -> bool:
     """Return whether the class, which has these `methods`, appears to call its method `name`."""
-    if name == "train" and "client_update" not in methods:
+    if name == "train":
         # Calls such as `model.train()` mention this name too, so a mention proves nothing. Without
         # a `client_update`, the method was probably meant to be that hook.
-        return False
+        return "client_update" in methods
     return name in declarations.referenced_names(kind)
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from fedscale.algorithms._runtime import declarations, features
+from fedscale.algorithms._runtime import features
 from fedscale.part import ConfigError, Part, RunSettings, Step, overrides_hook
 from fedscale.updates._transform import transforms
 from fedscale.updates.checks import refuse
@@ -24,7 +24,7 @@ def check_run(algorithm: Any, run: RunSettings) -> None:
     # An algorithm's code may use optional features, such as `fs.To` for a separate message to each
     # receiver. This call raises an error if the run does not support one of them.
     features.check_features(algorithm, run)
-    _refuse_first(algorithm, _local_training_conflicts(algorithm, run))
+    _refuse_first(algorithm, _local_training_conflicts(run))
     if algorithm._has_server_hooks:  # The class defines `select`, `broadcast` or `aggregate`.
         _refuse_first(algorithm, _server_conflicts(algorithm, run))
     if overrides_hook(algorithm, "aggregate"):
@@ -67,7 +67,7 @@ def _general_conflicts(run: RunSettings) -> Iterator[str]:
         yield f"{regime.as_setting} has no clients; use regime.name=server or gossip"
 
 
-def _local_training_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str]:
+def _local_training_conflicts(run: RunSettings) -> Iterator[str]:
     """Yield the conflicts with settings that change how clients train."""
     # The built-in component "train" is ordinary local training. A user's component has an `origin`.
     has_other_local_training = run.local.key != "train" or run.local.origin
@@ -75,16 +75,6 @@ def _local_training_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str
         yield (
             f"client_update() replaces {run.local.as_setting}; use a method with local.name=train, "
             "such as fedavg or dpsgd"
-        )
-
-    # A call of `client.train(...)` puts the name among those that the code uses.
-    calls_train = "train" in declarations.referenced_names(type(algorithm))
-    has_own_loop = overrides_hook(algorithm, "client_update") and not calls_train
-    # With `devices.late=partial`, a slow client must stop training at the round's deadline.
-    if has_own_loop and getattr(run.devices, "late", "") == "partial":
-        yield (
-            "only client.train() can stop after a given number of steps, which "
-            "devices.late=partial needs; use devices.late=drop"
         )
 
 
@@ -135,10 +125,9 @@ def _aggregate_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str]:
     if "training in every round" not in regime.offers:
         yield "a custom aggregate() needs new updates in every round; remove regime.train_rounds"
 
-    # A call of `super().aggregate(...)` puts the name among those that the code uses.
-    calls_default = "aggregate" in declarations.referenced_names(type(algorithm))
-    for part in default_aggregation(run):
-        if not calls_default:
+    # Whether a user's hook calls `super().aggregate(...)` is checked in each round instead.
+    if features.is_declared(algorithm, features.OWN_AGGREGATION):
+        for part in default_aggregation(run):
             yield (
                 f"aggregate() replaces {part.as_setting}; call super().aggregate(server, updates) "
                 "in it"

@@ -111,7 +111,7 @@ class Environment:
         if feature in self._supported:
             return
         if reason := features.obstacle(self.run, feature):
-            raise ValueError(reason)
+            raise features.UnsupportedFeatureError(reason)
         self._supported.add(feature)
 
     @cached_property

@@ -2,14 +2,17 @@
 
 A feature is an optional part of that interface, such as several exchanges of messages per round.
 `obstacle` says why a run cannot use a feature. `check_features` calls it before the run starts, for
-the features that it finds in the algorithm's code. The engine calls it again when a hook uses one.
+the features that are declared. The engine calls it again when a hook uses one, so a refusal never
+depends on how the algorithm's code is written.
 """
 
 from __future__ import annotations
 
+import inspect
 from typing import Any
 
 from fedscale.algorithms._runtime import declarations
+from fedscale.compat.members import is_builtin_class
 from fedscale.updates.checks import refuse
 
 # The features, spelled as error messages name them.
@@ -18,6 +21,19 @@ SELECT = "select()"  # The algorithm chooses the clients or neighbours that take
 COUNT_BYTES = "count_bytes()"  # A hook declares additional traffic.
 TO = "fs.To"  # An item of an update differs by receiver.
 OWN_CLIENT = "server.client"  # A node's server hook uses that node's client, such as its data.
+RUN_LENGTH = "config.rounds"  # A hook reads the number of rounds.
+OWN_AGGREGATION = "aggregate()"  # The hook `aggregate` never calls the default one.
+
+BUILTIN_USERS = {
+    TO: {"epidemic", "relaysgd"},
+    OWN_CLIENT: {"dac", "dispfl", "l2c", "qg_dsgdm", "relaysgd"},
+    RUN_LENGTH: {"ccvr", "cfl", "dispfl", "lg_fedavg"},
+    OWN_AGGREGATION: {
+        *("cfl", "dispfl", "fedala", "fedamp", "fedavg", "feddistill", "fedem", "fedfomo"),
+        *("fedmd", "fedproto", "fjord", "heterofl", "ifca", "l2c", "pfedhn", "relaysgd"),
+    },
+}
+"""The built-in algorithms that use each feature, so that they can be refused before they start."""
 
 _PROTOCOLS = {
     EXCHANGES: ("server", "gossip"),
@@ -27,6 +43,25 @@ _PROTOCOLS = {
     OWN_CLIENT: ("gossip", "push_sum"),
 }
 """The protocols that support each feature."""
+
+
+class UnsupportedFeatureError(ValueError):
+    """A hook has used a feature that the run cannot support."""
+
+
+def is_declared(algorithm: object, feature: str) -> bool:
+    """Return whether an algorithm is known to use a feature before any of its hooks has run.
+
+    This is known for a built-in algorithm, and for a subclass that overrides none of its methods.
+    """
+    classes = declarations.own_classes(type(algorithm))
+    builtin = next(filter(is_builtin_class, classes), None)
+    if builtin is None or getattr(builtin, "key", "") not in BUILTIN_USERS[feature]:
+        return False
+    methods = {name for name, member in vars(builtin).items() if inspect.isfunction(member)}
+    methods -= {"__hash__", "check", "search_space"}  # They do not run during a round.
+    subclasses = classes[: classes.index(builtin)]
+    return all(methods.isdisjoint(vars(subclass)) for subclass in subclasses)
 
 
 def obstacle(run: Any, feature: str) -> str:
@@ -56,14 +91,14 @@ def obstacle(run: Any, feature: str) -> str:
 
 
 def check_features(algorithm: Any, run: Any) -> None:
-    """Raise a ValueError if the algorithm's code uses a feature that the run cannot support."""
+    """Raise a ValueError if the algorithm declares a feature that the run cannot support."""
     count = declarations.exchanges(algorithm)
     if type(count) is not int or not 1 <= count <= 10_000:
         raise ValueError(
             f"{algorithm.as_setting}: exchanges={count!r} is not a number of exchanges per round; "
             "use an integer from 1 to 10000"
         )
-    obstacles = [obstacle(run, feature) for feature in _features_in_code(algorithm, run, count)]
+    obstacles = [obstacle(run, feature) for feature in _declared_features(algorithm, count)]
     # `offers` is the set of the protocol's capabilities.
     if count > 1 and "training in every round" not in run.regime.offers:
         obstacles.append("exchanges needs training in every round; remove regime.train_rounds")
@@ -72,26 +107,11 @@ def check_features(algorithm: Any, run: Any) -> None:
     refuse(algorithm, {text: text != "" for text in obstacles})
 
 
-def _features_in_code(algorithm: Any, run: Any, num_exchanges: int) -> list[str]:
-    """Return the features that must be checked before the run starts."""
-    algorithm_class = type(algorithm)
-    # These are the expressions of the form "a.b" that occur in the class's methods.
-    expressions = declarations.attributes_read(algorithm_class)
-    # A class whose code reads `regime` may use `fs.To` or `server.client` only in the protocols
-    # that support them, so it is not refused in advance. Privacy rules them out in any protocol.
-    may_avoid_feature = (
-        "regime" in declarations.referenced_names(algorithm_class) and not run.privacy
-    )
-
+def _declared_features(algorithm: Any, num_exchanges: int) -> list[str]:
+    """Return the features that can be checked before the run starts."""
     found = []
     if num_exchanges > 1:
         found.append(EXCHANGES)
-    if declarations.has_hook(algorithm_class, "select"):
+    if algorithm._selects:
         found.append(SELECT)
-    if expressions & {"client.count_bytes", "server.count_bytes"}:
-        found.append(COUNT_BYTES)
-    if expressions & {"fs.To", "fedscale.To"} and not may_avoid_feature:
-        found.append(TO)
-    if OWN_CLIENT in expressions and not may_avoid_feature:
-        found.append(OWN_CLIENT)
-    return found
+    return found + [feature for feature in (TO, OWN_CLIENT) if is_declared(algorithm, feature)]

@@ -37,8 +37,10 @@ from fedscale.algorithms._runtime.activity import fetch_numbers
 from fedscale.algorithms._runtime.attribute_watcher import STATE_ADVICE, AttributeWatcher
 from fedscale.algorithms._runtime.codec import Codec
 from fedscale.algorithms._runtime.environment import Environment
+from fedscale.algorithms._runtime.features import UnsupportedFeatureError
 from fedscale.algorithms._runtime.hook_errors import converting_errors, hook_error, suggest_member
 from fedscale.algorithms._runtime.parties import Party, Server
+from fedscale.algorithms._runtime.run_length import guarding_run_length
 from fedscale.algorithms._runtime.step_observer import StepObserver
 from fedscale.part import ConfigError, Part, overrides_hook
 from fedscale.seeds import component_stream
@@ -110,6 +112,7 @@ class HookCaller:
                 register_optimizer_step_post_hook(self._step_observer.after_step),
                 backward.measuring(),
                 self._condition_watcher.watching(),
+                guarding_run_length(self._condition_watcher),
             ):
                 yield
         finally:
@@ -140,6 +143,8 @@ class HookCaller:
         try:
             with torch.enable_grad():
                 result = getattr(self.algorithm, hook)(party, *arguments)
+        except UnsupportedFeatureError as error:
+            raise self.error(hook, str(error)) from None
         except Exception as error:
             suggest_member(error)  # This adds "did you mean …?" to a misspelled attribute.
             # Raising the error again lets both context managers add the hook's name to it.

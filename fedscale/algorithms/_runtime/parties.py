@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, partial
 from itertools import chain, islice, repeat
 from types import MappingProxyType
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
@@ -457,6 +457,9 @@ class Update(dict[str, Any]):
         (0.5, 3, 0)
     """
 
+    _weight_reads: ClassVar[int] = 0
+    """How often any update's `weight` has been read; a hook may read it from a copy."""
+
     def __init__(
         self,
         items: Mapping[str, Any],
@@ -471,6 +474,11 @@ class Update(dict[str, Any]):
         self.num_samples = num_samples
         self.weight = weight
         self.staleness = staleness
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "weight":
+            Update._weight_reads += 1
+        return super().__getattribute__(name)
 
 
 class Client(Party):

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedscale.algorithms._runtime import declarations
 from fedscale.algorithms._runtime.parties import Update
 from fedscale.engine._algorithms.runner import AlgorithmRunner
 
@@ -55,37 +54,41 @@ def model_updates(updates: list[Update]) -> list[Update]:
     return sorted(with_model, key=lambda update: update.client_id)
 
 
-def weights_of(updates: list[Update]) -> dict[int, float]:
-    """Return the weight of each sender."""
-    return {update.client_id: update.weight for update in updates}
+class MixingWeights:
+    """Observes what one call of `aggregate` does with the weights of its updates.
 
-
-def replaces_weights(
-    runner: AlgorithmRunner, given: dict[int, float], applied: list[dict[int, float]]
-) -> bool:
-    """Return whether a gossip client's `aggregate` hook has replaced the graph's mixing weights.
-
-    If it has, the results omit the column `rho`, which says how fast the graph's weights mix.
-
-    Args:
-        runner: the object that has called the hook.
-        given: the weight of each sender in the updates that the hook received.
+    Attributes:
+        given: the weight of each sender in the updates that the hook receives.
         applied: the weight of each sender in each of the hook's calls of `super().aggregate()`.
     """
-    if runner.run.regime.server:  # There is no graph.
-        return False
-    # Only an algorithm that declares its protocol, as in `protocol = "gossip"`, is judged. One that
-    # declares none may have been written for an earlier release, so its results keep `rho`.
-    if not runner.has_protocol:
-        return False
-    if applied:
-        # The hook has called `super().aggregate()`, but it may first have left out some updates or
-        # changed their weights.
-        return any(weights != given for weights in applied)
-    # The hook has mixed the models by itself, so the weights that it used cannot be observed. They
-    # are inferred from its code: to use the graph's weights, it would have to read `update.weight`.
-    # `declarations.referenced_names` returns all attribute and global names in the algorithm's
-    # methods. If "weight" is missing from them, the hook must have used weights of its own.
-    algorithm_class: type = type(runner.algorithm)
-    names_in_code = declarations.referenced_names(algorithm_class)
-    return "weight" not in names_in_code
+
+    def __init__(self, updates: list[Update]) -> None:
+        """Start observing, just before the hook is called."""
+        self.given = _weights_of(updates)
+        self.applied: list[dict[int, float]] = []
+        self._earlier_reads = Update._weight_reads
+
+    def record_default_aggregation(self, updates: list[Update]) -> None:
+        """Note the updates that the hook has passed to `super().aggregate()`."""
+        self.applied.append(_weights_of(updates))
+
+    def were_replaced(self, runner: AlgorithmRunner) -> bool:
+        """Return whether a gossip node has mixed with other weights than the graph's.
+
+        If it has, the results omit the column `rho`, which says how fast the graph's weights mix.
+        """
+        if runner.run.regime.server:  # There is no graph.
+            return False
+        # Only an algorithm that declares its protocol, as in `protocol = "gossip"`, is judged. One
+        # that declares none may have been written for an earlier release, so it keeps `rho`.
+        if not runner.has_protocol:
+            return False
+        if self.applied:  # The hook may have left out some updates or changed their weights.
+            return any(weights != self.given for weights in self.applied)
+        # The hook has mixed by itself. To use the graph's weights, it must read `update.weight`.
+        has_neighbours = len(self.given) > 1
+        return has_neighbours and Update._weight_reads == self._earlier_reads
+
+
+def _weights_of(updates: list[Update]) -> dict[int, float]:
+    return {update.client_id: update.weight for update in updates}

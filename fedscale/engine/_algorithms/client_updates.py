@@ -46,6 +46,7 @@ from fedscale.engine._algorithms.idle_clients import idle_result
 from fedscale.engine._algorithms.runner import AlgorithmRunner, Inbox, as_notes
 from fedscale.engine._algorithms.server_hooks import finish_server_hook
 from fedscale.engine._algorithms.training_checks import (
+    check_deadline,
     check_training_is_used,
     warn_if_model_was_missed,
 )
@@ -205,6 +206,7 @@ class ClientUpdates:
         with self._naming_clients([call.id]):
             client, message, received_weights = self._arguments(call)
             update = self._call_hook(call, client, message)
+            check_deadline(self.runner, client)
             self._finish(call, client, update, received_weights)
 
     def _train_together(self, calls: list[ClientCall]) -> bool:

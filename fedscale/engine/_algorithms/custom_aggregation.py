@@ -30,7 +30,7 @@ from fedscale.algorithms._runtime.hook_errors import not_finite_error
 from fedscale.algorithms._runtime.parties import Server, Update
 from fedscale.algorithms._runtime.values import EMPTY
 from fedscale.engine import blocks
-from fedscale.engine._algorithms.arrivals import replaces_weights, weights_of
+from fedscale.engine._algorithms.arrivals import MixingWeights
 from fedscale.engine._algorithms.default_aggregation import DefaultAggregation
 from fedscale.engine._algorithms.partial_updates import aggregate_partial_updates
 from fedscale.engine._algorithms.runner import AlgorithmRunner
@@ -162,9 +162,8 @@ class _CustomAggregation:
         updates = self.decoder.updates_for(receiver_row, receiver_id)
         if not updates:
             return {}
-        # The hook may edit the updates, so these two facts are noted before it runs.
+        # The hook may edit the updates, so this is noted before it runs.
         has_models = any(update.get("model") for update in updates)
-        given_mixing_weights = weights_of(updates)
 
         old_rows = {
             name: rows[receiver_row : receiver_row + 1] for name, rows in self.old_arrays.items()
@@ -175,9 +174,7 @@ class _CustomAggregation:
             # assignments to its private attributes, so they go through `vars`.
             vars(server)["_optimizer_states"] = self.codec.decode(old_rows[NODE_OPTIMIZERS])
         super_calls = self._call_hook(server, receiver_row, receiver_id, updates)
-        # If a round has several exchanges of messages, one without models need not aggregate.
-        if has_models or neighbourhood.step._position.exchanges == 1:
-            self._check_aggregation(given_mixing_weights, super_calls.applied_mixing_weights)
+        self._check_aggregation(super_calls.mixing_weights, has_models)
 
         # A central server normally has a single row, that of client 0. If a custom component needs
         # all clients at once, every client has a row and repeats the server's work. The logs and
@@ -206,7 +203,7 @@ class _CustomAggregation:
     ) -> _SuperCalls:
         """Call `aggregate(server, updates)`, and return what its calls of `super()` have done."""
         super_calls = _SuperCalls(
-            self.default_aggregation, server, receiver_row, changed={}, applied_mixing_weights=[]
+            self.default_aggregation, server, receiver_row, MixingWeights(updates), changed={}
         )
         vars(server)["_aggregate"] = super_calls.aggregate  # `Algorithm.aggregate` calls it.
         with self.runner.counting_operations(server):  # Simulated time needs the hook's FLOPs.
@@ -214,28 +211,26 @@ class _CustomAggregation:
         del vars(server)["_aggregate"]  # The reference cycle would keep the model alive.
         return super_calls
 
-    def _check_aggregation(
-        self, given_mixing_weights: dict[int, float], applied_mixing_weights: list[dict[int, float]]
-    ) -> None:
-        """Reject a hook that has skipped the run's aggregation, and note if it has reweighted.
-
-        Args:
-            given_mixing_weights: each sender's mixing weight in the updates that the hook has
-                received.
-            applied_mixing_weights: the same for each of the hook's calls of `super().aggregate()`.
-        """
+    def _check_aggregation(self, mixing_weights: MixingWeights, has_models: bool) -> None:
+        """Reject a hook that has skipped the run's aggregation, and note if it has reweighted."""
+        position = self.neighbourhood.step._position
+        has_called_super = bool(mixing_weights.applied)
+        # If a round has several exchanges, one without models need not aggregate, but some must.
+        should_aggregate = has_models or position.exchanges == 1
+        called_in = self.runner.exchanges_with_super
+        called_in[position.exchange] = has_called_super or called_in.get(position.exchange, False)
+        is_never_called = len(called_in) == position.exchanges and not any(called_in.values())
+        is_skipped = is_never_called or (should_aggregate and not has_called_super)
         # An aggregation rule other than the mean, or a server optimizer, needs `super()`.
         components_needing_super = self.runner.components_needing_super
-        has_called_super = bool(applied_mixing_weights)
-        if components_needing_super and not has_called_super:
+        if components_needing_super and is_skipped:
             problem = f"{components_needing_super[0].as_setting} was not applied"
             raise self.hooks.error(
                 "aggregate", f"{problem}; call super().aggregate() in every round"
             )
         # If a node has replaced the graph's weights, the results omit the graph's mixing rate.
-        self.report.has_own_weights |= replaces_weights(
-            self.runner, given_mixing_weights, applied_mixing_weights
-        )
+        if should_aggregate:
+            self.report.has_own_weights |= mixing_weights.were_replaced(self.runner)
 
     def _ignored_its_senders(self, receiver_row: int, model_rows: dict[str, Tensor]) -> bool:
         """Return whether a receiver has kept its model, although it has received other ones."""
@@ -292,14 +287,14 @@ class _SuperCalls:
 
     Attributes:
         changed: the receiver's rows of the entries that these calls have changed.
-        applied_mixing_weights: for each call, the mixing weight of each sender.
+        mixing_weights: records the weights that each call has used.
     """
 
     aggregation: DefaultAggregation
     server: Server
     receiver_row: int
+    mixing_weights: MixingWeights
     changed: Entries
-    applied_mixing_weights: list[dict[int, float]]
 
     def aggregate(self, updates: list[Update]) -> None:
         """Load the aggregate of the `updates` that the hook has chosen into `server.model`."""
@@ -307,7 +302,7 @@ class _SuperCalls:
             self.changed.update(
                 self.aggregation.apply(self.server, self.receiver_row, updates, self.changed)
             )
-        self.applied_mixing_weights.append(weights_of(updates))
+        self.mixing_weights.record_default_aggregation(updates)
 
 
 def _stacked_state(name: str, changed_by_receiver: list[Entries], old: Tensor | None) -> Tensor:

@@ -83,6 +83,9 @@ def _initialize(runner: AlgorithmRunner, server: Server, block: Block) -> Block:
     measured = server._activity.effort
     runner.initial_effort = Effort(measured.samples, measured.weights)
     changed = runner.codec.changed_server_tensors("initialize", server, block)
+    if changed and runner.run.warm_start:
+        text = "warm_start: the algorithm's initialize() changes the saved weights"
+        runner.context.warnings.add(text)
     changed |= runner.codec.encode_changed_state("initialize", server, SERVER)
     runner.outcomes.add_initial(changed)
     structure_after = advice.structure(server.model)

@@ -31,10 +31,9 @@ from fedscale.algorithms._runtime.reuse import copy_all
 from fedscale.algorithms._runtime.values import pack
 from fedscale.engine._algorithms.arrivals import (
     Arrival,
+    MixingWeights,
     as_updates,
     model_updates,
-    replaces_weights,
-    weights_of,
 )
 from fedscale.engine._algorithms.live_averaging import Senders, average_messages
 from fedscale.engine._algorithms.live_nodes import LiveNodes
@@ -199,15 +198,13 @@ class LiveMixing:
 
         # The hook may change the updates in place, so these facts are noted before it runs.
         has_models = any(update.get("model") for update in updates)
-        given_mixing_weights = weights_of(updates)  # {sender: mixing weight}
+        mixing_weights = MixingWeights(updates)
 
         # This function runs whenever the hook calls `super().aggregate(server, chosen)`.
-        applied_mixing_weights: list[dict[int, float]] = []  # the mixing weights of each such call
-
         def default_aggregate(chosen: list[Update]) -> None:
             # `model_updates` keeps the updates that have a "model", and sorts them by sender.
             self._apply_default(node, server, model_updates(chosen))
-            applied_mixing_weights.append(weights_of(chosen))
+            mixing_weights.record_default_aggregation(chosen)
 
         # A hook may create optimizers, whose state the node keeps between calls.
         kept_optimizer_states = node.kept[NODE_OPTIMIZERS]
@@ -220,13 +217,11 @@ class LiveMixing:
         runner.hooks.call_in_session("aggregate", server, seed, updates)
 
         # The run's results include the graph's mixing rate, which is meaningless if a hook mixes
-        # with weights of its own. `replaces_weights` detects that. The test is skipped for an
+        # with weights of its own. `were_replaced` detects that. The test is skipped for an
         # exchange without models, provided that the round has other exchanges in which to mix.
         is_only_exchange = self.step._position.exchanges == 1
         if has_models or is_only_exchange:
-            self.report.has_own_weights |= replaces_weights(
-                runner, given_mixing_weights, applied_mixing_weights
-            )
+            self.report.has_own_weights |= mixing_weights.were_replaced(runner)
 
         # Copy `server.state` and the optimizers' new state back into the node. `has_state` is true
         # if the hook has used a state and left it non-empty.

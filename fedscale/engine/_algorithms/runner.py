@@ -25,7 +25,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from fedscale.algorithms._runtime import conflicts, declarations, features
+from fedscale.algorithms._runtime import conflicts, declarations
 from fedscale.algorithms._runtime.activity import Activity
 from fedscale.algorithms._runtime.codec import Codec
 from fedscale.algorithms._runtime.effort import Effort
@@ -129,6 +129,8 @@ class AlgorithmRunner:
         # A round has one or more exchanges, each a pass of `broadcast`, `client_update` and
         # `aggregate`. `check_transforms` records here which exchanges have updates with a model.
         self.exchanges_with_model: dict[int, bool] = {}
+        # This records in the same way in which exchanges `super().aggregate()` has been called.
+        self.exchanges_with_super: dict[int, bool] = {}
         # An attack or compression alters the change that `client_update` makes to the model. If an
         # algorithm trains in `aggregate` instead, that change is zero and they have no effect.
         # `unreached` is shown the updates, and raises an error if this lasts for several steps.
@@ -156,11 +158,6 @@ class AlgorithmRunner:
             hook: declarations.ignores_message(algorithm_class, hook)
             for hook in ("client_update", "eval_model")
         }
-        # A gossip node can train in a server hook, such as `aggregate`, only through the expression
-        # `server.client` (`OWN_CLIENT`). `attributes_read` lists such expressions in the code.
-        self._nodes_may_train_in_server_hooks = not self.run.regime.server and (
-            features.OWN_CLIENT in declarations.attributes_read(algorithm_class)
-        )
 
     def server(
         self, step: Step, block: Mapping[str, Any], hook: str = "", node: int | None = None
@@ -281,7 +278,8 @@ class AlgorithmRunner:
         devices = self.run.devices
         if devices is None or devices.sample_flops:
             return nullcontext()
-        if isinstance(party, Client) or self._nodes_may_train_in_server_hooks:
+        # Whether a gossip node uses `server.client` is known only after its hook has run.
+        if isinstance(party, Client) or not self.run.regime.server:
             return _counting_operations(party._activity)
         return nullcontext()
 

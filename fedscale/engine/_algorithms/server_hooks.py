@@ -102,10 +102,11 @@ def _record_delay(
 ) -> None:
     """Add the bytes and operations of a server's hook to the inputs of the simulated clock."""
     activity = server._activity
-    flops = 0.0
-    if activity.flop_counter:  # `runner.counting_operations` has measured them.
+    if "client" not in vars(server):  # Aggregation alone takes no simulated time.
+        flops = 0.0
+    elif activity.flop_counter:  # `runner.counting_operations` has measured them.
         flops = activity.flop_counter.total
-    elif "client" in vars(server):  # Estimate them from the samples that the node has loaded.
+    else:  # Estimate them from the samples that the node has loaded.
         training_flops, _ = runner.context.flops_per_sample
         flops = activity.samples * training_flops
     if activity.sent_bytes or activity.received_bytes or flops:

@@ -1,8 +1,9 @@
-"""Warn if the training in a client's call of `client_update` seems to be lost.
+"""Warn if the training in a client's call of `client_update` seems to be wrong or lost.
 
 Typical mistakes are to return the weights that were received, to train a copy of the model that is
 neither sent nor stored, and to start from the initial weights because no model was sent. The
-warnings go to the set `runner.context.warnings`, which the run reports.
+warnings go to the set `runner.context.warnings`, which the run reports. Training that ignores a
+deadline is refused instead, because it would make the simulated time wrong.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+import numpy as np
 from torch import Tensor
 
 from fedscale.algorithms._runtime import advice
@@ -22,6 +24,30 @@ from fedscale.engine import blocks
 from fedscale.engine._algorithms.client_call import ClientCall
 from fedscale.engine._algorithms.runner import AlgorithmRunner
 from fedscale.engine.blocks import Entries
+from fedscale.timing.fleet import processed_samples
+
+
+def check_deadline(runner: AlgorithmRunner, client: Client) -> None:
+    """Refuse a loop that has trained on after the deadline of `devices.late=partial`."""
+    limits = client._step.step_limits
+    if limits is None or getattr(runner.run.devices, "late", "") != "partial":
+        return
+    local = runner.run.local
+    max_steps = limits.at([client.id])
+    sizes = np.array([client.num_samples])
+    max_samples = processed_samples(local, sizes, max_steps)[0]
+    is_late = max_samples < processed_samples(local, sizes, None)[0]
+    activity = client._activity
+    # `client.train` obeys the limit. Without it, the samples count too, because a loop may take few
+    # large steps, or compute no gradients.
+    took_too_many_steps = activity.gradient_steps - activity.train_steps > max_steps[0]
+    read_too_many_samples = not activity.train_steps and activity.samples > max_samples
+    if is_late and (took_too_many_steps or read_too_many_samples):
+        raise runner.hooks.error(
+            "client_update",
+            "only client.train() can stop after a given number of steps, which "
+            "devices.late=partial needs; use devices.late=drop",
+        )
 
 
 def warn_if_model_was_missed(
