@@ -8,7 +8,7 @@ MEMBERS = {
     "Part": """display_name as_setting offers class_for check check_labels unused_slots
         ignored_settings search_space initial not_sent message_bytes eval_parameters finalize""",
     "Algorithm": """check_model initialize select broadcast client_update aggregate eval_model
-        metrics""",
+        client_loss metrics""",
     "Attack": "relabel corrupt craft omniscient changes_updates faulty attacked",
     "Axis": "of searched choices grid",
     "Backbone": "frozen predicts_tokens learner check_data width_arguments",

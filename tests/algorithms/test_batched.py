@@ -305,6 +305,13 @@ def test_a_class_from_an_earlier_release_still_trains_with_the_tasks_loss(older)
     assert ("client_loss()" in str(run.warnings)) == (older in (Helper, OtherArguments))
 
 
+class OwnGenerator(fs.Algorithm):
+    _rng = np.random.default_rng(0)
+
+    def client_loss(self, client, outputs, y):
+        return super().client_loss(client, outputs, y) * self._rng.random()
+
+
 @pytest.mark.parametrize(
     ("algorithm", "keys", "text"),
     [
@@ -316,6 +323,7 @@ def test_a_class_from_an_earlier_release_still_trains_with_the_tasks_loss(older)
         (with_loss(torch_noise), {}, "draws random numbers"),
         (with_loss(reads_weights), {}, "uses client.model"),
         (with_loss(global_state), {}, "uses the variable CALLS"),
+        (OwnGenerator(), {}, "uses the attribute _rng"),
     ],
 )
 def test_a_dry_run_says_why_a_method_is_not_batched(algorithm, keys, text):

@@ -41,9 +41,22 @@ def possible_side_effect(loss: FunctionType, algorithm_class: type) -> str:
         for name, value in _bytecode.outside_variables(function):
             if not _is_constant(value):
                 return f"uses the variable {name}, which may hold state"
-        for effect in _effects_in(function.__code__, set(function.__code__.co_freevars)):
+        code = function.__code__
+        for name in _bytecode.referenced_names(code):
+            if _is_stateful_attribute(algorithm_class, name):
+                return f"uses the attribute {name}, which may hold state"
+        if effect := next(_effects_in(code, set(code.co_freevars)), ""):
             return effect
     return ""
+
+
+def _is_stateful_attribute(algorithm_class: type, name: str) -> bool:
+    """Return whether `self.NAME` may be an object with state, such as a random generator."""
+    if name in getattr(algorithm_class, "__private_attributes__", ()):
+        return True
+    members = [vars(cls)[name] for cls in own_classes(algorithm_class) if name in vars(cls)]
+    methods = FunctionType, property, staticmethod, classmethod
+    return not all(isinstance(member, methods) or _is_constant(member) for member in members)
 
 
 def _effects_in(code: CodeType, enclosing_names: set[str]) -> Iterator[str]:
