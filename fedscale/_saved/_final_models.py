@@ -13,7 +13,7 @@ from fedscale.algorithms._runtime.values import UnsupportedValueError
 from fedscale.config import ConfigError
 from fedscale.engine.api import Run
 from fedscale.engine.deployment import ModelReader
-from fedscale.engine.problems import _load_in_format, partition_data
+from fedscale.engine.problems import load_problem, partition_data
 from fedscale.engine.worker import ClientWorker
 from fedscale.records.state import ClientStore, PopulationPayload
 
@@ -41,7 +41,7 @@ def _reader_from_eval_model(run: Run, store: ClientStore) -> tuple[ClientWorker,
     config = run.config
     # The worker goes through the same two steps as before training, `setup` and `probe`.
     worker = ClientWorker(0, "cpu")
-    problem = _load_in_format(config, run.samples if config.warm_start else {})
+    problem = load_problem(config, input_format=run.samples)
     partition, client_stats = partition_data(config, problem.dataset)
     worker.setup(config, problem, store.clients, partition, client_stats)  # It builds the learner.
     worker.probe(dense=False)  # It creates the initial weights and the runner.

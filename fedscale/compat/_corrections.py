@@ -219,6 +219,13 @@ def _has_metric_function_on_custom_task(run: RunConfig) -> bool:
 CORRECTIONS = (
     Correction(
         "0.8.0",
+        lambda run: run.warm_start,
+        "their warm start had other data than the runs before it, or was better than early "
+        "stopping's best round",
+        required_setting="warm_start.sha256",
+    ),
+    Correction(
+        "0.8.0",
         lambda run: _has_custom_algorithm(run) and getattr(run.devices, "late", "") == "partial",
         "the algorithm has its own training loop, which ignored the deadline",
         required_setting="devices.deadline",

@@ -7,7 +7,7 @@ that divides the saved run's dataset differently.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import numpy as np
 
@@ -16,10 +16,8 @@ from fedscale.data._client_splits import ClientPartition
 from fedscale.data._sample_hashes import Overlap, sorted_hashes
 from fedscale.data.catalogue import CATALOGUE, Split
 from fedscale.engine._warm_start import StartingWeights
+from fedscale.engine.context import RunContext
 from fedscale.records._trained_samples import TrainedSamples
-
-if TYPE_CHECKING:
-    from fedscale.engine.worker import ClientWorker
 
 _NOT_SPLIT_KEYS = ("name", "validation", "eval_size", "eval_clients", "split_sha256")
 """The data settings that do not determine which samples a client is tested on."""
@@ -27,9 +25,8 @@ _SUBSET_OF = {"fashion": "fmnist"}
 """Maps a built-in dataset to the one from which its samples are taken."""
 
 
-def trained_samples(worker: ClientWorker) -> TrainedSamples:
+def trained_samples(context: RunContext) -> TrainedSamples:
     """Return the record of the samples that the run's model trains on, or has before its start."""
-    context = worker.context
     start = context._starting_weights
     earlier = LeakCheck(start).record if start else TrainedSamples({}, is_complete=True)
     return earlier.including(sorted_hashes(context.unshifted_samples, context.partition.indices))
@@ -59,8 +56,8 @@ class LeakCheck:
         if not self.record.is_complete:
             texts.append(
                 "the overlap of the saved model's training samples with this run's test samples is "
-                "unknown, because only the results folder of a run without privacy records them, "
-                "and they can be compared only in the same input format"
+                "unknown, so scores may be too high (the check needs the results folder of a run "
+                "without privacy, and the same input format)"
             )
         return [f"warm_start: {text}" for text in texts]
 

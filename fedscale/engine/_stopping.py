@@ -14,7 +14,7 @@ from fedscale.engine.rows import COLUMNS
 START_EXCLUDED = "early_stopping: the starting model cannot be the best round, because {}"
 _COSTS = (
     *("bytes_sent", "bytes_prompts", "bytes_downloaded", "gradient_steps", "gradient_samples"),
-    *("trained_weights", "train_seconds", "merge_seconds", "active_clients"),
+    *("trained_weights", "active_clients"),
 )
 _TOLERATED_EXCESS = 1.5
 """The factor by which rounding may enlarge the validation set without a warning."""

@@ -12,12 +12,14 @@ from functools import cached_property
 
 import numpy as np
 
+from fedscale.algorithms._runtime.entries import CLIENT, SERVER
 from fedscale.config import ConfigError, RunConfig
 from fedscale.data._client_splits import client_names
 from fedscale.data._saved_format import encoding_differences
 from fedscale.data.custom.table import join_first
 from fedscale.data.partitioning import Partition
 from fedscale.engine.problems import describe_dataset
+from fedscale.heads.base import STATS
 from fedscale.models._saved_weights import SavedWeights
 from fedscale.models.problem import Problem
 from fedscale.payload import ROWS
@@ -196,7 +198,8 @@ class StartingWeights:
                 f"a seed without a saved run starts from the weights of seed {saved.seed}, so the "
                 "seeds are not independent"
             )
-        if saved.has_other_models:
+        has_state = any(name.startswith((CLIENT, SERVER, STATS)) for name in saved.other_state)
+        if has_state or saved.evaluates_other_models:
             yield (
                 "the saved method's own state, such as personal models, is left out, whereas a "
                 "file from --save-model has the models that were evaluated"

@@ -37,7 +37,6 @@ from fedscale.engine._history import (
     record_effort,
     recorded_effort,
 )
-from fedscale.engine._leakage import trained_samples
 from fedscale.engine.checkpointing import Checkpointer
 from fedscale.engine.errors import ClientFailedError, DenseLayoutError, DivergedError
 from fedscale.engine.execution import PendingStep, StepExecutor
@@ -304,7 +303,7 @@ class RoundOrchestrator:
         replaces_weights = any(overrides_hook(part, "eval_parameters") for part in run.parts)
         self._history["evaluates_other_models"] = builds_models or replaces_weights
         if run.total_steps and not run.privacy:  # The hashes would reveal the private samples.
-            samples = self.pool.get(self.pool.call(0, trained_samples))
+            samples = self.pool.get(self.pool.call(0, "_trained_samples"))
             folder = files.join(self.sink.root, self.sink.sweep)
             self._history.update(_trained_samples.write(folder, samples))
 

@@ -43,17 +43,24 @@ _grey_datasets: dict[tuple[Any, ...], bool] = {}
 """Whether all images of a dataset are grayscale, by the `problem_key` of the run that loaded it."""
 
 
-def load_problem(run: RunConfig, saved_weights: tuple[SavedWeights, ...] = ()) -> Problem:
+def load_problem(
+    run: RunConfig,
+    saved_weights: tuple[SavedWeights, ...] = (),
+    input_format: _saved_format.InputFormat | None = None,
+) -> Problem:
     """Load a run's data and the pretrained weights of its backbone.
 
     A warm start also needs the saved weights of an earlier run. They are loaded too, unless the
     caller passes them as `saved_weights`. The data is then preprocessed like that of the saved run.
+    A finished warm start needs no such weights, and passes its own `input_format` instead.
 
     Raises:
         ConfigError: the data or weights are unavailable, or unsuitable for the task.
     """
     if not run.warm_start:
         return _load_in_format(run, {})
+    if input_format:
+        return _load_in_format(run, input_format)
     saved_weights = saved_weights or run.warm_start._load(run.data.client_splits.test_client)
     problem = _load_in_format(run, saved_weights[0].input_format)
     return replace(problem, saved_weights=saved_weights)

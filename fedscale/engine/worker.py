@@ -38,7 +38,7 @@ from fedscale.engine._algorithms.live_nodes import LiveNodes, Parcel
 from fedscale.engine._algorithms.live_training import LiveTraining
 from fedscale.engine._algorithms.runner import AlgorithmRunner, Inbox
 from fedscale.engine._exchange import Exchange
-from fedscale.engine._leakage import LeakCheck
+from fedscale.engine._leakage import LeakCheck, trained_samples
 from fedscale.engine._local_result import LocalResult
 from fedscale.engine._validation import Validator
 from fedscale.engine.aggregation import aggregate
@@ -59,6 +59,7 @@ from fedscale.models import _memory, passes
 from fedscale.models.learner import Learner
 from fedscale.part import get_hook, overrides_hook
 from fedscale.payload import ClientStats, Payload
+from fedscale.records._trained_samples import TrainedSamples
 from fedscale.records.state import Block, ClientStore, Rows, as_rows, assemble
 from fedscale.steps.step import Step
 from fedscale.updates._transform import transforms
@@ -196,6 +197,10 @@ class ClientWorker:
             "memory": machine.total_memory(),
             "disk": shutil.disk_usage(tempfile.gettempdir()).free,
         }
+
+    def _trained_samples(self) -> TrainedSamples:
+        """Return the hashes of all clients' training samples, and those of a warm start."""
+        return trained_samples(self.context)
 
     def _forget_run(self) -> None:
         """Free the previous run's data and client state before those of the next are created."""

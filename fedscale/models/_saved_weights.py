@@ -18,8 +18,6 @@ import numpy as np
 from pyarrow import fs
 from safetensors import SafetensorError
 
-from fedscale.algorithms._runtime.entries import CLIENT, SERVER
-from fedscale.heads.base import STATS
 from fedscale.models._entries import is_model_entry
 from fedscale.records import _current, _safetensors, _trained_samples, checkpoint, files
 from fedscale.records._nested import leaves
@@ -45,14 +43,16 @@ class SavedWeights:
             row if all clients have the same value.
         settings: the run's settings by dotted key.
         input_format: the description of the training data, with its classes and preprocessing.
-        has_other_models: whether the run has evaluated or kept more than these models.
+        other_state: the names of the run's non-empty state besides the models.
+        evaluates_other_models: whether the run has evaluated other models than these.
         trained_samples: the hashes of the samples that the models have trained on.
     """
 
     models: Block
     settings: Mapping[str, Any]
     input_format: Mapping[str, Any]
-    has_other_models: bool = False
+    other_state: tuple[str, ...] = ()
+    evaluates_other_models: bool = False
     trained_samples: _trained_samples.TrainedSamples = _trained_samples.UNKNOWN
 
     @property
@@ -143,14 +143,15 @@ def _read_run(folder: str, run_id: str, config: str, hashes: dict[str, np.ndarra
     models = {name: payload[name] for name in payload if is_model_entry(name)}
     # Every tensor has a default value in `payload.shared`. It is also in `payload.store.private` if
     # some clients have a value of their own.
-    has_method_state = any(
-        name in payload.store.private or default.any()
+    other_state = tuple(
+        name
         for name, default in payload.shared.items()
-        if name.startswith((CLIENT, SERVER, STATS))
+        if name not in models and (name in payload.store.private or default.any())
     )
     return replace(
         _to_saved_weights(models, json.loads(config), saved.samples),
-        has_other_models=has_method_state or saved.past.get("evaluates_other_models", False),
+        other_state=other_state,
+        evaluates_other_models=saved.past.get("evaluates_other_models", False),
         trained_samples=_trained_samples.read(folder, saved.past, hashes),
     )
 

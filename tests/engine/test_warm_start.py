@@ -1,11 +1,13 @@
 """A run starts from the weights of a saved run, which its ID depends on."""
 
+import json
 import shutil
 
 import numpy as np
 import pytest
 
 import fedscale as fs
+from fedscale.compat.suspect_runs import reuse_warnings
 from fedscale.sweep import tune_runner
 
 RNG = np.random.default_rng(0)
@@ -136,6 +138,16 @@ def test_a_huge_file_is_refused_without_being_read(head, monkeypatch):
     monkeypatch.delattr("fedscale.records.files.get")
     with pytest.raises(fs.ConfigError, match="not a complete fedscale model"):
         config(keys={"warm_start.path": "huge.safetensors"})
+
+
+def test_a_warm_start_of_an_earlier_release_is_not_reused_silently():
+    plain = save().config
+    started = save(keys=START).config
+    stored = fs.load("saved/runs", "runs")
+    assert not reuse_warnings([plain, started], stored)
+    stored["versions"] = json.dumps({"fedscale-sweeps": "0.7.0"})
+    (warning,) = reuse_warnings([plain, started], stored)
+    assert started.run_id in warning and plain.run_id not in warning
 
 
 def test_load_model_selects_a_run_of_a_sweep():
