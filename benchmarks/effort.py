@@ -41,6 +41,7 @@ OBSERVERS = {
 def compare(width: int) -> None:
     """Print each observer's CPU time over that of the plain loop, for an MLP of this width."""
     model = nn.Sequential(nn.Flatten(), nn.Linear(784, width), nn.ReLU(), nn.Linear(width, 10))
+    backward.declare_model(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
     x = torch.randn(50, 1, 28, 28)
     y = torch.randint(10, (50,))

@@ -38,7 +38,7 @@ def new_history(dense_reason: str) -> dict[str, Any]:
 
 def record_effort(history: dict[str, Any], effort: Effort) -> None:
     """Store in `history` which conditions the run's training so far, `effort`, has followed."""
-    has_trained = history.get("has_trained", False) or effort.samples > 0
+    has_trained = history.get("has_trained", False) or effort.samples != 0
     history.update(
         {
             "applied": sorted(effort.applied),

@@ -653,7 +653,7 @@ class RoundOrchestrator:
         The last round (`is_last`) warns about the settings that were not followed.
         """
         # This column is None in rounds whose local training is absent or was not observed.
-        if all(row["gradient_samples"] is None for row in round_rows):
+        if all(row["trained_weights"] is None for row in round_rows):
             return
         # The executor has what the workers have observed since the run was started or resumed.
         effort = Effort.total([recorded_effort(self._history), self.executor.effort])

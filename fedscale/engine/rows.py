@@ -136,7 +136,7 @@ def step_row(
         "bytes_downloaded": round(downloaded_bytes),
         "gradient_steps": sum(report.gradient_steps for report in reports),
         "gradient_samples": None if is_effort_unknown else effort.samples,
-        "trained_weights": None if is_effort_unknown else effort.weights,
+        "trained_weights": None if is_effort_unknown and not effort.weights else effort.weights,
         "train_seconds": sum(report.train_seconds for report in reports),
         "merge_seconds": sum(report.merge_seconds for report in reports),
         **_mean_metrics([notes for report in reports for notes in report.notes]),
@@ -316,6 +316,8 @@ def finetuning_columns(reports: Sequence[dict[str, Any]], row: dict[str, Any]) -
     effort = Effort.total(chunk["effort"] for chunk in _chunks_of(reports) if "effort" in chunk)
     # This column is the largest number of trainable parameters in any backward pass of the round.
     trained_weights = max(row["trained_weights"] or 0, effort.weights)
+    if np.isnan(effort.samples):  # An empty `finetuning_samples` would mean that there were none.
+        return {"gradient_samples": None, "trained_weights": trained_weights}
     return {"finetuning_samples": effort.samples, "trained_weights": trained_weights}
 
 

@@ -536,9 +536,9 @@ class ClientWorker:
         report = StageReport()
         meter = backward.BackwardMeter(report.effort)
         run = self.context.run
-        if run.trains:  # A training-free method has no batch size.
-            # The meter assumes this size for a pass that shows it no data, such as a generator's.
-            meter.load(run.local.batch_size)
+        finalizing = [part for part in run.parts if overrides_hook(part, "finalize")]
+        if run.trains and all(part.origin is None for part in finalizing):
+            meter.declared_batch_size = run.local.batch_size  # Built-in generators use this size.
         with backward.measuring():
             backward.use_meter(meter)
             return self.finalize(*snapshots), report

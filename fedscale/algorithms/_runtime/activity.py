@@ -79,9 +79,7 @@ class Activity:
     def count_samples(self, samples: int) -> None:
         """Record that samples were read from a dataset."""
         self.samples += samples
-        # The meter normally takes a backward pass's batch size from the model's inputs. If it
-        # cannot observe them, it uses the size of the batch that was loaded last.
-        self.meter.load(samples)
+        self.meter.has_read_data = True
 
     def count_batch(self, samples: int) -> None:
         """Record that a batch was drawn from a loader."""

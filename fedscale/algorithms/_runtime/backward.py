@@ -1,30 +1,21 @@
-"""Measure the backward passes of an `Algorithm`'s hooks, however their code is written.
+"""Measure the backward passes of an `Algorithm`'s hooks, or report that they cannot be measured.
 
-The result is the method's `Effort`: how many samples passed backward, and how many weights were
-trained. To measure it, `measuring` wraps two functions of PyTorch: `Module.__call__`, and the entry
-point of autograd that `backward`, `autograd.grad` and `torch.func` share. PyTorch has no public
-hook for a backward pass, and a `TorchFunctionMode` would be slower (see `benchmarks/effort.py`).
+A backward pass counts each batch that it reaches once. `measuring` wraps `Module.__call__` to
+record which autograd nodes belong to which batch. It also wraps the entry point of autograd that
+`backward`, `autograd.grad` and `torch.func` share, because PyTorch has no public hook for a pass.
 
-A backward pass is counted in three steps:
+- A batch starts at a module that has parameters. A module that takes another's output continues
+  that batch, so it does not matter whether a model is called whole or in parts.
+- A module around the run's model, such as a loss, is treated like a function.
+- Outside modules, a batch starts at a linear or convolutional operator that receives data.
 
-1. `_call_module` passes each outermost module call to `BackwardMeter.watch`, which notes its batch
-   size and registers the autograd hook `_mark_reached` on the nodes of its outputs.
-2. During the backward pass, `_mark_reached` marks the call as reached.
-3. `_run_backward` then calls `count_pass`, which adds up the batch sizes of the reached calls.
-
-A pass may reach no module call that has received data. `count_pass` then takes the first of these:
-
-- The model uses functions such as `F.linear` instead of modules. For it, `_run_backward` has a
-  fallback, which finds the first layers in the autograd graph and reads the batch size from their
-  gradients.
-- The model's input is computed from trained tensors, as in `model(x + learned)`. That input still
-  has one row per sample.
-- Otherwise, the pass is assumed to cover the batch that the hook has loaded last. If a later pass
-  on that batch does reach data, this one was for a penalty term, and its samples are taken back.
+The number of samples is NaN if a pass cannot be attributed to such batches.
 """
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -33,28 +24,81 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import Node
 from torch.utils._pytree import tree_leaves
 
 from fedscale.algorithms._runtime.effort import Effort
 
+_MODEL = "_is_fedscale_model"
+"""The attribute that `declare_model` sets. Copies of the module inherit it."""
+_CALL = "fedscale.call"
+"""The key under which an autograd node's metadata has the `_Call` that created the node."""
 _INPUT_POSITIONS = {"AddmmBackward0": 1, "MmBackward0": 0, "ConvolutionBackward0": 0}
 """The autograd nodes of linear and convolutional layers, and which operand is a layer's input."""
+_ANY_LAYER = re.compile("mmBackward|convolution|embedding|rnn|linear", re.IGNORECASE)
+"""The names of the autograd nodes that may apply weights to a batch."""
+
+
+def declare_model(module: nn.Module) -> nn.Module:
+    """Declare that each call of `module` processes one batch, and return the module."""
+    vars(module)[_MODEL] = True
+    return module
 
 
 @dataclass(eq=False, slots=True)
-class _ModuleCall:
-    """An outermost module call, such as `model(x)`, as opposed to the calls of its layers.
+class _Call:
+    """A call of a module with parameters, which includes the calls of its layers.
 
     Attributes:
-        batch_size: the number of samples in its input.
-        has_data: whether that input is data, and not the result of other trainable layers.
+        is_model: whether the module was passed to `declare_model`.
+        batch_size: the number of samples in its first input; NaN if that says nothing about them.
         parameters: its trainable parameters, by `id`.
+        input_nodes: the autograd nodes of its inputs.
+        origins: the calls whose batches this one continues; empty if it starts a batch.
     """
 
-    batch_size: int
-    has_data: bool
+    is_model: bool
+    batch_size: float
     parameters: dict[int, Tensor]
+    input_nodes: list[Node]
+    origins: set[_Call]
+
+    @classmethod
+    def of(cls, module: nn.Module, inputs: list[Tensor]) -> _Call:
+        nodes = _nodes_at(inputs)
+        earlier = (node.metadata[_CALL] for node in _walk(nodes) if _CALL in node.metadata)
+        return cls(
+            is_model=_MODEL in vars(module),
+            batch_size=_batch_size(inputs[0]) if inputs else 0,
+            parameters=trainable_parameters(module),
+            input_nodes=nodes,
+            origins=_batches_of(earlier),
+        )
+
+    def watch(self, outputs: list[Tensor]) -> None:
+        """Notice the backward passes through the outputs of the module or of one of its layers."""
+        for node in _nodes_at(outputs):
+            if _CALL not in node.metadata and node not in self.input_nodes:
+                node.metadata[_CALL] = self
+                node.register_prehook(self._mark_reached)
+
+    def finish(self, outputs: list[Tensor]) -> None:
+        """Correct the batch size, given what the module has returned."""
+        if not outputs or not self.batch_size:
+            return
+        if not self.is_model and any(tensor.ndim == 0 for tensor in outputs):
+            self.batch_size = math.nan  # This is a loss, which may have run its layers many times.
+        self.batch_size *= _vmap_size(outputs[0])
+
+    def _mark_reached(self, gradients: object) -> None:
+        if _current.meter is not None:
+            _current.meter.reached_calls.add(self)
+
+
+def _batches_of(calls: Iterable[_Call]) -> set[_Call]:
+    """Return the calls that started the batches on which `calls` have worked."""
+    return {first for call in calls for first in call.origins or [call] if first.batch_size}
 
 
 @dataclass(slots=True)
@@ -63,109 +107,31 @@ class BackwardMeter:
 
     Attributes:
         effort: receives the counts of samples and weights.
-        passes: the number of backward passes.
+        passes, samples: the number of backward passes, and the samples attributed to them.
+        has_read_data: whether the hook has read samples.
+        declared_batch_size: the samples of a pass that cannot be attributed, if they are known.
+        running_call: the module call that is in progress, if any.
+        reached_calls: the module calls through which the current backward pass has gone.
+        in_backward: whether a pass is in progress. Activation checkpointing then repeats calls.
     """
 
     effort: Effort
     passes: int = 0
-    pending_batch_size: int = 0
-    """The size of the batch that was loaded last, until a module receives data; then it is 0.
+    samples: float = 0
+    has_read_data: bool = False
+    declared_batch_size: float = math.nan
+    running_call: _Call | None = None
+    reached_calls: set[_Call] = field(default_factory=set)
+    in_backward: bool = False
 
-    `load` sets it to 32, for example, when a data loader yields 32 samples, and `watch` resets it
-    when the hook calls `model(x)`. If it is still positive in a backward pass, the hook may have
-    processed the batch without a module, and so the fallback is needed.
-    """
-    assumed_samples: int = 0
-    """The samples that were counted since the last `load` for passes in which no data was seen."""
-    reached_calls: dict[_ModuleCall, None] = field(default_factory=dict)
-    """The module calls through which the current backward pass has gone, as an ordered set."""
-    functional_samples: int = 0
-    """The samples that the fallback has counted at the first layers in the current pass."""
-    is_nested: bool = False
-    """Whether an outermost module call or backward pass is in progress.
-
-    Any module call or backward pass that starts meanwhile is a part of it, and is not counted.
-    """
-    first_node: Any = None
-    """The autograd node of the running model's earliest layer whose output has one, or None.
-
-    `_call_module` stores it while the model's layers run, and `watch` takes it afterwards.
-    """
-
-    def load(self, samples: int) -> None:
-        """Record that the hook has read a batch of this size."""
-        self.pending_batch_size = samples
-        self.assumed_samples = 0
-
-    def watch(self, module: nn.Module, inputs: Any, outputs: Any) -> None:
-        """Prepare to count a module call whenever a backward pass reaches it."""
-        tensors = [outputs] if isinstance(outputs, Tensor) else _tensors_in(outputs)
-        nodes = [tensor.grad_fn for tensor in tensors if tensor.grad_fn is not None]
-        # A loss may use hidden features instead of the outputs. Its backward pass then misses the
-        # output nodes, but still arrives at the earliest layer, so that node is watched as well.
-        if self.first_node is not None:
-            nodes.append(self.first_node)
-            self.first_node = None
-        if not nodes:
-            return
-        input_tensors = [inputs] if isinstance(inputs, Tensor) else _tensors_in(inputs)
-        call = _ModuleCall(
-            batch_size=_batch_size(input_tensors[0]) if input_tensors else 0,
-            has_data=_is_data(module, input_tensors),
-            parameters=trainable_parameters(module),
-        )
-        if call.has_data:  # The fallback is not needed then.
-            self.pending_batch_size = 0
-        for node in nodes:
-            node.register_prehook(partial(_mark_reached, call))
-
-    def count_first_layer(self, gradients: tuple[Tensor | None, ...]) -> None:
-        """Count the batch of a layer that gets the data, given the gradient of its output."""
-        if gradients[0] is not None:
-            self.functional_samples += _batch_size(gradients[0])
-
-    def count_pass(self, outputs: Any) -> None:
-        """Count a finished backward pass that started from `outputs`."""
-        samples = 0
-        parameters: dict[int, Tensor] = {}
-        for call in self.reached_calls:
-            if call.has_data:
-                samples += call.batch_size
-            parameters |= call.parameters
-        if samples:  # The pass has gone through modules that received data.
-            # Earlier passes on this batch, in which no data was seen, belonged to penalty terms.
-            self.count_samples(samples - self.assumed_samples)
-            self.assumed_samples = 0
-        elif self.functional_samples:  # The fallback has found layers that received data.
-            self.count_samples(self.functional_samples)
-        elif transformed_samples := self._transformed_samples():
-            self.count_samples(transformed_samples)
-        else:  # The model is assumed to have processed the batch that was loaded last.
-            self.count_samples(self.pending_batch_size)
-            self.assumed_samples += self.pending_batch_size
-        self.reached_calls.clear()
-        self.functional_samples = 0
-        # Under `functional_call`, a module's parameters may be tensors computed from other
-        # weights, as in MAML. These are not leaf tensors, and do not count as additional weights.
-        module_weights = sum([tensor.numel() for tensor in parameters.values() if tensor.is_leaf])
-        # If that leaves no weights, the leaf tensors of the autograd graph are counted instead.
-        self.count_weights(module_weights or sum(leaf.numel() for leaf in leaves_of(outputs)))
-
-    def _transformed_samples(self) -> int:
-        """Return the batch size of a pass like that of `model(x + learned)`, or 0 for other passes.
-
-        No module has received data then, but the model's input still has one row per sample.
-        """
-        # A backward pass reaches the module that was called first at its end.
-        for call in reversed(self.reached_calls):
-            if call.parameters:
-                return call.batch_size
-        return 0
-
-    def count_samples(self, count: int) -> None:
+    def count_samples(self, count: float) -> None:
         """Record a backward pass of `count` samples."""
         self.passes += 1
-        self.effort.samples += count
+        self.samples += count
+        # A pass without samples is that of a penalty. If a hook with data has only such passes,
+        # its model must consist of operators that were not recognized.
+        is_unexplained = self.has_read_data and not self.samples
+        self.effort.samples = math.nan if is_unexplained else self.samples
 
     def count_weights(self, count: int) -> None:
         """Record that `count` weights were trained together."""
@@ -184,8 +150,15 @@ class _Current:
 _current = _Current()
 
 
+def _can_measure() -> bool:
+    """Return whether this version of PyTorch has the private function that `measuring` wraps."""
+    return hasattr(torch.autograd, "_engine_run_backward")
+
+
 def use_meter(meter: BackwardMeter | None) -> BackwardMeter | None:
     """Send the measurements inside `measuring` to `meter`, if any; return the previous one."""
+    if meter is not None and not _can_measure():
+        meter.samples = meter.effort.samples = math.nan
     previous = _current.meter
     _current.meter = meter
     return previous
@@ -196,7 +169,8 @@ def measuring() -> Iterator[None]:
     """Wrap the calls of modules and of autograd in the `with` block."""
     autograd: Any = torch.autograd
     module: Any = nn.Module
-    if module.__call__ is _call_module:  # Another run is measuring already.
+    is_measuring_already = module.__call__ is _call_module
+    if is_measuring_already or not _can_measure():
         yield
         return
     _current.call_module = module.__call__
@@ -212,86 +186,126 @@ def measuring() -> Iterator[None]:
 
 
 def _call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
-    """Run the original `Module.__call__`, and let the meter watch an outermost call."""
+    """Run the original `Module.__call__`, and assign its outputs to a `_Call`."""
     meter = _current.meter
-    # Autograd hooks cannot be registered in compiled code, so the fallback counts such a model.
-    if meter is None or torch.compiler.is_compiling():
+    # Autograd hooks cannot be registered in compiled code.
+    can_watch = not torch.compiler.is_compiling() and torch.is_grad_enabled()
+    if not can_watch or meter is None or meter.in_backward:
         return _current.call_module(module, *args, **kwargs)
 
-    if meter.is_nested:  # This is a layer of a running model.
-        outputs = _current.call_module(module, *args, **kwargs)
-        # The output of a frozen first layer has no `grad_fn`, so `first_node` stays None until a
-        # layer's output needs a gradient.
-        if meter.first_node is None:
-            meter.first_node = getattr(outputs, "grad_fn", None)
-        return outputs
-
-    # This is an outermost call, such as `model(x)`.
-    meter.is_nested = True
-    meter.first_node = None
+    outer = meter.running_call
+    if _MODEL in vars(module):
+        starts_call = outer is None or not outer.is_model
+    else:
+        starts_call = outer is None and next(module.parameters(), None) is not None
+    if starts_call:  # If a module around the model is running, its call ends here.
+        meter.running_call = _Call.of(module, _tensors_in(*args, *kwargs.values()))
+    call = meter.running_call
     try:
         outputs = _current.call_module(module, *args, **kwargs)
+        if call is not None and call is meter.running_call:
+            tensors = _tensors_in(outputs)
+            call.watch(tensors)
+            if starts_call:
+                call.finish(tensors)
+        return outputs
     finally:
-        meter.is_nested = False
-    if torch.is_grad_enabled():
-        meter.watch(module, args[0] if len(args) == 1 else (args, kwargs), outputs)
-    return outputs
+        if starts_call:
+            meter.running_call = None
 
 
 def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
-    """Run the original backward pass, and count it unless it is nested in another call."""
+    """Run the original backward pass, and count it unless it is a part of the model."""
     meter = _current.meter
-    if meter is None or meter.is_nested:
+    if meter is None or meter.in_backward or (meter.running_call and meter.running_call.is_model):
         return _current.run_backward(outputs, *args, **kwargs)
-    # Activation checkpointing calls modules again during this pass. Those calls must not count.
-    meter.is_nested = True
-    # The fallback searches the autograd graph only if no module has received the latest batch.
-    layers = _first_layers(outputs) if meter.pending_batch_size else ()
-    hooks = [node.register_prehook(meter.count_first_layer) for node in layers]
+
+    functional_sizes: dict[Node, int] = {}
+
+    def count_functional_layer(node: Node, gradients: tuple[Tensor | None, ...]) -> None:
+        if gradients[0] is not None:
+            functional_sizes[node] = _vmap_size(gradients[0]) * _batch_size(gradients[0])
+
+    outside_calls = [node for node in _walk(_roots(outputs)) if _CALL not in node.metadata]
+    hooks = [
+        node.register_prehook(partial(count_functional_layer, node))
+        for node in _first_layers(outside_calls)
+    ]
+    calls = meter.reached_calls
+    meter.in_backward = True
+    calls.clear()
     try:
         result = _current.run_backward(outputs, *args, **kwargs)
+        samples = _samples_of(calls) + _functional_samples(functional_sizes, calls)
+        if not samples and any(map(_may_be_layer, outside_calls)):
+            samples = meter.declared_batch_size
+        meter.count_samples(samples)
+        meter.count_weights(_weights_of(calls, outputs))
+        return result
     finally:
-        meter.is_nested = False
+        meter.in_backward = False
+        calls.clear()
         for hook in hooks:
             hook.remove()
-    meter.count_pass(outputs)
-    return result
 
 
-def _mark_reached(call: _ModuleCall, gradients: Any) -> None:
-    """Mark a module call as reached; autograd calls this hook during a backward pass."""
-    if _current.meter is not None:
-        _current.meter.reached_calls[call] = None
+def _samples_of(calls: set[_Call]) -> float:
+    """Return the number of samples in a backward pass that has reached `calls`."""
+    started = sum(call.batch_size for call in _batches_of(calls))
+    # The model may see more, for example if it adds one generated prompt to each of its samples.
+    in_model = sum(call.batch_size for call in calls if call.is_model)
+    return started if math.isnan(started) else max(started, in_model)
 
 
-def _tensors_in(value: Any) -> list[Tensor]:
-    return [leaf for leaf in tree_leaves(value) if isinstance(leaf, Tensor)]
+def _functional_samples(sizes: dict[Node, int], calls: set[_Call]) -> int:
+    """Return the samples of the first layers outside modules, given their batch `sizes`.
+
+    Beside module calls, such a layer counts if it runs a module's weights again. Otherwise it is
+    a further part of the model, such as a personal head.
+    """
+    samples = 0
+    for node, size in sizes.items():
+        weights = {id(leaf) for leaf in _leaves([node])}
+        if not calls or any(weights & call.parameters.keys() for call in calls):
+            samples += size
+    return samples
 
 
-def _is_data(module: nn.Module, inputs: list[Tensor]) -> bool:
-    """Return whether the tensors that a module has received are samples."""
-    for tensor in inputs:
-        if tensor.grad_fn is not None:  # This is an intermediate result.
-            return False
-        # A module without weights may compute a penalty, as in `nn.MSELoss()(weight, reference)`.
-        # For a model, in contrast, a parameter is a batch of learned synthetic samples.
-        if isinstance(tensor, nn.Parameter) and next(module.parameters(), None) is None:
-            return False
-    return bool(inputs)
+def _weights_of(calls: set[_Call], outputs: Iterable[object]) -> int:
+    """Return the number of weights that a backward pass from `outputs` has trained."""
+    parameters: dict[int, Tensor] = {}
+    # Another module than the model may hold parameters that get no gradient, such as a teacher's.
+    candidates: dict[int, Tensor] = {}
+    for call in calls:
+        if call.is_model:
+            parameters |= call.parameters
+        elif call.batch_size:
+            candidates |= call.parameters
+    if candidates:
+        parameters |= {id(leaf): leaf for leaf in leaves_of(outputs) if id(leaf) in candidates}
+    # Under `functional_call`, parameters may be computed from other weights, as in MAML.
+    weights = sum(tensor.numel() for tensor in parameters.values() if tensor.is_leaf)
+    if weights or (calls and not parameters):
+        return weights
+    return sum(leaf.numel() for leaf in leaves_of(outputs))
+
+
+def _tensors_in(*values: object) -> list[Tensor]:
+    if len(values) == 1 and isinstance(values[0], Tensor):
+        return [values[0]]
+    return [leaf for leaf in tree_leaves(values) if isinstance(leaf, Tensor)]
 
 
 def _batch_size(first: Tensor) -> int:
     """Return the number of samples in a batch, given its first tensor."""
     # A vector of integers is taken as a batch of IDs, and a vector of floats as a single sample.
     is_batch = first.ndim > 1 or (first.ndim == 1 and not first.is_floating_point())
-    size = first.shape[0] if is_batch else 1
-    # Under `vmap`, a module sees one slice of a tensor, and `debug_unwrap` returns the whole. For
-    # example, per-sample gradients of 32 samples call the module once with the shape (1, 784),
-    # which unwraps to (32, 1, 784). The count is then 1 · (32 · 784) / 784 = 32. Outside `vmap`,
-    # both numbers of elements are equal, and the count is `size`.
-    total_elements = torch.func.debug_unwrap(first).numel()
-    visible_elements = max(1, first.numel())
-    return size * total_elements // visible_elements
+    return first.shape[0] if is_batch else 1
+
+
+def _vmap_size(tensor: Tensor) -> int:
+    """Return the number of slices for which `tensor` stands under `vmap`, and otherwise 1."""
+    return torch.func.debug_unwrap(tensor).numel() // max(1, tensor.numel())
 
 
 def trainable_parameters(module: nn.Module) -> dict[int, Tensor]:
@@ -310,45 +324,64 @@ def trainable_parameters(module: nn.Module) -> dict[int, Tensor]:
     return parameters
 
 
-def _nodes_of(outputs: Iterable[Any]) -> Iterator[Node]:
-    """Yield each node of the outputs' autograd graph once."""
-    pending = [getattr(output, "grad_fn", None) for output in outputs]
+def _nodes_at(values: Iterable[object]) -> list[Node]:
+    """Return the autograd nodes that have computed the tensors among `values`."""
+    nodes = []
+    for value in values:
+        tensor = value
+        while isinstance(tensor, Tensor):
+            if (node := tensor.grad_fn) is not None:
+                nodes.append(node)
+            # Each transform of `torch.func` wraps the tensor, and may have a graph of its own.
+            inner = torch.func.debug_unwrap(tensor, recurse=False)
+            tensor = None if inner is tensor else inner
+    return nodes
+
+
+def _walk(roots: Iterable[Node | None], into_calls: bool = False) -> Iterator[Node]:
+    """Yield each node of an autograd graph once; by default, stop at the nodes of a `_Call`."""
+    pending = list(roots)
     visited: set[Node] = set()
     while pending:
         if (node := pending.pop()) is not None and node not in visited:
             visited.add(node)
-            pending += [earlier for earlier, _ in node.next_functions]
+            if into_calls or _CALL not in node.metadata:
+                pending += [earlier for earlier, _ in node.next_functions]
             yield node
 
 
-def _first_layers(outputs: Iterable[Any]) -> list[Node]:
-    """Return the nodes of the linear and convolutional layers whose inputs are data."""
-    nodes = [*_nodes_of(outputs)]
-    # For an input (batch, tokens, width), a linear layer has two nodes:
-    #
-    #     matrix product (batch · tokens, out)  →  view (batch, tokens, out)
-    #
-    # Only the gradient at the view has the true batch size, so the view is returned in place of the
-    # product. `view_after` maps a node to the view that follows it. It relies on
-    # `node.next_functions[i][0]`, which is the node that has produced operand i of `node`.
-    view_after = {
-        node.next_functions[0][0]: node for node in nodes if "ViewBackward" in node.name()
-    }
-    layers = []
+def _may_be_layer(node: Node) -> bool:
+    return isinstance(node, BackwardCFunction) or bool(_ANY_LAYER.search(node.name()))
+
+
+def _first_layers(nodes: list[Node]) -> Iterator[Node]:
+    """Yield the nodes of the linear and convolutional operators that apply weights to data."""
     for node in nodes:
         position = _INPUT_POSITIONS.get(node.name())
-        if position is None:  # The node is not that of a linear or convolutional layer.
+        # Data needs no gradient, and so has None in place of the node that has computed it.
+        if position is None or node.next_functions[position][0] is not None:
             continue
-        # Data needs no gradient, and so has None in place of a node.
-        input_is_data = node.next_functions[position][0] is None
-        if input_is_data:
-            layers.append(view_after.get(node, node))
-    return layers
+        if node.name() == "MmBackward0":
+            # A product such as `one_hot.T @ features` has activations in the place of weights.
+            operand = _walk([node.next_functions[1][0]])
+            if any(_CALL in earlier.metadata or _may_be_layer(earlier) for earlier in operand):
+                continue
+        # A linear layer multiplies a matrix (batch · tokens, width), and then restores the shape.
+        views = (view for view in nodes if "ViewBackward" in view.name())
+        yield next((view for view in views if view.next_functions[0][0] is node), node)
 
 
-def leaves_of(outputs: Iterable[Any]) -> Iterator[Tensor]:
+def _roots(outputs: Iterable[object]) -> list[Node | None]:
+    return [getattr(output, "grad_fn", None) for output in outputs]
+
+
+def leaves_of(outputs: Iterable[object]) -> Iterator[Tensor]:
     """Yield the tensors that require gradients at the start of the outputs' autograd graph."""
-    for node in _nodes_of(outputs):
+    return _leaves(_roots(outputs))
+
+
+def _leaves(roots: Iterable[Node | None]) -> Iterator[Tensor]:
+    for node in _walk(roots, into_calls=True):
         # Only the `AccumulateGrad` node of a leaf tensor has a `variable`.
         if isinstance(leaf := getattr(node, "variable", None), Tensor):
             yield leaf

@@ -20,6 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedscale.algorithms._runtime.backward import declare_model
 from fedscale.algorithms._runtime.copying import ModuleCopier
 from fedscale.algorithms._runtime.values import UnsupportedValueError
 from fedscale.models._entries import is_model_entry
@@ -95,7 +96,7 @@ class Models:
         self.factory: ModuleFactory = learner.modules(self._tensors(copy.deepcopy(initial)))
         self.names = list(self.factory.keys)
         with preserve_rng_state(self.device):  # Building a module draws random initial weights.
-            self._template = self.factory.template()
+            self._template = declare_model(self.factory.template())
         # The load is not strict, because a block lacks the frozen weights.
         self._template.load_state_dict(self.state_dict(initial), strict=False)
         # Unlike the block, this has the frozen weights too, and so defines the valid keys.
@@ -165,7 +166,7 @@ class Models:
         if self._copier is not None:
             return self._copier(state, training)
         with preserve_rng_state(self.device):
-            model = self.factory.template()
+            model = declare_model(self.factory.template())
         model.load_state_dict(self.state_dict(self.initial) | dict(state), strict=False)
         return model if training else model.eval()
 

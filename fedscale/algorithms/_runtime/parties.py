@@ -241,6 +241,7 @@ class Party:
         # Building may run the model, and those operations must not count as simulated time.
         with self._activity.uncounted():
             model = self._environment.models.factory.build(**factory_arguments)
+            backward.declare_model(model)
         # In an evaluation, the engine warns if the evaluated model still has these weights.
         if self._activity.checks_mistakes and not self._step.train:
             self._activity.new_models.append(copy.deepcopy(model.state_dict()))
@@ -663,9 +664,6 @@ class Client(Party):
             )
         finally:
             backward.use_meter(previous_meter)
-            # The meter assumes the size of the batch that was loaded last for a backward pass whose
-            # batch it cannot observe. The last batch above has nothing to do with a later pass.
-            activity.meter.load(0)
         if self._is_in_client_update():
             self._record_rate(optimizer)
 
