@@ -56,7 +56,7 @@ WINDOW_BYTES = 2**24
 """The total size of the mini-batches that `sgd_steps` loads in advance."""
 FREE_PADDING = 32
 """Padding a batch to this many samples costs less than another forward pass."""
-PASS_OVERHEAD = 2**22
+PASS_OVERHEAD = 2**23
 """The fixed cost of a pass, as the multiplications in a forward pass that costs as much."""
 MIN_COST_PER_ACTIVATION = 32
 """The multiplications assumed per activation, for models that apply a weight to many tokens."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -208,12 +209,12 @@ def _cross_entropy(logits: Tensor, labels: Tensor, counts: Sequence[int]) -> tup
     This calls the kernels that autograd would call. They ignore the label of the padding.
     """
     aten = torch.ops.aten
-    divisors = torch.tensor(counts, dtype=logits.dtype)
+    divisors = np.array(counts, np.float32)  # NumPy has less overhead for so few values.
     log_probs = logits.flatten(0, 1).log_softmax(1)
     # The other arguments mean no class weights, no reduction, and the label to ignore.
     arguments = log_probs, labels.flatten(), None, 0, NO_LABEL
     sample_losses, total_weight = aten.nll_loss_forward.default(*arguments)
-    grad = divisors.reciprocal().repeat_interleave(labels.shape[1])
+    grad = torch.from_numpy((1 / divisors).repeat(labels.shape[1])).to(logits.dtype)
     grad = aten.nll_loss_backward.default(grad, *arguments, total_weight)
     grad = aten._log_softmax_backward_data.default(grad, log_probs, 1, logits.dtype)
-    return sample_losses.view_as(labels).sum(1) / divisors, grad.view_as(logits)
+    return sample_losses.view_as(labels).sum(1) / torch.from_numpy(divisors), grad.view_as(logits)
