@@ -29,8 +29,9 @@ EVALUATION_BATCH = {"resnet20": 64, "emnist_cnn": 64, "leaf_lstm": 64}
 class Loop:
     """Trains one client at a time with autograd and `torch.optim.SGD`."""
 
-    def __init__(self, config: RunConfig, problem: Any) -> None:
+    def __init__(self, config: RunConfig, problem: Any, smoothing: float = 0.0) -> None:
         self.config = config
+        self.smoothing = smoothing
         learner = config.backbone.learner(config, problem, "float32", "cpu")
 
         def tensors(split: Any) -> tuple[Tensor, Tensor]:
@@ -107,7 +108,8 @@ class Loop:
         if local.random_crop or local.random_flip:
             x = crops_and_flips(x, local.random_crop, flip=local.random_flip).contiguous()
         optimizer.zero_grad()
-        F.cross_entropy(model(x).view(len(labels), -1), labels).backward()
+        logits = model(x).view(len(labels), -1)
+        F.cross_entropy(logits, labels, label_smoothing=self.smoothing).backward()
         optimizer.step()
 
     def _fedavg(self, cohort: Sequence[int], batches: list[list[Tensor]]) -> None:
