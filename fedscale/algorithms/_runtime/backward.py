@@ -18,7 +18,7 @@ import math
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -67,33 +67,31 @@ class _Call:
     @classmethod
     def of(cls, module: nn.Module, inputs: list[Tensor]) -> _Call:
         nodes = _nodes_at(inputs)
-        earlier = (node.metadata[_CALL] for node in _walk(nodes) if _CALL in node.metadata)
-        return cls(
-            is_model=_MODEL in vars(module),
-            batch_size=_batch_size(inputs[0]) if inputs else 0,
-            parameters=trainable_parameters(module),
-            input_nodes=nodes,
-            origins=_batches_of(earlier),
-        )
+        origins = set()
+        if nodes:
+            origins = _batches_of(_split_graph(nodes)[1])
+        batch_size = _batch_size(inputs[0]) if inputs else 0
+        return cls(_MODEL in vars(module), batch_size, trainable_parameters(module), nodes, origins)
 
-    def watch(self, outputs: list[Tensor]) -> None:
-        """Notice the backward passes through the outputs of the module or of one of its layers."""
-        for node in _nodes_at(outputs):
-            if _CALL not in node.metadata and node not in self.input_nodes:
-                node.metadata[_CALL] = self
-                node.register_prehook(self._mark_reached)
+    @property
+    def starts_graph(self) -> bool:
+        """Whether the autograd graph has no earlier operations than those of this call."""
+        return not self.input_nodes and all(tensor.is_leaf for tensor in self.parameters.values())
+
+    def claim(self, node: Node) -> None:
+        """Record that the module, or one of its layers, has returned the tensor of `node`."""
+        if node not in self.input_nodes:
+            node.metadata.setdefault(_CALL, self)
 
     def finish(self, outputs: list[Tensor]) -> None:
-        """Correct the batch size, given what the module has returned."""
+        """Claim the module's outputs, and correct the batch size by what they show."""
+        for node in _nodes_at(outputs):
+            self.claim(node)
         if not outputs or not self.batch_size:
             return
         if not self.is_model and any(tensor.ndim == 0 for tensor in outputs):
             self.batch_size = math.nan  # This is a loss, which may have run its layers many times.
         self.batch_size *= _vmap_size(outputs[0])
-
-    def _mark_reached(self, gradients: object) -> None:
-        if _current.meter is not None:
-            _current.meter.reached_calls.add(self)
 
 
 def _batches_of(calls: Iterable[_Call]) -> set[_Call]:
@@ -111,7 +109,6 @@ class BackwardMeter:
         has_read_data: whether the hook has read samples.
         declared_batch_size: the samples of a pass that cannot be attributed, if they are known.
         running_call: the module call that is in progress, if any.
-        reached_calls: the module calls through which the current backward pass has gone.
         in_backward: whether a pass is in progress. Activation checkpointing then repeats calls.
     """
 
@@ -121,7 +118,6 @@ class BackwardMeter:
     has_read_data: bool = False
     declared_batch_size: float = math.nan
     running_call: _Call | None = None
-    reached_calls: set[_Call] = field(default_factory=set)
     in_backward: bool = False
 
     def count_samples(self, count: float) -> None:
@@ -189,29 +185,28 @@ def _call_module(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
     """Run the original `Module.__call__`, and assign its outputs to a `_Call`."""
     meter = _current.meter
     # Autograd hooks cannot be registered in compiled code.
-    can_watch = not torch.compiler.is_compiling() and torch.is_grad_enabled()
-    if not can_watch or meter is None or meter.in_backward:
+    if meter is None or torch.compiler.is_compiling() or meter.in_backward:
         return _current.call_module(module, *args, **kwargs)
 
     outer = meter.running_call
-    if _MODEL in vars(module):
-        starts_call = outer is None or not outer.is_model
-    else:
-        starts_call = outer is None and next(module.parameters(), None) is not None
-    if starts_call:  # If a module around the model is running, its call ends here.
-        meter.running_call = _Call.of(module, _tensors_in(*args, *kwargs.values()))
-    call = meter.running_call
+    if outer is not None and (outer.is_model or _MODEL not in vars(module)):
+        outputs = _current.call_module(module, *args, **kwargs)
+        node = getattr(outputs, "grad_fn", None)
+        if node is not None and outer is meter.running_call:
+            outer.claim(node)  # A loss may use such hidden features.
+        return outputs
+
+    if not (torch.is_grad_enabled() and _has_parameters(module)):
+        return _current.call_module(module, *args, **kwargs)
+    # If a module around the model is running, its own call ends here.
+    call = meter.running_call = _Call.of(module, _tensors_in(*args, *kwargs.values()))
     try:
         outputs = _current.call_module(module, *args, **kwargs)
-        if call is not None and call is meter.running_call:
-            tensors = _tensors_in(outputs)
-            call.watch(tensors)
-            if starts_call:
-                call.finish(tensors)
+        if call is meter.running_call:
+            call.finish(_tensors_in(outputs))
         return outputs
     finally:
-        if starts_call:
-            meter.running_call = None
+        meter.running_call = None
 
 
 def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
@@ -220,33 +215,37 @@ def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
     if meter is None or meter.in_backward or (meter.running_call and meter.running_call.is_model):
         return _current.run_backward(outputs, *args, **kwargs)
 
+    roots = _roots(outputs)
+    outside_calls, last_calls = _split_graph(roots)
+    calls: set[_Call] = set()
     functional_sizes: dict[Node, int] = {}
 
-    def count_functional_layer(node: Node, gradients: tuple[Tensor | None, ...]) -> None:
-        if gradients[0] is not None:
+    def on_reached(node: Node, gradients: tuple[Tensor | None, ...]) -> None:
+        if call := node.metadata.get(_CALL):
+            calls.add(call)
+        elif gradients[0] is not None:
             functional_sizes[node] = _vmap_size(gradients[0]) * _batch_size(gradients[0])
 
-    outside_calls = [node for node in _walk(_roots(outputs)) if _CALL not in node.metadata]
-    hooks = [
-        node.register_prehook(partial(count_functional_layer, node))
-        for node in _first_layers(outside_calls)
-    ]
-    calls = meter.reached_calls
+    watched = list(_first_layers(outside_calls))
+    if len(last_calls) == 1 and all(call.starts_graph for call in last_calls):
+        calls.update(last_calls)
+    else:  # With `inputs=`, autograd leaves out parts of the graph, such as a teacher.
+        watched += [node for node in _all_nodes(roots) if _CALL in node.metadata]
+    hooks = [node.register_prehook(partial(on_reached, node)) for node in watched]
     meter.in_backward = True
-    calls.clear()
     try:
         result = _current.run_backward(outputs, *args, **kwargs)
-        samples = _samples_of(calls) + _functional_samples(functional_sizes, calls)
-        if not samples and any(map(_may_be_layer, outside_calls)):
-            samples = meter.declared_batch_size
-        meter.count_samples(samples)
-        meter.count_weights(_weights_of(calls, outputs))
-        return result
     finally:
         meter.in_backward = False
-        calls.clear()
         for hook in hooks:
             hook.remove()
+
+    samples = _samples_of(calls) + _functional_samples(functional_sizes, calls)
+    if not samples and any(map(_may_be_layer, outside_calls)):
+        samples = meter.declared_batch_size
+    meter.count_samples(samples)
+    meter.count_weights(_weights_of(calls, outputs))
+    return result
 
 
 def _samples_of(calls: set[_Call]) -> float:
@@ -288,6 +287,10 @@ def _weights_of(calls: set[_Call], outputs: Iterable[object]) -> int:
     if weights or (calls and not parameters):
         return weights
     return sum(leaf.numel() for leaf in leaves_of(outputs))
+
+
+def _has_parameters(module: nn.Module) -> bool:
+    return _MODEL in vars(module) or next(module.parameters(), None) is not None
 
 
 def _tensors_in(*values: object) -> list[Tensor]:
@@ -338,23 +341,28 @@ def _nodes_at(values: Iterable[object]) -> list[Node]:
     return nodes
 
 
-def _walk(roots: Iterable[Node | None], into_calls: bool = False) -> Iterator[Node]:
-    """Yield each node of an autograd graph once; by default, stop at the nodes of a `_Call`."""
+def _split_graph(roots: Iterable[Node | None]) -> tuple[set[Node], set[_Call]]:
+    """Follow a graph as far as module calls; return the nodes on the way, and the calls."""
     pending = list(roots)
-    visited: set[Node] = set()
-    while pending:
-        if (node := pending.pop()) is not None and node not in visited:
-            visited.add(node)
-            if into_calls or _CALL not in node.metadata:
-                pending += [earlier for earlier, _ in node.next_functions]
-            yield node
+    nodes: set[Node] = set()
+    calls: set[_Call] = set()
+    for node in pending:  # The list grows by each node's predecessors.
+        if node is None or node in nodes:
+            continue
+        if call := node.metadata.get(_CALL):
+            calls.add(call)
+            continue
+        nodes.add(node)
+        for earlier, _ in node.next_functions:
+            pending.append(earlier)
+    return nodes, calls
 
 
 def _may_be_layer(node: Node) -> bool:
     return isinstance(node, BackwardCFunction) or bool(_ANY_LAYER.search(node.name()))
 
 
-def _first_layers(nodes: list[Node]) -> Iterator[Node]:
+def _first_layers(nodes: set[Node]) -> Iterator[Node]:
     """Yield the nodes of the linear and convolutional operators that apply weights to data."""
     for node in nodes:
         position = _INPUT_POSITIONS.get(node.name())
@@ -363,8 +371,8 @@ def _first_layers(nodes: list[Node]) -> Iterator[Node]:
             continue
         if node.name() == "MmBackward0":
             # A product such as `one_hot.T @ features` has activations in the place of weights.
-            operand = _walk([node.next_functions[1][0]])
-            if any(_CALL in earlier.metadata or _may_be_layer(earlier) for earlier in operand):
+            operand_nodes, calls = _split_graph([node.next_functions[1][0]])
+            if calls or any(map(_may_be_layer, operand_nodes)):
                 continue
         # A linear layer multiplies a matrix (batch · tokens, width), and then restores the shape.
         views = (view for view in nodes if "ViewBackward" in view.name())
@@ -380,8 +388,20 @@ def leaves_of(outputs: Iterable[object]) -> Iterator[Tensor]:
     return _leaves(_roots(outputs))
 
 
+def _all_nodes(roots: Iterable[Node | None]) -> Iterator[Node]:
+    pending = list(roots)
+    visited: set[Node] = set()
+    while pending:
+        node = pending.pop()
+        if node is None or node in visited:
+            continue
+        visited.add(node)
+        pending += [earlier for earlier, _ in node.next_functions]
+        yield node
+
+
 def _leaves(roots: Iterable[Node | None]) -> Iterator[Tensor]:
-    for node in _walk(roots, into_calls=True):
+    for node in _all_nodes(roots):
         # Only the `AccumulateGrad` node of a leaf tensor has a `variable`.
         if isinstance(leaf := getattr(node, "variable", None), Tensor):
             yield leaf
