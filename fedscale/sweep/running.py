@@ -83,6 +83,7 @@ def _train(
 ) -> bool:
     """Tune if that was requested, and train the planned runs; return True if interrupted."""
     from fedscale.report import _objective
+    from fedscale.report._results import _order
     from fedscale.sweep import tune_runner, tuning_stage
 
     plan.check_storage()
@@ -102,6 +103,7 @@ def _train(
             # Later reports read these from the results folder: the metric that ranks the runs, the
             # baselines, and the values that the methods have inherited from earlier tuning.
             _objective.save(plan.folder, plan.ranking)
+            _order.save(plan.folder, _declared_values(plan))
             stored_baselines.save(plan.folder, baselines)
             row_names = {*plan.sweep.methods, *plan.sweep.references}
             _inherited.update(plan.folder, row_names, list(starting_values.inherited(plan)))
@@ -119,6 +121,15 @@ def _train(
         stop.requested = True
     # While trials run, a signal raises nothing. It sets this flag, and Ray Tune ends the trials.
     return stop.requested
+
+
+def _declared_values(plan: Plan) -> dict[str, list[object]]:
+    """Return the sweep's methods, cases and grid values in the order in which it lists them."""
+    return {
+        "method": list(plan.sweep.methods),
+        "case": [config.case for config, _ in plan.grid],
+        **{key: list(axis.values) for key, axis in plan.sweep.axes.items()},
+    }
 
 
 def _print_notes(plan: Plan, console: Console) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 
 from fedscale.config import ConfigError
 from fedscale.install import install_command
-from fedscale.records import files, loading, lock
+from fedscale.records import _current, files, lock
 from fedscale.records._history import History
 from fedscale.sweep._output.delivery import Delivery
 from fedscale.sweep._output.tracker_clients import MLflow, TensorBoard, Wandb, has_login
@@ -156,7 +156,7 @@ def fill(name: str, results: str, sweep: str, tell: Callable[[str], None]) -> bo
             lock.hold_lock(folder, lambda: None),
             Tracking([name], results, sweep, tell) as tracking,
         ):
-            run_ids = list(loading.load(folder, "runs")["run_id"])
+            run_ids = list(_current.load(folder, "runs")["run_id"])
             is_complete = tracking.finish(run_ids)
             if is_complete:
                 tell(f"{sweep}: {name} is up to date with {len(run_ids):,} runs")

@@ -4,9 +4,8 @@
 tries hyperparameter values in validation runs, and `Search.select` then picks the best values for
 the final runs on the test set.
 
-A tuned sweep thus has two plans: the `TuningPlan` of the validation runs, and the plan `final` of
-the test runs. A `Point` is a point of the sweep's grid, and a trial's hyperparameter values are a
-dict such as {"local.lr": 0.1}.
+The validation runs have a results folder of their own, whose plan is the `TuningPlan`. The plan of
+the test runs is called `final`.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ point, `_plan_tests` schedules the best hyperparameters of each search for testi
 trains those runs. A `TuningPlan` holds the searches, and a second `Plan` the test runs.
 
 A trial tries one combination of hyperparameters, with one run per seed. A `Stage` is a group of
-trials that Ray Tune runs together. `_validate` and `_test` are generators: each yields its stage,
+runs that Ray Tune trains together. `_validate` and `_test` are generators: each yields its stage,
 stays paused while Ray Tune runs the trials, and continues when they have ended. This lets the test
 runs be planned while Ray Tune is still running, so that they can reuse the trials' processes.
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,7 +11,7 @@ import numpy as np
 import optuna
 
 from fedscale.sweep._tuning.race_space import RaceSpace
-from fedscale.sweep.search import Study, optuna_study
+from fedscale.sweep.search import Study
 from fedscale.sweep.suggestions import Point, suggest_value
 
 
@@ -59,7 +60,13 @@ class BatchStudy(Study):
     def _begin_batch(self, start: int) -> None:
         """Create the sampler of the batch that begins with the trial `start`."""
         (seed,) = np.random.SeedSequence([self.about["seed"], start]).generate_state(1)
-        self.study = optuna_study(self.about["mode"], int(seed), "", 1, self.startup)
+        with warnings.catch_warnings():  # Optuna 4 calls `constant_liar` experimental.
+            warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
+            # `constant_liar` keeps the suggestions of one batch apart.
+            sampler = optuna.samplers.TPESampler(
+                seed=int(seed), n_startup_trials=self.startup, constant_liar=True
+            )
+        self.study = optuna.create_study(sampler=sampler, direction=self.study.direction)
         self.study.add_trials(map(self._finished_trial, range(start)))
         self._has_sampler = True
 
