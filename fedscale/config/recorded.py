@@ -82,7 +82,7 @@ def _stored_class(slot: str, name: str, code: str, custom_component: Any) -> typ
         )
     if built_in_class is None and custom_component is None:
         raise ConfigError(
-            f"{as_setting}: results do not store custom code, so this component cannot be "
+            f"{as_setting}: stored code is never executed, so this component cannot be "
             f"restored; pass it again as {slot}=…, giving either the object or 'FILE.py:Class'"
         )
     # Only the class of the caller's component is used, because the settings must be as stored.

@@ -14,7 +14,6 @@ older releases, and its string names the function in `fedscale.compat` that does
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Mapping
 from functools import cached_property
@@ -70,6 +69,7 @@ from fedscale.metrics._component import Metric
 from fedscale.models.base import Backbone, Prompts
 from fedscale.models.lora import LoRA
 from fedscale.part import Part, overrides_hook
+from fedscale.records._run_ids import hash_settings
 from fedscale.records.keys import ALWAYS_CONNECTED, OPTIONAL_SLOTS
 from fedscale.records.keys import LATER as NEUTRAL_VALUES
 from fedscale.regimes.base import Regime
@@ -478,9 +478,7 @@ def _check_supported_options(run: RunConfig) -> None:
 
 def run_id_of(content: Mapping[str, Leaf]) -> str:
     """Return the run ID, `METHOD-sSEED-HASH`, for a dict of the settings that affect results."""
-    text = json.dumps(content, sort_keys=True, separators=(",", ":"))
-    digest = hashlib.sha256(text.encode()).hexdigest()[:12]
-    return f"{content['method']}-s{content['seed']}-{digest}"
+    return hash_settings(content)
 
 
 # The decorator translates overrides of SSD-FL's earlier clustering settings to the current ones.

@@ -7,10 +7,10 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from fedscale.records.tuning import Selection
-
 if TYPE_CHECKING:
     import pandas as pd
+
+    from fedscale.records.tuning import Selection
 
 
 def hash_settings(content: Mapping[str, object]) -> str:

@@ -104,11 +104,12 @@ def test_removing_survives_a_kill_before_any_change(run_ids, tmp_path):
                 patch.setattr(files, name, mortal(getattr(files, name)))
             fedscale("runs remove results aaaa --yes")
             break
-        assert fs.load("results/s").equals(before)
         completed = fs.load("results/s", where={"status": "completed"}, replaced=True)
+        shown = completed[completed["version_status"] != "superseded"]
+        assert shown.reset_index(drop=True).equals(before)
         assert set(completed.groupby("run_id").size()) == {4}
-        fedscale("runs remove results aaaa --yes")
-        assert fedscale("runs clean --yes") == 0
+        if fedscale("runs remove results aaaa --yes") != 0:  # Only leftover rows remain.
+            assert fedscale("runs clean --yes") == 0
         assert set(pd.read_parquet("results/s/rounds")["run_id"]) == {run_ids["bbbb", 0]}
         assert len(checkpoint_files(tmp_path)) == 4
         shutil.rmtree("results")

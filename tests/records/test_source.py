@@ -39,10 +39,9 @@ def test_a_restored_cell_has_the_same_digits(project, monkeypatch, kind):
     shutil.rmtree(project)
 
     assert fedscale("runs show shared method=Mine local.lr=0.2 --restore copy") == 0
-    if kind == "package":  # This process still has the original modules.
-        subprocess.run([sys.executable, "copy/rerun_restored.py"], check=True)
-    else:
-        runpy.run_path("copy/rerun_restored.py")
+    for name in ("lab", "lab.mine", "lab.constants"):  # as in a new process
+        sys.modules.pop(name, None)
+    runpy.run_path("copy/rerun_restored.py")
     columns = ["run_id", "round", "accuracy_mean", "loss"]
     original = fs.load("shared/main", where={"local.lr": 0.2})[columns]
     assert len(original) == 4 and original.equals(fs.load("copy/results")[columns])

@@ -10,7 +10,7 @@ from fedscale.sweep.options import run_command
 
 SMALL = {
     "data.name": "synthetic",
-    "data.synthetic_samples": 40,
+    "data.synthetic_samples": 80,
     "backbone.name": "linear",
     "data.clients": 2,
     "regime.participation": 1,

@@ -523,7 +523,7 @@ def test_loaded_model_reproduces_the_recorded_accuracy(kind, tmp_path, monkeypat
     if code:
         with pytest.raises(
             fs.ConfigError,
-            match=r"net.py:make: results do not store custom code",
+            match=r"net.py:make: stored code is never executed",
         ):
             fs.load_model("m.safetensors")
     with pytest.raises(fs.ConfigError, match=r"client=4: no such client; .* 0 to 3"):
@@ -665,7 +665,7 @@ def test_load_run_restores_a_run(tmp_path):
         )
     x = np.zeros((1, 28, 28, 3), np.uint8)
     assert torch.equal(fs.load_model(result, 2)(x), fs.load_model(run, 2)(x))
-    with pytest.raises(fs.ConfigError, match="results do not store custom code"):
+    with pytest.raises(fs.ConfigError, match="stored code is never executed"):
         fs.load_run(*arguments)
     with pytest.raises(fs.ConfigError, match=r"merge=mean: the run used the built-in"):
         fs.load_run(*arguments, backbone=network, merge="mean")
@@ -694,9 +694,7 @@ def test_custom_model_may_share_a_builtin_name(tmp_path):
     run = fs.run(fs.preset("fedavg", backbone=cnn, **KEYS), results=str(tmp_path))
     arguments = str(tmp_path / "runs"), run.config.run_id
     assert fs.load_run(*arguments, backbone=cnn).config == run.config
-    with pytest.raises(
-        fs.ConfigError, match=r"backbone.name=.*cnn: results do not store custom code"
-    ):
+    with pytest.raises(fs.ConfigError, match=r"backbone.name=.*cnn: stored code is never executed"):
         fs.load_run(*arguments)
 
 
@@ -707,7 +705,7 @@ def test_reading_results_never_runs_code(tmp_path):
         for slot in ("merge", "backbone", "data"):
             name = "partition" if slot == "data" else "name"
             part = {name: f"{tmp_path / 'evil.py'}:X", **code}
-            with pytest.raises(fs.ConfigError, match="results do not store custom code"):
+            with pytest.raises(fs.ConfigError, match="stored code is never executed"):
                 from_json(json.dumps({**tree, slot: part}))
     for odd in ("3", "{", '{"merge": 3}', '{"merge": {"name": {}}}', '{"rounds": "x"}'):
         with pytest.raises(fs.ConfigError):
