@@ -19,7 +19,9 @@ from fedscale.benchmarks._base import Benchmark
 from fedscale.config import _benchmarks
 from fedscale.records import _baselines
 from fedscale.records._baselines import Baselines
+from fedscale.records.tuning import Selection
 from fedscale.report._export.citations import method_title
+from fedscale.report._results._intervals import tuning_caveats
 from fedscale.report._table import markup
 from fedscale.report._table.cells import Sample, Style, format_column
 from fedscale.report._table.typesetting import Cell, TextTable, markdown
@@ -101,12 +103,16 @@ def table(stored: Baselines, names: Mapping[str, str]) -> TextTable:
         for method in stored.scores
     ]
     caption = f"{seeds} seed{'s' * (seeds > 1)}."
+    caveats = []
     if count and seeds > 2:
+        caveats = tuning_caveats(Selection(**fields) for fields in stored.selections.values())
         caption += f" In parentheses: difference from {method_title(first)}"
         caption += f", corrected for {count} comparisons" * (count > 1) + "."
     if any(None in row for row in stored.scores.values()):
         caption += " n: the number of seeds that did not diverge."
-    return TextTable(["Method"], [(heading,) for heading in columns], rows, caption)
+    return TextTable(
+        ["Method"], [(heading,) for heading in columns], rows, caption, caveats=caveats
+    )
 
 
 def render(leaderboards: Leaderboards) -> str:

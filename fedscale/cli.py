@@ -334,9 +334,17 @@ def doctor_(gpu: bool = False) -> int:
 )
 @click.option(
     "--target",
-    type=float,
-    metavar="SCORE",
-    help="Add the rounds and bytes needed to reach SCORE, such as 80 for 80 % accuracy.",
+    multiple=True,
+    callback=paper.numbers(click.FLOAT),
+    metavar="SCORE,...",
+    help="Add the rounds and bytes needed to reach each SCORE, such as 80 for 80 % accuracy.",
+)
+@click.option(
+    "--at",
+    multiple=True,
+    callback=paper.numbers(click.IntRange(1)),
+    metavar="ROUND,...",
+    help="Add the score at each ROUND.",
 )
 @click.option(
     "--objective",
@@ -354,8 +362,9 @@ def report(  # noqa: PLR0917 (a released signature)
     label: Sequence[tuple[str, str]],
     color: Sequence[tuple[str, str]],
     last: int = 1,
-    target: float | None = None,
+    target: float | Sequence[float] | None = None,
     objective: str = "",
+    at: Sequence[int] = (),
     **layout: Sequence[str],
 ) -> None:
     """Print each sweep's table and save its figures, or write the HTML report or a paper's."""
@@ -367,7 +376,7 @@ def report(  # noqa: PLR0917 (a released signature)
         if html:
             raise ConfigError("--html: the HTML report has its own layout; remove this option")
         paper.save_legend(results, name or "", dict(label), dict(color))
-        paper.export(results, name or "", layout, form, objective, last=last, target=target)
+        paper.export(results, name or "", layout, form, objective, last=last, target=target, at=at)
         return
 
     if label or color:  # They are saved in each sweep's folder, where the report reads them.
@@ -380,7 +389,7 @@ def report(  # noqa: PLR0917 (a released signature)
             "remove one of the two options"
         )
     # These context managers set the options for all tables and figures that are made inside them.
-    with tables.summary_options(last, target), _objective.use(objective):
+    with tables.summary_options(last, target, at), _objective.use(objective):
         if html:
             print(display_path(html_report.write(results, dispatch.find_sweeps(results, name))))
             return

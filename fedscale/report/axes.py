@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
-from matplotlib.ticker import FuncFormatter, MaxNLocator, NullLocator
+from matplotlib.textpath import text_to_path
+from matplotlib.ticker import Formatter, FuncFormatter, MaxNLocator, NullLocator
 
 from fedscale.report import _objective, legends, scores
 from fedscale.report.escaping import plot_text
@@ -27,6 +28,8 @@ CLOSE = 0.08
 
 _MAX_TICKS = 10
 """Up to this many swept numbers each get a tick of their own."""
+_LABEL_GAP = 2
+"""The least distance between two tick labels, in points."""
 _LABELS = {
     "local.steps": "local steps per round",
     "local.lr": "client learning rate",
@@ -213,10 +216,38 @@ def _set_numeric_scale(axes: Axes, x: list[float]) -> None:
         elif min(x) == 0:  # To include 0, the axis is linear up to the smallest positive value.
             axes.set_xscale("symlog", linthresh=min(positive))
     if has_tick_per_value:
-        axes.set_xticks(x, [f"{value:g}" for value in x])
+        axes.set_xticks(x)
+        axes.xaxis.set_major_formatter(_SpacedLabels(axes))
         axes.xaxis.set_minor_locator(NullLocator())
     else:
         axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
+
+
+class _SpacedLabels(Formatter):
+    """Labels the x ticks that have room, at the size and font that the panel ends with."""
+
+    def __init__(self, axes: Axes) -> None:
+        self._axes = axes
+
+    def __call__(self, x: float, pos: int | None = None) -> str:
+        is_sampled = x != round(x) and float(f"{x:.5g}") != x  # A search drew it.
+        return f"{x:.3g}" if is_sampled else f"{x:g}"
+
+    def format_ticks(self, values: list[float]) -> list[str]:
+        if len(values) == 0:
+            return []
+        font = self._axes.xaxis.get_major_ticks()[0].label1.get_fontproperties()
+        pixels = self._axes.get_xaxis_transform().transform([(x, 0) for x in values])[:, 0]
+        centres = pixels * 72 / self._axes.figure.dpi  # in points, like the widths
+        labels = [""] * len(values)
+        free_from = -np.inf
+        for index in np.argsort(centres):
+            text = self(values[index])
+            width, _, _ = text_to_path.get_text_width_height_descent(text, font, ismath=False)
+            if centres[index] - width / 2 >= free_from:
+                labels[index] = text
+                free_from = centres[index] + width / 2 + _LABEL_GAP
+        return labels
 
 
 def set_integer_axis(axes: Axes, label: str) -> None:

@@ -89,9 +89,10 @@ def _apply_page_style(figure: Figure) -> None:
     """Make a plot transparent with grey text, which suits both the light and the dark page."""
     figure.update_layout(
         template="none",
-        height=360,
+        height=410,
         font_color="#8a9099",
-        margin={"l": 60, "r": 20, "t": 50, "b": 50},
+        margin={"l": 60, "r": 20, "t": 100, "b": 50},
+        title={"y": 1, "yanchor": "top", "pad": {"t": 36}},  # below Plotly's toolbar
         paper_bgcolor="rgba(0,0,0,0)",
         plot_bgcolor="rgba(0,0,0,0)",
     )

@@ -221,10 +221,14 @@ def describe(records: pd.DataFrame) -> str:
         texts = _distinct_texts(swept, key)
         return ", ".join(texts) if len(texts) <= _MAX_VALUES else "several"
 
-    parameter_key = _PARTITION_PARAMETERS.get(values_text("data.partition"), "")
-    partition = f"{values_text('data.partition')} {values_text(parameter_key)}".strip()
+    partitions = [
+        f"{name} {values_text(_PARTITION_PARAMETERS.get(name, ''))}".strip()
+        for name in _distinct_texts(swept, "data.partition")
+    ]
+    partition = ", ".join(partitions) if len(partitions) <= _MAX_VALUES else "several"
     # These settings have their own parts of the title, so they are not listed as other changes.
-    mentioned_keys = {"data.name", "data.partition", "data.clients", "rounds", parameter_key}
+    mentioned_keys = {"data.name", "data.partition", "data.clients", "rounds"}
+    mentioned_keys |= {*_PARTITION_PARAMETERS.values()}
     mentioned_keys |= {"data.train_size", "data.test_size"}
     num_seeds = swept["seed"].nunique()
     num_methods = swept["method"].nunique()

@@ -313,14 +313,21 @@ class Sweep:
             raise KeyboardInterrupt
 
     def table(
-        self, *, last: int = 1, target: float | None = None, objective: str = ""
+        self,
+        *,
+        last: int = 1,
+        target: float | Sequence[float] | None = None,
+        objective: str = "",
+        at: int | Sequence[int] = (),
     ) -> pd.DataFrame:
         """Return one row per configuration, with its final scores averaged over seeds.
 
         Args:
             last: Average each run's last evaluations instead of taking only the final one.
-            target: Add the rounds and bytes needed to reach this score (accuracy in percent).
+            target: Add the rounds and bytes needed to reach this score (accuracy in percent), or
+                each of several.
             objective: Rank and compare by this result column instead of the sweep's objective.
+            at: Add the score at these rounds.
         """
         from fedscale.report import _objective
         from fedscale.report.tables import summary_options
@@ -331,7 +338,10 @@ class Sweep:
         # The two context managers set the options that `comparison_table` reads inside the block.
         # Without an `objective` argument, the table uses the sweep's own objective. The plan holds
         # it together with its direction in `ranking`, as in "loss:min".
-        with summary_options(last, target), _objective.use(objective, default=self._plan.ranking):
+        with (
+            summary_options(last, target, at),
+            _objective.use(objective, default=self._plan.ranking),
+        ):
             table = comparison_table(self._plan.folder, rounds, runs)
         # The columns of baseline labels and of run counts by status are dropped if they are empty.
         optional_columns = [name for name in ("reference", *schemas.STATUSES) if name in table]

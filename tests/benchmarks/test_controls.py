@@ -10,6 +10,7 @@ import pytest
 import fedscale as fs
 from analysis import leaderboards
 from fedscale.config import _benchmarks
+from fedscale.report._notes import _footnotes
 from fedscale.sweep import tuning_stage
 from fedscale.sweep._boards import board_text, control_rows, leaderboard, second_search
 from fedscale.sweep.request import Request
@@ -18,6 +19,7 @@ from tests.benchmarks.test_stored import command, score, store
 
 LAB = """
 import fedscale as fs
+from fedscale.report._notes import _footnotes
 
 SETTINGS = {
     "data.name": "fashion",
@@ -147,9 +149,9 @@ def test_a_second_search_is_reported_from_half_a_point():
 
 def test_a_row_whose_loss_exploded_is_named():
     stable = _benchmarks.find("fmnist-server-v2")._stored(with_runs=True)
-    assert not list(board_text.unstable_notes(stable))
+    assert "unstable" not in " ".join(_footnotes.of_baselines(stable, str)[1])
     _, output = command("benchmarks fmnist-personal-v2")
-    assert "loss of lg_fedavg exploded with 5 of 5 seeds" in " ".join(output.split())
+    assert "spiked or diverged in 5 of 5 test runs" in " ".join(output.split())
 
 
 @pytest.mark.parametrize("name", ["fmnist-ring", "fmnist-server", "fmnist-personal"])

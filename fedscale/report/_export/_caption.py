@@ -13,8 +13,8 @@ import pandas as pd
 
 from fedscale.records import _caveats
 from fedscale.report import scores
-from fedscale.report._export import _clients
-from fedscale.report._export._titles import STORED_NOTE
+from fedscale.report._export import _clients, citations
+from fedscale.report._export._titles import STORED
 from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.sweeps import Run, inheritance_note
 from fedscale.report._export.values import Value
@@ -26,19 +26,20 @@ _SETTING_PHRASES = {
     "data.name": "{}",
     "data.clients": "{} clients",
     "data.alpha": "α = {}",
+    "data.labels_per_client": "{} labels per client",
     "data.test_client": "{} held out",
 }
-"""How a caption states each of these settings if all runs share it."""
+"""How a caption states each of these settings."""
+_PARTITION_PARAMETERS = ("data.alpha", "data.labels_per_client")
 
 
 def describe_experiment(grid: Arrangement) -> str:
     """Return the benchmark, data, model, graph or sampling, and budget that the runs share."""
     runs = grid.runs
-    setup = [
-        pattern.format(grid.titles.of_value(key, runs[0].settings[key]))
-        for key, pattern in _SETTING_PHRASES.items()
-        if _is_shared_setting(runs, key)
-    ]
+    setup = []
+    for key, pattern in _SETTING_PHRASES.items():
+        if titles := [grid.titles.of_value(key, value) for value in _stated_values(grid, key)]:
+            setup.append(pattern.format(" or ".join(titles)))
     if "method" not in (*grid.row_keys, *grid.column_keys):
         methods = dict.fromkeys(run.settings["method"] for run in runs)
         setup.insert(0, " or ".join(grid.titles.of_value("method", name) for name in methods))
@@ -52,9 +53,11 @@ def describe_experiment(grid: Arrangement) -> str:
     return text
 
 
-def _is_shared_setting(runs: Sequence[Run], key: str) -> bool:
-    """Return whether all runs give the setting `key` the same value, other than 0 or ""."""
-    return bool(runs[0].settings.get(key)) and len({run.settings.get(key) for run in runs}) == 1
+def _stated_values(grid: Arrangement, key: str) -> list[object]:
+    """Return a setting's value if all runs share it, or those that a partition's name hides."""
+    values = dict.fromkeys(run.settings.get(key) for run in grid.runs)
+    is_hidden = key in _PARTITION_PARAMETERS and key not in (*grid.row_keys, *grid.column_keys)
+    return [value for value in values if value] if is_hidden or len(values) == 1 else []
 
 
 def _common_benchmark(runs: Sequence[Run]) -> str:
@@ -138,8 +141,20 @@ def _overridden_keys(runs: Sequence[Run], shown_keys: Sequence[str]) -> list[str
 def about_stored_results(grid: Arrangement) -> Iterator[str]:
     """Yield the sentences on results that came with a benchmark, if the table has any."""
     if any(run.is_stored for run in grid.runs):
-        yield STORED_NOTE  # This explains the mark after the names of those methods.
+        yield stored_note(grid)
     yield from _stored_remarks(grid)
+
+
+def stored_note(grid: Arrangement) -> str:
+    """Explain the mark of stored results, and credit fedscale with those that it supplies."""
+    note = f"{STORED} Stored result of the benchmark"
+    shipped = grid.sweeps.shipped_benchmarks
+    if not shipped:
+        return f"{note}."
+    source = citations.SOFTWARE.title + markup.cite(citations.SOFTWARE.key)
+    if all(run.settings["benchmark"] in shipped for run in grid.runs if run.is_stored):
+        return f"{note}, from {source}."
+    return f"{note}, from {source} for {', '.join(shipped)}."
 
 
 def with_stored_remarks(table: pd.DataFrame, grid: Arrangement) -> pd.DataFrame:

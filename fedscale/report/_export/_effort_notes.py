@@ -1,4 +1,4 @@
-"""Find the rows of a `fedscale.compare` table whose effort differs from that of the baseline.
+"""Find the rows or columns of a paper's table whose effort differs from the baseline's.
 
 A run's effort is its gradient computations, traffic and tuning trials. A note on it reads like
 "2.0 times the gradient computations", and becomes a footnote of the table.
@@ -6,47 +6,46 @@ A run's effort is its gradient computations, traffic and tuning trials. A note o
 
 from __future__ import annotations
 
-import pandas as pd
+from collections.abc import Sequence
+from functools import partial
 
-from fedscale.report._export.arrangement import Arrangement, Position
-from fedscale.report._notes import _effort, _footnotes
+from fedscale.report._export import _rivals
+from fedscale.report._export.arrangement import Arrangement, Place, Position
+from fedscale.report._notes import _footnotes
 
 
 def effort_notes(
-    grid: Arrangement, run_records: pd.DataFrame, baseline: Position | None
-) -> list[_footnotes.Note]:
-    """Return one note per row, which combines those of its cells and is empty for equal effort.
-
-    Args:
-        grid: the runs of each cell.
-        run_records: the rows of the `runs` table that belong to these runs.
-        baseline: the row to compare with. With None, one such as FedAvg is chosen.
-    """
-    # A tuned run has a `selection`, whose list `best` has one entry per tuning trial.
-    trials = {run.id: len(run.selection.best) for run in grid.runs if run.selection}
-    effort_by_run = _effort.measure(grid.sweeps.rounds, run_records, trials)
-    cell_notes: dict[Position, dict[str, _footnotes.Note]] = {row: {} for row in grid.rows}
-    for column in grid.columns:
-        for row, note in _notes_in_column(grid, column, effort_by_run, baseline).items():
-            column_title = grid.titles.of_position(grid.column_keys, column)
-            cell_notes[row][column_title] = note
-    # If the notes of a row's cells differ, `across_columns` adds the column titles to their texts,
-    # as in "2.0 times the bytes (MNIST)".
-    return [_footnotes.across_columns(cell_notes[row]) for row in grid.rows]
-
-
-def _notes_in_column(
-    grid: Arrangement,
-    column: Position,
-    effort_by_run: dict[str, _effort.Effort],
-    baseline: Position | None,
+    grid: Arrangement, baseline: _rivals.Baseline, *, of_columns: bool
 ) -> dict[Position, _footnotes.Note]:
-    """Compare the rows of one column with the baseline."""
-    efforts_by_row = {
-        row: [effort_by_run[run.id] for run in runs if run.is_completed]
-        for (row, position), runs in grid.cells.items()
-        if position == column
+    """Return a note for each row, or each column, that competes with others.
+
+    It combines the notes of its cells. Without a `baseline`, one such as FedAvg is chosen.
+    """
+    keys = _rivals.column_keys(grid) if of_columns else _rivals.row_keys(grid)
+    if not keys and (of_columns or _rivals.column_keys(grid)):
+        return {}
+    crossing_keys = grid.row_keys if of_columns else grid.column_keys
+    cell_notes: dict[Position, dict[str, _footnotes.Note]] = {}
+    for group in _rivals.groups(grid, grid.cells, keys):
+        for place, note in _compare(grid, group, keys, baseline).items():
+            row, column = place
+            notes = cell_notes.setdefault(column if of_columns else row, {})
+            notes[grid.title_at(place, crossing_keys)] = note
+    positions = grid.columns if of_columns else grid.rows
+    return {each: _footnotes.across_columns(cell_notes.get(each, {})) for each in positions}
+
+
+def _compare(
+    grid: Arrangement, group: Sequence[Place], keys: Sequence[str], baseline: _rivals.Baseline
+) -> dict[Place, _footnotes.Note]:
+    efforts = {
+        place: [grid.evidence.efforts[run.id] for run in grid.cells[place] if run.is_completed]
+        for place in group
     }
-    # The notes do not mention settings whose values the table already shows.
-    shown_keys = [*grid.row_keys, *grid.column_keys]
-    return _footnotes.compare(efforts_by_row, baseline, grid.row_title, shown_keys)
+    is_named = baseline.keys() >= {*keys}
+    return _footnotes.compare(
+        efforts,
+        baseline=grid.moved(group[0], baseline) if is_named else None,
+        title=partial(grid.title_at, keys=keys),
+        shown=[*grid.row_keys, *grid.column_keys],
+    )

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import io
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
-import pandas as pd
 from matplotlib import rc_context
 
 from fedscale.records import files
@@ -19,7 +19,6 @@ from fedscale.report._export._caption import with_stored_remarks
 from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.figure import Plot
 from fedscale.report._table import _latex, markup, typesetting
-from fedscale.report.escaping import csv_text
 
 FOLDER = "paper"
 _BIBLIOGRAPHY = "references"
@@ -76,7 +75,7 @@ def write_paper_files(
 def _cited_sources(grid: Arrangement) -> list[citations.Source]:
     """Return the papers behind the runs' settings, and fedscale if it supplied stored baselines."""
     cited = appendix.sources(grid.sweeps, grid.runs, citations.BY_SETTING)
-    if any(run.is_stored for run in grid.runs):
+    if grid.sweeps.shipped_benchmarks:
         cited.append(citations.SOFTWARE)
     return cited
 
@@ -86,7 +85,8 @@ def _preview_document(name: str, has_figure: bool, has_bibliography: bool) -> st
     stems = [name, f"{name}_figure"] if has_figure else [name]
     lines = [f"\\input{{{stem}.tex}}" for stem in (*stems, f"{name}_appendix")]
     if has_bibliography:
-        lines += [r"\bibliographystyle{abbrv}", f"\\bibliography{{{_BIBLIOGRAPHY}}}"]
+        # A page-wide float waits for the next page, so the references would overtake it.
+        lines += [r"\clearpage", r"\bibliographystyle{abbrv}", f"\\bibliography{{{_BIBLIOGRAPHY}}}"]
     return _DOCUMENT % "\n".join(lines)
 
 
@@ -111,11 +111,9 @@ def _appendix_files(grid: Arrangement, name: str) -> dict[str, str]:
     """Return the appendix table as LaTeX, Markdown and CSV, by file name."""
     table = appendix.table(grid)
     repeated = appendix.table(grid, repeat=True)  # In CSV, every row names its configuration.
-    texts = [[markup.to_text(cell.text) for cell in row] for row in repeated.rows]
-    headings = [markup.to_text(heading) for heading in repeated.flat_headings]
-    flat_table = pd.DataFrame(texts, columns=headings)
+    data = with_stored_remarks(typesetting.text_frame(repeated), grid)
     return {
         f"{name}_appendix.tex": typesetting.latex(table, f"{name}_appendix"),
         f"{name}_appendix.md": typesetting.markdown(table),
-        f"{name}_appendix.csv": csv_text(with_stored_remarks(flat_table, grid)),
+        f"{name}_appendix.csv": typesetting.csv(replace(repeated, data=data)),
     }

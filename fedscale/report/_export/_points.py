@@ -79,12 +79,12 @@ def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:
 
 def _levels_and_points(data: FigureData, samples: Samples) -> tuple[dict[Position, float], Samples]:
     """Return the mean of each line that is drawn as a level, and the samples of all others."""
-    if data.x not in data.grid.row_keys:  # The setting varies by column, so no row lacks it.
-        return {}, samples
+    # A line that also has points keeps a column without the setting as a category of its own.
+    rows_with_points = {row for row, column in samples if _x_setting(data, row, column) is not None}
     level_by_line = {}
     point_samples = {}
     for (row, column), sample in samples.items():
-        if _x_setting(data, row, column) is None:
+        if row not in rows_with_points:
             level_by_line[data.line_of(row)] = sample.mean
         else:
             point_samples[row, column] = sample
@@ -95,8 +95,7 @@ def _levels_and_points(data: FigureData, samples: Samples) -> tuple[dict[Positio
 
 def _x_setting(data: FigureData, row: Position, column: Position) -> Any:
     """Return a cell's value of the setting on the x axis, which is a row or a column key."""
-    keys = [*data.grid.row_keys, *data.grid.column_keys]
-    return (row + column)[keys.index(data.x)]
+    return data.grid.settings_at((row, column))[data.x]
 
 
 def _error_bars(

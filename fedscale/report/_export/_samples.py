@@ -19,6 +19,7 @@ from fedscale.report._export.sweeps import Run, Sweeps
 from fedscale.report._export.values import Value
 from fedscale.report._notes import _rising
 from fedscale.report._results import _finals
+from fedscale.report._results._intervals import searches_of
 from fedscale.report._table.cells import Sample
 
 Samples = dict[tuple[Position, Position], Sample]
@@ -28,18 +29,8 @@ A `Position` identifies a row or column of the grid by its settings' values, as 
 """
 
 
-def cell_samples(
-    grid: Arrangement, quantity: Value, run_records: pd.DataFrame, last: int, target: float | None
-) -> Samples:
-    """Return each cell's values of a quantity, by seed.
-
-    Args:
-        grid: the runs of each cell.
-        quantity: the quantity to compute.
-        run_records: the rows of the `runs` table that belong to these runs.
-        last: the number of last evaluations whose mean is a run's final value.
-        target: the score for the quantities "rounds and bytes to target".
-    """
+def cell_samples(grid: Arrangement, quantity: Value, last: int) -> Samples:
+    """Return each cell's values of a quantity by seed, averaged over the `last` evaluations."""
     samples: Samples = {}
     # In a table of per-client scores, a run appears once per client, and `run.client` names that
     # client. In any other table, `run.client` is None.
@@ -47,7 +38,7 @@ def cell_samples(
         # If a client is given, the quantity's column holds that client's own results.
         rounds = grid.sweeps.rounds_of(client, quantity.column)
         results = _RunResults(
-            finals=values.final_values(quantity, rounds, run_records, last, target).to_dict(),
+            finals=values.final_values(quantity, rounds, grid.evidence.runs, last).to_dict(),
             curves=_learning_curves(quantity, rounds),
             worst_client_scores=_worst_client_scores(grid.sweeps, quantity, last),
         )
@@ -68,7 +59,7 @@ class _RunResults(NamedTuple):
 
 def _learning_curves(quantity: Value, rounds: pd.DataFrame) -> dict[str, _rising.Curve]:
     """Return each run's curve of a score, which shows whether it was still rising at the end."""
-    if not quantity.is_score:
+    if not quantity.is_score or quantity.at:
         return {}
     return _rising.curves(rounds, rounds[quantity.column].astype(float))
 
@@ -111,6 +102,7 @@ def _sample(quantity: Value, runs: Sequence[Run], results: _RunResults) -> Sampl
         by_seed,
         missing=_why_missing(quantity, runs, num_values=len(by_seed)),
         rising=_rising.is_rising(seed_curves),
+        searches=searches_of({run.row["seed"]: run.selection for run in runs if run.selection}),
         worst=[
             worst_client_scores[run_id]
             for run_id in run_id_by_seed.values()

@@ -7,19 +7,26 @@ of a sweep) and "client". The names are written in `markup`, which each output f
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import Enum
 from typing import Any
 
-from fedscale.report._export import citations
 from fedscale.report._export.sweeps import CLIENT, Sweeps
 from fedscale.report._table import markup
 from fedscale.report.tables import HASH
 
+
+class Aggregate(Enum):
+    """What a row or column has in place of a key's value if it summarizes all of them."""
+
+    MEAN = "mean"
+
+    def __str__(self) -> str:
+        return self.value
+
+
 STORED = "†"
 """The mark after a method whose results come with a benchmark, so the user did not train it."""
-STORED_NOTE = (
-    f"{STORED} Stored result of the benchmark, from "
-    f"{citations.SOFTWARE.title}{markup.cite(citations.SOFTWARE.key)}."
-)
+MEAN = Aggregate.MEAN
 SELECTOR_SUFFIXES = (".name", ".partition")
 """The endings of the keys that choose a component, such as `merge.name`."""
 _TITLES = {
@@ -79,6 +86,8 @@ class Titles:
         """Return a setting's value in print, such as "FedAvg"."""
         if value is None:
             return "–"
+        if value is MEAN:
+            return "Mean"
         # The values of "client" and "data.test_client" are clients' names, which are printed as
         # they are, even if a dataset or a method has the same name.
         if key.endswith(CLIENT):
@@ -114,7 +123,7 @@ class Titles:
         title = self.of_value(key, value)
         if value in (None, "none"):
             return f"no {self.of_key(key)}"
-        if _is_self_explanatory(key, value):
+        if value is MEAN or _is_self_explanatory(key, value):
             return title
         separator = ": " if isinstance(value, bool) else " = "
         return self.of_key(key) + separator + title

@@ -21,11 +21,11 @@ from typing import Any
 from fedscale.install import DISTRIBUTION
 from fedscale.records import _caveats, loading, store, tuning
 from fedscale.report._export import citations
-from fedscale.report._export._titles import STORED_NOTE
+from fedscale.report._export._caption import stored_note
 from fedscale.report._export.arrangement import Arrangement
-from fedscale.report._export.sweeps import VALIDATION, Run, Sweeps, inheritance_note
+from fedscale.report._export.sweeps import VALIDATION, Run, Sweeps, by_search, inheritance_note
 from fedscale.report._table import markup
-from fedscale.report._table.typesetting import Cell, TextTable
+from fedscale.report._table.model import Cell, TextTable
 
 _PACKAGES = {
     DISTRIBUTION: "fedscale",
@@ -41,7 +41,7 @@ _EDGE = "*"
 
 
 def table(grid: Arrangement, repeat: bool = False) -> TextTable:
-    """Return a table with one row per configuration and tuned setting.
+    """Return a table with one row per configuration, search and tuned setting.
 
     Args:
         grid: the arrangement of the main table. Its rows and columns are tuples with the values of
@@ -57,11 +57,13 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
     has_warnings_column = repeat and bool(warnings(grid.runs))
 
     rows: list[list[str]] = []
-    for (row, column), runs in grid.cells.items():
+    caveats_by_row = {}
+    searches = [(place, part) for place, runs in grid.cells.items() for part in by_search(runs)]
+    for (row, column), runs in searches:
+        caveats_by_row[len(rows)] = grid.caveats(runs)
         name_cells = _name_cells(grid, keys, row + column, runs)
         run_cells = _run_cells(runs, has_warnings_column)
         if is_tuned:
-            # The seeds of a configuration share one search, so its first run stands for all.
             search_cells, setting_cells = _tuning_cells(runs[0], trial_seconds)
             rows += _tuned_rows(name_cells, setting_cells, [*search_cells, *run_cells], repeat)
         else:
@@ -78,7 +80,10 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
     return TextTable(
         stubs=name_headings,
         headings=[(heading,) for heading in value_headings],  # Each heading has a single level.
-        rows=[[Cell(text) for text in texts] for texts in rows],
+        rows=[
+            [Cell(name, caveats=caveats_by_row.get(index, ())), *map(Cell, texts)]
+            for index, (name, *texts) in enumerate(rows)
+        ],
         caption=" ".join(_caption(grid)),
         notes=list(_warning_notes(grid)),
     )
@@ -184,6 +189,7 @@ def _caption(grid: Arrangement) -> Iterator[str]:
             f"The chosen trial has the best {metrics} on held-out training data, with seeds that "
             "the test runs do not use. The tuning time is the sum over the trials."
         )
+    yield from _protocol_sentences(grid)
     # If tuned values were taken from elsewhere, such as another sweep, this sentence says so.
     yield from inheritance_note(runs)
     # This sentence names the configurations in which no trial has beaten the starting values.
@@ -193,7 +199,7 @@ def _caption(grid: Arrangement) -> Iterator[str]:
     # A stored run is a benchmark's baseline, whose results come with the package. The first
     # sentence explains the mark after its name, and some benchmarks add a caveat on tuning.
     if any(run.is_stored for run in runs):
-        yield STORED_NOTE
+        yield stored_note(grid)
         yield from _caveats.sentences(run.settings["benchmark"] for run in runs)
     facts = {
         "Software": _software_versions(runs),
@@ -203,6 +209,23 @@ def _caption(grid: Arrangement) -> Iterator[str]:
     for title, texts in facts.items():
         if texts:
             yield markup.plain(f"{title}: {', '.join(texts)}.")
+
+
+def _protocol_sentences(grid: Arrangement) -> Iterator[str]:
+    """Yield the sentences on races, repeated searches and values inherited from a baseline."""
+    selections = [run.selection for run in grid.runs if run.selection]
+    if any(selection.finalists for selection in selections):
+        yield "In a race, the finalists ran with further seeds, and unstable ones ranked last."
+    if any(selection.seeds for selection in selections):
+        yield "Each repeated search has its own rows and test seeds."
+    title = partial(grid.titles.of_value, "method")
+    heirs: dict[str, list[str]] = {}
+    for selection in selections:
+        if selection.inherited_from:
+            heirs.setdefault(selection.inherited_from, []).append(title(selection.name))
+    for baseline, names in heirs.items():
+        listed = ", ".join(dict.fromkeys(names))
+        yield f"The trials of {listed} include the values chosen for {title(baseline)}."
 
 
 def _citation_sentences(grid: Arrangement) -> Iterator[str]:
@@ -226,8 +249,7 @@ def _unimproved_titles(grid: Arrangement) -> Iterator[str]:
     """Yield the name of each configuration whose search found nothing better than its start."""
     keys = [*grid.row_keys, *grid.column_keys]
     for (row, column), runs in grid.cells.items():
-        selection = runs[0].selection
-        if selection and selection.is_unimproved:
+        if all(run.selection and run.selection.is_unimproved for run in runs):
             yield grid.titles.of_position(keys, row + column)
 
 

@@ -19,17 +19,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
+
+import pandas as pd
 
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
 from fedscale.report._export import citations, sweeps
 from fedscale.report._export._titles import SELECTOR_SUFFIXES, STORED, Titles
 from fedscale.report._export.sweeps import Run, Sweeps
+from fedscale.report._notes._evidence import Evidence
+from fedscale.report._table import markup
 
 Position = tuple[Any, ...]
 """The values of the row keys or of the column keys; None where a run lacks the setting."""
-_Cells = dict[tuple[Position, Position], list[Run]]
+Place = tuple[Position, Position]
+"""The row and the column of a cell."""
+_Cells = dict[Place, list[Run]]
 """The runs of each cell, by row and column."""
 _CONDITION_PREFIXES = (
     *("data.", "backbone.", "graph.", "attack.", "task.", "privacy.", "rounds", "eval_every"),
@@ -95,9 +102,35 @@ class Arrangement:
         by_id = {_recorded(run, "run_id"): run for run in all_runs}
         return list(by_id.values())
 
-    def row_title(self, row: Position) -> str:
-        """Return a row's full name, such as "FedProx, μ = 0.1"."""
-        return self.titles.of_position(self.row_keys, row)
+    @cached_property
+    def evidence(self) -> Evidence:
+        """What the table's notes need to know of its runs."""
+        return Evidence(
+            self.sweeps.rounds,
+            pd.DataFrame([run.row for run in self.runs]),
+            selections={run.id: run.selection for run in self.runs if run.selection},
+            folders={run.id: self.sweeps.folder_of(run) for run in self.runs},
+        )
+
+    def caveats(self, runs: Sequence[Run]) -> list[str]:
+        """Return the sentences that qualify a cell with these runs."""
+        return [*map(markup.plain, self.evidence.caveats([run.id for run in runs]))]
+
+    def settings_at(self, place: Place) -> dict[str, Any]:
+        """Return a cell's value of each row key and column key."""
+        row, column = place
+        return dict(zip([*self.row_keys, *self.column_keys], row + column, strict=True))
+
+    def moved(self, place: Place, changes: Mapping[str, object]) -> Place:
+        """Return the cell that differs from `place` in the given values of some keys."""
+        settings = {**self.settings_at(place), **changes}
+        row = tuple(settings[key] for key in self.row_keys)
+        return row, tuple(settings[key] for key in self.column_keys)
+
+    def title_at(self, place: Place, keys: Sequence[str]) -> str:
+        """Return a cell's name in terms of some keys, such as "FedProx, μ = 0.1"."""
+        settings = self.settings_at(place)
+        return self.titles.of_position(keys, [settings[key] for key in keys])
 
     def without_clients(self) -> Arrangement:
         """Return the same table without the key "client", so that each cell holds whole runs."""
@@ -173,7 +206,8 @@ class Arrangement:
         """Sort rows or columns by their first key, then by their second, and so on."""
         # These orders apply unless the user gives one. Built-in methods precede custom ones.
         default_orders = {
-            "method": [*citations.METHODS],
+            **self.sweeps.declared_order,
+            "method": [*citations.METHODS, *self.sweeps.declared_order.get("method", ())],
             "sweep": [*self.sweeps.names],
             "benchmark": [*citations.BENCHMARKS],
             sweeps.CLIENT: [*self.sweeps.by_client],  # the clients' names
@@ -187,6 +221,8 @@ class Arrangement:
             matching_indices = (index for index, word in enumerate(order) if matches(name, word))
             # Unlisted values follow the listed ones.
             index_in_order = next(matching_indices, len(order))
+            if value is None and key not in self._order:  # A baseline without the setting leads.
+                index_in_order = -1
             return index_in_order, _natural_rank(value)
 
         return sorted(positions, key=lambda position: [*map(rank, keys, position)])
@@ -198,6 +234,16 @@ class Arrangement:
         """
         return sweeps.differing_keys(runs, also=self._distinct)
 
+    def _conflicts(self, runs: Sequence[Run]) -> list[str]:
+        """Return the differing settings of a cell, except values that repeated searches chose."""
+        differing = self._differing_keys(runs)
+        searches = sweeps.by_search(runs)
+        are_repeats = all(run.selection and run.selection.seeds for run in runs)
+        if not are_repeats or any(map(self._differing_keys, searches)):
+            return differing
+        tuned = {key for run in runs if run.selection for key in run.selection.defaults}
+        return [key for key in differing if key not in tuned and key != "overridden"]
+
     def _one_per_seed(self, runs: list[Run], cell_values: Position) -> list[Run]:
         """Return one run per seed; raise ConfigError if a cell has several configurations.
 
@@ -205,7 +251,7 @@ class Arrangement:
         """
         # Several sweeps may hold the same run, or runs with the same configuration and seed.
         unique_runs = list(_one_per_value(runs, "run_id").values())
-        if differing := self._differing_keys(unique_runs):
+        if differing := self._conflicts(unique_runs):
             settings = zip([*self.row_keys, *self.column_keys], cell_values, strict=True)
             name = ", ".join(f"{key}={value}" for key, value in settings if value is not None)
             raise ConfigError(f"{name or 'the table'}: {_ambiguity(unique_runs, differing)}")
@@ -228,7 +274,7 @@ class Arrangement:
                 if cell_column == column
             ]
             for key in self._differing_keys(runs):
-                if not _is_condition(key) or self._is_meant_to_differ(key, runs):
+                if not is_condition(key) or self._is_meant_to_differ(key, runs):
                     continue
                 # A key also counts as differing if some runs merely lack it, which is harmless.
                 values = {run.settings[key] for run in runs if key in run.settings}
@@ -259,7 +305,7 @@ def _component(key: str) -> str:
     return key.partition(".")[0]
 
 
-def _is_condition(key: str) -> bool:
+def is_condition(key: str) -> bool:
     """Return whether a setting is an experimental condition that a caption can usefully name."""
     is_hash = key.endswith((".code", "sha256"))
     return key.startswith(_CONDITION_PREFIXES) and not is_hash

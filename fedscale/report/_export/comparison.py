@@ -26,7 +26,6 @@ from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.figure import Plot
 from fedscale.report._export.summary import Summary
 from fedscale.report._table import _latex, typesetting
-from fedscale.report.escaping import csv_text
 
 
 def compare(
@@ -39,7 +38,9 @@ def compare(
     where: Mapping[str, Any] | None = None,
     versus: str = "",
     last: int = 1,
-    target: float | None = None,
+    target: float | Sequence[float] | None = None,
+    at: int | Sequence[int] = (),
+    mean: str = "",
 ) -> Comparison:
     """Arrange stored results as papers do, with one configuration in each cell.
 
@@ -52,9 +53,12 @@ def compare(
         values: The quantities to show, such as "accuracy", "bytes_sent" or "my_column:min". By
             default, the sweeps' objective.
         where: Keep only these values of some keys, in this order: {"data.alpha": [1, 0.1]}.
-        versus: The row from which to give paired differences, such as "fedavg".
+        versus: The row or column from which to give paired differences, such as "fedavg".
         last: Average each run's last evaluations instead of taking only the final one.
-        target: Add the rounds and bytes needed to reach this score (accuracy in percent).
+        target: Add the rounds and bytes needed to reach this score (accuracy in percent), or each
+            of several.
+        at: Add the values, except for costs, as they were in these rounds.
+        mean: A key of the rows or columns, such as "data.name", whose mean is added.
 
     Raises:
         ConfigError: A name is unknown, or a cell would average different configurations.
@@ -72,12 +76,15 @@ def compare(
     column_keys = _items(columns)
     if not row_keys:
         raise ConfigError("rows: the table has no rows; name at least one key, such as method")
+    if mean and mean not in (*row_keys, *column_keys):
+        raise ConfigError(f"mean {mean}: the table has no such key; add it to the rows or columns")
     # Unlike the other keys, "client" is applied after loading: it divides each run into clients.
     is_by_client = sweeps.CLIENT in (*row_keys, *column_keys)
     if sweeps.CLIENT in wanted_values and not is_by_client:
         raise ConfigError("where client: the table shows whole runs; add client to its columns")
     wanted_clients = wanted_values.pop(sweeps.CLIENT, [])
-    with tables.summary_options(last, target):  # This validates both.
+    with tables.summary_options(last, target, at):  # This validates them.
+        options = tables._options.get()
         loaded = sweeps.load(os.fspath(results), _items(sweep), wanted_values)
     if is_by_client:
         if last > 1 and any(run.is_stored for run in loaded.runs):
@@ -86,28 +93,46 @@ def compare(
             )
         loaded = _clients.divide(loaded, wanted_clients)
     # The runs of a cell must agree in their evaluation interval only where it affects the result:
-    # in means over several evaluations, and in costs to a target.
-    keys_that_must_agree = ["eval_every"] if last != 1 or target is not None else []
+    # at given rounds, in means over several evaluations, and in costs to a target.
+    keys_that_must_agree = ["eval_every"] if options != tables._DEFAULT_OPTIONS else []
     grid = Arrangement(
         loaded, row_keys, column_keys, order=wanted_values, distinct=keys_that_must_agree
     )
-    shown = _shown_quantities(values, loaded, has_target=target is not None, by_client=is_by_client)
-    return Comparison(Summary(grid, shown, last=last, target=target, versus=versus))
+    shown = _shown_quantities(values, loaded, options.target, options.at)
+    if mean == sweeps.CLIENT:  # A table by client has their mean in any case.
+        mean = ""
+    return Comparison(Summary(grid, shown, last, options.target, versus, mean))
 
 
 def _shown_quantities(
-    requested: str | Sequence[str], loaded: sweeps.Sweeps, has_target: bool, by_client: bool
+    requested: str | Sequence[str],
+    loaded: sweeps.Sweeps,
+    target: float | Sequence[float] | None,
+    at: Sequence[int],
 ) -> list[quantities.Value]:
     """Return the distinct quantities of the table, given the argument `values` of `compare`."""
     names = _items(requested) or _default_values(loaded)
     requested_names = {name.partition(":")[0] for name in names}  # Without any ":min" or ":max"
     # A target adds both the rounds and the bytes to reach it, unless the user has named either.
-    if has_target and requested_names.isdisjoint(quantities.TO_TARGET):
+    if target is not None and requested_names.isdisjoint(quantities.TO_TARGET):
         names.extend(quantities.TO_TARGET)
-    shown = [quantities.parse(name, loaded.rounds, loaded.objectives) for name in names]
-    if by_client:
-        shown = [_clients.retitle(value) for value in shown]
+    shown = []
+    for value in _parsed(names, loaded, target):
+        shown.append(value)
+        if not value.is_cost:
+            shown += [quantities.at_round(value, number, loaded.rounds) for number in at]
+    if at and all(value.is_cost for value in shown):
+        raise ConfigError(f"at={at[0]}: costs are given for whole runs; add a score to the values")
     return list(dict.fromkeys(shown))
+
+
+def _parsed(
+    names: Sequence[str], loaded: sweeps.Sweeps, target: float | Sequence[float] | None
+) -> list[quantities.Value]:
+    parsed = [quantities.parse(name, loaded.rounds, loaded.objectives) for name in names]
+    if loaded.by_client:
+        parsed = [*map(_clients.retitle, parsed)]
+    return [variant for value in parsed for variant in quantities.for_targets(value, target)]
 
 
 def _items(given: Any) -> list[Any]:
@@ -185,10 +210,7 @@ class Comparison:
         return self._plot(panels, x, width).draw()
 
     def _plot(self, panels: str | Sequence[str], x: str, width: str) -> Plot:
-        loaded = self._grid.sweeps
-        shown = [
-            quantities.parse(name, loaded.rounds, loaded.objectives) for name in _items(panels)
-        ]
+        shown = _parsed(_items(panels), self._grid.sweeps, self._summary.target)
         return Plot(self._summary, shown or self._summary.values[:1], x, width)
 
     def save(
@@ -206,7 +228,7 @@ class Comparison:
         table_files = {
             f"{name}.tex": typesetting.latex(self._table, name),
             f"{name}.md": self.to_markdown(),
-            f"{name}.csv": csv_text(self._summary.flat_frame()),
+            f"{name}.csv": typesetting.csv(self._table),
         }
         figure_files: dict[str, bytes] = {}
         try:

@@ -148,6 +148,13 @@ class Plot:
             sentences.append("Small dots show the seeds.")
         if num_incomplete := sum(not run.is_completed for run in self.grid.runs):
             sentences.append(f"Runs that did not complete are left out ({num_incomplete}).")
+        titles_by_caveat: dict[str, list[str]] = {}
+        whole = self.grid.without_clients()
+        for place, runs in whole.cells.items():
+            title = whole.title_at(place, [*whole.row_keys, *whole.column_keys])
+            for caveat in whole.caveats(runs):
+                titles_by_caveat.setdefault(caveat, []).append(title)
+        sentences += [f"{'; '.join(titles)}: {text}" for text, titles in titles_by_caveat.items()]
         return " ".join(sentences)
 
     def _default_x(self, quantities: Sequence[Value]) -> str:

@@ -7,7 +7,7 @@ inside the functions, because they load pandas and Matplotlib, which `--help` do
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import click
@@ -30,6 +30,7 @@ _OPTIONS = {
     ),
     "where": ("KEY=V1,V2", "Keep only these values of a key, in this order."),
     "versus": ("ROW", "Add each row's paired difference from this row, such as fedavg."),
+    "mean": ("KEY", "Add the mean over a key of the rows or columns, such as data.name."),
     "panels": ("NAME,...", "The quantities in the figure.  [default: the first of --values]"),
     "x": (
         "AXIS",
@@ -41,6 +42,15 @@ _OPTIONS = {
 """Each option's name, with the placeholder for its value and its help text."""
 _WIDTHS = {"png": "", "pdf": "page", "pdf-column": "column"}
 """The figure's width for each value of `--format`."""
+
+
+def numbers(kind: click.ParamType) -> Callable[..., list[float]]:
+    """Return the callback of an option that may be repeated, or list numbers with commas."""
+
+    def parse(context: click.Context, option: click.Parameter, texts: Sequence[str]) -> list[float]:
+        return [kind.convert(word, option, context) for text in texts for word in text.split(",")]
+
+    return parse
 
 
 def paper_options(command: Any) -> Any:
@@ -78,13 +88,13 @@ def export(
     """Print and save the table that the options in `given` describe.
 
     `form` and `objective` are the values of `--format` and `--objective`, and `summary` holds
-    `last` and `target`.
+    `last`, `target` and `at`.
     """
     from fedscale.report._export.comparison import compare
     from fedscale.report._table._fitting import print_table
     from fedscale.report.build import terminal
 
-    flags = {flag: ",".join(given[f"paper_{flag}"]) for flag in _OPTIONS}
+    flags = {flag: ",".join(given.get(f"paper_{flag}", ())) for flag in _OPTIONS}
     where: dict[str, str] = {}
     for text in given["paper_where"]:
         key, _, wanted = text.partition("=")
@@ -104,6 +114,7 @@ def export(
         values=flags["values"] or objective,
         where=where,
         versus=flags["versus"],
+        mean=flags["mean"],
         **summary,
     )
     paths = comparison.save(

@@ -15,26 +15,34 @@ quantity, and not a number.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
+from itertools import groupby
+from typing import Any, NamedTuple
 
 import pandas as pd
 
 from fedscale.config import ConfigError
-from fedscale.config._matching import matches
-from fedscale.report._export import _caption
+from fedscale.report._export import _caption, _means, _rivals
 from fedscale.report._export._effort_notes import effort_notes
 from fedscale.report._export._samples import Samples, cell_samples
-from fedscale.report._export._titles import STORED, capitalize
-from fedscale.report._export.arrangement import Arrangement, Position
+from fedscale.report._export._titles import Aggregate, capitalize
+from fedscale.report._export.arrangement import Arrangement, Place, Position
+from fedscale.report._export.sweeps import Run
 from fedscale.report._export.values import Value
 from fedscale.report._notes import _footnotes
+from fedscale.report._results import _finals, _intervals, _problems
 from fedscale.report._summary import _note_columns
 from fedscale.report._table import markup
-from fedscale.report._table.cells import RISING, Sample, Style, format_column
-from fedscale.report._table.typesetting import Cell, TextTable
+from fedscale.report._table.cells import (
+    RISING,
+    Sample,
+    Style,
+    difference,
+    format_rivals,
+)
+from fedscale.report._table.model import Cell, TextTable
 
 _ARROWS = {"max": " ↑", "min": " ↓", None: ""}
 
@@ -63,40 +71,72 @@ class Summary:
     grid: Arrangement
     values: Sequence[Value]  # the quantities, of which the first is compared with the baseline
     last: int = 1  # A run's final value is the mean of this many last evaluations.
-    target: float | None = None  # the score for the quantities "rounds and bytes to target"
-    versus: str = ""  # the baseline row, from which paired differences are given
+    target: float | Sequence[float] | None = None
+    versus: str = ""  # the baseline, from which paired differences are given
+    mean: str = ""  # the key over which further rows or columns average
 
     @cached_property
     def table(self) -> TextTable:
-        """The table as it is printed."""
+        """The table from which every format is rendered."""
         grid = self.grid
+        row_marks, column_marks, footnotes = self._effort_marks()
         headings = []
         cells_by_column = []
-        for column in self._columns:
-            divisor, title = self._shared_heading(column.quantity)
-            terms = map(grid.titles.term, grid.column_keys, column.position)  # such as "α = 0.1"
-            headings.append((title + _ARROWS[column.quantity.best], *terms))
-            cells_by_column.append(self._value_cells(column, divisor))
+        for quantity, columns in groupby(self._columns, lambda column: column.quantity):
+            means = [sample.mean for sample in self._samples[quantity].values()]
+            divisor, title = self.heading(quantity, means)
+            cells = self._value_cells(quantity, divisor)
+            for _, position, _ in columns:
+                terms = map(grid.titles.term, grid.column_keys, position)  # such as "α = 0.1"
+                levels = [title + _ARROWS[quantity.best], *terms]
+                headings.append(_marked(levels, column_marks.get(position, "")))
+                cells_by_column.append(
+                    [cells.get((row, position), Cell("–")) for row in self._rows]
+                )
 
-        # Each row gets the mark of its footnote, which is "" if it has none.
-        marks, footnotes = _footnotes.write(self._notes, [*map(grid.row_title, grid.rows)])
         rows = []
-        for row, mark in zip(grid.rows, marks, strict=True):
-            name_cells = self._name_cells(row, mark)
-            value_cells = [cells.get(row, Cell("–")) for cells in cells_by_column]
-            rows.append([*name_cells, *value_cells])
-
-        name_headings = [grid.titles.of_key(key, heading=True) for key in grid.row_keys]
+        for row, *value_cells in zip(self._rows, *cells_by_column, strict=True):
+            names = _marked(map(grid.titles.of_value, grid.row_keys, row), row_marks.get(row, ""))
+            rows.append([*map(Cell, names), *value_cells])
         caption = [*self.about_runs(), *self._about_cells([cell for row in rows for cell in row])]
-        return TextTable(name_headings, headings, rows, " ".join(caption), footnotes)
+        return TextTable(
+            stubs=[grid.titles.of_key(key, heading=True) for key in grid.row_keys],
+            headings=headings,
+            rows=rows,
+            caption=" ".join(caption),
+            notes=footnotes,
+            caveats=self._interval_caveats(),
+            data=self.flat_frame(),
+        )
+
+    @cached_property
+    def _runs(self) -> dict[Place, list[Run]]:
+        """The runs behind each cell, including the means."""
+        runs = dict(self.grid.cells)
+        for place, parts in _means.parts(self.grid, self.mean).items():
+            runs[place] = [run for part in parts for run in self.grid.cells[part]]
+        return runs
+
+    @cached_property
+    def _rows(self) -> list[Position]:
+        return [*dict.fromkeys(row for row, _ in self._runs)]
+
+    @cached_property
+    def _samples(self) -> dict[Value, Samples]:
+        """Each quantity's cells, including the means."""
+        found = {}
+        for quantity in self.values:
+            samples = self.samples(quantity)
+            found[quantity] = samples | _means.samples(self.grid, self.mean, samples)
+        return found
 
     @cached_property
     def _columns(self) -> list[_Column]:
         """The table's columns. One in which no run recorded the quantity is left out."""
         columns = []
-        for quantity in self.values:
-            samples = self.samples(quantity)
-            for position in self.grid.columns:
+        positions = dict.fromkeys([*self.grid.columns, *(column for _, column in self._runs)])
+        for quantity, samples in self._samples.items():
+            for position in positions:
                 by_row = {
                     row: sample
                     for (row, grid_column), sample in samples.items()
@@ -111,22 +151,7 @@ class Summary:
 
     def samples(self, value: Value) -> Samples:
         """Return each cell's values of a quantity, by seed."""
-        return cell_samples(self.grid, value, self._run_records, self.last, self.target)
-
-    @cached_property
-    def _run_records(self) -> pd.DataFrame:
-        """The stored records of the runs in the grid, one per run."""
-        return pd.DataFrame([run.row for run in self.grid.runs])
-
-    def _shared_heading(self, quantity: Value) -> tuple[float, str]:
-        """Return the divisor and the title that all columns of a quantity share."""
-        means = [
-            sample.mean
-            for column in self._columns
-            if column.quantity is quantity
-            for sample in column.by_row.values()
-        ]
-        return self.heading(quantity, means)
+        return cell_samples(self.grid, value, self.last)
 
     def heading(self, value: Value, amounts: Sequence[float]) -> tuple[float, str]:
         """Return the divisor for a quantity's `amounts`, and a title that names their unit."""
@@ -134,17 +159,17 @@ class Summary:
         # `label` returns the user's own label for the quantity, or else the given title.
         return divisor, self.grid.titles.label(value.name, capitalize(value.title)) + symbol
 
-    def _value_cells(self, column: _Column, divisor: float) -> dict[Position, Cell]:
-        """Return a column's cells by row. Only the first quantity is compared with the baseline."""
-        is_first_quantity = column.quantity is self.values[0]
-        return format_column(
-            column.by_row,
-            _style(column.quantity, divisor),
-            self.seeds,
-            baseline=self._baseline if is_first_quantity else None,
-            comparisons=self._num_comparisons,
-            is_adaptive=self.grid.sweeps.is_adaptive,
-        )
+    def _value_cells(self, quantity: Value, divisor: float) -> dict[Place, Cell]:
+        samples = self._samples[quantity]
+        intervals = self._differences if quantity is self.values[0] else {}
+        cells: dict[Place, Cell] = {}
+        for group in _rivals.groups(self.grid, samples, _rivals.ranked_keys(self.grid)):
+            rivals = {place: samples[place] for place in group}
+            cells |= format_rivals(rivals, _style(quantity, divisor), self.seeds, intervals)
+        return {
+            place: cell._replace(caveats=self.grid.caveats(self._runs[place]))
+            for place, cell in cells.items()
+        }
 
     @cached_property
     def seeds(self) -> int:
@@ -156,52 +181,78 @@ class Summary:
         return max(counts, key=lambda count: (frequency[count], count))
 
     @cached_property
-    def _baseline(self) -> Position | None:
-        """The row that `versus` names by its values, separated by commas."""
-        if not self.versus:
-            return None
-        # A benchmark comes with stored results, whose method names end in the mark `STORED`. The
-        # first pass compares names as they are, so it prefers a method that the user trained. The
-        # second pass ignores the mark.
-        for ignored_suffix in ("", STORED):
-            for row in self.grid.rows:
-                if _is_named(row, self.versus, ignored_suffix):
-                    return row
-        choices = [
-            ",".join(str(setting) for setting in row if setting is not None)
-            for row in self.grid.rows[:20]
-        ]
-        raise ConfigError(
-            f"versus {self.versus}: the table has no such row; choose from "
-            f"{' or '.join(choice.replace(STORED, '') for choice in choices)}"
-        )
+    def _baseline(self) -> _rivals.Baseline:
+        return _rivals.find_baseline(self.grid, self.versus) if self.versus else {}
 
     @cached_property
-    def _num_comparisons(self) -> int:
-        """The number of comparisons for which the confidence intervals are corrected.
+    def _pairs(self) -> dict[Place, Place]:
+        """The baseline of each cell of the first quantity that has one on the same dataset."""
 
-        For example, 4 rows and 2 columns give 6 comparisons, because in each column 3 rows are
-        compared with the baseline. Only the columns of the first quantity have such comparisons.
-        """
-        compared_columns = [
-            column
+        def datasets(place: Place) -> set[str]:
+            return {_problems.dataset_of(run.settings) for run in self._runs[place]}
+
+        places = {
+            (row, column.position)
             for column in self._columns
-            if column.quantity is self.values[0] and self._baseline in column.by_row
-        ]
-        num_shown = sum(len(column.by_row) - 1 for column in compared_columns)
+            for row in column.by_row
+            if column.quantity is self.values[0]
+        }
+        pairs = {}
+        for place in places:
+            other = self.grid.moved(place, self._baseline)
+            if other != place and other in places and datasets(other) == datasets(place):
+                pairs[place] = other
+        return pairs
+
+    @property
+    def _num_comparisons(self) -> int:
+        """The number of comparisons for which the confidence intervals are corrected."""
         # `--until` may have made more comparisons than the table shows. All of those count, because
         # they decided when the sweep stopped.
-        return max(num_shown, self.grid.sweeps.adaptive_comparisons)
+        return max(len(self._pairs), self.grid.sweeps.adaptive_comparisons)
 
     @cached_property
-    def _notes(self) -> list[_footnotes.Note]:
-        """Each row's footnote on how its effort differs from that of the baseline."""
-        return effort_notes(self.grid, self._run_records, self._baseline)
+    def _differences(self) -> dict[Place, _intervals.Interval]:
+        quantity = self.values[0]
+        samples = self._samples[quantity]
+        count = self._num_comparisons
+        is_adaptive = self.grid.sweeps.is_adaptive
+        return {
+            place: difference(samples[place], samples[other], quantity.factor, count, is_adaptive)
+            for place, other in self._pairs.items()
+        }
 
-    def _name_cells(self, row: Position, mark: str) -> list[Cell]:
-        """Return the cells that name a row, one per setting; a footnote's `mark` ends the last."""
-        *names, last_name = map(self.grid.titles.of_value, self.grid.row_keys, row)
-        return [*map(Cell, names), Cell(_footnotes.marked(last_name, mark))]
+    def _interval_caveats(self) -> list[str]:
+        if not any(interval.half_width > 0 for interval in self._differences.values()):
+            return []
+        quantity = self.values[0]
+        samples = self._samples[quantity]
+        with_scores = [(found, samples[place].mean) for place, found in self._differences.items()]
+        return [
+            *_intervals.tuning_caveats(self.grid.evidence.selections.values()),
+            *_intervals.margin_caveats(self.grid.sweeps.margin(quantity.column), quantity.percent),
+            *_intervals.width_caveats(with_scores),
+        ]
+
+    @cached_property
+    def _row_notes(self) -> dict[Position, _footnotes.Note]:
+        return effort_notes(self.grid, self._baseline, of_columns=False)
+
+    @cached_property
+    def _column_notes(self) -> dict[Position, _footnotes.Note]:
+        return effort_notes(self.grid, self._baseline, of_columns=True)
+
+    def _effort_marks(self) -> tuple[dict[Position, str], dict[Position, str], list[str]]:
+        """Return the marks of the rows, those of the columns, and their footnotes."""
+        grid = self.grid
+        rows = self._row_notes
+        columns = self._column_notes
+        titles = [grid.titles.of_position(grid.row_keys, row) for row in rows]
+        titles += [grid.titles.of_position(grid.column_keys, column) for column in columns]
+        marks, footnotes = _footnotes.write([*rows.values(), *columns.values()], titles)
+        row_marks = dict(zip(rows, marks[: len(rows)], strict=True))
+        column_marks = dict(zip(columns, marks[len(rows) :], strict=True))
+        return row_marks, column_marks, footnotes
 
     def about_runs(self, final: bool = True) -> Iterator[str]:
         """Yield a caption's sentences on the experiment.
@@ -213,7 +264,7 @@ class Summary:
         yield from _caption.about_evaluation(
             self.grid,
             self.values,
-            self._run_records,
+            self.grid.evidence.runs,
             last=self.last,
             num_seeds=self.seeds,
             final=final,
@@ -225,17 +276,26 @@ class Summary:
         """Yield a caption's sentences on the marks in the cells."""
         suffixes = "".join(cell.suffix for cell in cells)
         if any(cell.bold for cell in cells):
-            yield "The best value of each column is in bold."
-        if self.target is not None:
-            yield f"The target is a score of {self.target:g}."
-        if self._baseline is not None:
+            yield _about_bold(self.grid)
+        if self.mean:
+            yield (
+                f"The mean weights each {self.grid.titles.of_key(self.mean)} equally, and uses "
+                "the seeds that they share."
+            )
+        targets = [f"{target:g}" for target in _finals.target_suffixes(self.target)]
+        if targets:
+            yield f"The target is a score of {' or '.join(targets)}."
+        if self._baseline and not self._pairs:
+            yield "No difference is given, because no other cell shares the baseline's dataset."
+        elif self._baseline:
+            title = self.grid.titles.of_position([*self._baseline], [*self._baseline.values()])
             reasons = [f"{self._num_comparisons} comparisons"] if self._num_comparisons > 1 else []
             if self.grid.sweeps.is_adaptive:
                 reasons.append("adaptive stopping")
             corrected = f", corrected for {' and '.join(reasons)}" if reasons else ""
             yield (
                 f"In parentheses, given at least 3 common seeds: the paired difference from "
-                f"{self.grid.row_title(self._baseline)}, with its 95 % confidence "
+                f"{title}, with its 95 % confidence "
                 f"interval{corrected}."
             )
         # A cell states its own number of seeds if that is unusual, or if some of its runs have no
@@ -261,13 +321,13 @@ class Summary:
 
         numbers_by_row = [
             [number(column.by_row.get(row, Sample({}))) for column in self._columns]
-            for row in grid.rows
+            for row in self._rows
         ]
         # The first level of the column index, named "value", holds the quantity's name.
         column_positions = [(column.quantity.name, *column.position) for column in self._columns]
         return pd.DataFrame(
             numbers_by_row,
-            index=index(grid.row_keys, grid.rows),
+            index=index(grid.row_keys, self._rows),
             columns=index(["value", *grid.column_keys], column_positions),
         )
 
@@ -276,7 +336,7 @@ class Summary:
 
         Numbers and the quantities' names, which form the level "value", stay as they are.
         """
-        if key == "value" or not isinstance(entry, str):
+        if key == "value" or not isinstance(entry, str | Aggregate):
             return entry
         return markup.to_text(self.grid.titles.of_value(key, entry))
 
@@ -288,17 +348,44 @@ class Summary:
         frames = {"": self.frame("mean"), "_std": self.frame("std"), "_seeds": self.frame("seeds")}
         columns = {}
         for index, column in enumerate(self._columns):
-            settings = zip(self.grid.column_keys, column.position, strict=True)
-            condition = "".join(f" {key}={setting}" for key, setting in settings)
+            condition = self._condition(column.position)
             # The resulting names look like "accuracy_std data.alpha=0.1".
             for suffix, frame in frames.items():
                 columns[column.quantity.name + suffix + condition] = frame.iloc[:, index]
-        notes = [
-            note._replace(text=markup.to_text(note.text), baseline=markup.to_text(note.baseline))
-            for note in self._notes
-        ]
-        table = pd.DataFrame(columns).reset_index().assign(**_note_columns.as_columns(notes))
+        row_notes = [self._row_notes.get(row, _footnotes.Note()) for row in self._rows]
+        notes = _effort_columns(row_notes)
+        for position, note in self._column_notes.items():
+            for name, texts in _effort_columns([note] * len(self._rows)).items():
+                notes[name + self._condition(position)] = texts
+        table = pd.DataFrame(columns).reset_index().assign(**notes)
         return _caption.with_stored_remarks(table, self.grid)
+
+    def _condition(self, column: Position) -> str:
+        settings = zip(self.grid.column_keys, column, strict=True)
+        return "".join(f" {key}={setting}" for key, setting in settings)
+
+
+def _effort_columns(notes: Sequence[_footnotes.Note]) -> dict[str, list[Any]]:
+    without_markup = [
+        note._replace(text=markup.to_text(note.text), baseline=markup.to_text(note.baseline))
+        for note in notes
+    ]
+    return _note_columns.as_columns(without_markup)
+
+
+def _marked(names: Iterable[str], mark: str) -> tuple[str, ...]:
+    """Return the names of a row or column, with a footnote's `mark` after the last."""
+    *leading, last = names
+    return *leading, _footnotes.marked(last, mark)
+
+
+def _about_bold(grid: Arrangement) -> str:
+    ranked = _rivals.ranked_keys(grid)
+    line, keys = (
+        ("column", grid.row_keys) if ranked[0] in grid.row_keys else ("row", grid.column_keys)
+    )
+    groups = [line, *(grid.titles.of_key(key) for key in keys if key not in ranked)]
+    return f"The best value of each {' and '.join(groups)} is in bold."
 
 
 def _style(quantity: Value, divisor: float) -> Style:
@@ -312,22 +399,7 @@ def _style(quantity: Value, divisor: float) -> Style:
         best=quantity.best,
         decimals=decimals,
         unit=divisor,
-        # Costs are often equal across seeds and methods. They therefore omit "± 0", and the best
-        # value is not bold if most rows have it.
-        zero_spread=not quantity.is_cost,
+        zero_spread=decimals is not None,  # A constant count or cost omits "± 0".
         bold_ties=not quantity.is_cost,
         factor=quantity.factor,
     )
-
-
-def _is_named(row: Position, name: str, ignored_suffix: str) -> bool:
-    """Return whether `name`, such as "fedprox,0.1", lists a row's settings."""
-    words = name.split(",")
-    settings = [
-        setting.removesuffix(ignored_suffix) if isinstance(setting, str) else setting
-        for setting in row
-        if setting is not None
-    ]
-    # `matches` compares a setting's value with a word that the user typed.
-    is_equal = len(settings) == len(words) and all(map(matches, settings, words))
-    return is_equal or settings == [name]  # A label may contain commas.

@@ -13,10 +13,12 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 import pandas as pd
 
+import fedscale
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
 from fedscale.config._own_data import is_own_data
@@ -26,13 +28,14 @@ from fedscale.records.keys import OPTIONAL_SLOTS, fill_added_settings, selector_
 from fedscale.records.tuning import Selection
 from fedscale.report import _objective, differences, dispatch, legends, sequential, tables, tuning
 from fedscale.report._export import citations
+from fedscale.report._results import _order
 from fedscale.report._table import markup
 
 CLIENT = "client"
 """The key by which a table shows the results of each client separately."""
 VALIDATION = "-validation"
 """The suffix of the folder that holds a tuned sweep's trials."""
-LABELS = (*loading.REPETITION_KEYS, "data.eval_size", "sweep", "benchmark")
+LABELS = (*loading.REPETITION_KEYS, "data.eval_size", "data.split_sha256", "sweep", "benchmark")
 """Keys in which repetitions of one configuration may differ, such as the seed and the sweep."""
 
 
@@ -88,6 +91,31 @@ class Sweeps:
     decided. It is 0 if all seeds were fixed in advance."""
     by_client: Mapping[str, pd.DataFrame] = field(default_factory=dict)
     """If a table is arranged by client: each client's own metrics, indexed by run ID and round."""
+    declared_order: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """The names that the sweeps gave for each key, in their order."""
+
+    def folder_of(self, run: Run) -> files.Place:
+        return store.join(self.results, run.settings["sweep"])
+
+    def margin(self, column: str) -> float:
+        """Return the largest margin that the runs' benchmarks have stored for a metric, or 0."""
+        folders = {self.folder_of(run) for run in self.runs}
+        boards = (_baselines.read(folder, with_runs=False) for folder in folders)
+        margins = [board.margin or 0.0 for board in boards if board and board.metric == column]
+        return max(margins, default=0.0)
+
+    @cached_property
+    def shipped_benchmarks(self) -> list[str]:
+        """The benchmarks whose stored results came with fedscale, and not from the user."""
+        folder = Path(fedscale.__file__).with_name("benchmarks")
+        shipped = {path.name: path for path in folder.glob("*.baselines.jsonl")}
+        examples = {run.settings["benchmark"]: run.id for run in self.runs if run.is_stored}
+        return [
+            name
+            for name, run_id in examples.items()
+            if (path := shipped.get(f"{name}.baselines.jsonl"))
+            and run_id.encode() in path.read_bytes()
+        ]
 
     def rounds_of(self, client: str | None, column: str) -> pd.DataFrame:
         """Return `rounds`; if a client is given, its own values replace those in `column`."""
@@ -183,6 +211,10 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
         _adaptive_comparisons(folder, rounds_table, runs_table)
         for folder, (rounds_table, runs_table) in zip(folders, table_pairs, strict=True)
     )
+    declared_order: dict[str, list[str]] = {}
+    for folder in folders:
+        for key, declared in _order.read(folder).items():
+            declared_order.setdefault(key, []).extend(declared)
     return Sweeps(
         results=results,
         names=names,
@@ -191,6 +223,7 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
         legend=legend,
         objectives=objectives,
         adaptive_comparisons=adaptive_comparisons,
+        declared_order=declared_order,
     )
 
 
@@ -257,6 +290,14 @@ def _run_settings(record: Mapping[Any, Any], display_name: str, sweep: str) -> d
         "benchmark": configuration.get("scale", ""),
         "seed": record["seed"],
     }
+
+
+def by_search(runs: Sequence[Run]) -> list[list[Run]]:
+    """Group a cell's runs by the repeated search that they test. Without repeats, there is one."""
+    groups: dict[int, list[Run]] = {}
+    for run in runs:
+        groups.setdefault(run.selection.repeat if run.selection else 0, []).append(run)
+    return list(groups.values())
 
 
 def inheritance_note(runs: Sequence[Run]) -> Iterator[str]:

@@ -65,6 +65,10 @@ class Value:
     """Whether its "max" or its "min" is best, or None if that is unknown."""
     percent: bool = False
     is_score: bool = False
+    at: int | None = None
+    """The round from which it is taken, or None for the final evaluation."""
+    target: float | None = None
+    """The score to which a quantity in `TO_TARGET` refers."""
 
     @property
     def is_cost(self) -> bool:
@@ -109,6 +113,30 @@ def parse(text: str, rounds: pd.DataFrame, objectives: Sequence[str] = ()) -> Va
     value = _describe(name, column, primary_metrics)
     # The user's direction comes first, and then the one that an objective declares.
     return replace(value, best=direction or _declared_direction(column, objectives) or value.best)
+
+
+def for_targets(value: Value, target: float | Sequence[float] | None) -> list[Value]:
+    """Return a quantity in `TO_TARGET` once for each target, and any other one unchanged."""
+    if value.column not in TO_TARGET:
+        return [value]
+    variants = []
+    for score, suffix in _finals.target_suffixes(target).items():
+        title = value.title.replace("target", f"{score:g}") if suffix else value.title
+        variants.append(replace(value, name=value.name + suffix, title=title, target=score))
+    return variants or [value]
+
+
+def at_round(value: Value, number: int, rounds: pd.DataFrame) -> Value:
+    """Return a quantity as it was in one round; raise ConfigError if no run recorded it then."""
+    recorded = sorted({*rounds.loc[rounds[value.column].notna(), "round"]})
+    if number not in recorded:
+        nearest = sorted(recorded, key=lambda other: abs(other - number))[:3]
+        raise ConfigError(
+            f"at={number}: no run recorded {value.name} in this round; choose an evaluated round, "
+            f"such as {', '.join(map(str, sorted(nearest)))}"
+        )
+    title = f"{value.title} at round {number}"
+    return replace(value, name=f"{value.name}@{number}", title=title, at=number)
 
 
 def _describe(name: str, column: str, primary_metrics: Sequence[measures.Measure]) -> Value:
@@ -174,9 +202,7 @@ def _recorded(rounds: pd.DataFrame) -> list[str]:
     return [*result_names, *totals, "seconds", *TO_TARGET]
 
 
-def final_values(
-    value: Value, done: pd.DataFrame, runs: pd.DataFrame, last: int, target: float | None
-) -> pd.Series:
+def final_values(value: Value, done: pd.DataFrame, runs: pd.DataFrame, last: int) -> pd.Series:
     """Return each run's final value, indexed by run ID.
 
     Args:
@@ -184,16 +210,17 @@ def final_values(
         done: The per-round results of the completed runs.
         runs: The runs' records, which hold their run times.
         last: The number of last evaluations over which a metric is averaged. Costs ignore it.
-        target: The score that the quantities in `TO_TARGET` refer to, if the user gave one.
     """
     column = value.column
     if column == "seconds":
         return runs.drop_duplicates("run_id").set_index("run_id")["seconds"].astype(float)
     if column in TO_TARGET:
-        if target is None:
+        if value.target is None:
             raise ConfigError(f"value {column}: there is no target; add --target, such as 80")
-        costs = _finals.costs_to_target(done, target)  # one row per run that reached the target
+        costs = _finals.costs_to_target(done, value.target)
         return costs[TO_TARGET[column]].astype(float)
+    if value.at is not None:
+        return value.factor * _finals.values_at(done, column, value.at)
     return value.factor * _finals.final_values(done, [column], last)[column]
 
 

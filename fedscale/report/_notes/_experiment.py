@@ -8,14 +8,17 @@ dotted key, and returns "" if the aspect does not apply. The backbone is the mod
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import PurePath
 from typing import Any
 
 import pandas as pd
 
 from fedscale.report import legends
+from fedscale.report._table import markup
 
 _KEYS = (
-    *("backbone.name", "backbone.width", "graph.name", "regime.mix_after"),
+    *("backbone.name", "backbone.width", "backbone.train", "backbone.rank"),
+    *("graph.name", "regime.mix_after"),
     *("regime.participation", "regime.clients_per_round"),
     *("rounds", "local.epochs", "local.steps", "local.batch_size"),
     *("early_stopping.patience", "warm_start.sha256"),
@@ -36,10 +39,10 @@ def phrases(runs: pd.DataFrame, name: Callable[[str], str] = legends.name) -> li
     for row in runs.filter(_KEYS).drop_duplicates().to_dict("records"):
         settings = {key: value for key, value in row.items() if pd.notna(value)}
         for key in settings.keys() & {"backbone.name", "graph.name", "attack.name"}:
-            settings[key] = name(settings[key])
+            settings[key] = _component_title(settings[key], name)
         distinct_settings.append(settings)
     found = []
-    for describe in (_model, _communication, _rounds, _local_work, _batch_size):
+    for describe in (_model, _adaptation, _communication, _rounds, _local_work, _batch_size):
         texts = (describe(settings) for settings in distinct_settings)
         alternatives = list(dict.fromkeys(text for text in texts if text))
         if 0 < len(alternatives) <= _MAX_ALTERNATIVES:
@@ -52,6 +55,21 @@ def phrases(runs: pd.DataFrame, name: Callable[[str], str] = legends.name) -> li
 def counted(number: float, noun: str) -> str:
     """Return a text such as "1 round" or "2,000 rounds"."""
     return f"1 {noun}" if number == 1 else f"{number:,.0f} {noun}s"
+
+
+def _component_title(reference: str, name: Callable[[str], str]) -> str:
+    """Return a component's name. A function, such as "make", says little without its file."""
+    title = name(reference)
+    path, _, function = reference.rpartition(":")
+    if title == function and function.islower() and path.endswith(".py"):
+        return markup.plain(f"{PurePath(path).name}:{function}")
+    return title
+
+
+def _adaptation(settings: Settings) -> str:
+    if settings.get("backbone.train") == "lora" and "backbone.rank" in settings:
+        return f"LoRA of rank {settings['backbone.rank']:.0f}"
+    return ""
 
 
 def _model(settings: Settings) -> str:

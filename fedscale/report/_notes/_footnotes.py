@@ -15,8 +15,11 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from fedscale.records import _baselines
+from fedscale.records.tuning import Selection
 from fedscale.report._notes import _effort
 from fedscale.report._notes._effort import Effort
+from fedscale.report._notes._evidence import Evidence
+from fedscale.report._table.model import caveat_marks
 
 Row = TypeVar("Row")
 """Any key that identifies a row of a table, such as a method name."""
@@ -147,29 +150,34 @@ def of_baselines(
     `stored` is the leaderboard: the results that come with the benchmark. Although its class is
     called `Baselines`, only one of its rows is the baseline with which the others are compared.
     """
-    efforts_by_row = _stored_efforts(stored)
+    evidence = _stored_evidence(stored)
+    efforts_by_row: dict[str, list[Effort]] = {name: [] for name in stored.scores}
+    for effort in evidence.efforts.values():
+        efforts_by_row[effort.method].append(effort)
     # `stored.methods` omits the controls, such as centralized training, which are never chosen.
     candidates = {name: efforts_by_row[name] for name in stored.methods if efforts_by_row[name]}
     baseline = _effort.default_baseline(candidates) if candidates else None
     notes = compare(efforts_by_row, baseline, title, shown=())
     titles = [title(name) for name in efforts_by_row]
     marks, footnotes = write([notes.get(name, Note()) for name in efforts_by_row], titles)
-    marked_titles = map(marked, titles, marks)
-    return dict(zip(efforts_by_row, marked_titles, strict=True)), footnotes
-
-
-def _stored_efforts(stored: _baselines.Baselines) -> dict[str, list[Effort]]:
-    """Return the effort of the completed runs of each row of a benchmark's leaderboard."""
-    rounds = _baselines.as_table(stored, "rounds")
-    runs = _baselines.as_table(stored, "runs")
-    # A selection is a method's tuning result. Its list "best" has the best validation score after
-    # each trial, so the length of that list is the number of trials.
-    trials_by_method = {
-        name: len(selection["best"]) for name, selection in stored.selections.items()
+    caveats = {
+        name: evidence.caveats([run["run_id"] for run in stored.runs if run["method"] == name])
+        for name in stored.scores
     }
-    trials_by_run = {run["run_id"]: trials_by_method.get(run["method"], 0) for run in stored.runs}
-    # The keys of `stored.scores` are the names of all rows.
-    efforts_by_row: dict[str, list[Effort]] = {name: [] for name in stored.scores}
-    for effort in _effort.measure(rounds, runs, trials_by_run).values():
-        efforts_by_row[effort.method].append(effort)
-    return efforts_by_row
+    symbols = caveat_marks(text for texts in caveats.values() for text in texts)
+    names = {
+        name: " ".join([marked(title(name), mark), *(symbols[text] for text in caveats[name])])
+        for name, mark in zip(stored.scores, marks, strict=True)
+    }
+    return names, [*footnotes, *(f"{symbol} {text}" for text, symbol in symbols.items())]
+
+
+def _stored_evidence(stored: _baselines.Baselines) -> Evidence:
+    selections = {
+        run["run_id"]: Selection(**stored.selections[run["method"]])
+        for run in stored.runs
+        if run["method"] in stored.selections
+    }
+    return Evidence(
+        _baselines.as_table(stored, "rounds"), _baselines.as_table(stored, "runs"), selections
+    )

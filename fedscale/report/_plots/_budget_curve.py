@@ -63,7 +63,8 @@ def budget_curve(
                 fillstyle="none",
                 color=legends.color([name, legends.name(name)], usual=colors[name]),
                 linestyle=styles[selection.condition],
-                label=", ".join(filter(None, label_parts)),
+                # Repeated searches share their style, and one entry in the legend.
+                label=None if selection.repeat else ", ".join(filter(None, label_parts)),
             )
             set_integer_axis(axes, "trials")
     score_unit = " (%)" if is_percent else ""

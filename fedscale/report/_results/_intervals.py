@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import pandas as pd
 
 from fedscale.records.tuning import Selection
@@ -41,10 +42,11 @@ def interval(by_seed: pd.Series, searches: Searches, comparisons: int) -> Interv
     samples = by_seed.dropna().astype(float)
     if searches:
         # Seeds that share a search on either side are dependent, and so form one group.
-        group_of = pd.Series(samples.index, samples.index)
+        group_of = np.arange(len(samples))
         for seeds in searches:
-            joined = group_of[group_of.index.isin(seeds)]
-            group_of = group_of.mask(group_of.isin(joined), joined.min())
+            joined = group_of[samples.index.isin(seeds)]
+            if len(joined):
+                group_of[np.isin(group_of, joined)] = joined.min()
         samples = samples.groupby(group_of).mean()
     return Interval(samples.mean(), differences.half_width(samples, comparisons))
 

@@ -94,7 +94,7 @@ def _local_only_partners(finals: pd.DataFrame, keys: Sequence[str]) -> dict[Hash
     one that agrees in most swept `keys` is chosen, and among those the one with the best score. A
     run without a partner is left out.
     """
-    data_keys = [key for key in finals if str(key).startswith("data.") and key != "data.eval_size"]
+    data_keys = finals.filter(regex=r"^data\.(?!eval_size|split_sha256)").columns
     required = ["seed", *data_keys]
     swept = [key for key in keys if key != "method"]
     distinct_keys = list({*required, *swept})  # A data setting may be in both lists.

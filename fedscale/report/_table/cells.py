@@ -20,7 +20,8 @@ from typing import TypeVar
 import pandas as pd
 
 from fedscale.report import differences, sequential
-from fedscale.report._table.typesetting import Cell
+from fedscale.report._results._intervals import Interval, Searches, interval
+from fedscale.report._table.model import Cell
 
 Row = TypeVar("Row", bound=Hashable)
 RISING = "↗"
@@ -43,6 +44,7 @@ class Sample:
     """A text to show in parentheses if the cell has no difference from the baseline."""
     worst: Sequence[float] = ()
     """The worst client's value in each run. Only the intervals of `--until` use it."""
+    searches: Searches = ()
 
     @property
     def mean(self) -> float:
@@ -91,6 +93,19 @@ def format_column(
         comparisons: The number of differences in the table, which share the error rate.
         is_adaptive: Whether `--until` chose the number of seeds, which widens the intervals.
     """
+    intervals = {}
+    if baseline is not None and baseline in samples:
+        for row in samples.keys() - {baseline}:
+            intervals[row] = difference(
+                samples[row], samples[baseline], style.factor, comparisons, is_adaptive
+            )
+    return format_rivals(samples, style, seeds, intervals)
+
+
+def format_rivals(
+    samples: Mapping[Row, Sample], style: Style, seeds: int, intervals: Mapping[Row, Interval]
+) -> dict[Row, Cell]:
+    """Like `format_column`, for any cells that compete, given their differences from a baseline."""
     divisor = style.unit
     means = {row: sample.mean / divisor for row, sample in samples.items() if sample.by_seed}
     number_format = (
@@ -103,7 +118,6 @@ def format_column(
         if not samples[row].missing
     }
     bold_value = _bold_value(list(rounded_means.values()), style, num_rows=len(samples))
-    baseline_sample = None if baseline is None else samples.get(baseline)
     cells = {}
     for row, sample in samples.items():
         if not sample.by_seed:
@@ -111,8 +125,8 @@ def format_column(
             continue
         text = format(means[row], number_format) + _spread_text(sample, style, number_format)
         difference_text = ""
-        if baseline_sample and row != baseline:
-            mean, margin = _difference(sample, baseline_sample, style, comparisons, is_adaptive)
+        if row in intervals:
+            mean, margin = intervals[row]
             difference_text = _difference_text(mean / divisor, margin / divisor, number_format)
         suffix = _suffix(sample, seeds, note=difference_text or sample.note)
         is_best = bold_value is not None and rounded_means.get(row) == bold_value
@@ -166,18 +180,20 @@ def _number_format(means: Sequence[float]) -> str:
     return f".{max(0, 2 - exponent)}f"
 
 
-def _difference(
-    sample: Sample, baseline: Sample, style: Style, comparisons: int, is_adaptive: bool
-) -> tuple[float, float]:
-    """Return the mean paired difference and half of its 95 % interval; either may be NaN."""
+def difference(
+    sample: Sample, baseline: Sample, factor: float, comparisons: int, is_adaptive: bool
+) -> Interval:
+    """Return the mean paired difference with its 95 % interval; `factor` is that of `Style`."""
     # `score_resolution` below needs accuracies as fractions, so percentages are converted back.
-    scores = pd.Series(sample.by_seed, dtype=float) / style.factor
-    baseline_scores = pd.Series(baseline.by_seed, dtype=float) / style.factor
+    scores = pd.Series(sample.by_seed, dtype=float) / factor
+    baseline_scores = pd.Series(baseline.by_seed, dtype=float) / factor
     seed_differences = differences.paired(scores, baseline_scores).dropna()
     if len(seed_differences) < differences.MIN_SEEDS:
-        return math.nan, math.nan
+        return Interval(math.nan, math.nan)
+    mean = seed_differences.mean()
     if not is_adaptive:
-        margin = differences.half_width(seed_differences, comparisons)
+        searches = [*sample.searches, *baseline.searches]
+        mean, margin = interval(seed_differences, searches, comparisons)
     elif sample.missing:  # `--until` gives no interval if a seed diverged.
         margin = math.nan
     else:
@@ -192,7 +208,7 @@ def _difference(
             [*seed_differences], within=0, count=comparisons, resolution=resolution
         )
         margin = verdict.half_width
-    return style.factor * seed_differences.mean(), style.factor * margin
+    return Interval(factor * mean, factor * margin)
 
 
 def _difference_text(mean: float, margin: float, number_format: str) -> str:

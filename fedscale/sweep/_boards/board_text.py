@@ -10,7 +10,6 @@ The functions whose names end in `_notes` yield the sentences below the table. T
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean, stdev
 
@@ -34,12 +33,14 @@ def names_and_notes(
     If a row has a footnote, its name ends with that footnote's mark.
     """
     from fedscale.report._notes import _footnotes  # It imports pandas and Matplotlib.
+    from fedscale.report._results._intervals import margin_caveats
 
     names, footnotes = _footnotes.of_baselines(stored, title)
     sentences = [
         *footnotes,
         *_budget_notes(stored, title),
         *_tuning_notes(stored, title),
+        *margin_caveats(stored.margin, measure_of(stored).percent),
         *stored.notes,
         *_caveats.sentences([benchmark.name]),  # fixed remarks on some built-in benchmarks
     ]
@@ -130,7 +131,6 @@ def _tuning_notes(stored: Baselines, title: Callable[[str], str]) -> Iterator[st
     if stored.second_gains:
         yield "Second search: the gain in validation score from tuning again with another seed."
     yield from undertuned_notes(stored, title)
-    yield from unstable_notes(stored, title)
 
 
 def second_gains(stored: Baselines) -> dict[str, str]:
@@ -157,22 +157,6 @@ def undertuned_notes(stored: Baselines, title: Callable[[str], str] = str) -> It
             if is_percent:
                 gain += " points"
             yield f"A second search improved {title(name)} by {gain} on validation data."
-
-
-def unstable_notes(stored: Baselines, title: Callable[[str], str] = str) -> Iterator[str]:
-    """Yield a sentence for each row whose training loss exploded with some test seeds.
-
-    A learning rate at the limit of stability can win the search with one seed and fail with the
-    others. Such runs often complete with a poor score, which any rival would seem to beat.
-    """
-    exploded_counts = Counter(
-        run["method"] for run in stored.runs if _caveats.EXPLODED_LOSS in (run["warnings"] or "")
-    )
-    for name, count in exploded_counts.items():
-        yield (
-            f"The training loss of {title(name)} exploded with {count} of {len(stored.seeds)} "
-            "seeds, so its row understates the method."
-        )
 
 
 def reference_notes(

@@ -123,7 +123,6 @@ def comparable(plan: Plan) -> Baselines | None:
     caption = list(board_text.reference_notes(stored, request.seeds, method_title))
     # The caption also names each baseline whose stored hyperparameters are known to be poor.
     caption += board_text.undertuned_notes(shown, method_title)
-    caption += board_text.unstable_notes(shown, method_title)
     if not runs:
         return None
     return replace(shown, runs=runs, notes=caption)
