@@ -134,7 +134,6 @@ RENAMED_MODULES = {
     "report._export.typesetting": "report._table.typesetting",
     "report._personalization": "report._summary._personalization",
     "report._rising": "report._notes._rising",
-    "report._selections": "report._results._selections",
     "report._subsets": "report._notes._subsets",
     "report._worst_case": "report._summary._worst_case",
     "report.deciding": "report.sequential",

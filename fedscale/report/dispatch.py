@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from fedscale.records import loading, store
+from fedscale.records import _current, store
 from fedscale.report import _objective, legends
 from fedscale.report._declared import declared_report
 from fedscale.report._notes import _subsets
@@ -70,7 +70,7 @@ def report_all(results: str, sweep: str | None = None) -> list[str]:
         write_report = report_of(name)
         paths = write_report(results, name)
         # A sweep gives this advice when it starts, so its own report does not repeat it.
-        if advice := _subsets.advice(loading.load(store.join(results, name), "runs")):
+        if advice := _subsets.advice(_current.load(store.join(results, name), "runs")):
             print(advice)
         for path in paths:
             print(store.display_path(path))

@@ -17,8 +17,8 @@ from typing import Any
 
 import pandas as pd
 
-from fedscale.records import _baselines, files, provenance, reading, schemas
-from fedscale.records.loading import load
+from fedscale.records import _baselines, _current, files, provenance, reading, schemas
+from fedscale.records._current import load
 from fedscale.report import legends, scores, searches, tuning
 from fedscale.report._html._runs import MAX_CLIENT_SCORES as MAX_CLIENT_SCORES  # a released name
 from fedscale.report._html._runs import SECONDS as SECONDS  # a released name
@@ -129,10 +129,8 @@ def _load_tables(place: files.Place) -> Tables:
 
 def _load_shown(place: files.Place, table: str) -> pd.DataFrame:
     """Load one of a sweep's tables with the rows that the report shows."""
-    # If the sweep was tuned more than once, only the runs with the latest choices are kept.
-    current = tuning.current_winners(place, load(place, table))
     # Stored baselines are results that come with a benchmark. This sweep has not trained them.
-    return _baselines.append_stored(place, current)
+    return _baselines.append_stored(place, load(place, table))
 
 
 def _metric_titles(runs: pd.DataFrame, evaluated: pd.DataFrame) -> dict[str, str]:
@@ -184,7 +182,7 @@ def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, 
     """Return the settings that all runs share, and the remaining settings of each run."""
     # The schema lists the fixed columns of `runs`, such as the status. All other columns are
     # settings, and so is the fixed column `precision`.
-    record_columns = [*schemas.SCHEMAS["runs"].names, "version_status", "trial"]
+    record_columns = [*schemas.SCHEMAS["runs"].names, _current.COLUMN, "trial"]
     setting_columns = [column for column in runs.columns if column not in record_columns]
     settings = runs[[*setting_columns, "precision"]]
     constant = [

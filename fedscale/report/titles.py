@@ -16,6 +16,7 @@ from typing import Any
 import pandas as pd
 
 from fedscale.config import BASES, ConfigError, preset
+from fedscale.records import _current
 from fedscale.records.keys import LATER
 from fedscale.report._notes import _subsets
 from fedscale.report.tables import format_value
@@ -205,6 +206,14 @@ def _has_value(part: str) -> bool:
     return bool(part) and not part.startswith(" ")
 
 
+def _stale_text(records: pd.DataFrame) -> str:
+    """Name the methods that have runs of since edited code, or return ""."""
+    if _current.COLUMN not in records:
+        return ""
+    methods = _distinct_texts(records[records[_current.COLUMN] == _current.STALE], "method")
+    return f"includes earlier code of {', '.join(methods)}" if methods else ""
+
+
 def describe(records: pd.DataFrame) -> str:
     """Return a figure title naming the runs' method, data, clients, rounds and changed settings."""
     # The title describes the sweep's own runs, and its baselines only if there is nothing else.
@@ -246,6 +255,7 @@ def describe(records: pd.DataFrame) -> str:
         f"{values_text('rounds')} round{'s' if values_text('rounds') != '1' else ''}",
         f"{num_seeds} seed{'s' if num_seeds != 1 else ''}",
         "tuned" if tuned_keys else "",
+        _stale_text(records),
         *_shorten(other_changes, "more settings changed"),
     ]
     return " · ".join(part for part in parts if _has_value(part))

@@ -148,7 +148,7 @@ def test_a_second_search_is_reported_from_half_a_point():
 
 
 def test_a_row_whose_loss_exploded_is_named():
-    stable = _benchmarks.find("fmnist-server-v2")._stored(with_runs=True)
+    stable = _benchmarks.find("fmnist-server-v2")._stored(with_runs=True).rows(["fedadam"])
     assert "unstable" not in " ".join(_footnotes.of_baselines(stable, str)[1])
     _, output = command("benchmarks fmnist-personal-v2")
     assert "spiked or diverged in 5 of 5 test runs" in " ".join(output.split())

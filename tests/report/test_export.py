@@ -16,7 +16,7 @@ from fedscale.cli import cli
 from fedscale.methods import METHODS
 from fedscale.records import _baselines, store, tuning
 from fedscale.report import legends
-from fedscale.report._export import citations
+from fedscale.report._export import _paper_files, citations
 from fedscale.report._table import markup
 from fedscale.report.figures import rounds_curve
 from fedscale.sweep.options import run_command
@@ -272,7 +272,9 @@ def test_stored_baselines_are_marked_and_paired_by_seed(tmp_path):
     comparison.save()
     assert "| FedAvg† | 0–2 | – |" in (tmp_path / "paper/s_appendix.md").read_text()
     assert "mcmahan2017communication" in (tmp_path / "paper/references.bib").read_text()
-    assert "@misc{fedscale2026," in (tmp_path / "paper/references.bib").read_text()
+    assert "fedscale" not in (tmp_path / "paper/references.bib").read_text(), (
+        "These are the user's."
+    )
     for name in ("s.tex", "s_figure.tex", "s_appendix.tex"):
         assert r"from fedscale~\cite{fedscale2026}." in (tmp_path / "paper" / name).read_text()
     assert "from fedscale." in comparison.to_markdown()
@@ -395,3 +397,14 @@ def test_everything_compiles_in_two_columns_without_overfull_boxes(results):
         assert done.returncode == 0 and "Warning--" not in done.stdout, done.stdout[-2000:]
     problems = r".*(?:Overfull|too large|undefined|multiply defined|Missing character).*"
     assert not re.findall(problems, (paper / "all.log").read_text("latin-1"))
+
+
+def test_fedscale_is_cited_for_the_baselines_that_it_ships(tmp_path):
+    board = _baselines.read(
+        Path(fs.__file__).with_name("benchmarks"), "fmnist-server-v2.baselines.jsonl"
+    )
+    write(tmp_path, "s", "Mine", 0, 0.5)
+    _baselines.write(tmp_path / "s", _baselines.NAME, board.rows(["fedavg"]))
+    comparison = fs.compare(tmp_path)
+    assert r"from fedscale~\cite{fedscale2026}" in comparison.to_latex()
+    assert citations.SOFTWARE in _paper_files._cited_sources(comparison._grid)

@@ -14,7 +14,7 @@ from dataclasses import replace
 import pandas as pd
 
 from fedscale.config import ConfigError
-from fedscale.records import _baselines, loading, store
+from fedscale.records import _baselines, _current, store
 from fedscale.report import scores
 from fedscale.report._export.sweeps import CLIENT, Sweeps
 from fedscale.report._export.values import Value
@@ -81,7 +81,7 @@ def _load(sweeps: Sweeps) -> pd.DataFrame:
     for sweep in dict.fromkeys(sweep_of_run.values()):
         folder = store.join(sweeps.results, sweep)
         # A sweep with `--baselines stored` also shows the results that come with its benchmark.
-        rows = _baselines.append_stored(folder, loading.load(folder, "clients"))
+        rows = _baselines.append_stored(folder, _current.load(folder, "clients"))
         rows[CLIENT] = rows["client_name"].astype(object).fillna(rows[CLIENT].astype(str))
         # A run that several sweeps share is taken from only one of them.
         belongs_to_sweep = rows["run_id"].map(sweep_of_run) == sweep

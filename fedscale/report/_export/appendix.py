@@ -19,11 +19,12 @@ from functools import partial
 from typing import Any
 
 from fedscale.install import DISTRIBUTION
-from fedscale.records import _caveats, loading, store, tuning
+from fedscale.records import _caveats, _current, store, tuning
+from fedscale.records._trials import VALIDATION
 from fedscale.report._export import citations
 from fedscale.report._export._caption import stored_note
 from fedscale.report._export.arrangement import Arrangement
-from fedscale.report._export.sweeps import VALIDATION, Run, Sweeps, by_search, inheritance_note
+from fedscale.report._export.sweeps import Run, Sweeps, by_search, inheritance_note
 from fedscale.report._table import markup
 from fedscale.report._table.model import Cell, TextTable
 
@@ -96,7 +97,7 @@ def _trial_seconds(sweeps: Sweeps) -> dict[str, float]:
     for sweep_name in tuned_sweeps:
         with suppress(store.StoreError):
             # The trials of the sweep NAME are stored in the folder NAME-validation.
-            trials = loading.load(store.join(sweeps.results, sweep_name + VALIDATION), "runs")
+            trials = _current.load(store.join(sweeps.results, sweep_name + VALIDATION), "runs")
             timed = trials.dropna(subset="seconds")
             seconds.update(zip(timed["run_id"], timed["seconds"], strict=True))
     return seconds

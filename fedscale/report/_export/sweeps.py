@@ -24,6 +24,7 @@ from fedscale.config._matching import matches
 from fedscale.config._own_data import is_own_data
 from fedscale.records import _baselines, files, loading, store
 from fedscale.records._nested import leaves
+from fedscale.records._trials import VALIDATION
 from fedscale.records.keys import OPTIONAL_SLOTS, fill_added_settings, selector_key
 from fedscale.records.tuning import Selection
 from fedscale.report import _objective, differences, dispatch, legends, sequential, tables, tuning
@@ -33,8 +34,6 @@ from fedscale.report._table import markup
 
 CLIENT = "client"
 """The key by which a table shows the results of each client separately."""
-VALIDATION = "-validation"
-"""The suffix of the folder that holds a tuned sweep's trials."""
 LABELS = (*loading.REPETITION_KEYS, "data.eval_size", "data.split_sha256", "sweep", "benchmark")
 """Keys in which repetitions of one configuration may differ, such as the seed and the sweep."""
 

@@ -15,7 +15,7 @@ import pandas as pd
 
 from fedscale.config.recorded import restore_component
 from fedscale.records import files
-from fedscale.records.loading import load
+from fedscale.records._current import load
 from fedscale.report._html._values import is_missing
 
 MAX_NODES = 200

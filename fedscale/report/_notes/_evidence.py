@@ -13,7 +13,7 @@ from functools import cached_property
 
 import pandas as pd
 
-from fedscale.records import _caveats, _stability, files
+from fedscale.records import _caveats, _current, _stability, files
 from fedscale.records.tuning import Selection
 from fedscale.report._notes import _effort
 
@@ -53,7 +53,8 @@ SHARE = "{share}"
 
 def _unstable_winners(evidence: Evidence) -> dict[str, str]:
     """Find the test runs in which tuned values made the training loss spike or diverge."""
-    if not evidence.selections:
+    tuned = {run_id for run_id, selection in evidence.selections.items() if selection.chosen}
+    if not tuned:
         return {}
     runs = evidence.runs
     # A loss that has exploded in the first round shows no spike, but the run has warned of it.
@@ -64,8 +65,22 @@ def _unstable_winners(evidence: Evidence) -> dict[str, str]:
         f"The tuned values are unstable: the training loss spiked or diverged in {SHARE} test "
         "runs, so the result may understate the method."
     )
-    return dict.fromkeys(unstable & evidence.selections.keys(), text)
+    return dict.fromkeys(unstable & tuned, text)
 
 
-CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [_unstable_winners]
+def _stale_code(evidence: Evidence) -> dict[str, str]:
+    """Find the runs whose custom code has been edited since, and say how to rerun them."""
+    runs = evidence.runs
+    if _current.COLUMN not in runs:
+        return {}
+    stale = runs[runs[_current.COLUMN] == _current.STALE]
+    folders = stale["run_id"].map(evidence.folders)
+    found: dict[str, str] = {}
+    for (folder, _), run_ids in stale["run_id"].groupby([folders, stale["method"]], observed=True):
+        notes = _current.stale_notes(str(folder), run_ids.tolist())
+        found |= dict.fromkeys(run_ids, " ".join(notes))
+    return found
+
+
+CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [_stale_code, _unstable_winners]
 """Each function returns a sentence of plain text for every run that it concerns."""

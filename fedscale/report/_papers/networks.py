@@ -23,7 +23,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from fedscale.records import store
-from fedscale.records.loading import load
+from fedscale.records._current import load
 from fedscale.report._table.model import Cell, TextTable
 from fedscale.report.axes import set_integer_axis
 from fedscale.report.build import _show, draw_figure, report

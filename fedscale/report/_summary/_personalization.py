@@ -18,7 +18,7 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from fedscale.records import _baselines, files
-from fedscale.records.loading import load
+from fedscale.records._current import load
 from fedscale.report import scores
 from fedscale.report._results import _finals
 from fedscale.report._summary._note_columns import run_ids_by_row
