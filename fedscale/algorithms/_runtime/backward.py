@@ -15,7 +15,6 @@ The number of samples is NaN if a pass cannot be attributed to such batches.
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -24,20 +23,24 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import Node
 from torch.utils._pytree import tree_leaves
 
+from fedscale.algorithms._runtime.autograd_graph import (
+    CALL,
+    all_nodes,
+    first_layers,
+    leaves_before,
+    leaves_of,
+    may_be_layer,
+    nodes_at,
+    roots_of,
+    split_graph,
+)
 from fedscale.algorithms._runtime.effort import Effort
 
 _MODEL = "_is_fedscale_model"
 """The attribute that `declare_model` sets. Copies of the module inherit it."""
-_CALL = "fedscale.call"
-"""The key under which an autograd node's metadata has the `_Call` that created the node."""
-_INPUT_POSITIONS = {"AddmmBackward0": 1, "MmBackward0": 0, "ConvolutionBackward0": 0}
-"""The autograd nodes of linear and convolutional layers, and which operand is a layer's input."""
-_ANY_LAYER = re.compile("mmBackward|convolution|embedding|rnn|linear", re.IGNORECASE)
-"""The names of the autograd nodes that may apply weights to a batch."""
 
 
 def declare_model(module: nn.Module) -> nn.Module:
@@ -66,10 +69,10 @@ class _Call:
 
     @classmethod
     def of(cls, module: nn.Module, inputs: list[Tensor]) -> _Call:
-        nodes = _nodes_at(inputs)
+        nodes = nodes_at(inputs)
         origins = set()
         if nodes:
-            origins = _batches_of(_split_graph(nodes)[1])
+            origins = _batches_of(split_graph(nodes)[1])
         batch_size = _batch_size(inputs[0]) if inputs else 0
         return cls(_MODEL in vars(module), batch_size, trainable_parameters(module), nodes, origins)
 
@@ -81,11 +84,11 @@ class _Call:
     def claim(self, node: Node) -> None:
         """Record that the module, or one of its layers, has returned the tensor of `node`."""
         if node not in self.input_nodes:
-            node.metadata.setdefault(_CALL, self)
+            node.metadata.setdefault(CALL, self)
 
     def finish(self, outputs: list[Tensor]) -> None:
         """Claim the module's outputs, and correct the batch size by what they show."""
-        for node in _nodes_at(outputs):
+        for node in nodes_at(outputs):
             self.claim(node)
         if not outputs or not self.batch_size:
             return
@@ -215,22 +218,22 @@ def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
     if meter is None or meter.in_backward or (meter.running_call and meter.running_call.is_model):
         return _current.run_backward(outputs, *args, **kwargs)
 
-    roots = _roots(outputs)
-    outside_calls, last_calls = _split_graph(roots)
+    roots = roots_of(outputs)
+    outside_calls, last_calls = split_graph(roots)
     calls: set[_Call] = set()
     functional_sizes: dict[Node, int] = {}
 
     def on_reached(node: Node, gradients: tuple[Tensor | None, ...]) -> None:
-        if call := node.metadata.get(_CALL):
+        if call := node.metadata.get(CALL):
             calls.add(call)
         elif gradients[0] is not None:
             functional_sizes[node] = _vmap_size(gradients[0]) * _batch_size(gradients[0])
 
-    watched = list(_first_layers(outside_calls))
+    watched = list(first_layers(outside_calls))
     if len(last_calls) == 1 and all(call.starts_graph for call in last_calls):
         calls.update(last_calls)
     else:  # With `inputs=`, autograd leaves out parts of the graph, such as a teacher.
-        watched += [node for node in _all_nodes(roots) if _CALL in node.metadata]
+        watched += [node for node in all_nodes(roots) if CALL in node.metadata]
     hooks = [node.register_prehook(partial(on_reached, node)) for node in watched]
     meter.in_backward = True
     try:
@@ -241,7 +244,7 @@ def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
             hook.remove()
 
     samples = _samples_of(calls) + _functional_samples(functional_sizes, calls)
-    if not samples and any(map(_may_be_layer, outside_calls)):
+    if not samples and any(map(may_be_layer, outside_calls)):
         samples = meter.declared_batch_size
     meter.count_samples(samples)
     meter.count_weights(_weights_of(calls, outputs))
@@ -264,7 +267,7 @@ def _functional_samples(sizes: dict[Node, int], calls: set[_Call]) -> int:
     """
     samples = 0
     for node, size in sizes.items():
-        weights = {id(leaf) for leaf in _leaves([node])}
+        weights = {id(leaf) for leaf in leaves_before([node])}
         if not calls or any(weights & call.parameters.keys() for call in calls):
             samples += size
     return samples
@@ -325,83 +328,3 @@ def trainable_parameters(module: nn.Module) -> dict[int, Tensor]:
                 visited.add(child)
                 layers.append(child)
     return parameters
-
-
-def _nodes_at(values: Iterable[object]) -> list[Node]:
-    """Return the autograd nodes that have computed the tensors among `values`."""
-    nodes = []
-    for value in values:
-        tensor = value
-        while isinstance(tensor, Tensor):
-            if (node := tensor.grad_fn) is not None:
-                nodes.append(node)
-            # Each transform of `torch.func` wraps the tensor, and may have a graph of its own.
-            inner = torch.func.debug_unwrap(tensor, recurse=False)
-            tensor = None if inner is tensor else inner
-    return nodes
-
-
-def _split_graph(roots: Iterable[Node | None]) -> tuple[set[Node], set[_Call]]:
-    """Follow a graph as far as module calls; return the nodes on the way, and the calls."""
-    pending = list(roots)
-    nodes: set[Node] = set()
-    calls: set[_Call] = set()
-    for node in pending:  # The list grows by each node's predecessors.
-        if node is None or node in nodes:
-            continue
-        if call := node.metadata.get(_CALL):
-            calls.add(call)
-            continue
-        nodes.add(node)
-        for earlier, _ in node.next_functions:
-            pending.append(earlier)
-    return nodes, calls
-
-
-def _may_be_layer(node: Node) -> bool:
-    return isinstance(node, BackwardCFunction) or bool(_ANY_LAYER.search(node.name()))
-
-
-def _first_layers(nodes: set[Node]) -> Iterator[Node]:
-    """Yield the nodes of the linear and convolutional operators that apply weights to data."""
-    for node in nodes:
-        position = _INPUT_POSITIONS.get(node.name())
-        # Data needs no gradient, and so has None in place of the node that has computed it.
-        if position is None or node.next_functions[position][0] is not None:
-            continue
-        if node.name() == "MmBackward0":
-            # A product such as `one_hot.T @ features` has activations in the place of weights.
-            operand_nodes, calls = _split_graph([node.next_functions[1][0]])
-            if calls or any(map(_may_be_layer, operand_nodes)):
-                continue
-        # A linear layer multiplies a matrix (batch · tokens, width), and then restores the shape.
-        views = (view for view in nodes if "ViewBackward" in view.name())
-        yield next((view for view in views if view.next_functions[0][0] is node), node)
-
-
-def _roots(outputs: Iterable[object]) -> list[Node | None]:
-    return [getattr(output, "grad_fn", None) for output in outputs]
-
-
-def leaves_of(outputs: Iterable[object]) -> Iterator[Tensor]:
-    """Yield the tensors that require gradients at the start of the outputs' autograd graph."""
-    return _leaves(_roots(outputs))
-
-
-def _all_nodes(roots: Iterable[Node | None]) -> Iterator[Node]:
-    pending = list(roots)
-    visited: set[Node] = set()
-    while pending:
-        node = pending.pop()
-        if node is None or node in visited:
-            continue
-        visited.add(node)
-        pending += [earlier for earlier, _ in node.next_functions]
-        yield node
-
-
-def _leaves(roots: Iterable[Node | None]) -> Iterator[Tensor]:
-    for node in _all_nodes(roots):
-        # Only the `AccumulateGrad` node of a leaf tensor has a `variable`.
-        if isinstance(leaf := getattr(node, "variable", None), Tensor):
-            yield leaf

@@ -14,7 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from fedscale.algorithms._runtime.activity import Activity
-from fedscale.algorithms._runtime.backward import leaves_of, trainable_parameters
+from fedscale.algorithms._runtime.autograd_graph import leaves_of
+from fedscale.algorithms._runtime.backward import trainable_parameters
 from fedscale.algorithms._runtime.environment import Environment
 
 
