@@ -60,20 +60,6 @@ def reinstall_command() -> str:
     return pip_command("install", "--force-reinstall", "--no-deps", *target)
 
 
-def _torch_install_command(build: str) -> str:
-    """Return a shell command that replaces PyTorch by another build, such as "cu126"."""
-    environment = Path(sys.prefix)
-    if environment == _CHECKOUT / ".venv" and (environment / "runtime-installed").exists():
-        # `make` has to remember the build, or its next installation would restore the default.
-        return shlex.join(["make", "-C", str(_CHECKOUT), "install", f"TORCH_BUILD={build}"])
-    packages = []
-    for name in ("torch", "torchvision"):
-        release, _, _ = metadata.version(name).partition("+")
-        packages.append(f"{name}=={release}+{build}")
-    index = f"https://download.pytorch.org/whl/{build}"
-    return pip_command("install", *packages, "--index-url", index)
-
-
 def pip_command(action: str, *arguments: str) -> str:
     """Return a pip command for the running Python, using uv if uv installed this package."""
     if _metadata_file("INSTALLER").strip() == "uv" and not _has_pip():

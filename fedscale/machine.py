@@ -9,12 +9,14 @@ from __future__ import annotations
 import ctypes
 import os
 import re
+import shlex
 import sys
 from collections.abc import Iterator
 from functools import cache
+from importlib import metadata
 from pathlib import Path
 
-from fedscale.install import _torch_install_command
+from fedscale.install import pip_command
 from fedscale.lazy import torch
 
 CGROUP_ROOT = Path("/sys/fs/cgroup")
@@ -23,6 +25,7 @@ CGROUP_MEMBERSHIP = Path("/proc/self/cgroup")
 """File that lists the cgroups of this process."""
 GPU_FILES = ("nvidia", "nvhost", "nvmap", "kfd", "dxg")
 """Prefixes of GPU device files in /dev: NVIDIA (including Jetson), AMD and WSL."""
+_CHECKOUT = Path(__file__).parents[1]
 _TORCH_BUILDS = {12: "cu126", 13: "cu130"}
 """PyTorch's build for each major CUDA version. It runs on every driver of that major version."""
 _NO_CUDA_DEVICE = (34, 100)
@@ -201,9 +204,14 @@ def _visible_gpus() -> int:
 
 def diagnose_gpus() -> str:
     """Return the cause and the remedy if PyTorch cannot use an NVIDIA GPU here, otherwise ""."""
-    if num_gpus := _visible_gpus():
+    num_gpus = _visible_gpus()
+    if not num_gpus:
+        return _diagnose_driver()
+    try:
         return _diagnose_kernels(num_gpus)
-    return _diagnose_driver()
+    except RuntimeError as error:  # The first query of a GPU initializes CUDA.
+        cause, _, _ = str(error).partition("\n")
+        return f"PyTorch cannot initialize CUDA ({cause}); check the GPU with nvidia-smi"
 
 
 def _diagnose_driver() -> str:
@@ -262,6 +270,20 @@ def _diagnose_kernels(num_gpus: int) -> str:
             f"{hide}{remedy}"
         )
     return ""
+
+
+def _torch_install_command(build: str) -> str:
+    """Return a shell command that replaces PyTorch by another build, such as "cu126"."""
+    environment = Path(sys.prefix)
+    if environment == _CHECKOUT / ".venv" and (environment / "runtime-installed").exists():
+        # `make` has to remember the build, or its next installation would restore the default.
+        return shlex.join(["make", "-C", str(_CHECKOUT), "install", f"TORCH_BUILD={build}"])
+    packages = []
+    for name in ("torch", "torchvision"):
+        release, _, _ = metadata.version(name).partition("+")
+        packages.append(f"{name}=={release}+{build}")
+    index = f"https://download.pytorch.org/whl/{build}"
+    return pip_command("install", *packages, "--index-url", index)
 
 
 @cache

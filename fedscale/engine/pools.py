@@ -218,9 +218,7 @@ class RayPool:
                 raise cause from error  # `error` holds the worker's traceback.
             if isinstance(cause, _loss_errors()):
                 raise WorkerLostError(summarize_ray_error(cause)) from None
-            raise ClientFailedError(
-                f"{error.function_name}: {summarize_ray_error(cause)}"
-            ) from error
+            raise ClientFailedError(f"a worker failed: {summarize_ray_error(cause)}") from error
         except _loss_errors() as error:
             raise WorkerLostError(summarize_ray_error(error)) from None
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import fedscale as fs
-from fedscale import install, machine
+from fedscale import machine
 from fedscale.placement import doctor, local, ray_internals, sessions
 
 
@@ -43,12 +43,12 @@ def test_the_remedy_fits_the_driver(monkeypatch, status, version, built_for, mes
 
 
 def test_make_replaces_pytorch_only_in_its_own_environment(tmp_path, monkeypatch):
-    monkeypatch.setattr(install, "_CHECKOUT", tmp_path)
+    monkeypatch.setattr(machine, "_CHECKOUT", tmp_path)
     monkeypatch.setattr("sys.prefix", str(tmp_path / ".venv"))
-    assert re.search(r" torch==[\d.]+\+cu126 ", install._torch_install_command("cu126"))
+    assert re.search(r" torch==[\d.]+\+cu126 ", machine._torch_install_command("cu126"))
     (tmp_path / ".venv").mkdir()
     (tmp_path / ".venv/runtime-installed").touch()
-    assert install._torch_install_command("cu126").endswith(" install TORCH_BUILD=cu126")
+    assert machine._torch_install_command("cu126").endswith(" install TORCH_BUILD=cu126")
 
 
 @pytest.mark.parametrize(

@@ -348,6 +348,7 @@ def simulated_gpu(memory=2**36):
         mock.patch.multiple(
             "torch.cuda",
             synchronize=lambda device=None: None,
+            get_arch_list=list,
             empty_cache=lambda: None,
             mem_get_info=lambda device=None: (memory, memory),
             get_rng_state=lambda device=None: torch.get_rng_state(),
