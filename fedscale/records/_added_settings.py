@@ -24,6 +24,8 @@ def with_defaults(rows: pa.Table) -> pd.DataFrame:
     runs = rows.to_pandas()
     # `LATER` maps each setting that was added after the first release to its value in older runs.
     for key in LATER.keys() & set(runs.columns):
+        if not rows[key].null_count:
+            continue
         # The column may belong to an unrelated setting of a custom component, which has the same
         # name but another type. If the value does not fit that type, the nulls remain.
         try:
@@ -56,6 +58,9 @@ def _applies(runs: pd.DataFrame, key: str) -> pd.Series:
 
 def _chosen_components(runs: pd.DataFrame, slot: str) -> pd.Series:
     """Return the name of each run's component of the kind `slot`, or null if the run has none."""
+    import pandas as pd
+
     column = selector_key(slot)  # For the slot "graph", this is "graph.name".
-    # Unlike indexing, `reindex` gives nulls if the table has no such column.
-    return runs.reindex(columns=[column]).iloc[:, 0]
+    if column in runs:
+        return runs[column]
+    return pd.Series(None, runs.index, dtype=object)
