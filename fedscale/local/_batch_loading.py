@@ -48,7 +48,7 @@ def plan_batches(
     data: CohortData,
     active: np.ndarray,
     local: Local,
-    streams: Iterator[np.random.Generator],
+    streams: Iterator[np.random.Generator] | None,
     clients: Clients | None,
 ) -> tuple[BatchSchedule, BatchLoader]:
     """Return a round's mini-batch schedule and the function that loads its batches.
@@ -57,7 +57,7 @@ def plan_batches(
         data: the group's training samples.
         active: a mask of the clients that train.
         local: the settings of local training, such as the batch size.
-        streams: each client's random generator for shuffling.
+        streams: each client's random generator for shuffling, or None to keep the order.
         clients: the group as the training hook received it, with the run's settings and the plan of
             the round (`clients.step`). With None, every client simply trains on its own samples.
     """

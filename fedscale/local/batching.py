@@ -38,10 +38,10 @@ class BatchSchedule:
         rows: Sequence[np.ndarray],
         active: np.ndarray,
         local: Local,
-        generators: Iterator[np.random.Generator],
+        generators: Iterator[np.random.Generator] | None,
         limits: np.ndarray | None = None,
     ) -> None:
-        """Shuffle each client's sample indices once per epoch, using its own generator."""
+        """Shuffle each client's sample indices once per epoch, using its own generator, if any."""
         # `rows` has each client's sample indices, `active` masks the clients that train, and
         # `limits` has each client's maximum number of steps.
         rows = list(rows)
@@ -66,11 +66,13 @@ class BatchSchedule:
         lengths = epochs * sizes
         self._shuffled = np.empty(lengths.sum(), np.int64)
         start = 0
-        for indices, epoch_count, rng in zip(rows, epochs.tolist(), generators, strict=True):
+        rngs = generators or [None] * len(rows)
+        for indices, epoch_count, rng in zip(rows, epochs.tolist(), rngs, strict=True):
             for _ in range(epoch_count):
                 epoch = self._shuffled[start : start + len(indices)]
                 epoch[:] = indices
-                rng.shuffle(epoch)
+                if rng is not None:
+                    rng.shuffle(epoch)
                 start += len(indices)
         self._batch_size = local.batch_size
         offsets = lengths.cumsum() - lengths  # where each client starts in `_shuffled`

@@ -100,6 +100,7 @@ def train(
     memory: Payload | None = None,
     context: Clients | None = None,
     chunk: int | None = None,
+    _shuffle: bool = True,
 ) -> Fit:
     """Train every active client on its own samples. A non-finite loss is returned, not raised.
 
@@ -120,6 +121,7 @@ def train(
         context: the group of clients as the calling method sees it, with the run's settings and the
             plan of the round (`context.step`).
         chunk: the largest number of samples per forward pass; None lets the learner choose.
+        _shuffle: False keeps the order within the one mini-batch of `regime.mix_after=batch`.
     """
     payload = Payload(payload)
     if names is None:
@@ -128,7 +130,7 @@ def train(
     rates = learning_rates(local, names, round, context)
 
     seed_round = _seed_round(round, context)
-    shuffle_generators = client_streams(seed, "batches", seed_round, clients)
+    shuffle_generators = client_streams(seed, "batches", seed_round, clients) if _shuffle else None
     schedule, load_batch = plan_batches(data, active, local, shuffle_generators, context)
     padded_batch_size = _padded_batch_size(local, schedule, context)
 

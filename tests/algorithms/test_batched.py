@@ -22,6 +22,7 @@ from tests.support.fake_gpu import simulated_gpu
 from tests.support.tiny_run import finish, same, untimed
 
 RING = {"method": "dpsgd", "graph.name": "ring"}
+LIVE = RING | {"regime.mix_after": "batch", "optimizer.momentum": 0.7, "local.steps": 3}
 CALLS = []
 
 
@@ -183,6 +184,10 @@ class ScaledBody(fs.Algorithm):
         return {"model": {key: w.detach() * (1 - client_id / 20) for key, w in body.items()}}
 
 
+def noise_in_step_two(client, outputs, y):
+    return (torch_noise if client.step == 2 else branching)(client, outputs, y)
+
+
 IMAGES = np.random.default_rng(0).integers(256, size=(60, 12, 12), dtype=np.uint8)
 IMAGE_DATA = (IMAGES, np.arange(60) % 3), (IMAGES[:9] // 2, np.arange(9) % 3)
 SGD = {"optimizer.momentum": 0.7, "optimizer.weight_decay": 0.01, "optimizer.max_grad_norm": 0.5}
@@ -190,6 +195,11 @@ DEADLINE = {"name": "uniform", "sample_flops": 1e8, "deadline": 0.25, "late": "p
 CASES = {
     "aggregate": (Halving(), {"local.lr_schedule": "cosine"}),
     "gossip": (Halving(), RING),
+    "live": (with_loss(noise_in_step_two), LIVE),
+    "live aggregate": (Halving(), LIVE | {"backbone.train": "head", "workers": 2}),
+    "live frozen": (PartlyFrozen(), LIVE | SGD | {"backbone.width": 200}),
+    "live counts": (with_loss(edits_counts), LIVE),
+    "stored nodes": (FedLC(), LIVE | {"optimizer.momentum": 0, "compression.name": "topk"}),
     "frozen": (PartlyFrozen(), SGD),
     "broadcast": (ScaledBody(), {}),
     "node broadcast": (ScaledBody(), RING),
@@ -213,7 +223,7 @@ CASES = {
 }
 
 
-@pytest.mark.slow_except("aggregate", "gossip", "frozen", "broadcast", "sam", "privacy")
+@pytest.mark.slow_except("aggregate", "live", "broadcast", "sam", "privacy")
 @pytest.mark.parametrize("case", CASES)
 def test_results_and_costs_equal_those_without_fast_paths(case, paths):
     algorithm, keys = CASES[case]
@@ -223,10 +233,11 @@ def test_results_and_costs_equal_those_without_fast_paths(case, paths):
     assert "batched" in paths
 
 
-@pytest.mark.parametrize("keys", [{}, RING], ids=["server", "ring"])
+@pytest.mark.slow_except("server")
+@pytest.mark.parametrize("keys", [{}, RING, LIVE], ids=["server", "ring", "live"])
 def test_results_survive_a_restart_and_a_second_worker(keys, tmp_path, monkeypatch):
     def loss(client, outputs, y):
-        return (torch_noise, stateful, smoothed)[client.round - 1](client, outputs, y)
+        return (smoothed, stateful, torch_noise)[client.round - 1](client, outputs, y)
 
     monkeypatch.setitem(batched_training.GROUP_BYTES, "cpu", 2000)  # Several groups are needed.
     run = config(with_loss(loss), rounds=3, eval_every=1, **keys)
@@ -238,9 +249,10 @@ def test_results_survive_a_restart_and_a_second_worker(keys, tmp_path, monkeypat
 
 
 @pytest.mark.slow
-def test_a_loss_is_batched_on_a_gpu(paths):
+@pytest.mark.parametrize("keys", [{}, LIVE], ids=["server", "live"])
+def test_a_loss_is_batched_on_a_gpu(keys, paths):
     with simulated_gpu():
-        assert fs.run(config(FedLC())).summary["device"] == "simulated"
+        assert fs.run(config(FedLC(), **keys)).summary["device"] == "simulated"
     assert "batched" in paths
 
 
@@ -319,7 +331,7 @@ class OwnGenerator(fs.Algorithm):
         (OwnLoop(), {}, "it defines client_update()"),
         (FedLC(), {"backbone": network}, "dropout"),
         (FedLC(), SGD | {"optimizer.carry": True}, "keeps its state"),
-        (FedLC(), RING | {"regime.mix_after": "batch"}, "several exchanges"),
+        (FedLC(), LIVE, "batched"),
         (with_loss(torch_noise), {}, "draws random numbers"),
         (with_loss(reads_weights), {}, "uses client.model"),
         (with_loss(global_state), {}, "uses the variable CALLS"),

@@ -65,7 +65,11 @@ class BatchedLoss:
         self._hook = hook
         self._clients = clients
         self._may_vectorize = True
-        self._is_first_call = True
+        self._checks_early = not clients[0]._has_one_batch
+        self._single_client_members = _SINGLE_CLIENT_MEMBERS
+        # Between mini-batches, the state stays on the device. A discarded attempt could change it.
+        if clients[0]._environment.batches_per_round:
+            self._single_client_members -= {"state"}
         self._generators = _generator_states(clients[0].device)
 
     def __call__(self, places: list[int], logits: Tensor, labels: Tensor) -> Tensor:
@@ -79,8 +83,8 @@ class BatchedLoss:
         if losses is None:
             batches = zip(places, logits.unbind(), labels.unbind(), strict=True)
             losses = torch.stack([self._single(*batch) for batch in batches])
-        if self._is_first_call:  # Most random losses are noticed before any work is wasted.
-            self._is_first_call = False
+        if self._checks_early:  # Most random losses are noticed before any work is wasted.
+            self._checks_early = False
             self.check_generators()
         if not losses.requires_grad:
             raise NeedsPlainLoopError("client_loss() has no gradient")
@@ -108,7 +112,7 @@ class BatchedLoss:
         return losses.reshape(len(places))
 
     def _single(self, place: int, outputs: Tensor, y: Tensor) -> Tensor:
-        client = _RestrictedClient(self._clients[place], _SINGLE_CLIENT_MEMBERS)
+        client = _RestrictedClient(self._clients[place], self._single_client_members)
         try:
             # Autograd forbids changing a result of `unbind` in place, so the hook gets copies.
             return self._hook(client, outputs.clone(), y.clone()).reshape(())

@@ -28,7 +28,7 @@ from fedscale.models._group_loss import GroupLoss
 from fedscale.part import has_custom_hook, overrides_hook
 from fedscale.payload import Payload
 from fedscale.steps.step import Step
-from fedscale.timing.fleet import processed_samples
+from fedscale.timing.fleet import processed_samples, step_samples
 
 GROUP_BYTES = {"cpu": 2**22, "cuda": 2**27}
 """The total size of the models that train together. Training holds several copies of them."""
@@ -55,14 +55,15 @@ def group_size(runner: AlgorithmRunner) -> int:
     return int(GROUP_BYTES[device_type] // model_bytes)
 
 
-def obstacle(runner: AlgorithmRunner, step: Step) -> str:
+def obstacle(runner: AlgorithmRunner, step: Step, has_live_nodes: bool = False) -> str:
     """Return why the clients of `step` must train one at a time, or "" if they need not."""
     if reason := configuration_obstacle(runner.run):
         return reason
     optimizer = runner.run.optimizer
-    has_state = not isinstance(optimizer, SGD) or optimizer.momentum
-    if has_state and (step.remember or optimizer.carry):  # The loops store it in different forms.
-        return "the optimizer keeps its state between rounds"
+    # The two loops store the optimizer's state in different forms. Live nodes convert momentum.
+    can_continue = isinstance(optimizer, SGD) and (has_live_nodes or not optimizer.momentum)
+    if (step.remember or optimizer.carry) and not can_continue:
+        return "the optimizer keeps its state between calls"
     learner = runner.context.learner
     if learner._plain:
         return f"the model runs as a {learner._describe_path()}"
@@ -91,8 +92,7 @@ def configuration_obstacle(run: RunConfig) -> str:
         return "the backbone has its own training code"
     if type(run.optimizer) not in ((SGD,) if is_sam else (SGD, Adam, AdamW)):
         return run.optimizer.as_setting
-    mixes_every_batch = run.regime._batches_per_round(run, 1) > 0
-    if mixes_every_batch or declarations.exchanges(run.algorithm) > 1:
+    if declarations.exchanges(run.algorithm) > 1:
         return "a round has several exchanges"
     if run.devices is not None and not run.devices.sample_flops:
         return "simulated time counts each client's operations"
@@ -115,8 +115,11 @@ def train_together(
     step: Step,
     clients: Sequence[Client],
     start: Mapping[str, Tensor],
-) -> list[dict[str, Tensor]]:
-    """Train `clients` from the entries `start`, which have a row for each; return the state dicts.
+    optimizer_state: Payload | None = None,
+) -> tuple[Payload, Payload]:
+    """Train `clients` from the entries `start`; return the new entries and optimizer state.
+
+    All tensors have one row per client, and the given ones are not modified.
 
     Raises:
         NeedsPlainLoopError: the attempt has failed, and `clients` must be discarded.
@@ -150,7 +153,9 @@ def train_together(
             active=np.ones(len(ids), bool),
             names=names,
             loss=GroupLoss(loss) if loss else None,
+            memory=optimizer_state,
             context=view,
+            _shuffle=not step._position.batch,
         )
     except Exception as error:
         if is_out_of_memory(error):
@@ -161,13 +166,21 @@ def train_together(
         runner.hooks.check_shared_values("client_loss")
 
     sizes = np.array([client.num_samples for client in clients])
-    samples = processed_samples(run.local, sizes, fit.steps.numpy())
+    if step._position.batch:
+        samples = step_samples(run.local, step, ids, sizes)
+    else:
+        samples = processed_samples(run.local, sizes, fit.steps.numpy())
     _record_training(clients, fit, samples.tolist(), passes_per_step=1 if rho is None else 2)
-    trained = payload | fit.params | fit.buffers
-    return [
-        models.factory.to_state({name: trained[name][row] for name in models.names})
-        for row in range(len(clients))
-    ]
+    return payload | fit.params | fit.buffers, fit.moments
+
+
+def prepare_mistake_checks(
+    runner: AlgorithmRunner, client: Client, trained_weights: Mapping[str, Tensor]
+) -> None:
+    """Give the first client of each round the trained module that the checks for mistakes read."""
+    if runner.outcomes.claim_mistake_checks(client.round):
+        client._activity.checks_mistakes = True
+        client.model = runner.models.copy(trained_weights)
 
 
 def _record_training(

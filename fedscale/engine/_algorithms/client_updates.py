@@ -221,14 +221,14 @@ class ClientUpdates:
                 received.append(received_weights)
             start = self._stacked_starts(calls, received)
             try:
-                trained = batched_training.train_together(runner, self.step, clients, start)
+                trained, _ = batched_training.train_together(runner, self.step, clients, start)
             except NeedsPlainLoopError:
                 return False
-        if runner.outcomes.claim_mistake_checks(self.step.round):  # These checks need a module.
-            clients[0]._activity.checks_mistakes = True
-            clients[0].model = self.models.copy(trained[0])
-        for call, client, weights, before in zip(calls, clients, trained, received, strict=True):
+        for row, (call, client, before) in enumerate(zip(calls, clients, received, strict=True)):
+            entries = {name: trained[name][row] for name in self.models.names}
+            weights = self.models.factory.to_state(entries)
             with self._naming_clients([call.id]):
+                batched_training.prepare_mistake_checks(runner, client, weights)
                 self._finish(call, client, {"model": self.models.with_frozen(weights)}, before)
         return True
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from fedscale.config import RunConfig
 from fedscale.engine._algorithms.selection import selected_step
 from fedscale.engine._gossip import GossipStages
 from fedscale.engine._stages import Future, Workers
@@ -53,7 +54,9 @@ class LiveGossipStages(GossipStages):
         # The remaining conditions are the same for all exchanges, so `has_live_nodes` caches their
         # result. Whether the model allows live nodes is found out by trying to create them.
         if workers.has_live_nodes is None:
-            workers.has_live_nodes = _is_plain_gossip(workers) and _prepare_nodes(workers)
+            # With `dense`, a custom component needs all of a worker's nodes in one call.
+            is_possible = is_plain_gossip(run) and not workers.dense
+            workers.has_live_nodes = is_possible and _prepare_nodes(workers)
         return workers.has_live_nodes
 
     def select(self) -> list[np.ndarray]:
@@ -109,9 +112,8 @@ class LiveGossipStages(GossipStages):
             super().finish(results)
 
 
-def _is_plain_gossip(workers: Workers) -> bool:
+def is_plain_gossip(run: RunConfig) -> bool:
     """Return whether nothing but the algorithm reads, changes, withholds or times the messages."""
-    run = workers.run
     assert run.algorithm is not None
     if type(run.merge) is not Mean:  # `run.merge` is the aggregation rule.
         return False
@@ -122,8 +124,6 @@ def _is_plain_gossip(workers: Workers) -> bool:
     if run.devices:  # The run simulates how long the nodes compute and communicate.
         return False
     if run.serves:  # A component builds a final model from all nodes' models, as in distillation.
-        return False
-    if workers.dense:  # A custom component needs all of a worker's nodes in one call.
         return False
     if overrides_hook(run.algorithm, "broadcast"):  # The algorithm has its own `broadcast` method.
         return False

@@ -40,6 +40,7 @@ from fedscale.algorithms._runtime.parties import Client, Party, Server
 from fedscale.algorithms._runtime.reuse import ReusedModule
 from fedscale.algorithms._runtime.values import EMPTY, KeptValue, encode_packed, is_empty, pack
 from fedscale.engine import blocks, devices
+from fedscale.engine._algorithms.live_batching import NodeGroup
 from fedscale.engine._algorithms.node import FlatLayout, FlatModel, Message, Node
 from fedscale.engine._algorithms.runner import AlgorithmRunner
 from fedscale.engine._algorithms.server_hooks import record_server_hook
@@ -82,6 +83,7 @@ class LiveNodes:
         nodes: the nodes by ID during a round, and empty between rounds.
         weights: a matrix with each node's flattened weights as one row.
         outbox: a matrix of the same shape with the model that each node sends.
+        groups: the nodes that train together on the batched loop in this round.
         layout: says where each of the model's tensors lies in such a row.
         max_value_bytes: the largest size at which one of a node's `KEPT_VALUES` stays on the
             device. A larger value is encoded as bytes in main memory after every call of a hook.
@@ -96,6 +98,7 @@ class LiveNodes:
         self.max_value_bytes = max_value_bytes
         self.layout = FlatLayout(runner.models)
         self.nodes: dict[int, Node] = {}
+        self.groups: list[NodeGroup] | None = None  # The round's first exchange forms them.
         self._session = ExitStack()  # `load` may open a context in it, which `release` closes.
         self._seeds: dict[tuple[str, int], list[int]] = {}  # the cache of the method `seeds`
         self._scratch: list[FlatModel] = []  # the buffers of the method `scratch`
@@ -233,6 +236,7 @@ class LiveNodes:
         """End the round, also after an error."""
         self._session.close()
         self.nodes = {}
+        self.groups = None
         self._seeds = {}
         self._scratch = []
         self.weights = self.outbox = torch.empty(0)

@@ -7,13 +7,15 @@ live node is a client whose tensors stay on the device between these exchanges.
 `client_update` of the user's algorithm, and copies the update that the hook returns into the node's
 outgoing message. The neighbours aggregate these messages after `run` has returned.
 
-The nodes train one after another. Their losses are read only at the end, so that the host waits for
-a GPU just once. Along the way, `run` collects warnings about likely mistakes in the algorithm.
+With the default `client_update`, groups of nodes may train together. Otherwise, the nodes train one
+after another. Their losses are read only at the end, so that the host waits for a GPU just once.
+Along the way, `run` collects warnings about likely mistakes in the algorithm.
 """
 
 from __future__ import annotations
 
 import time
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -23,6 +25,8 @@ from fedscale.algorithms._runtime.activity import fetch_numbers
 from fedscale.algorithms._runtime.entries import LOGS, OPTIMIZERS
 from fedscale.algorithms._runtime.outcomes import holds_arrays, untrained_module_warnings
 from fedscale.algorithms._runtime.parties import Client
+from fedscale.engine._algorithms import batched_training
+from fedscale.engine._algorithms.live_batching import NodeGroup
 from fedscale.engine._algorithms.live_nodes import LiveNodes
 from fedscale.engine._algorithms.node import Node
 from fedscale.engine._algorithms.runner import as_notes
@@ -47,9 +51,6 @@ class LiveTraining:
         self.step = step
         self.report = StageReport()
         """The losses, logged values, traffic and time of this exchange, which `run` returns."""
-        node_ids = live.store.clients  # The store holds this worker's nodes between rounds.
-        self.seeds = dict(zip(node_ids, live.seeds("client_update", step), strict=True))
-        """The seed of each node's call, by node ID."""
         self.clients: dict[int, Client] = {}
         """The `client` argument of each call that has been made, by node ID."""
         self.calls_to_warn_about: list[tuple[Client, bool, bool]] = []
@@ -57,6 +58,12 @@ class LiveTraining:
 
         Each item is (client, whether it sent a model, whether that model is unchanged).
         """
+
+    @cached_property
+    def seeds(self) -> dict[int, int]:
+        """The seed of each node's call, by node ID."""
+        node_ids = self.live.store.clients  # The store holds this worker's nodes between rounds.
+        return dict(zip(node_ids, self.live.seeds("client_update", self.step), strict=True))
 
     def run(self) -> StageReport:
         """Train the active nodes that have samples, and return their losses and traffic."""
@@ -70,9 +77,13 @@ class LiveTraining:
         nodes = zip(self.live.nodes.values(), trains, receiver_counts, strict=True)
         # A session restores the global random generators once at its end, not after every call.
         with self.runner.hooks.session():
+            with error_context(f"round {step.round}", ids):
+                batched_clients = self._train_groups(ids[trains].tolist())
             for node, is_training, num_receivers in nodes:
                 try:
-                    if is_training:
+                    if node.id in batched_clients:
+                        self._finish_batched(node, batched_clients[node.id], num_receivers)
+                    elif is_training:
                         self._train(node, num_receivers)
                     else:
                         self._prepare_idle_message(node, num_receivers)
@@ -87,6 +98,40 @@ class LiveTraining:
             self._record_measurements(ids)
         self.report.train_seconds = time.perf_counter() - started
         return self.report
+
+    def _train_groups(self, training_ids: list[int]) -> dict[int, Client]:
+        """Train the nodes that can use the batched loop, and return their clients by ID."""
+        live = self.live
+        if live.groups is None:  # The same nodes train in all exchanges of a round.
+            live.groups = self._form_groups([live.nodes[node_id] for node_id in training_ids])
+        trained: dict[int, Client] = {}
+        for group in live.groups:
+            if not group.is_batched:
+                continue
+            clients = [live.client(node, self.step, "client_update") for node in group.nodes]
+            if group.train(self.step, clients, live.weights, live.outbox):
+                trained |= {client.id: client for client in clients}
+        return trained
+
+    def _form_groups(self, nodes: list[Node]) -> list[NodeGroup]:
+        if batched_training.obstacle(self.runner, self.step, has_live_nodes=True):
+            return []
+        size = batched_training.group_size(self.runner)
+        members = (nodes[first : first + size] for first in range(0, len(nodes), size))
+        return [NodeGroup(self.runner, group, self.live.max_value_bytes) for group in members]
+
+    def _finish_batched(self, node: Node, client: Client, num_receivers: int) -> None:
+        """Complete the message of a node whose trained model is already in the outbox."""
+        runner = self.runner
+        outgoing = node.message
+        self.clients[node.id] = client
+        if outgoing.has_trained:  # Only the weights differ from those of its previous message.
+            update = CheckedUpdate(model={}, correction_bytes=outgoing.correction_bytes)
+            self._count_bytes(node, update, num_receivers)
+            return
+        weights = runner.models.factory.to_state(outgoing.model.entries)
+        batched_training.prepare_mistake_checks(runner, client, weights)
+        self._finish(node, client, {"model": runner.models.with_frozen(weights)}, num_receivers)
 
     def _prepare_idle_message(self, node: Node, num_receivers: int) -> None:
         """Prepare the message of a node that does not train in this exchange."""
@@ -135,8 +180,12 @@ class LiveTraining:
         incoming = {"model": state_dict}
         seed = self.seeds[node.id]
         result = runner.hooks.call_in_session("client_update", client, seed, incoming)
+        self._finish(node, client, result, num_receivers)
 
-        # 4. Check and send the result, which is a dict such as {"model": ..., "control": ...}.
+    def _finish(self, node: Node, client: Client, result: Any, num_receivers: int) -> None:
+        """Check and send a node's `result`, a dict such as {"model": ..., "control": ...}."""
+        live = self.live
+        runner = self.runner
         resized_tensors: dict[str, Any] = {}  # All tensors must keep their initial shapes.
         update = check_update(runner, client, result, like=resized_tensors)
         self._write_message(node, update)
@@ -145,7 +194,7 @@ class LiveTraining:
         live.keep_optimizer_states("client_update", client, node.kept[OPTIMIZERS])
         has_new_size_key = self._count_bytes(node, update, num_receivers)
 
-        # 5. Look for mistakes. Doing so after every mini-batch would be slow, so only two kinds of
+        # Look for mistakes. Doing so after every mini-batch would be slow, so only two kinds of
         # call are checked:
         # - The message is the node's first in this round, or it differs from the previous one in
         #   its tensor names, size or receivers.
@@ -177,6 +226,7 @@ class LiveTraining:
         outgoing.model.write(sent_tensors)
         outgoing.sent_names = sent_names
         outgoing.has_trained = True
+        outgoing.correction_bytes = update.correction_bytes
         outgoing.packed_items = None
         if update.packed_items and self.runner.has_custom_aggregate:  # Nothing else reads them.
             outgoing.packed_items = update.packed_items.copy()

@@ -63,6 +63,11 @@ class FlatLayout:
         named = zip(self.names, parts, self.shapes, strict=True)
         return {name: part.reshape(len(matrix), *shape) for name, part, shape in named}
 
+    def entries(self, matrix: Tensor) -> dict[str, Tensor]:
+        """Split a matrix on the device in the same way as `block` does."""
+        named = zip(self.names, matrix.split(self.sizes, dim=1), self.shapes, strict=True)
+        return {name: part.view(len(matrix), *shape) for name, part, shape in named}
+
     def matrix(self, block: Block, count: int) -> Tensor:
         """Return the stored models of `count` nodes as the rows of a new matrix on the device."""
         matrix = np.empty((count, sum(self.sizes)), np.float32)
@@ -143,12 +148,14 @@ class Message:
         sent_names: the names of the tensors that it sends.
         packed_items: the items other than "model" that `client_update` returned, or None.
         has_trained: whether the node has trained. A custom `aggregate` gets only such messages.
+        correction_bytes: its size besides that of the model's tensors.
     """
 
     model: FlatModel
     sent_names: tuple[str, ...]
     packed_items: Packed | None = None
     has_trained: bool = False
+    correction_bytes: int = 0
 
 
 @dataclass(slots=True)

@@ -10,6 +10,7 @@ from fedscale.config import RunConfig
 from fedscale.engine import blocks
 from fedscale.engine._algorithms import batched_training
 from fedscale.engine._algorithms.batched_loss import NeedsPlainLoopError
+from fedscale.engine._algorithms.live_gossip import is_plain_gossip
 from fedscale.engine.problems import Problem, partition_data
 from fedscale.engine.worker import ClientWorker
 from fedscale.lazy import with_float32_default
@@ -37,9 +38,11 @@ def _obstacle_in_trial(run: RunConfig, problem: Problem) -> str:
     ids = np.array([client_id])
     one_batch = count_clients(run.data.clients, ids)
     step = uniform_step(round=1, clients=run.data.clients, ids=ids)
-    # Protocols with cycles keep the optimizer's state within each cycle.
-    step = step.replace(step_limits=one_batch, remember=run.regime.cycles)
-    if reason := batched_training.obstacle(runner, step):
+    # The optimizer's state is kept between mini-batches, and within a cycle of rounds.
+    mixes_every_batch = runner.environment.batches_per_round > 0
+    step = step.replace(step_limits=one_batch, remember=mixes_every_batch or run.regime.cycles)
+    has_live_nodes = mixes_every_batch and not run.regime.server and is_plain_gossip(run)
+    if reason := batched_training.obstacle(runner, step, has_live_nodes):
         return reason
     initial = runner.models.initial
     weights = runner.models.state_dict(initial)
