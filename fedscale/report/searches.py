@@ -92,7 +92,8 @@ def _apply_page_style(figure: Figure) -> None:
         height=410,
         font_color="#8a9099",
         margin={"l": 60, "r": 20, "t": 100, "b": 50},
-        title={"y": 1, "yanchor": "top", "pad": {"t": 36}},  # below Plotly's toolbar
+        # The title stands below Plotly's toolbar.
+        title={"y": 1, "yref": "container", "yanchor": "top", "pad": {"t": 36}},
         paper_bgcolor="rgba(0,0,0,0)",
         plot_bgcolor="rgba(0,0,0,0)",
     )

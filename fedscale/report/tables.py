@@ -43,6 +43,7 @@ from fedscale.report._summary._column_names import (
 )
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report.differences import (
+    comparisons,
     count_comparisons,
     describe_baseline,
     differences,
@@ -166,6 +167,7 @@ def _summarize(
         baseline=describe_baseline(by_run, keys_without_method),
         comparisons=num_comparisons,
         unpaired=unpaired(by_run, keys_without_method),
+        lacks_reference=_lacks_reference(by_run, keys_without_method),
         last=options.last,
         target=options.target,
         at=options.at,
@@ -175,6 +177,12 @@ def _summarize(
         subset=_subsets.caption(runs),
         experiment=_experiment.phrases(runs),
     )
+
+
+def _lacks_reference(by_run: pd.DataFrame, keys: Sequence[str]) -> bool:
+    if not by_run["reference"].any():
+        return False
+    return any(baseline.empty for _, baseline in comparisons(by_run, keys))
 
 
 def _target_columns(table: pd.DataFrame) -> list[str]:

@@ -51,6 +51,7 @@ def test_a_new_caveat_takes_one_edit_and_appears_in_every_format(results, monkey
     summary = tuning._full_summary(results / "s", *tuning.load_for_report(results, "s"))
     for table in (summary_table(summary), fs.compare(results, columns="data.name")._table):
         latex = [typesetting.latex(table, "t"), typesetting.plain_latex(table)]
+        latex = [source.replace(r"$\ddagger$", "‡") for source in latex]
         html = typesetting.html(table)
         page = json.dumps(typesetting.for_page(table), ensure_ascii=False)
         for text in (terminal(table), typesetting.markdown(table), html, page, *latex):
@@ -130,6 +131,7 @@ def test_a_reference_is_the_baseline_only_for_its_own_partition(tmp_path):
     test_effort.write(tmp_path, "fedprox", score=0.9)
     table = tables.sweep_table(fs.load(tmp_path / "s")).set_index("data.partition")
     assert table["difference"].dropna().to_dict() == pytest.approx({"dirichlet": 0.1})
+    assert "than the reference have no difference" in str(layout.render(table).caption)
     assert "α = 0.37" in fs.compare(tmp_path, columns="data.partition").to_markdown()
 
 

@@ -51,6 +51,8 @@ class SweepSummary:
     comparisons: int = 1
     unpaired: Sequence[str] = ()
     """The methods that share no seed with the baseline."""
+    lacks_reference: bool = False
+    """Whether the sweep has a reference, but not for the conditions of every row."""
     margin: float = 0.0
     """The distance from 0 that an interval needs for a star."""
     interval_caveats: Sequence[str] = ()

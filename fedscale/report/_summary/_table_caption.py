@@ -106,6 +106,8 @@ def _difference_notes(summary: SweepSummary) -> list[str]:
         )
     if is_sequential and summary.rows["verdict"].eq("undecided").any():
         notes.append("Undecided: stopped without a result; more seeds may find a difference.")
+    if summary.lacks_reference:
+        notes.append("Rows with other data or conditions than the reference have no difference.")
     if unpaired := ", ".join(summary.unpaired):
         notes.append(f"No difference is given for {unpaired}: no seed matches the baseline's.")
     return notes

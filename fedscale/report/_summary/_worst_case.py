@@ -76,4 +76,6 @@ def table(evidence: Evidence) -> SweepSummary | None:
     rows = summary.rows.assign(difference=np.nan, difference_ci=np.nan)
     is_measured = _note_columns.add_columns(rows, by_run, keys, evidence)
     rows = _subsets.with_counts(rows, runs)
-    return replace(summary, rows=rows, unpaired=[], is_effort_measured=is_measured)
+    return replace(
+        summary, rows=rows, unpaired=[], lacks_reference=False, is_effort_measured=is_measured
+    )

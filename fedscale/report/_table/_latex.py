@@ -36,6 +36,10 @@ _REPLACEMENTS = {
     "–": "--",
     "−": "$-$",
     "†": r"$^\dagger$",
+    # The text forms of these marks may be bitmap fonts, which publishers refuse.
+    "‡": r"$\ddagger$",
+    "§": r"$\S$",
+    "¶": r"$\P$",
     "\N{PRIME}": "$'$",
 }
 _NATIVE = frozenset(
@@ -50,7 +54,7 @@ _SCRIPTS = {"<super>": "textsuperscript", "<sub>": "textsubscript"}
 _MORE_COMMANDS = """
     frac dfrac binom sqrt left right text operatorname overline overset underset boldsymbol
     mathrm mathbf mathit mathsf mathtt mathcal mathbb mathfrak hat widehat tilde widetilde bar vec
-    dot ddot check breve log ln exp min max arg sup inf lim sin cos tanh det dim int quad qquad
+    dot ddot check breve log ln exp min max arg sup inf lim sin cos tanh det dim int quad qquad S P
     le ge ne gets rightarrow mapsto mid vert Vert lfloor rfloor lceil rceil top prime dagger ddagger
     dots ldots cdots bullet diamond setminus supset supseteq wedge vee neg lesssim gtrsim varnothing
 """
