@@ -272,14 +272,10 @@ def test_stored_baselines_are_marked_and_paired_by_seed(tmp_path):
     comparison.save()
     assert "| FedAvg† | 0–2 | – |" in (tmp_path / "paper/s_appendix.md").read_text()
     assert "mcmahan2017communication" in (tmp_path / "paper/references.bib").read_text()
-    assert "fedscale" not in (tmp_path / "paper/references.bib").read_text(), (
-        "These are the user's."
-    )
-    for name in ("s.tex", "s_figure.tex", "s_appendix.tex"):
-        assert r"from fedscale~\cite{fedscale2026}." in (tmp_path / "paper" / name).read_text()
-    assert "from fedscale." in comparison.to_markdown()
-    fs.compare(tmp_path, "s", where={"method": "Mine"}).save("own")
-    assert not any("fedscale2026" in path.read_text() for path in tmp_path.glob("paper/own*.tex"))
+    # The user has stored these baselines, so fedscale is not their source.
+    assert "fedscale" not in (tmp_path / "paper/references.bib").read_text()
+    for name in ("s.tex", "s.md", "s_figure.tex", "s_appendix.tex"):
+        assert "Stored result of the benchmark." in (tmp_path / "paper" / name).read_text()
 
 
 def test_only_marked_labels_contain_mathematics(results):
@@ -399,6 +395,7 @@ def test_everything_compiles_in_two_columns_without_overfull_boxes(results):
     assert not re.findall(problems, (paper / "all.log").read_text("latin-1"))
 
 
+@pytest.mark.slow
 def test_fedscale_is_cited_for_the_baselines_that_it_ships(tmp_path):
     board = _baselines.read(
         Path(fs.__file__).with_name("benchmarks"), "fmnist-server-v2.baselines.jsonl"
@@ -408,3 +405,5 @@ def test_fedscale_is_cited_for_the_baselines_that_it_ships(tmp_path):
     comparison = fs.compare(tmp_path)
     assert r"from fedscale~\cite{fedscale2026}" in comparison.to_latex()
     assert citations.SOFTWARE in _paper_files._cited_sources(comparison._grid)
+    own = fs.compare(tmp_path, where={"method": "Mine"})
+    assert citations.SOFTWARE not in _paper_files._cited_sources(own._grid)

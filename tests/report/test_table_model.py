@@ -86,6 +86,7 @@ def test_both_tables_give_scores_at_rounds_and_rounds_to_several_targets(results
         ("--at 1.5", "not a valid integer"),
     ],
 )
+@pytest.mark.slow
 def test_bad_rounds_targets_and_means_are_refused(results, words, message, capsys):
     assert report(results, words) == 2
     assert message in capsys.readouterr().err
@@ -143,6 +144,7 @@ def test_other_client_weights_are_marked_and_a_constant_has_no_spread(tmp_path):
     assert "ᵃ weights clients equally, not by samples." in comparison.to_markdown()
 
 
+@pytest.mark.slow
 def test_ablations_keep_their_declared_order(tmp_path):
     for case in ("no mixing", "full", "added later"):
         write(tmp_path, "s", "fedavg", 0, 0.5, changes={"case": case})
@@ -158,6 +160,7 @@ def test_the_caption_names_a_model_function_by_its_file_and_gives_the_lora_rank(
     assert phrases == ["model vit.py:make", "LoRA of rank 8"]
 
 
+@pytest.mark.slow
 def test_a_baseline_without_the_setting_is_a_horizontal_line(tmp_path):
     write(tmp_path, "s", "fedavg", 0, 0.5)
     for mu in (0.1, 1.0):

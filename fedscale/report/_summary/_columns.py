@@ -190,6 +190,8 @@ def _target_columns(summary: SweepSummary) -> list[Column]:
     """Return the rounds and bytes needed to reach each target score."""
     shown = []
     for target, suffix in _finals.target_suffixes(summary.target).items():
+        if f"target.rounds{suffix}" not in summary.rows:  # The user has dropped the columns.
+            continue
         round_cells = []
         bytes_cells = []
         costs = summary.rows[[*(name + suffix for name in TO_TARGET), "runs"]]
