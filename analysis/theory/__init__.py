@@ -1,0 +1,1 @@
+"""Compare the theory of SSD-FL and D-FROST with measurements."""
