@@ -1,4 +1,8 @@
-"""FedAvg, FedProx and SCAFFOLD as the benchmark NIID-Bench (arXiv 2102.02079) runs them."""
+"""FedAvg, FedProx and SCAFFOLD with the model and training of NIID-Bench (arXiv 2102.02079).
+
+The Dirichlet case draws each client's class proportions. NIID-Bench instead divides each class
+among the clients, as `--benchmark niid-fmnist` does.
+"""
 
 import torch
 from torch import Tensor, nn

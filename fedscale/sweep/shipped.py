@@ -1,4 +1,4 @@
-"""Find and load the built-in sweep scripts, which reproduce the papers' experiments.
+"""Find and load the built-in sweep scripts.
 
 `scripts()` maps the name of each built-in sweep to the path of its script.
 """
@@ -21,17 +21,46 @@ from fedscale.sweep.sweep import Sweep
 _GENERAL = "Baselines, benchmarks and features"
 _PAPERS = {"dfrost": "D-FROST", "ssdfl": "SSD-FL", "fedopal": "FedOPAL"}
 """The heading of the sweeps whose names start with each prefix."""
+_MAIN = ("dfrost_eps", "dfrost_lambda", "fedopal_mu", "ssdfl_taua", "ssdfl_taur")
+_SUPERSEDED = {
+    "dfrost_anneal": "dfrost figure13",
+    "dfrost_backbones": "dfrost figure11",
+    "dfrost_baselines": "dfrost table1 table2",
+    "dfrost_budget": "dfrost figure10",
+    "dfrost_consensus": "dfrost figure2 figure8",
+    "dfrost_cost": "dfrost table4",
+    "dfrost_robustness": "dfrost figure4",
+    "dfrost_selection": "dfrost figure12",
+    "dfrost_topology": "dfrost table3",
+    "pfpt_growth": "dfrost figure5",
+    "ssdfl_graphs": "ssdfl figure6",
+    "ssdfl_links": "ssdfl figure8",
+    "ssdfl_score": "ssdfl figure13",
+    "ssdfl_size": "ssdfl figure4",
+    "fedopal_distilled": "fedopal table1",
+    "fedopal_epochs": "fedopal table3",
+    "fedopal_lambda": "fedopal table3",
+    "fedopal_tables": "fedopal table2",
+}
+"""The arguments of `fedscale reproduce` that cover each of these sweeps."""
 
 
 def format_list() -> str:
     """Return one line per built-in sweep, with its name and summary, grouped by subject."""
-    paths = scripts()
-    width = max(map(len, paths), default=0)
-    groups: dict[str, list[str]] = {title: [] for title in (_GENERAL, *_PAPERS.values())}
-    for name, path in paths.items():
-        title = _PAPERS.get(name.partition("_")[0], _GENERAL)
-        groups[title].append(f"{name:<{width}}  {_summary(path)}")
-    sections = ["\n".join([f"{title}:", *rows]) for title, rows in groups.items() if rows]
+    summaries = {name: _summary(path) for name, path in scripts().items()}
+    width = max(map(len, summaries), default=0)
+    groups: dict[str, list[str]] = {"The papers' main hyperparameters (ε, λ, μ, τa, τr)": [*_MAIN]}
+    groups |= {title: [] for title in (_GENERAL, *_PAPERS.values())}
+    for name in summaries:
+        if name in _SUPERSEDED:
+            summaries[name] = f"fedscale reproduce {_SUPERSEDED[name]}"
+        elif name not in _MAIN:
+            groups[_PAPERS.get(name.partition("_")[0], _GENERAL)].append(name)
+    groups["Still available, but these commands follow the papers more closely"] = [*_SUPERSEDED]
+    sections = []
+    for title, names in groups.items():
+        if rows := [f"{name:<{width}}  {summaries[name]}" for name in names if name in summaries]:
+            sections.append("\n".join([f"{title}:", *rows]))
     return "\n\n".join(sections)
 
 

@@ -54,7 +54,11 @@ def test_sweep_by_name_equals_its_script(capsys, monkeypatch):
 
 def test_listing_and_hints_for_unknown_names(capsys):
     assert run_command(cli, ["sweep", "--list"]) == run_command(cli, ["sweep"]) == 0
-    assert re.search(r"(?m)^dfrost_topology +.*D-FROST", capsys.readouterr().out)
+    output = capsys.readouterr().out
+    assert re.search(r"(?m)^dfrost_topology +fedscale reproduce dfrost table3", output)
+    names = re.findall(r"(?m)^(\w+)  ", shipped.format_list())
+    assert names[:5] == ["dfrost_eps", "dfrost_lambda", "fedopal_mu", "ssdfl_taua", "ssdfl_taur"]
+    assert sorted(names) == sorted(shipped.scripts())
     assert shipped.scripts().keys() & METHODS.keys() == {"fedopal_gossip"}
     assert shipped.find("fedopal_gossip") is None
     assert re.search(r"method of this name; for the sweep, run: \S*python", capsys.readouterr().out)
