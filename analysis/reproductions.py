@@ -1,9 +1,11 @@
-"""Record the results of `fedscale reproduce`, and render their verdicts for the manual.
+"""Tune and record the runs of `fedscale reproduce`, and render them on each paper's page.
 
-    python -m analysis.reproductions record dfrost --scale paper --hardware "8 A100 GPUs"
+    python -m analysis.reproductions tune dfrost
+    python -m analysis.reproductions record dfrost --scale cpu --hardware "2 Xeon cores"
     python -m analysis.reproductions render
 
-A summary in analysis/results/reproductions/ holds each run's values, but no verdict.
+A summary in analysis/results/reproductions/ holds each run's values, but no verdict. Recording adds
+to it, so that a table can be completed in pieces and on several machines.
 """
 
 from __future__ import annotations
@@ -11,63 +13,159 @@ from __future__ import annotations
 import json
 import re
 import sys
-from dataclasses import replace
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, field, replace
 
 import click
 
+from analysis import reproduction_tuning
 from analysis.published import PAGES, SUMMARIES
-from fedscale._papers import PAPERS
+from fedscale._papers import PAPERS, tuned
+from fedscale._papers.declaration import Item, Paper
 from fedscale.config import ConfigError
 from fedscale.records import files
 from fedscale.report._reproduction import tables
-from fedscale.report._reproduction.experiments import SEEDS, Experiments
-from fedscale.report._reproduction.results import Results
+from fedscale.report._reproduction.experiments import Experiments
+from fedscale.report._reproduction.results import MEASURES, Results
+from fedscale.report._reproduction.selection import with_columns
 from fedscale.report._table.typesetting import markdown
+from fedscale.sweep._reproduce import cost
 from fedscale.sweep._reproduce.training import SUBFOLDER
 from fedscale.sweep.options import Seeds, run_command
 
 FOLDER = SUMMARIES / "reproductions"
-PAGE = PAGES / "index.md"
 BLOCK = re.compile(r"(<!-- reproductions -->\n).*?(<!-- end -->)", re.S)
-VERDICT_COLUMN = 2
+TITLES = {"paper": "At the paper's scale", "cpu": "At the CPU scale"}
+ONE_CORE = cost.Hardware(1, is_gpu=False)
 
 
-def render_summary(text: str) -> str:
-    """Return the Markdown of a summary's verdicts; at the paper's scale, also of its tables."""
-    summary = json.loads(text)
-    paper = PAPERS[summary["paper"]]
-    experiments = Experiments(paper, summary["scale"], summary["seeds"])
-    results = Results(experiments, summary["values"], summary["failures"])
-    items = [item for item in paper.items if item.name in summary["items"]]
-    caption = f"{len(experiments.seeds)} seeds, {summary['hardware']}."
-    verdicts = tables.verdict_table(results, items)
-    shown = []
-    if experiments.scale == "paper":
-        shown = [tables.item_table(results, item) for item in items if item.kind == "table"]
-    else:
-        judged = [row for row in verdicts.rows if not row[VERDICT_COLUMN].text.startswith("none")]
-        num_unjudged = len(verdicts.rows) - len(judged)
-        verdicts = replace(verdicts, rows=judged)
-        caption += (
-            f" {paper.miniature_summary} This scale cannot judge {num_unjudged} other claims."
-        )
-    shown.append(replace(verdicts, caption=caption))
-    command = " ".join([experiments.command, *summary["items"]])
-    return "\n".join(
-        [
-            f"### {paper.title}, {experiments.scale} scale\n",
-            f"    {command}\n",
-            *map(markdown, shown),
+@dataclass
+class Summary:
+    """The recorded runs of a paper at one scale."""
+
+    paper: str
+    scale: str
+    seeds: list[int] = field(default_factory=list)
+    hardware: list[str] = field(default_factory=list)
+    failures: dict[str, str] = field(default_factory=dict)
+    values: dict[str, dict[str, float | None]] = field(default_factory=dict)
+
+    @classmethod
+    def load(cls, paper: str, scale: str) -> Summary:
+        """Read a summary, which is empty if nothing has been recorded."""
+        path = FOLDER / f"{paper}-{scale}.json"
+        if not path.exists():
+            return cls(paper, scale)
+        fields = json.loads(path.read_text("utf-8"))
+        # Version 0.7 stored one description of the hardware, and a list of the complete items.
+        if fields.pop("items", None):
+            fields["hardware"] = [fields["hardware"]]
+        return cls(**fields)
+
+    def save(self) -> None:
+        """Write the summary, with one line per run."""
+        text = json.dumps(asdict(self)).replace("}, ", "},\n ")
+        files.write_bytes(str(FOLDER), f"{self.paper}-{self.scale}.json", f"{text}\n".encode())
+
+    def add(self, results: Results, hardware: str) -> None:
+        """Add the runs that have ended. A completed run replaces an earlier failure."""
+        self.seeds = sorted({*self.seeds, *results.experiments.seeds})
+        self.hardware = [*dict.fromkeys([*self.hardware, hardware])]
+        self.values |= results.values
+        failures = self.failures | results.failures
+        self.failures = {run: status for run, status in failures.items() if run not in self.values}
+
+    def results(self) -> Results:
+        """Return the recorded results; raise ConfigError if some are no longer declared."""
+        experiments = Experiments(PAPERS[self.paper], self.scale, self.seeds)
+        recorded = {*self.values, *self.failures}
+        if recorded and not recorded <= experiments.runs(experiments.reported_items).keys():
+            raise ConfigError(
+                f"{FOLDER / experiments.name}.json: the declared settings of some recorded runs "
+                "have changed; restore the settings, or delete the file and record again"
+            )
+        return Results(experiments, self.values, self.failures)
+
+
+def _recorded_items(results: Results) -> Iterator[Item]:
+    """Yield the items that have results, without their empty rows and columns."""
+    experiments = results.experiments
+    ended = {*results.values, *results.failures}
+    for item in experiments.reported_items:
+        positions = [
+            position
+            for position in item.positions
+            if ended.intersection(experiments.cell(item, position).run_ids.values())
         ]
+        labels = {position[0] for position in positions}
+        rows = {row: settings for row, settings in item.rows.items() if row in labels}
+        if rows:
+            yield with_columns(replace(item, rows=rows), [position[1:] for position in positions])
+
+
+def _value_tables(results: Results, items: list[Item]) -> Iterator[str]:
+    """Yield the final values of each item, unless an earlier item has shown them all."""
+    shown: set[tuple[str, str]] = set()
+    for item in items:
+        cells = [results.experiments.cell(item, position) for position in item.positions]
+        contents = {(run_id, cell.quantity) for cell in cells for run_id in cell.run_ids.values()}
+        if contents <= shown:
+            continue
+        shown |= contents
+        table = tables.item_table(results, item)
+        caption = f"{item.title}: {table.caption}"
+        if cells[0].measure == "best_clusters":
+            caption += " Cells show the chosen number of clusters."
+        elif item.kind in ("curves", "lines", "bars"):
+            caption += f" Cells show the final {MEASURES[cells[0].measure].label}."
+        yield from map(markdown, tables.split(replace(table, caption=caption)))
+
+
+def _tuned_values(paper: Paper) -> Iterator[str]:
+    searches = tuned.searches(paper)
+    for tuning in paper.scales["cpu"].tunings:
+        search = searches.get(tuning.rows[0], {})
+        if "value" in search:
+            tried = sorted({trial["value"] for trial in search["trials"].values()})
+            edge = "" if tried[0] < search["value"] < tried[-1] else ", at the end of the range"
+            yield (
+                f"- {tuning.rows[0]}: `{tuning.key}={search['value']:g}` was chosen on validation "
+                f"data from {', '.join(f'{value:g}' for value in tried)}{edge}.\n"
+            )
+
+
+def _section(summary: Summary) -> Iterator[str]:
+    """Yield the Markdown paragraphs of one scale."""
+    results = summary.results()
+    experiments = results.experiments
+    yield f"### {TITLES[summary.scale]}\n"
+    if experiments.reduction:
+        yield f"{experiments.reduction.summary}\n"
+        yield from _tuned_values(experiments.paper)
+    if not (summary.values or summary.failures):
+        yield f"No results have been recorded. The command is `{experiments.command}`.\n"
+        return
+    items = [*_recorded_items(results)]
+    command = " ".join([experiments.command, *(item.name for item in items)])
+    yield (
+        f"The results are the recorded part of `{command}`. "
+        f"Hardware: {'; '.join(summary.hardware)}.\n"
     )
+    yield markdown(tables.verdict_table(results, items))
+    yield from _value_tables(results, items)
 
 
-def render_page(text: str) -> str:
-    """Return a page with the verdicts of all summaries in its block."""
+def render_page(paper: str, text: str) -> str:
+    """Return a paper's page with its recorded results in the generated block."""
     if not BLOCK.search(text):
-        raise ConfigError(f"{PAGE}: the line <!-- reproductions --> is missing; restore it")
-    parts = [render_summary(path.read_text("utf-8")) for path in sorted(FOLDER.glob("*.json"))]
+        raise ConfigError(f"{paper}.md: the line <!-- reproductions --> is missing; restore it")
+    parts = [part for scale in TITLES for part in _section(Summary.load(paper, scale))]
     return BLOCK.sub(lambda match: "\n".join([match[1], *parts, match[2]]), text)
+
+
+def _update_page(paper: str) -> None:
+    path = PAGES / f"{paper}.md"
+    path.write_text(render_page(paper, path.read_text("utf-8")), "utf-8")
 
 
 @click.group()
@@ -77,42 +175,67 @@ def main() -> None:
 
 @main.command()
 def render() -> None:
-    """Update docs/results/index.md from the summaries."""
-    PAGE.write_text(render_page(PAGE.read_text("utf-8")), "utf-8")
+    """Update each paper's page in docs/results from the summaries."""
+    for paper in PAPERS:
+        _update_page(paper)
 
 
 @main.command()
 @click.argument("paper", type=click.Choice([*PAPERS]))
-@click.option("--scale", default="paper", type=click.Choice(["paper", "offline"]))
-@click.option("--seeds", default=SEEDS, type=Seeds())
+@click.argument("rows", nargs=-1)
+def tune(paper: str, rows: tuple[str, ...]) -> None:
+    """Fix the cpu scale's rates on validation data, for all tuned rows or only for ROWS."""
+    tunings = {tuning.rows[0]: tuning for tuning in PAPERS[paper].scales["cpu"].tunings}
+    if unknown := [row for row in rows if row not in tunings]:
+        raise ConfigError(f"{unknown[0]}: this row is not tuned; choose from {', '.join(tunings)}")
+    for row in rows or tunings:
+        value = reproduction_tuning.tune(PAPERS[paper], tunings[row])
+        print(f"{row}: fixed {tunings[row].key}={value:g}")
+        _update_page(paper)
+
+
+@main.command()
+@click.argument("paper", type=click.Choice([*PAPERS]))
+@click.option("--scale", default="paper", type=click.Choice(["paper", "cpu", "offline"]))
+@click.option("--seeds", type=Seeds(), help="As given to `fedscale reproduce`.")
 @click.option("--results", "root", default="results", help="As given to `fedscale reproduce`.")
 @click.option("--hardware", required=True, help="Where the runs were trained.")
-def record(paper: str, scale: str, seeds: tuple[int, ...], root: str, hardware: str) -> None:
-    """Store the values of every table and claim whose runs have all ended."""
-    experiments = Experiments(PAPERS[paper], scale, seeds)
+def record(paper: str, scale: str, seeds: tuple[int, ...] | None, root: str, hardware: str) -> None:
+    """Add every run that has ended to the summary. The manual omits the offline scale."""
+    if scale == "cpu" and seeds:
+        raise ConfigError("--seeds: the cpu scale's seeds are fixed in advance; remove the option")
+    if untuned := tuned.untuned_rows(PAPERS[paper], scale):
+        raise ConfigError(
+            f"{', '.join(untuned)}: no rate has been fixed on validation data; first run "
+            f"python -m analysis.reproductions tune {paper}"
+        )
+    experiments = Experiments(PAPERS[paper], scale, seeds or ())
     results = Results.load(experiments, files.join(root, SUBFOLDER, experiments.name))
-    ended = {*results.values, *results.failures}
-    items = [
-        item
-        for item in experiments.paper.items
-        if (item.claims or item.kind == "table") and experiments.runs([item]).keys() <= ended
-    ]
-    if not items:
-        raise ConfigError(f"{root}: no table is complete; first run {experiments.command}")
-    run_ids = experiments.runs(items)
-    summary = {
-        "paper": paper,
-        "scale": scale,
-        "seeds": seeds,
-        "hardware": hardware,
-        "items": [item.name for item in items],
-        "failures": {run: status for run, status in results.failures.items() if run in run_ids},
-        "values": {run: values for run, values in results.values.items() if run in run_ids},
-    }
-    FOLDER.mkdir(exist_ok=True)
-    text = json.dumps(summary).replace("}, ", "},\n ")  # one line per run
-    (FOLDER / f"{experiments.name}.json").write_text(f"{text}\n", "utf-8")
-    click.get_current_context().invoke(render)
+    declared = experiments.runs(experiments.reported_items)
+    results.failures = {run: status for run, status in results.failures.items() if run in declared}
+    if not (results.values or results.failures):
+        raise ConfigError(f"{root}: no declared run has ended; first run {experiments.command}")
+    summary = Summary.load(paper, scale)
+    summary.add(results, hardware)
+    recorded = summary.results()
+    summary.save()
+    _update_page(paper)
+    _print_progress(recorded)
+
+
+def _print_progress(results: Results) -> None:
+    """Print each item's recorded runs, and compare their time with the estimate."""
+    experiments = results.experiments
+    for item in experiments.reported_items:
+        runs = experiments.runs([item])
+        done = {run_id: config for run_id, (config, _) in runs.items() if run_id in results.values}
+        if done:
+            measured = sum(results.values[run_id].get("seconds") or 0 for run_id in done)
+            estimated = cost.seconds(experiments, done.values(), ONE_CORE)
+            print(
+                f"{item.name}: {len(done)} of {len(runs)} runs took {cost.describe(measured)}; "
+                f"the estimate for one core is {cost.describe(estimated)}"
+            )
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 `fedscale reproduce` runs these declarations. A `Paper` has `Item`s, its tables and figures. Each
 cell of an item stands for the runs with one combination of settings, and a `Claim` compares cells.
-The miniature is a version of the experiments that is small enough for a CPU (the offline scale).
+A `Scale` is a reduced version of the experiments.
 
 The functions at the end build rows, columns and pairs of cells:
 
@@ -30,30 +30,46 @@ Position: TypeAlias = tuple[str, ...]
 """A cell: the label of its row, followed by the heading of its column."""
 Pair: TypeAlias = tuple[Position, Position]
 
+SEEDS = (0, 1, 2)
 NEVER = math.inf
 """The published number of cycles of a method that does not reach the threshold."""
+POSITIVE = (0.0, math.inf)
+"""The range of a claim that one cell is better than another. Other ranges include their ends."""
+NOT_POSITIVE = (-math.inf, 0.0)
 
 
 @dataclass(frozen=True)
 class Claim:
-    """A paper's statement about pairs of cells: by default, that the first of each is better."""
+    """A statement about pairs of cells: by default, that the first of each is better.
+
+    A pair's lead is the advantage of its first cell. The claim's lead is the smallest of these.
+    """
 
     id: str
     text: str
-    pairs: Sequence[Pair]
+    pairs: Sequence[Pair] = ()
     lead: float | None = None
-    """The published size of the smallest difference, unless it follows from published cells."""
+    """The published lead, with the paper's digits, unless it follows from published cells."""
     lead_applies_to_all: bool = False
     """Whether the paper gives `lead` as the size of every difference, and not only the smallest."""
-    between: tuple[float, float] = (0.0, math.inf)
-    """The range in which each difference must lie, such as (-1, 1) for a tie."""
+    between: tuple[float, float] | None = POSITIVE
+    """The range of each lead. It is None if the paper has only a word such as "nearly"."""
+    exceeds: Sequence[Pair] = ()
+    """Pairs whose smallest lead is subtracted, for a claim that a lead grows."""
+    cells: Sequence[Position] = ()
+    """In place of `pairs`, the cells whose own values must lie in the range."""
+    measure: str = ""
+    """The compared quantity, if it is not the one that the cells show."""
     needs_paper_scale: bool = False
     """Whether the claim is about the paper's model, so that a smaller one says nothing."""
+    is_ours: bool = False
+    """Whether the comparison is not in the paper, like that with a control or a user's method."""
 
     @property
     def positions(self) -> list[Position]:
-        """The cells that the claim compares."""
-        return [*dict.fromkeys(position for pair in self.pairs for position in pair)]
+        """The cells that the claim is about."""
+        paired = [position for pair in (*self.pairs, *self.exceeds) for position in pair]
+        return [*dict.fromkeys([*paired, *self.cells])]
 
 
 @dataclass(frozen=True)
@@ -78,7 +94,7 @@ class Item:
     choice: str = ""
     """What we chose where the paper's text is silent."""
     rows_with_another_model: Sequence[str] = ()
-    """The rows whose model is not the paper's at any scale, so that no size is judged for them."""
+    """The rows whose model is not the paper's at any scale, which their verdicts mention."""
 
     @property
     def title(self) -> str:
@@ -96,6 +112,43 @@ class Item:
 
 
 @dataclass(frozen=True)
+class Tuning:
+    """A setting, usually a learning rate, that is fixed on validation data before any test."""
+
+    rows: Sequence[str]
+    """The rows that get the value. The trials run the first, in the headline claim's column."""
+    start: float
+    key: str = "local.lr"
+    factor: float = 3.0
+    """The ratio of neighbouring candidates."""
+    seeds: Sequence[int] = (100,)
+    matches_published: bool = False
+    """Whether the best trial is the one nearest to the cell's published value."""
+
+
+@dataclass(frozen=True)
+class Scale:
+    """A reduced version of a paper's experiments."""
+
+    summary: str
+    shrink: Callable[[Settings], Settings]
+    """Converts a cell's settings, in which the dataset has already been replaced."""
+    substitutes: Mapping[str, str]
+    """The dataset that represents each of the paper's.
+
+    The cells of other datasets repeat the first substitute's runs and get no verdict.
+    """
+    seeds: Sequence[int] = SEEDS
+    plan: Mapping[str, Sequence[Heading]] = field(default_factory=dict)
+    """The items and columns that run by default; without a plan, all do."""
+    tunings: Sequence[Tuning] = ()
+    trial_settings: Settings = field(default_factory=dict)
+    """The changes that turn a run into a validation trial."""
+    run_seconds: float | None = None
+    """The measured mean CPU time of a run, if runs are too small to count their operations."""
+
+
+@dataclass(frozen=True)
 class Paper:
     """All experiments of a paper. The methods' `paper` presets supply the remaining settings."""
 
@@ -110,16 +163,16 @@ class Paper:
     """The headline table comes first."""
     datasets: Mapping[str, str]
     """The printed name of each `data.name`."""
-    substitutes: Mapping[str, str]
-    """The bundled dataset that represents a paper's dataset at the offline scale.
+    headline: str
+    """The ID of the main claim, which belongs to the first item."""
+    host: str
+    """The built-in method whose protocol and settings a user's `Algorithm` gets."""
+    scales: Mapping[str, Scale]
 
-    The cells of other datasets repeat the first substitute's runs and get no verdict.
-    """
-    miniature: Callable[[Settings], Settings]
-    """Converts a cell's settings to those of the offline scale."""
-    miniature_summary: str
-    miniature_seconds: float
-    """The measured mean CPU time of a run at the offline scale."""
+    @property
+    def headline_claim(self) -> Claim:
+        """The paper's main claim."""
+        return next(claim for claim in self.items[0].claims if claim.id == self.headline)
 
     def cell_settings(self, item: Item, position: Position) -> dict[str, Value]:
         """Return all that is declared for a cell at the paper's scale."""

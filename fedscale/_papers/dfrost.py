@@ -11,11 +11,14 @@ from __future__ import annotations
 import math
 
 from fedscale._papers.declaration import (
+    NOT_POSITIVE,
     Claim,
     Item,
     Pair,
     Paper,
+    Scale,
     Settings,
+    Tuning,
     cross,
     levels,
     named,
@@ -31,6 +34,10 @@ DFEDSAM = "DFedSAM-PT"
 METHODS = named(
     "method", {"dpsgd_pt": DPSGD, "dfedavgm_pt": DFEDAVGM, "dfedsam_pt": DFEDSAM, "dfrost": OURS}
 )
+CONTROL = "Adam with averaging (our control)"
+"""D-FROST without transport. The paper's baselines also differ from it in their optimizer."""
+WITH_CONTROL = METHODS | named("method", {"davg_adam_pt": CONTROL})
+BASELINES = {name: METHODS[name] for name in (DPSGD, DFEDAVGM, DFEDSAM)}
 WITH_SELECTION = named(
     "method",
     {
@@ -53,6 +60,12 @@ TOPOLOGY_NAMES = {
     "complete": "fully connected",
 }
 TOPOLOGIES = cross(named("graph.name", TOPOLOGY_NAMES))
+WEAK_MIXING: dict[str, Settings] = {
+    "grid": {"graph.name": "grid"},
+    "ring": {"graph.name": "ring"},
+    "ring, 60 % active": {"graph.name": "ring", "regime.participation": 0.6},
+    "ring, link drop 0.2": {"graph.name": "ring", "graph.link_drop": 0.2},
+}
 BACKBONES = {"vit_b32": "ViT-B/32", "deit_b16": "DeiT-B/16", "convit_base": "ConViT-Base"}
 # The titles of figure 4's three panels.
 DROP = "link drop probability"
@@ -70,6 +83,32 @@ def _leads(id: str, partition: str, lead: float) -> Claim:
     return Claim(id, f"D-FROST beats every baseline ({partition})", pairs, lead=lead)
 
 
+def _widens_with_skew(id: str) -> Claim:
+    return Claim(
+        id,
+        "The lead over the best baseline is larger with the extreme partition than with α = 0.5",
+        versus(OURS, METHODS, ("extreme",)),
+        exceeds=versus(OURS, METHODS, ("α = 0.5",)),
+    )
+
+
+def _controls(prefix: str) -> list[Claim]:
+    return [
+        Claim(
+            f"{prefix}{letter}",
+            f"D-FROST beats Adam with averaging ({heading[0]})",
+            versus(OURS, [CONTROL], heading),
+            is_ours=True,
+        )
+        for letter, heading in zip("abc", PARTITIONS, strict=True)
+    ]
+
+
+def _converges_fastest(id: str, partition: str) -> Claim:
+    text = f"D-FROST converges fastest ({partition})"
+    return Claim(id, text, versus(OURS, METHODS, (partition,)), measure="accuracy_over_rounds")
+
+
 def _denser_is_better(method: str) -> list[Pair]:
     """Pair a method's topologies in the order of section 6.2, where the two random graphs tie."""
     # `ranked` takes cells from best to worst, and pairs each one with the next.
@@ -83,7 +122,7 @@ ITEMS = (
     Item(
         "table2",
         "Test accuracy on FiveDataset",
-        rows=METHODS,
+        rows=WITH_CONTROL,
         columns=PARTITIONS,
         published={  # section 6.2 and appendix F
             (OURS, "α = 0.5"): 81.95,
@@ -95,12 +134,14 @@ ITEMS = (
             _leads("F1", "α = 0.5", lead=6.67),
             _leads("F2", "α = 0.1", lead=8.48),
             _leads("F3", "extreme", lead=18.57),
+            _widens_with_skew("F23"),
+            *_controls("F24"),
         ),
     ),
     Item(
         "table1",
         "Test accuracy on FourDataset",
-        rows=METHODS,
+        rows=WITH_CONTROL,
         columns=PARTITIONS,
         settings=FOUR_DATASET,
         published={  # appendix D, which gives DFedAvgM's values as differences
@@ -115,6 +156,8 @@ ITEMS = (
             _leads("F4", "α = 0.5", lead=5.78),
             _leads("F5", "α = 0.1", lead=4.22),
             _leads("F6", "extreme", lead=12.19),
+            _widens_with_skew("F25"),
+            *_controls("F26"),
         ),
     ),
     Item(
@@ -149,11 +192,38 @@ ITEMS = (
                 versus(DFEDAVGM, [OURS], ("aggregation",)),
             ),
             Claim("F15", "D-FROST is faster than DFedSAM", versus(OURS, [DFEDSAM], ("round",))),
+            Claim(
+                "F27",
+                "No baseline sends fewer bytes than D-FROST",
+                [(rival, ours) for ours, rival in versus(OURS, METHODS, ("round",))],
+                between=NOT_POSITIVE,
+                measure="bytes_sent",
+            ),
+            Claim(
+                "F28",
+                "Transport takes at most 1.5 % of a round",
+                cells=[(OURS, "round")],
+                between=(-math.inf, 1.5),
+                measure="merge_share",
+                needs_paper_scale=True,
+            ),
         ),
         # `choice` documents what we decided where the paper leaves something open.
-        choice="The paper used an RTX A6000, so only the order of the times is judged.",
+        choice="The paper used an RTX A6000, so only orders and shares of times are judged.",
     ),
-    Item("figure1", "Convergence on FiveDataset", rows=METHODS, columns=PARTITIONS, kind="curves"),
+    Item(
+        "figure1",
+        "Convergence on FiveDataset",
+        rows=METHODS,
+        columns=PARTITIONS,
+        kind="curves",
+        claims=(
+            _converges_fastest("F29", "α = 0.5"),
+            _converges_fastest("F30", "α = 0.1"),
+            _converges_fastest("F31", "extreme"),
+        ),
+        choice="The text names no target, so speed is the mean accuracy over the evaluated rounds.",
+    ),
     Item(
         "figure2",
         "Consensus error of all methods",
@@ -194,7 +264,10 @@ ITEMS = (
         },
         claims=(
             Claim(
-                "F8", "Link failures cost accuracy", ranked((OURS, DROP, "0"), (OURS, DROP, "0.4"))
+                "F8",
+                "Link failures cost at most the published 2.07 points",
+                ranked((OURS, DROP, "0"), (OURS, DROP, "0.4")),
+                between=(-math.inf, 2.07),
             ),
             Claim(
                 "F9",
@@ -228,13 +301,12 @@ ITEMS = (
         claims=(
             Claim(
                 "F19",
-                "Without a server, PFPT ends with over 20 more prompts",
+                "Without a server, PFPT ends with more prompts",
                 versus("with a server", ["decentralized"]),
-                between=(20, math.inf),
             ),
         ),
         choice="The text says only that the number grows exponentially. We add PFPT with a server, "
-        "and ask for 20 more prompts without one: a growth of about half per round. We stop after "
+        "and judge only whether there are more prompts without one. We stop after "
         "3 rounds, in which five neighbouring clients can already collect 1,250 prompts.",
     ),
     Item(
@@ -248,12 +320,7 @@ ITEMS = (
     Item(
         "figure8",
         "D-FROST's consensus error on weakly mixing networks",
-        rows={
-            "grid": {"graph.name": "grid"},
-            "ring": {"graph.name": "ring"},
-            "ring, 60 % active": {"graph.name": "ring", "regime.participation": 0.6},
-            "ring, link drop 0.2": {"graph.name": "ring", "graph.link_drop": 0.2},
-        },
+        rows=WEAK_MIXING,
         settings={"measure": "consensus_error"},
         kind="curves",
         claims=(
@@ -261,6 +328,13 @@ ITEMS = (
                 "F17",
                 "Weaker mixing raises the consensus error",
                 ranked(("grid",), ("ring",), ("ring, 60 % active",), ("ring, link drop 0.2",)),
+            ),
+            Claim(
+                "F32",
+                "The consensus error never rises between evaluations",
+                cells=[(row,) for row in WEAK_MIXING],
+                between=NOT_POSITIVE,
+                measure="consensus_rise",
             ),
         ),
     ),
@@ -295,7 +369,7 @@ ITEMS = (
     Item(
         "figure12",
         "Baselines with prompt selection, with the extreme partition",
-        rows=WITH_SELECTION,
+        rows=WITH_SELECTION | BASELINES,
         settings=EXTREME,
         kind="curves",
         # Appendix G.3 gives these values approximately.
@@ -303,8 +377,14 @@ ITEMS = (
         claims=(
             Claim("F12", "D-FROST beats the improved baselines", versus(OURS, WITH_SELECTION)),
             Claim("F13", "DFedSAM+ beats D-PSGD+", versus("DFedSAM-PT+", ["D-PSGD-PT+"])),
+            Claim(
+                "F33",
+                "Prompt selection improves every baseline",
+                [((f"{name}+",), (name,)) for name in BASELINES],
+            ),
         ),
-        choice="D-FROST also selects its prompts, since its published value exceeds table 2's.",
+        choice="D-FROST also selects its prompts, since its published value exceeds table 2's. "
+        "We add the baselines without selection, with which the text compares.",
     ),
     Item(
         "figure13",
@@ -314,9 +394,9 @@ ITEMS = (
         claims=(
             Claim(
                 "F18",
-                "Annealing gains less than a point",
+                "Annealing does not improve the accuracy",
                 versus("annealed ε", ["fixed ε"]),
-                between=(-math.inf, 1),  # The annealed minus the fixed accuracy must lie in here.
+                between=NOT_POSITIVE,
             ),
         ),
         choice="Annealing starts at ε = 1.",
@@ -361,6 +441,56 @@ def miniature(settings: Settings) -> Settings:
     }
 
 
+def on_cpu(settings: Settings) -> Settings:
+    """Keep one domain with its ten clients, and shorten the images and the training."""
+    backbone = settings["backbone.name"]
+    if backbone == "vit_b32":
+        backbone = "hf:google/vit-base-patch32-224-in21k"
+    has_one_epoch = str(settings["method"]).startswith("dpsgd")
+    return {
+        **settings,
+        "backbone.name": backbone,
+        "backbone.image_size": 96,
+        "precision": "float32",
+        "prompts.start": "noise",
+        "data.clients": max(10, int(settings["data.clients"]) // 5),
+        "data.train_size": 2000,
+        "data.test_size": 2000,
+        "data.eval_size": 100,
+        "data.eval_clients": 2,
+        "local.lr": 0.01,
+        "local.prompt_lr": 0.001,
+        "local.steps": 2 if has_one_epoch else 10,
+        "local.batch_size": 8,
+        "rounds": min(int(settings["rounds"]), 8),
+    }
+
+
+CPU = Scale(
+    summary="Ten clients on a 5-regular graph tune prompts for ViT-B/32 at 96 pixels. They share "
+    "2,000 images of CIFAR-10, one of FiveDataset's domains, and train for 8 rounds of 10 steps "
+    "(D-PSGD: 2). Two clients are tested on 2,000 images. Unlike in the paper, each optimizer has "
+    "its own learning rate for the head; that of the prompts is 0.001.",
+    shrink=on_cpu,
+    substitutes={"five": "cifar10", "four": "fmnist", "fmnist": "fmnist"},
+    seeds=range(20, 25),
+    plan={"table2": [("extreme",)], "figure1": [("extreme",)]},
+    tunings=(
+        Tuning([OURS, CONTROL], start=0.01),
+        Tuning([DFEDAVGM, f"{DFEDAVGM}+"], start=0.1),
+        Tuning([DFEDSAM, f"{DFEDSAM}+"], start=0.3),
+        Tuning([DPSGD, f"{DPSGD}+"], start=1),
+    ),
+    trial_settings={"data.validation": 0.25, "local.batch_size": 4, "eval_every": 8},
+)
+OFFLINE = Scale(
+    summary="A bundled transformer trains for 3 rounds of 2 epochs on 80 images, and two clients "
+    "are tested on 40.",
+    shrink=miniature,
+    substitutes={"five": "offline", "four": "fashion", "fmnist": "fashion"},
+    run_seconds=3.5,
+)
+
 PAPER = Paper(
     name="dfrost",
     title="D-FROST",
@@ -392,13 +522,13 @@ PAPER = Paper(
         "follow the latter, with the shared learning rate.",
         "Heads have PyTorch's default initialization, as in PFPT's code, and are averaged. This "
         "handicaps plain SGD, unlike prompts.head_init=zeros. Optimizers restart in every round.",
+        "All clients start from the same prompts, which favours aligned indices; "
+        "prompts.init=per_client draws them independently.",
+        "The paper names no checkpoint. ViT-B/32 is timm's augreg_in21k_ft_in1k.",
     ),
     items=ITEMS,
     datasets={"five": "FiveDataset", "four": "FourDataset", "fmnist": "Fashion-MNIST"},
-    # These are the bundled datasets that the miniature uses in place of the paper's.
-    substitutes={"five": "offline", "four": "fashion", "fmnist": "fashion"},
-    miniature=miniature,
-    miniature_summary="A bundled transformer trains for 3 rounds of 2 epochs on 80 images, and "
-    "two clients are tested on 40.",
-    miniature_seconds=3.5,  # The measured mean CPU time of one miniature run
+    headline="F3",
+    host="davg_adam_pt",
+    scales={"cpu": CPU, "offline": OFFLINE},
 )

@@ -1,15 +1,28 @@
 """The experiments in section IV of the FedOPAL paper, declared for `fedscale reproduce`.
 
 `ITEMS` describes the paper's three tables and its claims about them. Its figures are only
-illustrations, so they are omitted. `miniature` shrinks the experiments to run on a CPU, and `PAPER`
+illustrations, so they are omitted. `CPU` and `OFFLINE` are the reduced scales, and `PAPER`
 joins these parts with the settings that all tables share.
 """
 
 from __future__ import annotations
 
+import math
 from itertools import combinations
 
-from fedscale._papers.declaration import Claim, Item, Paper, Settings, cross, levels, named, versus
+from fedscale._papers.declaration import (
+    Claim,
+    Item,
+    Paper,
+    Scale,
+    Settings,
+    Tuning,
+    cross,
+    levels,
+    named,
+    ranked,
+    versus,
+)
 
 OURS = "FedOPAL"
 DATASET_NAMES = {"cifar10": "CIFAR-10", "cifar100": "CIFAR-100", "svhn": "SVHN", "dtd": "DTD"}
@@ -39,6 +52,33 @@ def _on_resnet(method: str) -> Settings:
     return {"method": method, **RESNETS[method]}
 
 
+BASELINES: dict[str, Settings] = {
+    "FedAvg (ResNet)": _on_resnet("fedavg_oneshot"),
+    "FedAvg (CLIP)": {"method": "fedavg_oneshot"},
+    "AFL": _on_resnet("afl"),
+    "FedPFT": _on_resnet("fedpft"),
+    "FedCGS": _on_resnet("fedcgs"),
+}
+CONTROL = "AFL on FedOPAL's backbone (our control)"
+"""FedOPAL without prompts. The paper's AFL also differs from it in its backbone."""
+HEADLINE = ("CIFAR-100", "α = 0.01")
+
+
+def _beats_afl(id: str, dataset: str) -> tuple[Claim, Claim]:
+    """Return the abstract's claim on one dataset, and the same comparison with our control."""
+    heading = (dataset, "α = 0.01")
+    column = ", ".join(heading)
+    claim = Claim(id, f"FedOPAL beats AFL ({column})", versus(OURS, ["AFL"], heading))
+    text = f"FedOPAL beats AFL on the same backbone ({column})"
+    return claim, Claim(f"{id}a", text, versus(OURS, [CONTROL], heading), is_ours=True)
+
+
+def _insensitive_to_lambda(id: str, dataset: str) -> Claim:
+    headings = [heading for heading in SENSITIVITY if heading[0] == dataset]
+    text = f"λ changes the accuracy on {dataset} by at most half a point"
+    return Claim(id, text, versus(DEFAULT, LAMBDAS, *headings), between=(-0.5, 0.5))
+
+
 # Each `Item` is a table. A cell runs with `PAPER.settings`, updated by the settings of its column
 # and its row, so a row with the settings {} runs FedOPAL. `choice` states what we chose where the
 # paper is silent.
@@ -46,14 +86,7 @@ ITEMS = (
     Item(
         "table2",
         "Test accuracy of methods with pretrained backbones",
-        rows={
-            "FedAvg (ResNet)": _on_resnet("fedavg_oneshot"),
-            "FedAvg (CLIP)": {"method": "fedavg_oneshot"},
-            "AFL": _on_resnet("afl"),
-            "FedPFT": _on_resnet("fedpft"),
-            "FedCGS": _on_resnet("fedcgs"),
-            OURS: {},
-        },
+        rows={**BASELINES, OURS: {}, CONTROL: {"method": "afl"}},
         columns=cross(DATASETS, ALPHAS),
         # The key of a cell is its row's label, followed by its column's heading.
         published={(OURS, "DTD", "α = 0.1"): 64, ("FedCGS", "DTD", "α = 0.1"): 2.13},
@@ -62,8 +95,8 @@ ITEMS = (
         claims=(
             Claim(
                 "O2",
-                "FedOPAL beats FedCGS (CIFAR-100, α = 0.01)",
-                versus(OURS, ["FedCGS"], ("CIFAR-100", "α = 0.01")),
+                "FedOPAL beats every baseline (CIFAR-100, α = 0.01)",
+                versus(OURS, BASELINES, HEADLINE),
                 lead=10.17,  # the published difference, in percentage points
             ),
             Claim(
@@ -71,20 +104,27 @@ ITEMS = (
             ),
             Claim(
                 "O4",
-                "FedCGS beats FedOPAL slightly on SVHN",
+                "FedCGS beats FedOPAL on SVHN",
                 versus("FedCGS", [OURS], ("SVHN", "α = 0.1")),
-                between=(0, 5),  # Each pair's difference must lie in this range.
             ),
             Claim(
                 "O5",
-                "α changes FedOPAL's accuracy on CIFAR-10 by less than a point",
+                "α changes FedOPAL's accuracy on CIFAR-10 by at most 0.32 points",
                 [*combinations([(OURS, "CIFAR-10", alpha) for alpha in ALPHAS], 2)],
-                between=(-1, 1),  # The published spread is 0.32.
+                between=(-0.32, 0.32),
+            ),
+            *_beats_afl("O9", "CIFAR-10"),
+            *_beats_afl("O10", "CIFAR-100"),
+            *_beats_afl("O11", "DTD"),
+            Claim(
+                "O12",
+                "AFL's accuracy drops as α falls (CIFAR-100)",
+                ranked(("AFL", "CIFAR-100", "α = 0.5"), ("AFL", *HEADLINE)),
             ),
         ),
         choice="The text has several lists of α; we use those below 1. It gives the results on "
-        "DTD and SVHN without an α; we assume the default, 0.1, and read “slightly” as under 5 "
-        "points. FedPFT has a frozen ResNet-50, and the other baselines a ResNet-18. FedAvg has "
+        "DTD and SVHN without an α; we assume the default, 0.1. We read its “0.32 % variance” as "
+        "a range. FedPFT has a frozen ResNet-50, and the other baselines a ResNet-18. FedAvg has "
         "one round. FedCGS adds 0.001 to the diagonal of its covariance.",
     ),
     Item(
@@ -102,7 +142,8 @@ ITEMS = (
                 "O1",
                 "FedOPAL beats DENSE by over 50 points (IID, CIFAR-10)",
                 versus(OURS, ["DENSE"], ("IID", "CIFAR-10")),
-                between=(50, 100),
+                between=(50, math.inf),
+                needs_paper_scale=True,
             ),
             Claim(
                 "O8",
@@ -113,8 +154,7 @@ ITEMS = (
         ),
         choice="The text names only CIFAR-10; we use table 3's datasets. The baselines train "
         "SSD-FL's five-layer CNN for 100 epochs and distil it for 200. The paper gives them the "
-        "models of their own papers, which our distillation does not support, so the best verdict "
-        "on this table is that the direction holds.",
+        "models of their own papers, which our distillation does not support.",
         rows_with_another_model=("DENSE", "Co-Boosting"),
     ),
     Item(
@@ -128,17 +168,14 @@ ITEMS = (
         },
         columns=SENSITIVITY,
         claims=(  # section IV-C
-            Claim(
-                "O6",
-                "λ changes the accuracy by less than half a point",
-                # The default row is paired with each row of `LAMBDAS`, in every column.
-                versus(DEFAULT, LAMBDAS, *SENSITIVITY),
-                between=(-0.5, 0.5),
-            ),
+            _insensitive_to_lambda("O6", "CIFAR-10"),
+            _insensitive_to_lambda("O13", "CIFAR-100"),
+            _insensitive_to_lambda("O14", "SVHN"),
+            # The text puts the best μ anywhere from 0.1 to 1, so it does not rank these two.
             Claim(
                 "O7",
-                "μ = 0.1 beats 0.01 and 1 (CIFAR-100, α = 0.1)",
-                versus(DEFAULT, ["μ = 0.01", "μ = 1"], ("CIFAR-100", "α = 0.1")),
+                "μ = 0.1 beats 0.01 (CIFAR-100, α = 0.1)",
+                versus(DEFAULT, ["μ = 0.01"], ("CIFAR-100", "α = 0.1")),
             ),
         ),
         choice="The values of E other than 5, and those of λ between 1e-06 and 10, are ours.",
@@ -185,6 +222,42 @@ def miniature(settings: Settings) -> Settings:
     return small
 
 
+def on_cpu(settings: Settings) -> Settings:
+    """Replace CLIP by DINOv2-small, and use fewer and smaller images."""
+    small = {**settings, "data.train_size": 3000, "data.test_size": 5000, "precision": "float32"}
+    if settings["backbone.name"] == "cnn":
+        return small
+    small["local.batch_size"] = 16
+    if settings["backbone.name"] == "clip_b16":
+        return {**small, "backbone.name": "hf:facebook/dinov2-small", "backbone.image_size": 56}
+    # At this size, ResNet-18 needs about as many operations per image as the transformer.
+    return {**small, "backbone.image_size": 112}
+
+
+CPU = Scale(
+    summary="Ten clients share 3,000 images of CIFAR-10, which also stands in for CIFAR-100, and "
+    "are tested on 5,000. DINOv2-small at 56 pixels replaces CLIP, and the ResNets see 112 pixels.",
+    shrink=on_cpu,
+    substitutes={"cifar10": "cifar10", "cifar100": "cifar10", "svhn": "svhn", "dtd": "dtd"},
+    seeds=range(20, 26),
+    plan={"table2": [HEADLINE]},
+    tunings=(
+        Tuning([OURS], start=1e-4),
+        Tuning(["FedAvg (CLIP)"], start=1e-4),
+        Tuning(["FedAvg (ResNet)"], start=1e-3),
+        Tuning(["FedCGS"], start=0.01, key="head.lam", factor=10),
+    ),
+    trial_settings={"data.validation": 0.33},
+)
+OFFLINE = Scale(
+    summary="Eight clients share 480 images, take 4 steps each in place of 5 epochs, and are "
+    "tested on 120. All pretrained backbones are the same bundled transformer, and distillation is "
+    "too short to learn.",
+    shrink=miniature,
+    substitutes={"cifar10": "fashion", "cifar100": "offline"},
+    run_seconds=1.5,
+)
+
 PAPER = Paper(
     name="fedopal",
     title="FedOPAL",
@@ -205,11 +278,7 @@ PAPER = Paper(
     ),
     items=ITEMS,
     datasets=DATASET_NAMES,
-    # The miniature replaces these datasets by bundled ones. All others also run on "fashion".
-    substitutes={"cifar10": "fashion", "cifar100": "offline"},
-    miniature=miniature,
-    miniature_summary="Eight clients share 480 images, take 4 steps each in place of 5 epochs, "
-    "and are tested on 120. All pretrained backbones are the same bundled transformer, and "
-    "distillation is too short to learn.",
-    miniature_seconds=1.5,
+    headline="O2",
+    host="fedavg_oneshot",
+    scales={"cpu": CPU, "offline": OFFLINE},
 )

@@ -10,7 +10,8 @@ gossip within clusters, and τr steps of gossip over the whole graph.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from fedscale._papers.declaration import (
@@ -19,7 +20,9 @@ from fedscale._papers.declaration import (
     Heading,
     Item,
     Paper,
+    Scale,
     Settings,
+    Tuning,
     cross,
     levels,
     named,
@@ -62,8 +65,8 @@ GRAPHS = named(
 LINKS = cross(DATASETS, SKEWS, levels("graph.probability", (0.1, 0.2, 0.3, 0.4, 0.5)))
 THRESHOLDS = {"mild": (65, 72), "extreme": (40, 45)}
 """The target accuracies in percent, by label skew. The tables count the cycles to reach each."""
-TIE = (-2.0, 2.0)
-"""The range of differences, in percentage points, that counts as a tie."""
+CYCLES = 20
+HARDEST = ("τr = 3", "extreme", "45 %")
 SCORE_CHOICE = "We use 10 devices, do not normalize the bound, and omit infinite values."
 
 
@@ -156,35 +159,82 @@ def _scores(name: str, subject: str, settings: Settings) -> Item:
         rows=TAU_A,
         columns=cross(SKEWS, DATASETS),
         # The bound is computed before training, so the runs need no cycles. A cell's value,
-        # "best_clusters", is the number of clusters with the lowest bound.
+        # "best_clusters", is the feasible number of clusters with the lowest bound.
         settings={**TEN_DEVICES, "rounds": 0, "measure": "best_clusters", **settings},
         kind="curves",
         choice=SCORE_CHOICE,
     )
 
 
-def _beats(id: str, others: list[str], *heading: str, lead: float | None = None) -> Claim:
+def _beats(id: str, others: Iterable[str], *heading: str, lead: float | None = None) -> Claim:
     """Return the claim that SSD-FL beats the methods `others` in the column with this `heading`.
 
     `id` names the claim, as in "S1". `lead` is the margin that the paper reports, for a claim whose
     margin does not follow from the published values of its cells.
     """
-    text = f"SSD-FL beats {', '.join(others)} ({', '.join(heading)})"
+    rivals = "every baseline" if others == METHODS else ", ".join(others)
+    text = f"SSD-FL beats {rivals} ({', '.join(heading)})"
     # `versus` pairs the cell of one row with those of the other rows, in each given column. By
     # default, a `Claim` says that the first cell of each pair is better.
     return Claim(id, text, versus(OURS, others, heading), lead=lead)
 
 
-def _leads_throughout(id: str, other: str, lead: float) -> Claim:
-    """Return appendix G-A's claim of a similar lead over `other` in every column of `LINKS`."""
-    pairs = versus(OURS, [other], *LINKS)
-    return Claim(id, f"SSD-FL beats {other} throughout", pairs, lead=lead, lead_applies_to_all=True)
+def _leads_throughout(id: str, other: str, dataset: str, lead: float | None = None) -> Claim:
+    """Return appendix G-A's claim of a similar lead over `other` at every link probability."""
+    headings = [heading for heading in LINKS if heading[0] == dataset]
+    text = f"SSD-FL beats {other} at every link probability ({dataset})"
+    return Claim(id, text, versus(OURS, [other], *headings), lead=lead, lead_applies_to_all=True)
 
 
 def _ties_on_complete_graph(id: str, skew: str) -> Claim:
-    """Return the claim that the difference from sDFL on the complete graph lies within `TIE`."""
-    text = f"SSD-FL is within 2 points of sDFL ({skew}, complete)"
-    return Claim(id, text, versus(OURS, ["sDFL"], (skew, "complete")), between=TIE)
+    heading = (skew, "complete")
+    text = f"SSD-FL and sDFL are nearly identical ({', '.join(heading)})"
+    return Claim(id, text, versus(OURS, ["sDFL"], heading), between=None)
+
+
+def _one_cluster(id: str) -> Claim:
+    cells = [(OURS, skew, "complete") for skew in SKEWS]
+    text = "SSD-FL forms one cluster on a complete graph"
+    return Claim(id, text, cells=cells, between=(-math.inf, 1), measure="best_clusters")
+
+
+def _leads_in_all(id: str, subject: str, headings: Iterable[Heading]) -> Claim:
+    return Claim(id, f"SSD-FL beats every baseline {subject}", versus(OURS, METHODS, *headings))
+
+
+def _leads_at_every_size(id: str, *dataset: str) -> Claim:
+    headings = [(*dataset, *heading) for heading in cross(SKEWS, SIZES)]
+    # Section VI-D itself reports a tie with cSTC in this column.
+    headings.remove((*dataset, "mild", "10"))
+    return _leads_in_all(id, " with ".join(["at every size", *dataset]), headings)
+
+
+def _leads_on_sparse_graphs(id: str, *dataset: str) -> Claim:
+    headings = [(*dataset, *labels) for labels in cross(SKEWS, GRAPHS) if "complete" not in labels]
+    return _leads_in_all(id, " with ".join(["on every sparse graph", *dataset]), headings)
+
+
+def _is_fastest(id: str, group: str) -> list[Claim]:
+    """Return appendix G-B's claim that table I's takeaways remain, at the lower thresholds."""
+    return [
+        _beats(f"{id}a", METHODS, group, "mild", "65 %"),
+        _beats(f"{id}b", METHODS, group, "extreme", "40 %"),
+    ]
+
+
+def _lead_grows(id: str, *labels: str) -> Claim:
+    return Claim(
+        id,
+        f"The lead over the best baseline grows from τa = 1 to 5 ({', '.join(labels)})",
+        versus(OURS, METHODS, (*labels, "τa = 5")),
+        exceeds=versus(OURS, METHODS, (*labels, "τa = 1")),
+    )
+
+
+def _fewer_clusters(id: str) -> Claim:
+    text = "The best number of clusters falls from τa = 1 to 5 (mild, FMNIST)"
+    pairs = versus("τa = 5", ["τa = 1"], ("mild", "FMNIST"))
+    return Claim(id, text, pairs, needs_paper_scale=True)
 
 
 # `replace` adds the paper's values and claims to a table or figure. A key of `published` identifies
@@ -204,11 +254,32 @@ ITEMS = (
             ("STC", "τr = 3", "extreme", "45 %"): NEVER,
         },
         claims=(
-            _beats("S5", ["pDFL"], "τr = 3", "mild", "65 %"),
-            _beats("S6", ["pDFL"], "τr = 3", "mild", "72 %"),
-            _beats("S7", ["pDFL"], "τr = 3", "extreme", "40 %"),
+            _beats("S5", METHODS, "τr = 3", "mild", "65 %"),
+            _beats("S6", METHODS, "τr = 3", "mild", "72 %"),
+            _beats("S7", METHODS, "τr = 3", "extreme", "40 %"),
             _beats("S8", ["sDFL", "pDFL", "STC"], "τr = 3", "extreme", "45 %"),
-            _beats("S11", ["pDFL"], "τr = 5", "mild", "72 %", lead=0.67),
+            _beats("S11", METHODS, "τr = 5", "mild", "72 %", lead=0.67),
+            Claim(
+                "S25",
+                "The lead over the best baseline shrinks from τr = 3 to 5 (mild, 72 %)",
+                versus(OURS, METHODS, ("τr = 3", "mild", "72 %")),
+                exceeds=versus(OURS, METHODS, ("τr = 5", "mild", "72 %")),
+                lead=1.38,
+            ),
+            Claim(
+                "S26",
+                "SSD-FL and cSTC reach 45 % within 20 cycles (τr = 3, extreme)",
+                cells=[(row, *HARDEST) for row in (OURS, "cSTC")],
+                between=(-math.inf, CYCLES),
+                needs_paper_scale=True,
+            ),
+            Claim(
+                "S27",
+                "sDFL, pDFL and STC do not reach 45 % within 20 cycles (τr = 3, extreme)",
+                cells=[(row, *HARDEST) for row in ("sDFL", "pDFL", "STC")],
+                between=(CYCLES, math.inf),
+                needs_paper_scale=True,
+            ),
         ),
     ),
     replace(
@@ -220,34 +291,45 @@ ITEMS = (
             ("pDFL", "τr = 3", "extreme", "40 %"): 12.60,
         },
         claims=(
-            _beats("S9", ["sDFL"], "τr = 3", "mild", "72 %"),
-            _beats("S10", ["pDFL"], "τr = 3", "extreme", "40 %"),
+            _beats("S9", METHODS, "τr = 3", "mild", "72 %"),
+            _beats("S10", METHODS, "τr = 3", "extreme", "40 %"),
         ),
     ),
-    _cycles("table3", "FMNIST, with τr = 1", groups=OPTIMIZERS, settings={}),
-    _cycles("table4", "FMNIST, with plain SGD", groups=TAU_R, settings=SGD),
-    _cycles("table5", "CIFAR10, with τr = 1", groups=OPTIMIZERS, settings=CIFAR),
-    _cycles("table6", "CIFAR10, with plain SGD", groups=TAU_R, settings={**CIFAR, **SGD}),
+    replace(
+        _cycles("table3", "FMNIST, with τr = 1", groups=OPTIMIZERS, settings={}),
+        claims=[*_is_fastest("S28", "SGD"), *_is_fastest("S29", "heterogeneous")],
+    ),
+    replace(
+        _cycles("table4", "FMNIST, with plain SGD", groups=TAU_R, settings=SGD),
+        claims=_is_fastest("S30", "τr = 3"),
+    ),
+    replace(
+        _cycles("table5", "CIFAR10, with τr = 1", groups=OPTIMIZERS, settings=CIFAR),
+        claims=[*_is_fastest("S31", "SGD"), *_is_fastest("S32", "heterogeneous")],
+    ),
+    replace(
+        _cycles("table6", "CIFAR10, with plain SGD", groups=TAU_R, settings={**CIFAR, **SGD}),
+        claims=_is_fastest("S33", "τr = 3"),
+    ),
     replace(
         _periods("figure2", "on FMNIST", settings={}),
         published={(OURS, "extreme", "τa = 5"): 46, ("STC", "extreme", "τa = 5"): 42},  # VI-B
         claims=(
-            _beats("S1", ["STC"], "extreme", "τa = 5"),
+            _beats("S1", METHODS, "extreme", "τa = 5"),
             _beats("S2", ["sDFL", "pDFL"], "extreme", "τa = 5", lead=9),
-            Claim(
-                "S4",
-                "All methods are within 2 points of SSD-FL (τa = 1)",
-                versus(OURS, METHODS, ("mild", "τa = 1"), ("extreme", "τa = 1")),
-                between=TIE,
-            ),
+            _leads_in_all("S4", "with τa = 1", [(skew, "τa = 1") for skew in SKEWS]),
+            _lead_grows("S34", "mild"),
+            _lead_grows("S35", "extreme"),
         ),
     ),
     replace(
         _periods("figure3", "on CIFAR10", CIFAR),
         published={(OURS, "extreme", "τa = 5"): 35, ("STC", "extreme", "τa = 5"): 33},  # VI-B
         claims=(
-            _beats("S3", ["STC"], "extreme", "τa = 5"),
+            _beats("S3", METHODS, "extreme", "τa = 5"),
             _beats("S21", ["sDFL", "pDFL"], "extreme", "τa = 5", lead=4),
+            _lead_grows("S36", "mild"),
+            _lead_grows("S37", "extreme"),
         ),
     ),
     replace(
@@ -261,11 +343,12 @@ ITEMS = (
         claims=(
             _beats("S12", ["cSTC"], "mild", "50"),
             _beats("S22", ["cSTC"], "extreme", "50", lead=10),
+            _leads_at_every_size("S38"),
         ),
     ),
     replace(
         _sizes("figure5", "on CIFAR10", CIFAR),
-        claims=(_beats("S23", ["cSTC"], "extreme", "50", lead=4),),
+        claims=(_beats("S23", ["cSTC"], "extreme", "50", lead=4), _leads_at_every_size("S39")),
     ),
     replace(
         _graphs("figure6", "on FMNIST", settings={}),
@@ -284,42 +367,77 @@ ITEMS = (
             ("sDFL", "extreme", "complete"): 81.0,
         },
         claims=(
-            _beats("S13", ["STC"], "mild", "PrefA"),
-            _beats("S14", ["STC"], "extreme", "PrefA"),
-            _beats("S15", ["STC"], "mild", "RNG"),
-            _beats("S16", ["STC"], "extreme", "RNG"),
+            _beats("S13", METHODS, "mild", "PrefA"),
+            _beats("S14", METHODS, "extreme", "PrefA"),
+            _beats("S15", METHODS, "mild", "RNG"),
+            _beats("S16", METHODS, "extreme", "RNG"),
             _ties_on_complete_graph("S17", "mild"),
             _ties_on_complete_graph("S18", "extreme"),
+            _beats("S40", METHODS, "mild", "small world"),
+            _beats("S41", METHODS, "extreme", "small world"),
+            _beats("S42", METHODS, "mild", "RGeo"),
+            _beats("S43", METHODS, "extreme", "RGeo"),
+            _one_cluster("S44"),
         ),
     ),
-    _graphs("figure7", "on CIFAR10", CIFAR),
+    replace(
+        _graphs("figure7", "on CIFAR10", CIFAR),
+        claims=(_leads_on_sparse_graphs("S45"), _one_cluster("S46")),
+    ),
     replace(
         _links("figure8", "with heterogeneous optimizers", settings={}),
         claims=(
-            _leads_throughout("S19", "sDFL", lead=4),
-            _leads_throughout("S24", "pDFL", lead=13),
+            _leads_throughout("S19", "sDFL", "FMNIST", lead=4),
+            _leads_throughout("S24", "pDFL", "FMNIST", lead=13),
+            _leads_throughout("S47", "sDFL", "CIFAR10", lead=4),
+            _leads_throughout("S48", "pDFL", "CIFAR10", lead=13),
         ),
     ),
-    _links("figure9", "with plain SGD", SGD),
-    _periods("figure10", "with plain SGD", SGD, DATASETS),
-    _sizes("figure11", "with plain SGD", SGD, DATASETS),
-    _graphs("figure12", "with plain SGD", SGD, DATASETS),
+    replace(
+        _links("figure9", "with plain SGD", SGD),
+        claims=(
+            _leads_throughout("S49", "sDFL", "FMNIST"),
+            _leads_throughout("S50", "pDFL", "FMNIST"),
+            _leads_throughout("S51", "sDFL", "CIFAR10"),
+            _leads_throughout("S52", "pDFL", "CIFAR10"),
+        ),
+    ),
+    replace(
+        _periods("figure10", "with plain SGD", SGD, DATASETS),
+        claims=(
+            _beats("S53", METHODS, "FMNIST", "extreme", "τa = 5"),
+            _beats("S54", METHODS, "CIFAR10", "extreme", "τa = 5"),
+            _lead_grows("S55", "FMNIST", "extreme"),
+            _lead_grows("S56", "CIFAR10", "extreme"),
+        ),
+    ),
+    replace(
+        _sizes("figure11", "with plain SGD", SGD, DATASETS),
+        claims=(_leads_at_every_size("S57", "FMNIST"), _leads_at_every_size("S58", "CIFAR10")),
+    ),
+    replace(
+        _graphs("figure12", "with plain SGD", SGD, DATASETS),
+        claims=(
+            _leads_on_sparse_graphs("S59", "FMNIST"),
+            _leads_on_sparse_graphs("S60", "CIFAR10"),
+        ),
+    ),
     replace(
         _scores("figure13", "with heterogeneous optimizers", settings={}),
         published={("τa = 1", "mild", "FMNIST"): 4, ("τa = 5", "mild", "FMNIST"): 2},  # G-C
         choice=f"{SCORE_CHOICE} The text gives the best numbers of clusters for mild skew without "
         "a dataset; we assign them to FMNIST.",
-        claims=(
-            Claim(
-                "S20",
-                "The best number of clusters falls as τa grows",
-                versus("τa = 5", ["τa = 1"], ("mild", "FMNIST")),
-                needs_paper_scale=True,
-            ),
-        ),
+        claims=[_fewer_clusters("S20")],
     ),
-    _scores("figure14", "with plain SGD", SGD),
+    replace(
+        _scores("figure14", "with plain SGD", SGD),
+        claims=[_fewer_clusters("S61")],
+    ),
 )
+
+
+CNN_CONSTANTS: Settings = {"regime.bound": 1.3, "regime.gamma": 1.0}
+"""The gradient norm and smoothness of the paper's CNN, which give an MLP similar clusters."""
 
 
 def miniature(settings: Settings) -> Settings:
@@ -334,12 +452,46 @@ def miniature(settings: Settings) -> Settings:
         "local.batch_size": 10,
         "rounds": min(int(settings["rounds"]), 20 if has_table_period else 4),
         "eval_every": 4 if has_table_period else settings["eval_every"],
-        # SSD-FL chooses its clusters from a bound on the gradient norm and a smoothness constant.
-        # These values are those of the paper's CNN, so that the linear model gets similar clusters.
-        "regime.bound": 1.3,
-        "regime.gamma": 1.0,
+        **CNN_CONSTANTS,
     }
 
+
+def on_cpu(settings: Settings) -> Settings:
+    """Replace the CNN by an MLP."""
+    return {**settings, **CNN_CONSTANTS, "backbone.name": "mlp", "backbone.width": 32}
+
+
+CPU = Scale(
+    summary="An MLP with 32 hidden units replaces the CNN. The data, graphs and cycles are the "
+    "paper's. All methods share the learning rate with which SSD-FL reaches 65 % about as fast as "
+    "in table 1.",
+    shrink=on_cpu,
+    substitutes={name: name for name in DATASET_NAMES},
+    seeds=range(20, 28),
+    plan={
+        "table1": [*ITEMS[0].columns],
+        "table4": [heading for heading in ITEMS[0].columns if "τr = 3" in heading],
+        "figure2": [heading for heading in cross(SKEWS, TAU_A) if "τa = 3" not in heading],
+        "figure6": [*cross(SKEWS, GRAPHS)],
+    },
+    tunings=[
+        Tuning(
+            [OURS, "sDFL", "pDFL", "STC", "cSTC"],
+            start=0.01,
+            factor=2,
+            seeds=(100, 101, 102),
+            matches_published=True,
+        )
+    ],
+    trial_settings={"data.validation": 0.1},
+)
+OFFLINE = Scale(
+    summary="A linear model trains on 600 images for 4 cycles (20 if τa = 1), and is tested on "
+    "300.",
+    shrink=miniature,
+    substitutes={"fmnist": "fashion"},
+    run_seconds=0.6,
+)
 
 PAPER = Paper(
     name="ssdfl",
@@ -358,7 +510,7 @@ PAPER = Paper(
         "regime.tau_r": 1,
         "regime.clustering": "paper",
         "regime.tolerance": 10,
-        "rounds": 20,
+        "rounds": CYCLES,
         # our choices
         "measure": "accuracy_averaged",
         "local.lr": 0.01,
@@ -371,7 +523,10 @@ PAPER = Paper(
     choices=(
         "Accuracy is that of the average model. A training instance is one epoch, with a learning "
         "rate of 0.01 and batches of 64.",
-        "A disconnected graph gets the fewest links that connect it, as Assumption 3 requires.",
+        "A disconnected graph gets the fewest links that connect it, as Assumption 3 requires. "
+        "With 10 devices, fewer than 1 % of the graphs are connected, so this shapes all tables.",
+        "The CNN has 3 × 3 kernels, max pooling and no BatchNorm. STC and cSTC use each link with "
+        "probability 1/2.",
         "Clusters follow Algorithms 1 and 2 as printed. These split a complete graph, although "
         "section VI-E reports one cluster; regime.clustering=planted keeps it whole.",
         "The text gives only the ranges of τa, the network size and the link probability; the "
@@ -379,9 +534,7 @@ PAPER = Paper(
     ),
     items=ITEMS,
     datasets=DATASET_NAMES,
-    substitutes={"fmnist": "fashion"},  # The miniature uses this bundled dataset for FMNIST.
-    miniature=miniature,
-    miniature_summary="A linear model trains on 600 images for 4 cycles (20 if τa = 1), and is "
-    "tested on 300.",
-    miniature_seconds=0.6,  # the mean CPU time of one run
+    headline="S5",
+    host="sdfl",
+    scales={"cpu": CPU, "offline": OFFLINE},
 )

@@ -43,7 +43,7 @@ def rounds(methods, cases=("",), seeds=2, count=4, **columns):
 
 def test_claims_and_queries_are_consistent():
     table = claims.load()
-    assert len(table) == table["id"].nunique() == 69 and set(claims.QUERIES) <= set(table["id"])
+    assert len(table) == table["id"].nunique() and set(claims.QUERIES) <= set(table["id"])
     assert {*table["verdict"]} <= {"", *claims.VERDICTS}
     # Every verdict names the setting in which it was reached.
     assert (table["verdict"] == "").equals(table["setting_tested"] == "")
@@ -69,7 +69,8 @@ def test_a_sweep_is_judged_by_its_own_runs_and_dataset():
         table = claims.compare(records, "ssdfl_taua")
         return [(row.id, row.claimed, row.verdict) for row in table.itertuples()]
 
-    assert judged(("stc", "ssdfl"), "cifar10") == [("S3", "35", "direction holds")]
+    weakest_first = ("sdfl", "pdfl", "cstc", "stc", "ssdfl")
+    assert judged(weakest_first, "cifar10") == [("S3", "35", "direction holds")]
     assert judged(("ssdfl", "stc"), "cifar10") == [("S3", "35", "does not hold")]
     assert judged(("stc", "ssdfl"), "mnist") == []
 

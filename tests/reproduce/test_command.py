@@ -11,6 +11,8 @@ from fedscale._papers import PAPERS
 from fedscale.cli import cli
 from fedscale.engine import problems
 from fedscale.placement import capacity, sessions
+from fedscale.report._reproduction.experiments import Experiments
+from fedscale.report._reproduction.results import Results
 from fedscale.sweep import tune_runner
 from fedscale.sweep.options import run_command
 
@@ -37,8 +39,9 @@ def keep(monkeypatch, paper, *names):
     monkeypatch.setitem(PAPERS, paper, replace(PAPERS[paper], items=items))
 
 
-def report(paper, results="results"):
-    return Path(results, f"reproduce/{paper}-offline/report/report.md").read_text()
+def report(paper, results="results", extension="md"):
+    (path,) = Path(results).glob(f"reproduce/{paper}-offline/report-*/report.{extension}")
+    return path.read_text()
 
 
 @pytest.mark.parametrize(
@@ -51,7 +54,13 @@ def report(paper, results="results"):
         ("dfrost table4 seed=1", "--seeds"),
         ("dfrost table4 local.lrr=1", "local.lrr"),
         ("dfrost table4 regime.tau_a=2", "regime.tau_a"),
-        ("D-FROST tableII", "the limit is 14 days; use --scale offline"),
+        ("D-FROST tableII", "the limit is 14 days; use --scale cpu or offline"),
+        ("dfrost --rows FedAvg", 'no such label; choose from "D-PSGD-PT"'),
+        ("dfrost figure2 --columns extreme", "no columns to choose"),
+        ("dfrost figure10 pfpt", "another item"),
+        ("dfrost fedavg", "another protocol"),
+        ("dfrost table3 dac", "its preset fixes graph.name"),
+        ("dfrost missing.py:Mine", "missing.py"),
     ],
 )
 def test_bad_input_is_refused_before_anything_is_written(reproduce, line, message):
@@ -65,7 +74,7 @@ def test_the_cost_includes_the_nodes_of_the_autoscaler(reproduce, without_ray, m
     monkeypatch.setattr(sessions, "resolve", lambda address: "the head node")
     monkeypatch.setattr(capacity, "autoscaler_nodes", lambda _: [capacity.Machine(16, 4)] * 2)
     status, output = reproduce("dfrost table2 --dry-run")
-    assert status == 0 and "on 8 GPUs" in output and "16 hours" in output
+    assert status == 0 and "on 8 GPUs" in output and "20 hours" in output
     assert "svhn: " in output and not Path("results").exists()
 
 
@@ -90,6 +99,15 @@ def test_an_interrupted_table_ends_with_the_same_report(reproduce, without_ray, 
     assert "19 of 20 runs are not complete" in report("ssdfl")
     assert reproduce(line)[0] == reproduce(f"{line} --results whole")[0] == 0
     assert report("ssdfl") == report("ssdfl", "whole") and "not complete" not in report("ssdfl")
+    experiments = Experiments(
+        PAPERS["ssdfl"], "offline", [0], dict(re.findall(r"(\S+)=(\S+)", line))
+    )
+    values = Results.load(experiments, "results/reproduce/ssdfl-offline").values
+    best = {
+        run: value["best_clusters"] for run, value in values.items() if "best_clusters" in value
+    }
+    feasible = fs.load("results/reproduce/ssdfl-offline", "clusters").query("feasible == True")
+    assert len(best) == 6 and best.items() <= {*zip(feasible["run_id"], feasible["S"], strict=True)}
     resumed, whole = (fs.load(f"{root}/reproduce/ssdfl-offline") for root in ("results", "whole"))
     assert resumed["loss"].equals(whole["loss"])
 
@@ -108,8 +126,8 @@ def test_a_missing_dataset_stops_only_its_table(
 
     monkeypatch.setattr(problems, "load_problem", without_fashion)
     status, output = reproduce(f"dfrost {TINY} rounds=1")
-    assert status == 1 and "12 runs were skipped" in output
-    assert report("dfrost").count("12 of 12 runs are not complete") == 1
+    assert status == 1 and "15 runs were skipped" in output
+    assert report("dfrost").count("15 of 15 runs are not complete") == 1
     rows = fs.load("results/reproduce/dfrost-offline", where={"method": "dfrost"})
     expected = 100 * rows.sort_values("data.alpha", ascending=False)["accuracy_mean"]
     shown = re.search(r"^\| D-FROST \|.*", report("dfrost"), re.M)[0]
@@ -126,5 +144,33 @@ def test_a_table_of_fedopal_is_written_in_all_formats(reproduce, without_ray, sm
     values = re.findall(r"[\d.]+", row)
     assert len(values) == 6
     for extension in ("html", "tex"):
-        text = Path(f"results/reproduce/fedopal-offline/report/report.{extension}").read_text()
-        assert re.search(r"\D+".join(["DENSE", *values]), text)
+        text = report("fedopal", extension=extension)
+        assert re.search(r"\D+".join(["DENSE", *values[:4]]), text)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("paper", "selection"),
+    [
+        ("dfrost", "--rows D-FROST --columns extreme"),
+        ("ssdfl", "--rows ssdfl --columns mild,tau_r=3"),
+        ("fedopal", "--rows FedOPAL --columns CIFAR-10,alpha=0.5 data.train_size=40"),
+    ],
+)
+def test_the_guides_method_joins_a_table_whose_runs_are_reused(
+    paper, selection, reproduce, without_ray, small_transformers
+):
+    (guide,) = Path(fs.__file__).parents[1].glob("docs/*/algorithms.md")
+    Path("proximal.py").write_text(re.search(r"(# proximal.py.*?)```", guide.read_text(), re.S)[1])
+    folder = Path(f"results/reproduce/{paper}-offline")
+    line = f"{paper} {selection} {TINY} rounds=1"
+    assert reproduce(line)[0] == 0
+    before = fs.load(folder, "runs").set_index("run_id")["start"]
+    status, output = reproduce(f"{line} proximal.py:Proximal algorithm.mu=0.5")
+    assert status == 0, output
+    runs = fs.load(folder, "runs").set_index("run_id")
+    assert len(runs) == 2 and runs["start"][before.index].equals(before)
+    assert runs["algorithm.mu"].dropna().tolist() == [0.5]
+    texts = [path.read_text() for path in folder.glob("report-*/report.md")]
+    row = re.compile(r"^\| Proximal \| \W*(\d|never)", re.M)
+    assert sorted(bool(row.search(text)) for text in texts) == [False, True]

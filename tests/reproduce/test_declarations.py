@@ -88,10 +88,10 @@ def test_tables_share_their_runs_and_spend_little_on_evaluation():
     names = ("table2", "table4", "figure1", "figure2", "figure9")
     runs = experiments.runs(item for item in experiments.paper.items if item.name in names)
     configs = [config.replace({"seed": seed}) for config, seed in runs.values()]
-    assert len(runs) == 12 and [config.run_id for config in configs] == [*runs]
+    assert len(runs) == 15 and [config.run_id for config in configs] == [*runs]
     training = sum(map(cost.training_passes, configs))
-    # 3 partitions, 40 rounds, 100,000 images, 1 + 5 + 2 × 5 + 5 epochs, forward and backward
-    assert training == 3 * 40 * 100_000 * 21 * 2
+    # 3 partitions, 40 rounds, 100,000 images, 1 + 5 + 2 × 5 + 5 + 5 epochs, forward and backward
+    assert training == 3 * 40 * 100_000 * 26 * 2
     assert sum(map(cost.evaluation_passes, configs)) < 0.03 * training
 
 
@@ -144,3 +144,29 @@ def test_the_cost_follows_the_limits_on_evaluated_clients_and_student_steps():
 
     assert evaluation(5) < evaluation(10) == evaluation(20)
     assert training(5) < training(1000) == training(0)
+
+
+def test_the_cost_counts_the_operations_of_the_model():
+    def flops(method, settings):
+        return cost.forward_flops(fs.preset(method, "paper", settings))
+
+    narrow = flops("ssdfl", {"backbone.channels": "8-16"})
+    assert narrow == 18 * (1 * 8 * 28**2 + 8 * 16 * 14**2)
+    assert flops("ssdfl", {}) > 35 * narrow
+    # ViT-B/16 is known to need 17.6 billion multiply-adds.
+    assert flops("afl", {}) == pytest.approx(2 * 17.6e9, rel=0.02)
+
+
+@pytest.mark.parametrize("name", PAPERS)
+def test_the_cpu_scale_tests_the_headline_claim_with_fresh_seeds(name):
+    paper = PAPERS[name]
+    experiments = Experiments(paper, "cpu")
+    table = experiments.chosen_items[0]
+    assert paper.headline_claim in table.claims
+    for cell in experiments.claim_cells(table, paper.headline_claim).values():
+        assert cell.matches_dataset and not cell.is_full_scale and cost.forward_flops(cell.config)
+    rows = {row for item in paper.items for row in item.rows}
+    for tuning in paper.scales["cpu"].tunings:
+        assert {*tuning.rows} <= rows and {*tuning.seeds}.isdisjoint(experiments.seeds)
+    ids = [claim.id for item in paper.items for claim in item.claims]
+    assert len(ids) == len({*ids})

@@ -1,26 +1,28 @@
 """Verdicts and published values, given invented results."""
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
 import pytest
 from scipy import stats
 
-from analysis import reproductions
 from fedscale._papers import PAPERS
 from fedscale.report._reproduction import figures, tables, verdicts
 from fedscale.report._reproduction.experiments import Experiments
+from fedscale.report._reproduction.intervals import Evidence, Mean
 from fedscale.report._reproduction.results import Results, first_crossing
+from fedscale.report._reproduction.selection import Selection
 from fedscale.report._table.typesetting import markdown
 
-TABLE2 = [[40, 75.28, 70, 81.95], [30, 70.88, 66.74, 79.36], [20, 51.89, 45, 70.46]]
-"""The columns of D-FROST's table 2. The weaker baselines' values are invented."""
+TABLE2 = [[40, 75.28, 70, 81.95, 99], [30, 70.88, 66.74, 79.36, 99], [20, 51.89, 45, 70.46, 99]]
+"""The columns of D-FROST's table 2. The weaker baselines and the control are invented."""
 
 
 def invent(values, paper="dfrost", name="table2", noise=0.1, **options):
-    experiments = Experiments(PAPERS[paper], **options)
-    item = next(item for item in experiments.paper.items if item.name == name)
+    item = next(item for item in PAPERS[paper].items if item.name == name)
+    experiments = Experiments(replace(PAPERS[paper], items=[item]), **options)
     if values is None:
         values = [item.published.get(position, math.nan) for position in item.positions]
     results = Results(experiments)
@@ -34,88 +36,117 @@ def invent(values, paper="dfrost", name="table2", noise=0.1, **options):
 
 
 def judged(results, item):
-    return {claim.id: verdicts.judge(results, item, claim).text for claim in item.claims}
+    return {claim.id: verdict.text for _, claim, verdict in verdicts.judge_all(results, [item])}
 
 
-@pytest.mark.parametrize(
-    ("values", "options", "verdict", "shows_published"),
-    [
-        (TABLE2, {}, "holds", True),
-        (TABLE2, {"noise": 0}, "holds", True),
-        (TABLE2, {"overrides": {"cpus_per_worker": "2", "rounds": "40"}}, "holds", True),
-        (np.fliplr(TABLE2), {}, "does not hold", True),
-        (np.subtract(TABLE2, 10), {}, "direction holds, size does not", True),
-        (np.subtract(TABLE2, [9, 9, 9, 0]), {}, "direction holds, size does not", True),
-        (TABLE2, {"noise": 30}, "the seeds do not decide", True),
-        (TABLE2, {"seeds": (0, 1)}, "the seeds do not decide", True),
-        (TABLE2, {"scale": "offline"}, "direction holds", False),
-        (TABLE2, {"overrides": {"rounds": "5"}}, "direction holds", False),
-        (TABLE2, {"overrides": {"backbone.name": "deit_b16"}}, "direction holds", False),
-        (TABLE2, {"overrides": {"data.name": "cifar10"}}, "none: another dataset", False),
-    ],
-)
-def test_verdicts_follow_the_results(values, options, verdict, shows_published):
-    results, item = invent(values, **options)
-    assert {*judged(results, item).values()} == {verdict}
-    assert (r"\[81.95\]" in markdown(tables.item_table(results, item))) == shows_published
-    assert (r"\[+18.57\]" in markdown(tables.verdict_table(results, [item]))) == shows_published
-
-
-def test_missing_and_diverged_runs_give_no_verdict():
-    results, item = invent(TABLE2)
-    diverged = results.experiments.cell(item, ("D-FROST", "extreme")).run_ids[0]
-    results.failures[diverged] = "diverged"
-    for run_id in results.experiments.cell(item, ("D-PSGD-PT", "α = 0.1")).run_ids.values():
-        del results.values[run_id]
-    assert judged(results, item) == {"F1": "holds", "F2": "not run", "F3": "none: a run diverged"}
-
-
-def test_fewer_cycles_are_better_and_unreached_thresholds_are_no_lead():
-    outcome = judged(*invent(None, "ssdfl", "table1"))
-    assert [outcome[claim] for claim in ("S5", "S6", "S7")] == ["holds"] * 3
-    assert outcome["S8"] == "does not hold"
-
-
-def verdict_on(paper, name, claim, value_at):
+def verdict_on(paper, name, claim, value_at, **options):
     """Judge a claim, given a function from the labels of a cell to its value."""
     item = next(item for item in PAPERS[paper].items if item.name == name)
     values = [value_at(*position) for position in item.positions]
-    return judged(*invent(values, paper, name))[claim]
+    return judged(*invent(values, paper, name, **options))[claim]
+
+
+AGREES = "direction holds, published lead compatible"
 
 
 @pytest.mark.parametrize(
-    ("rivals", "verdict"),
+    ("lead", "options", "verdict"),
     [
-        (math.inf, "holds"),
-        (20.2, "direction holds, size undecided"),
-        (16, "direction holds, size does not"),
+        (18.57, {}, "holds"),
+        (18.57, {"noise": 0}, "holds"),
+        (18.57, {"overrides": {"cpus_per_worker": "2", "rounds": "40"}}, "holds"),
+        (-5, {}, f"does not hold, {verdicts.SMALLER}"),
+        (0, {}, f"direction undecided, {verdicts.SMALLER}"),
+        (5, {}, f"direction holds, {verdicts.SMALLER}"),
+        (25, {}, f"direction holds, {verdicts.LARGER}"),
+        (18.57, {"seeds": (0, 1)}, "the seeds do not decide (at least 3 needed)"),
+        (18.57, {"scale": "offline"}, f"at reduced scale: {AGREES}"),
+        (0, {"scale": "cpu"}, f"at reduced scale: direction undecided, {verdicts.SMALLER}"),
+        (18.57, {"overrides": {"rounds": "5"}}, f"with changed settings: {AGREES}"),
+        (18.57, {"overrides": {"data.name": "cifar10"}}, "none: another dataset"),
     ],
 )
-def test_rivals_that_never_reach_a_threshold_in_the_paper_must_not_reach_it(rivals, verdict):
-    def cycles(method, *column):
-        return 12 if method in ("SSD-FL", "cSTC") else rivals
+def test_verdicts_follow_the_results(lead, options, verdict):
+    results, item = invent([*TABLE2[:2], [20, 51.89, 45, 51.89 + lead, 99]], **options)
+    assert judged(results, item)["F3"] == verdict
+    has_paper_setting = ":" not in verdict
+    assert (r"\[81.95\]" in markdown(tables.item_table(results, item))) == has_paper_setting
 
-    assert verdict_on("ssdfl", "table1", "S8", cycles) == verdict
+
+def test_controls_are_marked_and_not_counted():
+    results, item = invent(TABLE2)
+    text = markdown(tables.verdict_table(results, [item]))
+    assert text.count("Table 2, ours") == 3 and "4 are judged and 4 decided" in text
+
+
+def test_a_missing_or_diverged_rival_cannot_confirm_a_claim_but_another_can_refute_it():
+    results, item = invent([[40, 90, 70, 81.95, 99], *TABLE2[1:]])
+    diverged = results.experiments.cell(item, ("D-FROST", "extreme")).run_ids[0]
+    results.failures[diverged] = "diverged"
+    for column in ("α = 0.5", "α = 0.1"):
+        for run_id in results.experiments.cell(item, ("D-PSGD-PT", column)).run_ids.values():
+            del results.values[run_id]
+    outcome = judged(results, item)
+    assert outcome["F1"].startswith("does not hold")
+    assert outcome["F2"] == "none: some cells have not run"
+    assert outcome["F3"] == "none: a run diverged"
+
+
+def test_hiding_a_row_does_not_remove_a_rival():
+    selection = Selection(rows=["dfrost,D-PSGD-PT"], columns=["alpha=0.5"])
+    results, _ = invent([[40, 90, 70, 81.95, 99], *TABLE2[1:]], selection=selection)
+    (item,) = results.experiments.reported_items
+    assert item.positions == [("D-PSGD-PT", "α = 0.5"), ("D-FROST", "α = 0.5")]
+    assert judged(results, item)["F1"].startswith("does not hold")
+
+
+@pytest.mark.parametrize("winner", ["sDFL", "pDFL", "STC", "cSTC", None])
+def test_any_baseline_with_fewer_cycles_refutes_the_lead(winner):
+    def cycles(method, *column):
+        return {"SSD-FL": 6.56, winner: 3}.get(method, 7.51)
+
+    expected = "does not hold" if winner else "holds"
+    assert verdict_on("ssdfl", "table1", "S5", cycles).startswith(expected)
+
+
+def test_a_seed_that_never_reaches_the_target_counts():
     results, item = invent(None, "ssdfl", "table1")
-    assert markdown(tables.item_table(results, item)).count(r"\[never\]") == 3
+    assert judged(results, item)["S8"] == "does not hold"
+    assert judged(results, item)["S27"] == "holds"
+    cell = results.experiments.cell(item, ("SSD-FL", "τr = 3", "extreme", "45 %"))
+    for seed, cycles in enumerate((8, 10, None)):
+        results.values[cell.run_ids[seed]][cell.quantity] = cycles
+    text = markdown(tables.item_table(results, item))
+    assert "13.00 ± 7.00" in text and "(1 never)" in text and text.count(r"\[never\]") == 3
 
 
 @pytest.mark.parametrize(
-    ("lead", "verdict"), [(4, "holds"), (30, "direction holds, size does not")]
+    ("lead", "verdict"), [(4, "holds"), (4.4, "holds"), (30, f"direction holds, {verdicts.LARGER}")]
 )
-def test_a_lead_that_is_published_for_every_column_is_judged_in_each(lead, verdict):
+def test_a_rounded_lead_that_is_published_for_every_column_is_judged_in_each(lead, verdict):
     def accuracy(method, dataset, skew, probability):
         if method == "SSD-FL":
             return 60
         return 56 if probability == "0.1" else 60 - lead
 
-    assert verdict_on("ssdfl", "figure8", "S19", accuracy) == verdict
+    assert verdict_on("ssdfl", "figure8", "S19", accuracy, noise=0) == verdict
 
 
-@pytest.mark.parametrize(("prompts", "verdict"), [(200, "holds"), (11, "does not hold")])
-def test_one_more_prompt_is_no_exponential_growth(prompts, verdict):
-    counts = {"with a server": 10, "decentralized": prompts}
-    assert verdict_on("dfrost", "figure5", "F19", counts.get) == verdict
+@pytest.mark.parametrize(("late_rival", "verdict"), [(45, "holds"), (49.9, "does not hold")])
+def test_a_growing_lead_is_over_the_best_baseline_of_each_column(late_rival, verdict):
+    def accuracy(method, skew, period):
+        best = {"sDFL": 48} if period == "τa = 1" else {"STC": late_rival}
+        return {"SSD-FL": 50, **best}.get(method, 30)
+
+    assert verdict_on("ssdfl", "figure2", "S35", accuracy, noise=0.01) == verdict
+
+
+@pytest.mark.parametrize(("drop", "verdict"), [(0, "holds"), (9, "does not hold")])
+def test_perfect_robustness_confirms_a_mild_decline(drop, verdict):
+    def accuracy(method, panel, level):
+        return 80 - drop if level == "0.4" else 80
+
+    assert verdict_on("dfrost", "figure4", "F8", accuracy) == verdict
 
 
 @pytest.mark.parametrize(
@@ -135,8 +166,10 @@ def test_the_order_of_the_topologies_covers_every_graph_and_method(outlier, verd
     assert verdict_on("dfrost", "figure3", "F16", accuracy) == verdict
 
 
-@pytest.mark.parametrize(("fedopal", "verdict"), [(88, "holds"), (40, "does not hold")])
-def test_a_large_lead_is_not_a_slight_one(fedopal, verdict):
+@pytest.mark.parametrize(
+    ("fedopal", "verdict"), [(88, "holds"), (40, "holds"), (95, "does not hold")]
+)
+def test_the_word_slightly_sets_no_limit(fedopal, verdict):
     def accuracy(method, *column):
         return fedopal if method == "FedOPAL" else 90
 
@@ -148,7 +181,7 @@ def test_baselines_with_another_model_confirm_only_the_direction(claim):
     def accuracy(method, *column):
         return 93.9 if method == "FedOPAL" else 30
 
-    assert verdict_on("fedopal", "table1", claim, accuracy) == "direction holds"
+    assert verdict_on("fedopal", "table1", claim, accuracy) == "with another model: direction holds"
 
 
 @pytest.mark.parametrize(
@@ -161,10 +194,10 @@ def test_stars_show_published_values_on_their_own_axis(paper, name, coordinate, 
     assert [star.get_xydata()[0, coordinate] for star in stars] == expected
 
 
-def test_ties_and_stars_need_the_scale_of_the_paper():
-    for scale, tie, stars in (("paper", "holds", 12), ("offline", verdicts.NEEDS_SCALE, 0)):
+def test_ties_have_no_limit_and_stars_need_the_scale_of_the_paper():
+    for scale, stars in (("paper", 12), ("offline", 0)):
         results, item = invent(None, "ssdfl", "figure6", scale=scale)
-        assert judged(results, item)["S18"] == tie
+        assert judged(results, item)["S18"] == verdicts.NO_LIMIT
         panels = figures.draw(results, item).axes
         assert sum(line.get_marker() == "*" for axes in panels for line in axes.lines) == stars
         assert panels[0].patches[20].get_height() == pytest.approx(81.1, abs=0.3)
@@ -184,9 +217,48 @@ def test_the_first_crossing_is_interpolated():
     assert crossings == pytest.approx([1, 1.5, 3.8, 4, math.inf])
 
 
-def test_the_manual_shows_the_computed_verdicts():
-    text = reproductions.PAGE.read_text()
-    assert reproductions.render_page(text) == text, "Run: python -m analysis.reproductions render"
-    for name in PAPERS:
-        assert f"fedscale reproduce {name} --scale" in text
-    assert "| not run |" not in text, "The declared runs have changed; record them again."
+@pytest.mark.parametrize(("rivals", "claims"), [(1, 1), (4, 1), (4, 6)])
+def test_the_bonferroni_correction(rivals, claims):
+    leads = [-1.0, -2.0, -3.0, -4.0, -5.0]
+    test = stats.ttest_1samp(leads, 0)  # p = 0.0132, just above 0.05 / 4
+    samples = [leads, *[[50, 51, 52]] * (rivals - 1)]
+    interval = Evidence([[*map(Mean.of, samples)]]).smallest(claims)
+    assert interval.low == pytest.approx(test.confidence_interval(1 - 0.05 / claims).low)
+    assert interval.high == pytest.approx(test.confidence_interval(1 - 0.05 / claims / rivals).high)
+    assert verdicts.direction(samples) == (verdicts.FAILS if rivals == 1 else verdicts.UNDECIDED)
+
+
+@pytest.mark.parametrize("gap", [0, 30], ids=["tied rivals", "one close rival"])
+def test_a_true_published_lead_is_excluded_in_at_most_one_report_in_twenty(gap):
+    results, item = invent(TABLE2)
+    item = replace(item, claims=item.claims[:3])
+    rng = np.random.default_rng(0)
+    truth = {}
+    for claim in item.claims:
+        for position, cell in results.experiments.claim_cells(item, claim).items():
+            mean = {"D-FROST": claim.lead, "DFedAvgM-PT": 0}.get(position[0], -gap)
+            truth |= dict.fromkeys(cell.run_ids.values(), mean)
+    wrong = 0
+    for _ in range(600):
+        results.values = {run: {"accuracy_mean": rng.normal(mean)} for run, mean in truth.items()}
+        wrong += any(
+            "excluded" in verdict.size for *_, verdict in verdicts.judge_all(results, [item])
+        )
+    assert 0 < wrong <= stats.binom.ppf(0.95, 600, 0.05)
+
+
+def test_the_suggested_seeds_give_a_t_test_a_power_of_80_percent():
+    results, item = invent([0, 0, 0, 50, 50] * 3, noise=0)
+    cell = results.experiments.cell(item, ("D-FROST", "extreme"))
+    for seed, accuracy in enumerate((50, 51, 52)):  # The lead equals its standard deviation.
+        results.values[cell.run_ids[seed]][cell.quantity] = accuracy
+    power = {n: stats.nct.sf(stats.t.ppf(0.975, n - 1), n - 1, n**0.5) for n in range(3, 20)}
+    needed = min(n for n in power if power[n] >= 0.8)
+    assert judged(results, item)["F24c"] == f"the seeds do not decide (about {needed} needed)"
+
+
+def test_a_wide_interval_can_decide_the_direction_without_the_size():
+    evidence = Evidence([[Mean.of([1, 2, 3, 4, 5])]])
+    claim = PAPERS["dfrost"].headline_claim
+    verdict = verdicts.decide(evidence, claim, verdicts.PublishedLead(4, 0), tested_leads=10)
+    assert verdict.text == "direction holds, size undecided"

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from html import escape
 from itertools import groupby
 
+from fedscale._papers import tuned
 from fedscale._papers.declaration import Item
 from fedscale.records import files
 from fedscale.report._reproduction import figures, tables
@@ -66,14 +67,15 @@ def write(
     `track` wraps the loop over the items, to show progress.
     """
     paper = results.experiments.paper
+    items = results.experiments.reported_items
     title = f"Reproduction of {paper.title} ({paper.source})"
     # A verdict says whether one of the paper's claims holds. `RULE` is the paragraph that explains
     # how the verdicts are decided.
-    verdicts = tables.verdict_table(results, paper.items)
+    verdicts = tables.verdict_table(results, items)
     sections = [
         _Section("setup", "Setup", [*_setup(results.experiments)]),
         _Section("verdicts", "Verdicts", [*results.notes, RULE], verdicts),
-        *(_item_section(results, item) for item in track(paper.items)),
+        *(_item_section(results, item) for item in track(items)),
         _Section("choices", "Our choices at the paper's scale", [*_choices(results.experiments)]),
     ]
     for section in sections:
@@ -89,12 +91,14 @@ def write(
 def _setup(experiments: Experiments) -> Iterator[str]:
     """Yield the paragraphs that say what was run and how to read the values."""
     yield f"Command: {plain(experiments.command)}"
-    if experiments.scale == "offline":  # At this scale, small experiments replace the paper's.
+    if experiments.reduction:
         yield (
-            "This is a miniature, which says little about the paper's results. "
-            f"{experiments.paper.miniature_summary} Labels are the paper's, and each caption says "
-            "what was run instead."
+            "This is a reduced scale, which says nothing about the paper's own setting. "
+            f"{experiments.reduction.summary} Labels are the paper's, and each caption says what "
+            "was run instead."
         )
+    if untuned := tuned.untuned_rows(experiments.paper, experiments.scale):
+        yield f"The settings of {', '.join(untuned)} have not been fixed on validation data yet."
     yield (
         f"Values are means ± standard deviations over {len(experiments.seeds)} seed(s); n counts "
         "the seeds if fewer have a value, and a dash marks missing runs. Published values appear "
@@ -107,7 +111,7 @@ def _choices(experiments: Experiments) -> Iterator[str]:
     """Yield a paragraph for each setting that we had to choose because the paper is silent."""
     yield from experiments.paper.choices  # These choices apply to all items.
     # An item may have a choice of its own. Consecutive items with the same one share a paragraph.
-    for choice, items in groupby(experiments.paper.items, lambda item: item.choice):
+    for choice, items in groupby(experiments.reported_items, lambda item: item.choice):
         if choice:
             yield f"{', '.join(item.title for item in items)}: {choice}"
 
@@ -157,35 +161,9 @@ def _html(title: str, sections: Sequence[_Section]) -> Iterator[str]:
     for section in sections:
         yield f'<h2 id="{section.name}">{escape(section.title)}</h2>'
         if section.table:
-            yield "".join(_html_table(section.table))
+            yield from map(typesetting.html, tables.split(section.table))
         if section.png:
             data = base64.b64encode(section.png).decode()
             yield f'<img alt="{section.title}" src="data:image/png;base64,{data}">'
         yield from (f"<p>{escape(paragraph)}</p>" for paragraph in section.paragraphs)
     yield "</html>"
-
-
-def _html_table(table: TextTable) -> Iterator[str]:
-    yield "<div><table><thead>"
-    # The leading columns name the rows, and `stubs` has their titles. Each other column has a
-    # heading such as ("CIFAR-10", "IID"), with one label for each row (level) of the header.
-    depth = len(table.headings[0])
-    for level in range(depth):
-        yield "<tr>"
-        if level == 0:
-            for stub in table.stubs:
-                yield f'<th class="stub" rowspan="{depth}">{escape(stub)}</th>'
-        # Neighbouring columns that agree down to this level share one cell. For example,
-        # ("CIFAR-10", "IID") and ("CIFAR-10", "non-IID") share a cell at level 0, but not at 1.
-        for labels, group in groupby(heading[: level + 1] for heading in table.headings):
-            yield f'<th colspan="{len([*group])}">{escape(labels[-1])}</th>'
-        yield "</tr>"
-    yield "</thead><tbody>"
-    for row in table.rows:
-        yield "<tr>"
-        for index, cell in enumerate(row):
-            tag = "th" if index < len(table.stubs) else "td"
-            text = f"<b>{escape(cell.text)}</b>" if cell.bold else escape(cell.text)
-            yield f"<{tag}>{text}{escape(cell.suffix)}</{tag}>"
-        yield "</tr>\n"
-    yield f"</tbody></table></div><p>{escape(table.caption)}</p>"

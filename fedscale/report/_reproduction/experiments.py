@@ -4,22 +4,32 @@
 its items, that is, its tables and figures. `Experiments` adapts these settings to a scale and to
 the user's overrides, which gives a `Cell` with a configuration and one run ID per seed.
 
-The scale is "paper", or "offline" for a miniature on bundled substitutes for the datasets.
+The scale is "paper", or one of the paper's reduced scales: "cpu" and "offline".
 """
 
 from __future__ import annotations
 
+import hashlib
+import re
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
-from fedscale._papers.declaration import Item, Paper, Position, Settings, Value
+from fedscale._papers import tuned
+from fedscale._papers.declaration import SEEDS, Claim, Item, Paper, Position, Settings, Value
 from fedscale.config import ConfigError, RunConfig, preset
 from fedscale.config.run import run_id_of
 from fedscale.records.keys import LAYOUT_KEYS
+from fedscale.report._reproduction.selection import (
+    Selection,
+    added_rows,
+    choose_columns,
+    choose_rows,
+    with_columns,
+    with_rows,
+)
 
-SEEDS = (0, 1, 2)
 _NOT_SETTINGS = ("method", "measure", "threshold")
 """These keys of a cell's declaration say what it shows, and are not settings of its runs."""
 
@@ -43,7 +53,7 @@ class Cell:
     matches_paper: bool
     """Whether, in addition, the declared model is the paper's."""
     matches_dataset: bool
-    """Whether the dataset is the paper's or, at the offline scale, its substitute."""
+    """Whether the dataset is the paper's or, at a reduced scale, its substitute."""
 
     @property
     def quantity(self) -> str:
@@ -60,11 +70,41 @@ class Experiments:
 
     paper: Paper
     scale: str = "paper"
-    seeds: Sequence[int] = SEEDS
+    seeds: Sequence[int] = ()
+    """By default, these are the scale's seeds."""
     overrides: Settings = field(default_factory=dict)
+    selection: Selection = field(default_factory=Selection)
 
     def __post_init__(self) -> None:
+        self.reduction = self.paper.scales.get(self.scale)
+        self._default_seeds = tuple(self.reduction.seeds if self.reduction else SEEDS)
+        self.seeds = tuple(self.seeds or self._default_seeds)
+        self.added_rows = added_rows(self.paper, self.selection.methods)
+        self._tuned = tuned.settings_by_row(self.paper, self.scale)
         self._cells: dict[tuple[str, Position], Cell] = {}
+        self._plan = self.reduction.plan if self.reduction else {}
+        self._whole_items = {item.name: item for item in self.paper.items}
+
+        planned = [name for name in self._whole_items if name in self._plan or not self._plan]
+        default = planned[:1] if self.selection.changes else planned
+        chosen = self.selection.items or default
+        for name in chosen:
+            self._whole_items[name] = with_rows(
+                self.paper, self._whole_items[name], self.added_rows
+            )
+        reported = chosen if self.selection.changes else [*planned, *chosen]
+        self.reported_items = [
+            self._narrow(item) for name, item in self._whole_items.items() if name in reported
+        ]
+        self.chosen_items = [item for item in self.reported_items if item.name in chosen]
+
+    def _narrow(self, item: Item) -> Item:
+        """Return an item with the rows and columns that the user or the scale's plan chooses."""
+        if self.selection.rows:
+            item = choose_rows(item, [*self.selection.rows, *self.added_rows])
+        if self.selection.columns:
+            return choose_columns(item, self.selection.columns)
+        return with_columns(item, self._plan.get(item.name, item.columns))
 
     @property
     def name(self) -> str:
@@ -74,10 +114,35 @@ class Experiments:
     @property
     def command(self) -> str:
         """The command that runs these experiments."""
-        words = ["fedscale", "reproduce", self.paper.name, "--scale", self.scale]
-        if tuple(self.seeds) != SEEDS:
+        words = ["fedscale", "reproduce", self.paper.name, *self._selection_words()]
+        words += ["--scale", self.scale]
+        if self.seeds != self._default_seeds:
             words += ["--seeds", ",".join(map(str, self.seeds))]
         return shlex.join([*words, *(f"{key}={value}" for key, value in self.overrides.items())])
+
+    @property
+    def report_name(self) -> str:
+        """The report's folder, which differs for other settings, methods, rows or columns."""
+        words = self._selection_words()
+        for key, value in sorted(self.overrides.items()):
+            if key not in LAYOUT_KEYS:
+                words.append(f"{key}={value}")
+        if not words:
+            return "report"
+        text = " ".join(words)
+        readable = re.sub(r"[^A-Za-z0-9_.]+", "-", text)[:60].strip("-")
+        return f"report-{readable}-{hashlib.sha256(text.encode()).hexdigest()[:6]}"
+
+    @property
+    def host_row(self) -> str:
+        """The label of the row whose protocol and settings an added method gets."""
+        rows = self.paper.items[0].rows
+        return next(row for row in rows if rows[row] == {"method": self.paper.host})
+
+    def _selection_words(self) -> list[str]:
+        if not self.selection.changes:
+            return []
+        return [*(item.name for item in self.chosen_items), *self.selection.changes]
 
     def cell(self, item: Item, position: Position) -> Cell:
         """Return a cell; raise ConfigError if the overrides are invalid for it.
@@ -85,8 +150,24 @@ class Experiments:
         `position` is the label of the cell's row, followed by the labels of its column.
         """
         if (item.name, position) not in self._cells:
-            self._cells[item.name, position] = self._resolve(item, position)
+            self._cells[item.name, position] = self._resolve(self._whole_items[item.name], position)
         return self._cells[item.name, position]
+
+    def claim_cells(self, item: Item, claim: Claim) -> dict[Position, Cell]:
+        """Return the cells that a claim is about, with the measure that it compares."""
+        cells = {position: self.cell(item, position) for position in claim.positions}
+        if not claim.measure:
+            return cells
+        return {position: replace(cell, measure=claim.measure) for position, cell in cells.items()}
+
+    def reported_cells(self) -> list[Cell]:
+        """Return every cell that the report shows or judges."""
+        cells = []
+        for item in self.reported_items:
+            cells += [self.cell(item, position) for position in item.positions]
+            for claim in item.claims:
+                cells += self.claim_cells(item, claim).values()
+        return cells
 
     def runs(self, items: Iterable[Item]) -> dict[str, tuple[RunConfig, int]]:
         """Return the configuration and seed of the items' runs by ID, in the order of training."""
@@ -104,7 +185,7 @@ class Experiments:
         for key, value in self.overrides.items():
             if key in (*_NOT_SETTINGS, "seed", "workers"):
                 raise ConfigError(
-                    f"{key}={value}: this cannot be overridden; the paper fixes the methods, and "
+                    f"{key}={value}: this cannot be overridden; methods are added by name, and "
                     "seeds and workers are set with --seeds and --workers"
                 )
             # Collect the cells to which the override applies. `item.varied` returns the settings
@@ -128,6 +209,8 @@ class Experiments:
     def _resolve(self, item: Item, position: Position) -> Cell:
         """Build a cell from the paper's settings at this scale and the user's overrides."""
         settings, valid_datasets = self._at_scale(self.paper.cell_settings(item, position))
+        row = position[0]
+        settings = {**settings, **self._row_settings(item, row)}
         varied = item.varied(position)
         overrides = {key: value for key, value in self.overrides.items() if key not in varied}
         # A cell with 0 rounds only clusters the clients, and an override must not make it train.
@@ -142,7 +225,6 @@ class Experiments:
         is_as_declared = changes_only_layout or content == self._config(settings).content()
         is_own_data = bool(config.data.sha256)  # Only data that the user supplies has a hash.
         is_full_scale = self.scale == "paper" and is_as_declared
-        row = position[0]
         return Cell(
             config=config,
             run_ids={seed: run_id_of({**content, "seed": seed}) for seed in self.seeds},
@@ -153,29 +235,39 @@ class Experiments:
             matches_dataset=config.data.name in valid_datasets and not is_own_data,
         )
 
+    def _row_settings(self, item: Item, row: str) -> Settings:
+        """Return the settings of a row that take precedence over the scale's."""
+        if row in self.added_rows:
+            return {**self._tuned.get(self.host_row, {}), **self.added_rows[row]}
+        # A row that names no method varies a setting of the paper's own.
+        return self._tuned.get(row if "method" in item.rows[row] else self.paper.title, {})
+
     def _at_scale(self, settings: Settings) -> tuple[Settings, set[str]]:
         """Return a cell's settings at this scale, and the datasets that count as the paper's."""
         dataset = str(settings["data.name"])
-        if self.scale != "offline":
+        if self.reduction is None:
             return settings, {dataset}
 
-        substitutes = self.paper.substitutes  # from a paper's dataset to a bundled one
+        substitutes = self.reduction.substitutes
         if dataset in substitutes:
-            bundled = substitutes[dataset]
-            valid_datasets = {dataset, bundled}
+            substitute = substitutes[dataset]
+            valid_datasets = {dataset, substitute}
         else:
             # The cell borrows another dataset's substitute, which does not count as the paper's.
-            bundled = next(iter(substitutes.values()))
+            substitute = next(iter(substitutes.values()))
             valid_datasets = {dataset}
-        # `miniature` returns settings that are small enough for a CPU.
-        return self.paper.miniature({**settings, "data.name": bundled}), valid_datasets
+        return self.reduction.shrink({**settings, "data.name": substitute}), valid_datasets
 
     def _config(self, settings: Settings) -> RunConfig:
         """Return the default configuration of a cell's method, changed by the cell's settings."""
         changes = sorted(
             (key, value) for key, value in settings.items() if key not in _NOT_SETTINGS
         )
-        return _cached_preset(str(settings["method"]), self.scale, tuple(changes))
+        method = str(settings["method"])
+        base_scale = "offline" if self.scale == "offline" else "paper"
+        if "algorithm.name" in settings:  # Its file may have been edited, so it is not cached.
+            return preset(method, base_scale, dict(changes), spare=[])
+        return _cached_preset(method, base_scale, tuple(changes))
 
 
 @lru_cache(maxsize=2048)

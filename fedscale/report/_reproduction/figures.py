@@ -27,7 +27,15 @@ from fedscale.report._reproduction.results import MEASURES, Results
 from fedscale.report._reproduction.tables import published, sample
 from fedscale.report.canvas import COLORS, mean_band
 
-_MARKERS = "osv^Dp"
+_MARKERS = "osv^DpX"
+
+
+def _color(index: int) -> str:
+    return COLORS[index % len(COLORS)]
+
+
+def _marker(index: int) -> str:
+    return _MARKERS[index % len(_MARKERS)]
 
 
 def draw(results: Results, item: Item) -> Figure:
@@ -75,12 +83,14 @@ def _note_if_empty(axes: Axes, results: Results, item: Item, headings: Sequence[
 def _add_legend(figure: Figure, item: Item) -> None:
     """Add a legend with one entry per row, and one for the stars if the figure has any."""
     handles = [
-        Line2D([], [], color=COLORS[index], marker=_MARKERS[index], label=row)
+        Line2D([], [], color=_color(index), marker=_marker(index), label=row)
         for index, row in enumerate(item.rows)
     ]
     if any(line.get_marker() == "*" for axes in figure.axes for line in axes.lines):
         handles.append(Line2D([], [], color="black", marker="*", linestyle="", label="published"))
-    figure.legend(handles=handles, loc="outside lower center", ncols=len(handles), frameon=False)
+    figure.legend(
+        handles=handles, loc="outside lower center", ncols=min(len(handles), 6), frameon=False
+    )
 
 
 def _label(results: Results, item: Item, heading: Heading) -> str:
@@ -107,7 +117,7 @@ def _mark_published_x(axes: Axes, results: Results, item: Item, position: Positi
 
 
 def _draw_star(axes: Axes, item: Item, row: str, x: float, y: float, transform: Transform) -> None:
-    color = COLORS[[*item.rows].index(row)]
+    color = _color([*item.rows].index(row))
     axes.plot(
         x,
         y,
@@ -130,7 +140,7 @@ def _draw_curves(axes: Axes, results: Results, item: Item, headings: Sequence[He
             shared = pd.concat(curves, axis=1, join="inner", ignore_index=True)
             values_by_x = shared.stack().groupby(level=0)
             mean_band(
-                axes, values_by_x, unit=1, color=COLORS[index], marker=_MARKERS[index], markersize=3
+                axes, values_by_x, unit=1, color=_color(index), marker=_marker(index), markersize=3
             )
             axes.set_xlabel(str(curves[0].index.name))
         if cell.config.rounds:
@@ -151,12 +161,10 @@ def _draw_finals(axes: Axes, results: Results, item: Item, headings: Sequence[He
         stds = np.nan_to_num([cell_sample.std for cell_sample in samples])
         if item.kind == "bars":
             x_positions = ticks + (index + 0.5) * bar_width - 0.4
-            axes.bar(x_positions, np.nan_to_num(means), bar_width, yerr=stds, color=COLORS[index])
+            axes.bar(x_positions, np.nan_to_num(means), bar_width, yerr=stds, color=_color(index))
         else:
             x_positions = ticks
-            axes.errorbar(
-                x_positions, means, yerr=stds, color=COLORS[index], marker=_MARKERS[index]
-            )
+            axes.errorbar(x_positions, means, yerr=stds, color=_color(index), marker=_marker(index))
         for x, heading in zip(x_positions, headings, strict=True):
             _mark_published(axes, results, item, (row, *heading), x=x)
     axes.set_xticks(ticks, [heading[-1] for heading in headings])
@@ -174,8 +182,8 @@ def _draw_scatter(axes: Axes, results: Results, item: Item, headings: Sequence[H
             y.mean,
             yerr=np.nan_to_num(y.std),
             xerr=np.nan_to_num(x.std),
-            color=COLORS[index],
-            marker=_MARKERS[index],
+            color=_color(index),
+            marker=_marker(index),
         )
         # Times depend on the hardware, so the star is placed at our own x.
         _mark_published(axes, results, item, (row, *y_heading), x=x.mean)

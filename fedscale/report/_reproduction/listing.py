@@ -15,19 +15,21 @@ DECLARED = {
     for paper in PAPERS.values()
     for item in paper.items
     for claim in item.claims
+    if not claim.is_ours
 }
 """Every claim with its paper and item, by the claim's ID."""
 
 
 def row(paper: Paper, item: Item, claim: Claim) -> dict[str, str]:
     """Describe a claim. It has no verdict, because that is computed from runs."""
-    # The row takes its method and its dataset from the first pair.
-    method_cell, rival_cell = claim.pairs[0]
+    # The row takes its method and its dataset from the first cell.
+    method_cell, rival_cell = claim.positions[0], claim.positions[-1]
     settings = paper.cell_settings(item, method_cell)
     has_one_rival = len(claim.pairs) == 1
     # `item.published` holds the values that the paper gives, which may cover only some cells.
-    method_value = item.published.get(method_cell)
-    rival_value = _rival_value(item, claim, method_value)
+    compares_shown_values = not (claim.measure or claim.exceeds or claim.cells)
+    method_value = item.published.get(method_cell) if compares_shown_values else None
+    rival_value = _rival_value(item, claim, method_value) if compares_shown_values else None
     claimed, unit = _claimed_with_unit(claim, method_value, measure=str(settings["measure"]))
     dataset = paper.datasets[str(settings["data.name"])]
     rival = str(paper.cell_settings(item, rival_cell)["method"]) if has_one_rival else "several"
@@ -39,7 +41,7 @@ def row(paper: Paper, item: Item, claim: Claim) -> dict[str, str]:
         "method": str(settings["method"]),
         "claimed": claimed,
         "unit": unit,
-        "against": rival,
+        "against": rival if claim.pairs else "",
         "against_claimed": "" if rival_value is None else format_published(rival_value),
         "verdict": "",
         "setting_tested": "",
@@ -64,8 +66,8 @@ def _rival_value(item: Item, claim: Claim, method_value: float | None) -> float 
     if method_value is not None and claim.lead is not None:
         return method_value - claim.lead
     values = [item.published[rival] for _, rival in claim.pairs if rival in item.published]
-    are_all_published = len(values) == len(claim.pairs)
-    return max(values) if are_all_published else None
+    has_one_column = len({first for first, _ in claim.pairs}) == 1
+    return max(values) if values and has_one_column else None
 
 
 def _claimed_with_unit(claim: Claim, method_value: float | None, measure: str) -> tuple[str, str]:

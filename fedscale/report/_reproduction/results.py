@@ -29,27 +29,37 @@ class Measure:
 
     label: str
     best: Literal["max", "min"]
-    tolerance: float | None = None
-    """The largest distance at which a value agrees with a published one; None if not comparable."""
     decimals: int | None = None
+    depends_on_hardware: bool = False
 
 
 MEASURES = {
-    "accuracy_mean": Measure("test accuracy (%)", "max", tolerance=2.0, decimals=2),
-    "accuracy_averaged": Measure("test accuracy (%)", "max", tolerance=2.0, decimals=2),
+    "accuracy_mean": Measure("test accuracy (%)", "max", decimals=2),
+    "accuracy_averaged": Measure("test accuracy (%)", "max", decimals=2),
     # The clustered method SSD-FL trains in cycles of several rounds. This measure counts the cycles
     # until the accuracy reaches the cell's threshold.
-    "cycles": Measure("cycles", "min", tolerance=1.0, decimals=2),
+    "cycles": Measure("cycles", "min", decimals=2),
     "consensus_error": Measure("consensus error", "min"),
     "prompts_mean": Measure("prompts per client", "min", decimals=1),
-    "merge_seconds": Measure("seconds per client and round", "min"),
-    "round_seconds": Measure("seconds per client and round", "min"),
-    # This is the number of clusters for which SSD-FL's convergence bound is lowest. The label
-    # describes the curve of that bound.
-    "best_clusters": Measure("bound on the gradient", "min", tolerance=0.5, decimals=1),
+    "merge_seconds": Measure("seconds per client and round", "min", depends_on_hardware=True),
+    "round_seconds": Measure("seconds per client and round", "min", depends_on_hardware=True),
+    # This is the number of clusters that SSD-FL chooses. The label describes the curve of the
+    # bound that it minimizes over the feasible candidates.
+    "best_clusters": Measure("bound on the gradient", "min", decimals=1),
+    "accuracy_over_rounds": Measure("mean test accuracy over the rounds (%)", "max"),
+    "consensus_rise": Measure("largest rise of the consensus error", "min"),
+    "merge_share": Measure("aggregation's share of a round (%)", "min"),
+    "bytes_sent": Measure("bytes per client and round", "min"),
 }
 _PERCENTAGES = ["accuracy_mean", "accuracy_averaged"]
-_FINALS = [*_PERCENTAGES, "consensus_error", "prompts_mean", "merge_seconds", "train_seconds"]
+_FINALS = [
+    *_PERCENTAGES,
+    "consensus_error",
+    "prompts_mean",
+    "merge_seconds",
+    "train_seconds",
+    "bytes_sent",
+]
 """The columns of the per-round results from which curves and final values are read."""
 
 
@@ -62,6 +72,7 @@ class Results:
     """The values of each completed run, by run ID and quantity. None is a non-finite value.
 
     A cell's `quantity` is the name of its measure plus its threshold, if any: "cycles to 80".
+    Every run also has its duration in "seconds".
     """
     failures: dict[str, str] = field(default_factory=dict)
     """The status of each run that diverged or failed."""
@@ -87,7 +98,8 @@ class Results:
             if status in ("diverged", "failed")
         }
         finals = results._read_histories_and_finals(folder)
-        results._add_cluster_histories(folder, runs)
+        finals["best_clusters"] = results._read_clusters(folder, runs)
+        finals["seconds"] = runs.set_index("run_id")["seconds"]
         results._measure_cells(statuses, finals)
         return results
 
@@ -103,6 +115,14 @@ class Results:
             for seed, run_id in cell.run_ids.items()
             if cell.quantity in self.values.get(run_id, {})
         }
+
+    def counted(self, cell: Cell) -> dict[int, float]:
+        """Return a cell's numbers by seed. An unreached target counts as a cycle after the last."""
+        values = self.by_seed(cell)
+        if cell.threshold:
+            never = cell.config.rounds + 1
+            return {seed: never if value is None else value for seed, value in values.items()}
+        return {seed: value for seed, value in values.items() if value is not None}
 
     def failure(self, cell: Cell) -> str:
         """Return "diverged" or "failed" if one of a cell's runs did, and otherwise ""."""
@@ -128,7 +148,8 @@ class Results:
         if "rounds" not in reading.tables(folder):
             return {}
         # The folder may also hold runs that do not belong to the paper.
-        paper_runs = self.experiments.runs(self.experiments.paper.items)  # keyed by run ID
+        cells = self.experiments.reported_cells()
+        paper_runs = {run_id for cell in cells for run_id in cell.run_ids.values()}
         rounds = reading.load(folder)
         rounds = rounds[rounds["run_id"].isin(paper_runs)].copy()
         self.notes = _transport.notes(rounds[rounds["status"] == "completed"])
@@ -142,6 +163,7 @@ class Results:
         # `final_values` returns a table with one row per completed run, indexed by run ID.
         finals = final_values(rounds, _FINALS)
         finals["round_seconds"] = finals["train_seconds"] + finals["merge_seconds"]
+        finals["merge_share"] = 100 * finals["merge_seconds"] / finals["round_seconds"]
         return {name: finals[name] for name in finals.columns}
 
     def _add_histories(self, rounds: pd.DataFrame) -> None:
@@ -152,36 +174,37 @@ class Results:
             x_axis = "cycle" if rows["cycle"].any() else "round"
             self.histories[str(run_id)] = rows.set_index(x_axis)
 
-    def _add_cluster_histories(self, folder: str, runs: pd.DataFrame) -> None:
-        """Add the `histories` of the runs with `rounds=0`, which only form clusters."""
-        untrained = runs.loc[runs["rounds"] == 0, "run_id"].tolist()
-        if not untrained:
-            return
+    def _read_clusters(self, folder: str, runs: pd.DataFrame) -> pd.Series:
+        """Return each run's number of clusters, and add the `histories` of those with no rounds."""
+        if "clusters" not in reading.tables(folder):
+            return pd.Series(dtype=float)
         # In this table, `S` is a number of clusters, and `score` is its convergence bound.
-        clusters = reading.load(folder, "clusters", {"run_id": untrained})
-        for run_id, rows in clusters.groupby("run_id", observed=True):
+        clusters = reading.load(folder, "clusters")
+        untrained = clusters["run_id"].isin(runs.loc[runs["rounds"] == 0, "run_id"])
+        for run_id, rows in clusters[untrained].groupby("run_id", observed=True):
             bounds = rows.set_index("S")["score"].rename_axis("number of clusters")
             # `curves` looks up a cell's column by the name of its measure.
             self.histories[str(run_id)] = bounds.to_frame("best_clusters")
+        return clusters[clusters["chosen"]].set_index("run_id")["S"]
 
     def _measure_cells(self, statuses: Mapping[str, str], finals: Mapping[str, pd.Series]) -> None:
         """Fill `values` from the completed runs of every cell, given each run's status."""
-        for item in self.experiments.paper.items:
-            for position in item.positions:
-                cell = self.experiments.cell(item, position)
-                for run_id in cell.run_ids.values():
-                    if statuses.get(run_id) == "completed" and run_id in self.histories:
-                        value = self._measure(cell, run_id, finals)
-                        run_values = self.values.setdefault(run_id, {})
-                        run_values[cell.quantity] = value if math.isfinite(value) else None
+        for cell in self.experiments.reported_cells():
+            for run_id in cell.run_ids.values():
+                if statuses.get(run_id) == "completed" and run_id in self.histories:
+                    value = self._measure(cell, run_id, finals)
+                    run_values = self.values.setdefault(run_id, {})
+                    run_values[cell.quantity] = value if math.isfinite(value) else None
+                    run_values["seconds"] = float(finals["seconds"][run_id])
 
     def _measure(self, cell: Cell, run_id: str, finals: Mapping[str, pd.Series]) -> float:
         """Return a cell's value in one run, which may be infinite or NaN."""
         if cell.measure == "cycles":
             return first_crossing(self._curve(run_id, "accuracy_averaged"), cell.threshold)
-        if cell.measure == "best_clusters":
-            bounds = self._curve(run_id, cell.measure)  # indexed by the number of clusters
-            return float(bounds.index[int(bounds.argmin())]) if len(bounds) else math.nan
+        if cell.measure == "accuracy_over_rounds":
+            return float(self._curve(run_id, "accuracy_mean").mean())
+        if cell.measure == "consensus_rise":
+            return float(self._curve(run_id, "consensus_error").diff().max())
         return float(finals[cell.measure][run_id])
 
 

@@ -9,32 +9,38 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from dataclasses import replace
 
 from fedscale._papers.declaration import Heading, Item, Position
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.listing import format_published
 from fedscale.report._reproduction.results import MEASURES, Results
-from fedscale.report._reproduction.verdicts import judge
+from fedscale.report._reproduction.verdicts import NOT_RUN, Verdict, judge_all
 from fedscale.report._table.cells import Sample, Style, format_column
 from fedscale.report._table.markup import plain
 from fedscale.report._table.typesetting import Cell, TextTable
 
+MAX_COLUMNS = 4
+"""The columns of means and deviations that fit into a terminal or a web page."""
+
 
 def sample(results: Results, item: Item, position: Position) -> Sample:
-    """Return the finite values of a table entry by seed, and the reason why any are missing.
+    """Return the values of a table entry by seed, and the reason why any are missing.
 
     `position` is the label of the entry's row, followed by the labels of its column.
     """
     experiment = results.experiments.cell(item, position)  # the entry's configuration and run IDs
-    values = results.by_seed(experiment)
-    # A completed run has the value None if its result is not finite, as when it never reaches the
-    # accuracy threshold.
-    finite = {seed: value for seed, value in values.items() if value is not None}
+    values = results.counted(experiment)
     if failure := results.failure(experiment):  # "diverged" or "failed"
-        return Sample(by_seed=finite, missing=failure)
-    if len(finite) < len(values):
-        return Sample(by_seed=finite, missing="never")
-    return Sample(by_seed=finite)
+        return Sample(by_seed=values, missing=failure)
+    num_not_finite = [*results.by_seed(experiment).values()].count(None)
+    if not num_not_finite:
+        return Sample(by_seed=values)
+    if not experiment.threshold:
+        return Sample(by_seed=values, missing="not finite")
+    if num_not_finite == len(values):
+        return Sample(by_seed={}, missing="never")
+    return Sample(by_seed=values, note=f"{num_not_finite} never")
 
 
 def published(experiments: Experiments, item: Item, position: Position) -> float | None:
@@ -52,6 +58,18 @@ def item_table(results: Results, item: Item) -> TextTable:
     return TextTable(
         stubs=[""], headings=[*item.columns], rows=rows, caption=caption(results, item)
     )
+
+
+def split(table: TextTable) -> list[TextTable]:
+    """Divide a wide table into narrow ones, of which the last has the caption."""
+    num_stubs = len(table.stubs)
+    parts = []
+    for first in range(0, len(table.headings), MAX_COLUMNS):
+        columns = slice(first, first + MAX_COLUMNS)
+        rows = [[*row[:num_stubs], *row[num_stubs:][columns]] for row in table.rows]
+        parts.append(replace(table, headings=table.headings[columns], rows=rows, caption=""))
+    parts[-1] = replace(parts[-1], caption=table.caption)
+    return parts
 
 
 def _column(results: Results, item: Item, heading: Heading) -> dict[str, Cell]:
@@ -82,12 +100,37 @@ def caption(results: Results, item: Item) -> str:
     sentences = [f"{item.caption}."]
     if changes := _changes(experiments, item):
         sentences.append(f"Changed from the paper: {'; '.join(changes)}.")
+    sentences += _caveats(experiments, item)
     run_ids = experiments.runs([item]).keys()
     if missing := run_ids - results.values.keys():  # `values` has only completed runs.
         sentences.append(f"{len(missing)} of {len(run_ids)} runs are not complete.")
     if failed := run_ids & results.failures.keys():
         sentences.append(f"{len(failed)} of these failed or diverged.")
     return plain(" ".join(sentences))  # `plain` keeps the text from being read as markup.
+
+
+def _caveats(experiments: Experiments, item: Item) -> list[str]:
+    """Return sentences on cells with another dataset, on unreached targets and on added rows."""
+    paper = experiments.paper
+    sentences = []
+    for position in item.positions:
+        cell = experiments.cell(item, position)
+        declared = str(paper.cell_settings(item, position)["data.name"])
+        if not cell.matches_dataset:
+            sentences.append(
+                f"The cells for {paper.datasets.get(declared, declared)} show runs on "
+                f"{cell.config.data.name}, which is no substitute for it, and get no verdict."
+            )
+        if cell.threshold:
+            sentences.append(
+                f"A seed that never reaches a target counts as {cell.config.rounds + 1} cycles."
+            )
+    for row, settings in experiments.added_rows.items():
+        sentences.append(f"{row} is not in the paper, and was not tuned.")
+        if "algorithm.name" in settings:
+            own = [f"{key}={value}" for key, value in settings.items() if key != "method"]
+            sentences.append(f"It runs as {experiments.host_row} with {', '.join(own)}.")
+    return [*dict.fromkeys(sentences)]
 
 
 def _changes(experiments: Experiments, item: Item) -> list[str]:
@@ -112,26 +155,41 @@ def _changes(experiments: Experiments, item: Item) -> list[str]:
 
 
 def verdict_table(results: Results, items: Iterable[Item]) -> TextTable:
-    """Return one row for each claim of the items.
-
-    A claim compares pairs of table entries, such as the paper's method with each baseline. Its lead
-    is the difference within the pair that supports the claim least.
-    """
-    verdicts = [
-        (item, claim, judge(results, item, claim)) for item in items for claim in item.claims
-    ]
+    """Return one row for each claim of the items that has results."""
+    verdicts = judge_all(results, items)
     rows = []
     for item, claim, verdict in verdicts:
-        lead = "–" if math.isnan(verdict.lead) else _signed(verdict.lead)
-        if verdict.margin > 0:  # The margin is half the width of the lead's confidence interval.
-            lead += f" ± {verdict.margin:.3g}"
-        if verdict.published_lead is not None:
-            lead += f" [{_signed(verdict.published_lead, digits=4)}]"
-        rows.append([Cell(item.title), Cell(claim.text), Cell(verdict.text), Cell(lead)])
-    text = "The lead is the claim's least favourable difference, ± half its 95 % interval."
-    return TextTable(
-        stubs=["source", "claim", "verdict"], headings=[("lead",)], rows=rows, caption=text
+        if verdict.direction == NOT_RUN:
+            continue
+        source = f"{item.title}, ours" if claim.is_ours else item.title
+        texts = (source, claim.text, verdict.text, _lead_text(verdict), str(verdict.seeds or "–"))
+        rows.append([Cell(plain(text)) for text in texts])
+    of_paper = [verdict for _, claim, verdict in verdicts if not claim.is_ours]
+    judged = sum(verdict.is_judged for verdict in of_paper)
+    decided = sum(verdict.is_decided for verdict in of_paper)
+    text = (
+        f"The paper makes {len(of_paper)} claim(s) here, of which {judged} are judged and "
+        f"{decided} decided. The lead is the claim's least favourable difference or value, with "
+        "its 95 % interval in parentheses and the published lead in square brackets."
     )
+    return TextTable(
+        stubs=["source", "claim", "verdict"],
+        headings=[("lead",), ("seeds",)],
+        rows=rows,
+        caption=text,
+    )
+
+
+def _lead_text(verdict: Verdict) -> str:
+    estimate, low, high = verdict.interval
+    text = "–" if math.isnan(estimate) else _signed(estimate)
+    if low == high:
+        text += " (every seed)"
+    elif math.isfinite(low) or math.isfinite(high):
+        text += f" ({_signed(low)} to {_signed(high)})".replace("inf", "∞")
+    if verdict.published_lead is not None:
+        text += f" [{_signed(verdict.published_lead, digits=4)}]"
+    return text
 
 
 def _signed(value: float, digits: int = 3) -> str:

@@ -1,38 +1,26 @@
-"""Judge a paper's claims by the measured differences between its cells.
-
-An `Item` is one of a paper's tables or figures, and each of its cells is one experiment that was
-run with several seeds. A `Claim` lists pairs of cells, which it identifies by their positions in
-the item. A pair's lead is the first cell's advantage over the second, for each seed. The claim is
-that every lead lies in the range `claim.between`, by default above 0.
-
-`judge` works in three steps, and `RULE` states the whole test:
-
-1. It rules out the cases in which the runs allow no verdict.
-2. `direction` checks whether the leads lie in the claimed range.
-3. At the paper's scale, `_judge_size` checks whether the results agree with the published numbers.
-"""
+"""Judge a paper's claims by the measured differences between its cells, as `RULE` states."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
 
-import pandas as pd
-
-from fedscale._papers.declaration import NEVER, Claim, Item
-from fedscale.report import differences
-from fedscale.report._reproduction.results import MEASURES, Measure, Results
+from fedscale._papers.declaration import POSITIVE, Claim, Item, Pair, Position
+from fedscale.report._reproduction.experiments import Cell
+from fedscale.report._reproduction.intervals import Evidence, Interval, Mean
+from fedscale.report._reproduction.results import MEASURES, Results
+from fedscale.report.differences import MIN_SEEDS
 
 RULE = (
-    "A claim compares pairs of cells, seed by seed. Its direction holds if the 95 % t-interval of "
-    "every difference lies on the claimed side, or within the claimed range. It does not hold if "
-    "one interval, Bonferroni-corrected for the claim's pairs, lies wholly outside. Otherwise, "
-    "and with fewer than three seeds, the seeds do not decide. The size holds if every "
-    "published lead and value is met within 2 points of accuracy, 1 cycle or half a "
-    "cluster; it does not if an interval excludes that. A threshold that is never reached counts "
-    'as one cycle after the last. The verdict "holds" needs both direction and size, with the '
-    "paper's dataset, model and settings. At any other scale, only the direction is judged."
+    "A claim compares cells seed by seed, and its lead is the advantage over the best of its "
+    "rivals. The direction holds if the lead's 95 % interval lies on the claimed side, and does "
+    "not hold if it lies on the other. The size is judged separately, with intervals that are "
+    "Bonferroni-corrected for all published leads that the report tests. A published lead is "
+    "excluded if it lies outside its interval even after allowing for the paper's rounding, and "
+    "compatible if the interval contains it but not zero. A run that never reaches a target counts "
+    "as one cycle after the last. A verdict at a reduced scale or with changed settings says "
+    "nothing about the paper's own setting."
 )
 HOLDS = "holds"
 DIRECTION_HOLDS = "direction holds"
@@ -40,152 +28,265 @@ FAILS = "does not hold"
 UNDECIDED = "the seeds do not decide"
 NOT_RUN = "not run"
 NEEDS_SCALE = "none: needs the paper's scale"
-_SIZE_UNDECIDED = f"{DIRECTION_HOLDS}, size undecided"
-_POSITIVE = (0.0, math.inf)
+NO_LIMIT = "none: the paper gives no limit"
+
+SMALLER = "published lead excluded (ours is smaller)"
+LARGER = "published lead excluded (ours is larger)"
+COMPATIBLE = "published lead compatible"
+SIZE_UNDECIDED = "size undecided"
+
+_SEED_COUNTS = (*range(MIN_SEEDS, 20), *range(20, 100, 5), *range(100, 1001, 50))
+"""The numbers of seeds that an undecided claim may ask for."""
+
+
+class PublishedLead(NamedTuple):
+    """A paper's lead, and the largest error that the rounding of its numbers can have caused."""
+
+    value: float
+    rounding: float
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """The outcome of a claim, with the difference that supports it least."""
+    """The outcome of a claim."""
 
-    text: str
-    lead: float = math.nan
-    margin: float = math.nan
-    """Half the width of the lead's 95 % interval."""
+    direction: str
+    """Whether the lead lies in the claimed range, or why that cannot be judged."""
+    size: str = ""
+    """How the lead compares with the published one, if there is one."""
+    interval: Interval = Interval()  # noqa: RUF009
+    """The 95 % interval of the difference that supports the claim least."""
     published_lead: float | None = None
+    seeds: int = 0
+    seeds_needed: str = ""
+    scope: str = ""
+    """How the runs differ from the paper's, such as "at reduced scale"."""
+
+    @property
+    def lead(self) -> float:
+        """The estimate of the lead."""
+        return self.interval.estimate
+
+    @property
+    def margin(self) -> float:
+        """Half the width of the lead's interval."""
+        return (self.interval.high - self.interval.low) / 2
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether the direction is known, or the published lead is excluded."""
+        return self.direction in (DIRECTION_HOLDS, FAILS) or self.size in (SMALLER, LARGER)
+
+    @property
+    def is_judged(self) -> bool:
+        """Whether the claim is decided, or could be with more seeds."""
+        return self.is_decided or self.direction == UNDECIDED
+
+    @property
+    def text(self) -> str:
+        """The verdict in words."""
+        if not self.is_judged:
+            return self.direction
+        outcome = self._outcome()
+        return f"{self.scope}: {outcome}" if self.scope else outcome
+
+    def _outcome(self) -> str:
+        if not self.is_decided:
+            return f"{UNDECIDED} ({self.seeds_needed} needed)"
+        if self.direction == DIRECTION_HOLDS and self.size in ("", COMPATIBLE) and not self.scope:
+            return HOLDS
+        if self.direction in (DIRECTION_HOLDS, FAILS):
+            return ", ".join(filter(None, (self.direction, self.size)))
+        return self.size if self.direction == NO_LIMIT else f"direction undecided, {self.size}"
 
 
 def judge(results: Results, item: Item, claim: Claim) -> Verdict:
-    """Apply `RULE` to a claim."""
-    cells = {position: results.experiments.cell(item, position) for position in claim.positions}
-    first_cell = cells[claim.positions[0]]
-    measure = MEASURES[first_cell.measure]  # the compared quantity, such as the test accuracy
-    is_full_scale = all(cell.is_full_scale for cell in cells.values())
-    # A cell matches the paper if it has the paper's dataset, model and settings.
-    matches_paper = all(cell.matches_paper for cell in cells.values())
-    paper_lead = published_lead(item, claim, measure) if matches_paper else None
+    """Apply `RULE` to one claim of a report."""
+    return _judge(results, item, claim, _count_tested_leads(results))
 
-    # First rule out the cases in which the runs allow no verdict.
-    if not all(cell.matches_dataset for cell in cells.values()):
-        return Verdict("none: another dataset")
-    if not is_full_scale and not has_direction(claim):
-        return Verdict(NEEDS_SCALE)
-    # `results.failure` returns "failed", "diverged" or "", and `max` prefers them in that order.
-    if failure := max(map(results.failure, cells.values())):
-        return Verdict(f"none: a run {failure}")  # The other seeds would look too good.
-    measured = {
-        position: pd.Series(results.by_seed(cell), dtype=float) for position, cell in cells.items()
-    }
-    if any(by_seed.empty for by_seed in measured.values()):
-        return Verdict(NOT_RUN, published_lead=paper_lead)
-    # The paper gives the values of only some cells. `NEVER` says that a threshold was not reached.
-    paper_values = {
-        position: item.published[position] for position in cells if position in item.published
-    }
-    contradicts_never = any(
-        value == NEVER and measured[position].notna().any()
-        for position, value in paper_values.items()
-    )
-    # If the cells have a threshold, a value is the number of cycles (rounds) that a run needed to
-    # reach that accuracy, or NaN if it never did.
-    if first_cell.threshold:
-        if not is_full_scale and all(by_seed.isna().all() for by_seed in measured.values()):
-            return Verdict("none: threshold not reached")
-        never = first_cell.config.rounds + 1
-        measured = {position: by_seed.fillna(never) for position, by_seed in measured.items()}
-        paper_values = {position: min(value, never) for position, value in paper_values.items()}
 
-    # Judge the direction, and at the paper's scale also the size.
-    sign = 1 if measure.best == "max" else -1  # A positive lead then always favours the first cell.
-    leads = [
-        sign * differences.paired(measured[first], measured[second]).dropna()
-        for first, second in claim.pairs
+def judge_all(results: Results, items: Iterable[Item]) -> list[tuple[Item, Claim, Verdict]]:
+    """Apply `RULE` to all claims of some of a report's items."""
+    tested_leads = _count_tested_leads(results)
+    return [
+        (item, claim, _judge(results, item, claim, tested_leads))
+        for item in items
+        for claim in item.claims
     ]
-    weakest = _weakest_lead(leads, claim.between)
-    outcome = direction(leads, claim.between)
-    if outcome == DIRECTION_HOLDS and matches_paper:
-        # Cells and leads are compared with their published values, seed by seed.
-        errors = [measured[position] - value for position, value in paper_values.items()]
-        if paper_lead is not None:
-            compared_leads = leads if claim.lead_applies_to_all else [weakest]
-            errors += [lead - paper_lead for lead in compared_leads]
-        outcome = _judge_size(errors, measure.tolerance)
-        if outcome == HOLDS and contradicts_never:  # The tolerance does not extend to "never".
-            outcome = _SIZE_UNDECIDED
-    return Verdict(outcome, lead=weakest.mean(), margin=_margin(weakest), published_lead=paper_lead)
 
 
-def _weakest_lead(leads: Sequence[pd.Series], between: tuple[float, float]) -> pd.Series:
-    """Return the lead that supports a claim least. For the default range, it is the smallest."""
+def _count_tested_leads(results: Results) -> int:
+    """Return how many published leads the report compares with measured ones, and at least 1."""
+    count = 0
+    for item in results.experiments.reported_items:
+        for claim in item.claims:
+            cells = results.experiments.claim_cells(item, claim)
+            if _published_lead(item, claim, cells) and not _obstacle(results, claim, cells):
+                count += not _evidence(results, claim, cells).is_empty
+    return max(count, 1)
+
+
+def _judge(results: Results, item: Item, claim: Claim, tested_leads: int) -> Verdict:
+    cells = results.experiments.claim_cells(item, claim)
+    if obstacle := _obstacle(results, claim, cells):
+        return Verdict(obstacle)
+    evidence = _evidence(results, claim, cells)
+    published = _published_lead(item, claim, cells)
+    verdict = decide(evidence, claim, published, tested_leads)
+    verdict = replace(verdict, scope=_scope(results.experiments.scale, [*cells.values()]))
+    # One rival can refute a claim, even if the others have no results.
+    if verdict.is_decided:
+        return verdict
+    if failure := max(map(results.failure, cells.values())):
+        return replace(verdict, direction=f"none: a run {failure}")
+    if not evidence.seeds:
+        reason = NOT_RUN if evidence.is_empty else "none: some cells have not run"
+        return replace(verdict, direction=reason)
+    return replace(verdict, seeds_needed=_seeds_needed(evidence, claim, published, tested_leads))
+
+
+def _obstacle(results: Results, claim: Claim, cells: Mapping[Position, Cell]) -> str:
+    """Return why these experiments cannot test a claim, or ""."""
+    if not all(cell.matches_dataset for cell in cells.values()):
+        return "none: another dataset"
+    if all(cell.is_full_scale for cell in cells.values()):
+        return ""
+    if claim.needs_paper_scale:
+        return NEEDS_SCALE
+    values = {value for cell in cells.values() for value in results.by_seed(cell).values()}
+    has_target = any(cell.threshold for cell in cells.values())
+    return "none: threshold not reached" if has_target and values == {None} else ""
+
+
+def _scope(scale: str, cells: Sequence[Cell]) -> str:
+    if scale != "paper":
+        return "at reduced scale"
+    if not all(cell.is_full_scale for cell in cells):
+        return "with changed settings"
+    return "" if all(cell.matches_paper for cell in cells) else "with another model"
+
+
+def _sign(cell: Cell) -> int:
+    """Return the factor that makes a higher value the better one."""
+    return 1 if MEASURES[cell.measure].best == "max" else -1
+
+
+def _subtract(first: Mapping[int, float], second: Mapping[int, float]) -> dict[int, float]:
+    return {seed: value - second[seed] for seed, value in first.items() if seed in second}
+
+
+def _evidence(results: Results, claim: Claim, cells: Mapping[Position, Cell]) -> Evidence:
+    # A cell with a failed run is left out, because its other seeds would look too good.
+    values = {
+        position: {} if results.failure(cell) else results.counted(cell)
+        for position, cell in cells.items()
+    }
+    if claim.cells:
+        return Evidence([[Mean.of(values[position].values()) for position in claim.cells]])
+
+    def lead(pair: Pair) -> dict[int, float]:
+        higher, lower = pair if _sign(cells[pair[0]]) > 0 else reversed(pair)
+        return _subtract(values[higher], values[lower])
+
+    leads = [*map(lead, claim.pairs)]
+    if not claim.exceeds:
+        return Evidence([[Mean.of(by_seed.values()) for by_seed in leads]])
+    groups = []
+    for smaller in map(lead, claim.exceeds):
+        groups.append([Mean.of(_subtract(larger, smaller).values()) for larger in leads])
+    return Evidence(groups)
+
+
+def _published_lead(
+    item: Item, claim: Claim, cells: Mapping[Position, Cell]
+) -> PublishedLead | None:
+    """Return the lead that the paper states, or that follows from its values of the best rival."""
+    if claim.lead is not None:
+        return PublishedLead(claim.lead, _rounding(claim.lead))
+    # A claim with its own range already states a size, and the cells give no other quantity.
+    if claim.between not in (POSITIVE, None) or claim.measure or claim.exceeds:
+        return None
+    pairs = [pair for pair in claim.pairs if {*pair} <= item.published.keys()]
+    covers_all_columns = {first for first, _ in pairs} == {first for first, _ in claim.pairs}
+    cell = cells[claim.positions[0]]
+    if not covers_all_columns or MEASURES[cell.measure].depends_on_hardware:
+        return None
+    leads = []
+    for pair in pairs:
+        first, second = (item.published[position] for position in pair)
+        rounding = _rounding(first) + _rounding(second)
+        leads.append(PublishedLead(_sign(cell) * (first - second), rounding))
+    return min(leads)
+
+
+def _rounding(value: float) -> float:
+    """Return half a unit of a number's last digit, such as 0.5 for 46 and 0.05 for 81.0."""
+    decimals = len(str(value).partition(".")[2])
+    return 0.5 * 0.1**decimals
+
+
+def decide(
+    evidence: Evidence, claim: Claim, published: PublishedLead | None, tested_leads: int
+) -> Verdict:
+    """Judge a claim's direction and size, given the number of published leads in its report."""
+    outcome, interval = _direction(evidence, claim.between)
+    verdict = Verdict(outcome, interval=interval, seeds=evidence.seeds)
+    if published is None:
+        return verdict
+    size = _size(evidence, claim, published, tested_leads)
+    return replace(verdict, size=size, published_lead=published.value)
+
+
+def _direction(evidence: Evidence, between: tuple[float, float] | None) -> tuple[str, Interval]:
+    """Return whether all differences lie in a range, and the least favourable one's interval."""
+    smallest = evidence.smallest()
+    if between is None:
+        return NO_LIMIT, smallest
+    if between == POSITIVE:
+        if smallest.high <= 0:
+            return FAILS, smallest
+        return DIRECTION_HOLDS if smallest.low > 0 else UNDECIDED, smallest
+
     low, high = between
+    largest = evidence.largest()
+    if smallest.high < low:
+        return FAILS, smallest
+    if largest.low > high:
+        return FAILS, largest
+    is_inside = low <= smallest.low and largest.high <= high
+    is_near_low_end = smallest.estimate - low < high - largest.estimate
+    return DIRECTION_HOLDS if is_inside else UNDECIDED, smallest if is_near_low_end else largest
 
-    def distance_inside(lead: pd.Series) -> float:
-        """Return the mean's distance from the range's nearer end; it is negative outside."""
-        return min(lead.mean() - low, high - lead.mean())
 
-    return min(leads, key=distance_inside)
+def _size(evidence: Evidence, claim: Claim, published: PublishedLead, tested_leads: int) -> str:
+    smallest = evidence.smallest(tested_leads)
+    largest = evidence.largest(tested_leads) if claim.lead_applies_to_all else smallest
+    if smallest.high < published.value - published.rounding:
+        return SMALLER
+    if largest.low > published.value + published.rounding:
+        return LARGER
+    return COMPATIBLE if smallest.low > 0 else SIZE_UNDECIDED
+
+
+def _seeds_needed(
+    evidence: Evidence, claim: Claim, published: PublishedLead | None, tested_leads: int
+) -> str:
+    if evidence.seeds < MIN_SEEDS:
+        return f"at least {MIN_SEEDS}"
+    for seeds in _SEED_COUNTS:
+        if seeds <= evidence.seeds:
+            continue
+        if decide(evidence.forecast(seeds), claim, published, tested_leads).is_decided:
+            return f"about {seeds}"
+    return f"over {_SEED_COUNTS[-1]:,}"
 
 
 def has_direction(claim: Claim) -> bool:
-    """Return whether a claim is only about which cell is better, so that any scale can judge it.
-
-    A claim with another range, such as a tie or a minimum lead, is about the size of a difference.
-    """
-    return claim.between == _POSITIVE and not claim.needs_paper_scale
+    """Return whether a claim says only which cell is better, whatever the scale."""
+    return claim.between == POSITIVE and not claim.needs_paper_scale
 
 
-def published_lead(item: Item, claim: Claim, measure: Measure) -> float | None:
-    """Return the smallest published difference of a claim's pairs, if the paper gives it."""
-    if claim.lead is not None:  # The paper states the difference itself.
-        return claim.lead
-    if any(position not in item.published for position in claim.positions):
-        return None
-    sign = 1 if measure.best == "max" else -1
-    published = item.published
-    return min(sign * (published[first] - published[second]) for first, second in claim.pairs)
-
-
-def direction(leads: Sequence[pd.Series], between: tuple[float, float] = _POSITIVE) -> str:
-    """Judge whether all paired differences, each given per seed, lie in an open range."""
-    low, high = between
-    if _any_outside(leads, low, high):
-        return FAILS
-    # The claim holds only if every lead's interval lies inside the range. More pairs only make that
-    # harder, so these intervals need no Bonferroni correction (an intersection-union test).
-    if all(low + _margin(lead) < lead.mean() < high - _margin(lead) for lead in leads):
-        return DIRECTION_HOLDS
-    return UNDECIDED
-
-
-def _judge_size(errors: Sequence[pd.Series], tolerance: float | None) -> str:
-    """Judge the distances from the published values, for a claim whose direction holds."""
-    if tolerance is None:
-        # Such a measure, for example a time, cannot be compared with the paper's numbers. If the
-        # paper gives any, only the direction is confirmed. If it gives none, nothing else remains.
-        return DIRECTION_HOLDS if errors else HOLDS
-    if all(abs(error.mean()) <= tolerance for error in errors):
-        return HOLDS
-    if _any_outside(errors, -tolerance, tolerance):
-        return f"{DIRECTION_HOLDS}, size does not"
-    return _SIZE_UNDECIDED
-
-
-def _any_outside(samples: Sequence[pd.Series], low: float, high: float) -> bool:
-    """Return whether a sample's Bonferroni-corrected interval lies wholly outside (low, high)."""
-    for sample in samples:
-        margin = _margin(sample, len(samples))
-        if sample.mean() + margin <= low or sample.mean() - margin >= high:
-            return True
-    return False
-
-
-def _margin(sample: pd.Series, count: int = 1) -> float:
-    """Return the half-width of a sample's 95 % interval, corrected for `count` comparisons.
-
-    With too few seeds, the result is NaN. Every comparison with it is then false, so that a claim
-    stays undecided.
-    """
-    if sample.count() < differences.MIN_SEEDS:
-        return math.nan
-    margin = differences.half_width(sample, count)
-    return 0.0 if math.isnan(margin) else margin  # Here, NaN means that all seeds agree exactly.
+def direction(leads: Sequence[Iterable[float]]) -> str:
+    """Judge whether all paired differences, each given per seed, are positive."""
+    outcome, _ = _direction(Evidence([[*map(Mean.of, leads)]]), POSITIVE)
+    return outcome

@@ -15,7 +15,10 @@ from fedscale.config import RunConfig, gpu_share
 from fedscale.data.component import source_domains
 from fedscale.engine.problems import evaluated_clients
 from fedscale.merge.distilled import Distilled
+from fedscale.models.base import CNN
+from fedscale.models.full.mlp import MLP
 from fedscale.placement import capacity, sessions
+from fedscale.regimes.ssdfl.formation import GRADIENT_SAMPLES
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.sweep.duration import _gradient_count, _training_size
 
@@ -26,17 +29,20 @@ CORE_FLOPS = 50e9
 GPU_STEP_SECONDS = 0.002
 """The assumed minimum duration of an optimizer step on a GPU. It determines the speed of a model
 that is too small to keep the GPU busy."""
-FORWARD_FLOPS = {
-    "vit_b32": 10.6e9,
-    "deit_b16": 37e9,
-    "convit_base": 37e9,
-    "clip_b16": 37e9,
-    "timm:resnet18": 3.6e9,
-    "timm:resnet50": 8.2e9,
-    "cnn": 0.025e9,
+CORE_PASS_SECONDS = 2e-6
+"""The overhead of one image's pass on a CPU, which determines the speed of a very small model."""
+TRANSFORMERS = {
+    "vit_b32": (768, 32),
+    "hf:google/vit-base-patch32-224-in21k": (768, 32),
+    "deit_b16": (768, 16),
+    "convit_base": (768, 16),
+    "clip_b16": (768, 16),
+    "hf:facebook/dinov2-small": (384, 14),
 }
-"""The operations in a forward pass of one image, by the name of the model (`run.backbone`). The
-figures for the transformers include 10 prompt tokens."""
+"""The width and the patch size of the transformers, which all have 12 blocks."""
+RESNET_FLOPS = {"timm:resnet18": 3.6e9, "timm:resnet50": 8.2e9}
+"""The operations in a forward pass of one image of the full size."""
+FULL_IMAGE_SIZE = 224
 SECONDS_PER_DAY = 86400
 
 
@@ -80,15 +86,39 @@ def seconds(
     `workers` is the number of processes among which a single run divides its clients.
     """
     runs = list(runs)
-    if experiments.scale == "offline":
-        # Each paper declares the measured mean duration of one of its miniature runs.
-        return len(runs) * experiments.paper.miniature_seconds / hardware.count
-    if any(run.backbone.display_name not in FORWARD_FLOPS for run in runs):
+    if experiments.reduction and experiments.reduction.run_seconds:
+        return len(runs) * experiments.reduction.run_seconds / hardware.count
+    if not all(map(forward_flops, runs)):
         return None
     durations = [_run_seconds(run, hardware) for run in runs]
     # Runs share the hardware evenly, but the sweep cannot end before its longest run does.
     longest = max(durations, default=0.0) / max(workers, 1)
     return max(sum(durations) / hardware.count, longest)
+
+
+def forward_flops(run: RunConfig) -> float:
+    """Return the operations in a forward pass of one image, or 0 for an unknown model."""
+    model = run.backbone
+    side, channels = (28, 1) if run.data.name in ("mnist", "fmnist", "fashion") else (32, 3)
+    side = run.data.image_size or side
+    if isinstance(model, MLP):
+        return 2 * side**2 * channels * model.width
+    if isinstance(model, CNN):
+        operations = 0
+        for width in map(int, model.channels.split("-")):
+            operations += 2 * 3 * 3 * channels * width * side**2
+            channels = width
+            if side >= 4:  # Pooling leaves at least 2 × 2 pixels.
+                side //= 2
+        return operations
+
+    side = getattr(model, "image_size", 0) or FULL_IMAGE_SIZE
+    if model.display_name in TRANSFORMERS:
+        width, patch = TRANSFORMERS[model.display_name]
+        tokens = (side // patch) ** 2 + 1 + (run.prompts.count if run.prompts else 0)
+        per_block = 24 * tokens * width**2 + 4 * tokens**2 * width
+        return 12 * per_block
+    return RESNET_FLOPS.get(model.display_name, 0) * (side / FULL_IMAGE_SIZE) ** 2
 
 
 def training_passes(run: RunConfig) -> float:
@@ -98,6 +128,8 @@ def training_passes(run: RunConfig) -> float:
     activations' gradients, and one for the weights' gradients. A frozen model needs only the first
     two of them.
     """
+    if not run.rounds:  # Clustering takes two gradients on a sample of each client's images.
+        return 2 * 3 * min(GRADIENT_SAMPLES * run.data.clients, _training_size(run))
     gradients = _gradient_count(run)  # This counts per-sample gradients over all rounds.
     # `held` is the number of prompts per client. Prompt tuning keeps the model frozen.
     if run.prompts and run.prompts.held:
@@ -106,7 +138,8 @@ def training_passes(run: RunConfig) -> float:
             passes += _training_size(run)
         return passes
     # A method without gradients only passes over the training set once.
-    passes = 3.0 * gradients if gradients else _training_size(run)
+    passes_per_gradient = 1.0 if getattr(run.backbone, "train", "") == "head" else 3.0
+    passes = passes_per_gradient * gradients if gradients else _training_size(run)
     if isinstance(run.merge, Distilled):  # `run.merge` is the aggregation rule.
         passes += _distillation_passes(run, run.merge)
     return passes
@@ -149,9 +182,9 @@ def evaluation_passes(run: RunConfig) -> float:
 def _run_seconds(run: RunConfig, hardware: Hardware) -> float:
     """Return the duration of a run on a single GPU or CPU core."""
     passes = training_passes(run) + evaluation_passes(run)
-    operations = passes * FORWARD_FLOPS[run.backbone.display_name]
+    operations = passes * forward_flops(run)
     if not hardware.is_gpu:
-        return operations / CORE_FLOPS
+        return operations / CORE_FLOPS + passes * CORE_PASS_SECONDS
     steps = _gradient_count(run) / run.local.batch_size if run.trains else 0
     return max(operations / GPU_FLOPS, steps * GPU_STEP_SECONDS)
 

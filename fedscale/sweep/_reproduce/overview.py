@@ -2,19 +2,18 @@
 
 An `Item` is one table or figure, with the paper's `claims` about it. `Results` holds the `values`
 of the completed runs by run ID, and the `experiments`, which list the runs that each item needs.
-`judge` says whether the results support a claim.
+`judge_all` says whether the results support a claim.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 
 from rich.table import Table
 
 from fedscale._papers.declaration import Item
 from fedscale.report._reproduction.results import Results
-from fedscale.report._reproduction.verdicts import NOT_RUN, judge
+from fedscale.report._reproduction.verdicts import judge_all
 from fedscale.sweep._reproduce import cost
 
 
@@ -23,10 +22,10 @@ def table(results: Results, items: Sequence[Item], hardware: cost.Hardware, work
     experiments = results.experiments
     paper = experiments.paper
     title = f"{paper.name}: {paper.title} ({paper.source}) at scale {experiments.scale}"
-    # Times at the paper scale rest on an assumed speed; those at smaller scales were measured.
-    basis = hardware.assumption if experiments.scale == "paper" else "as measured on an AMD EPYC"
+    is_measured = experiments.reduction and experiments.reduction.run_seconds
+    basis = "as measured on an AMD EPYC" if is_measured else hardware.assumption
     shown = Table(
-        *("item", "content", "complete runs", "time left", "verdicts"),
+        *("item", "content", "complete runs", "time left", "claims"),
         title=title,
         caption=f"Rough times on {hardware}, {basis}.",
         title_justify="left",
@@ -42,10 +41,15 @@ def table(results: Results, items: Sequence[Item], hardware: cost.Hardware, work
         left = seconds_left(results, selected, hardware, workers)
         return f"{len(complete)} of {len(run_ids)}", cost.describe(left)
 
+    verdicts = [
+        (item.name, verdict)
+        for item, claim, verdict in judge_all(results, items)
+        if not claim.is_ours
+    ]
     for item in items:
-        counts = Counter(judge(results, item, claim).text for claim in item.claims)
-        verdicts = [f"{text} ({count})" for text, count in counts.items() if text != NOT_RUN]
-        shown.add_row(item.name, item.caption, *progress([item]), "; ".join(verdicts))
+        decided = [verdict.is_decided for name, verdict in verdicts if name == item.name]
+        claims = f"{sum(decided)} of {len(decided)} decided" if decided else ""
+        shown.add_row(item.name, item.caption, *progress([item]), claims)
     if len(items) > 1:
         shown.add_row("total", "shared runs count once", *progress(items), style="bold")
     return shown

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
-from fedscale._papers.declaration import Item
+from fedscale._papers import tuned
 from fedscale.config import ConfigError, RunConfig
 from fedscale.placement import sessions
 from fedscale.records import files
@@ -31,8 +31,6 @@ from fedscale.sweep.sweep import Sweep
 
 MAX_DAYS = 14
 """Longer work is refused, because it usually means that a machine lacks the intended GPUs."""
-TERMINAL_COLUMNS = 4
-"""The columns of means and deviations that fit into a terminal. Wider tables are split."""
 SUBFOLDER = "reproduce"
 """A paper's many runs are saved in this subfolder, which `fedscale report results` omits."""
 
@@ -40,16 +38,15 @@ SUBFOLDER = "reproduce"
 class Reproduction:
     """One invocation of `fedscale reproduce` for a paper."""
 
-    def __init__(self, experiments: Experiments, items: Sequence[Item], request: Request) -> None:
+    def __init__(self, experiments: Experiments, request: Request) -> None:
         """Check the command's settings, and load the results that are already stored.
 
         Args:
             experiments: The runs of the whole paper at one scale.
-            items: The tables and figures that the user has chosen.
             request: The options of the command.
         """
         self.experiments = experiments
-        self.items = items
+        self.items = experiments.chosen_items
         self.console = terminal()
 
         # The runs are saved in the folder ROOT/reproduce/NAME, where ROOT is `--results`.
@@ -61,9 +58,8 @@ class Reproduction:
         self.folder = files.join(self.request.results, self.experiments.name)
 
         self.experiments.check_overrides(self.items)
-        # The report needs every cell of the paper. Listing all runs raises a ConfigError for an
-        # invalid cell now, rather than after training.
-        self.experiments.runs(self.experiments.paper.items)
+        # Listing the report's cells raises a ConfigError for an invalid one before training.
+        self.experiments.reported_cells()
         self.results = Results.load(self.experiments, self.folder)
 
     def show(self) -> cost.Hardware:
@@ -73,6 +69,8 @@ class Reproduction:
         example = self.experiments.cell(first, first.positions[0]).config
         hardware = cost.Hardware.at(sessions.resolve(self.request.address), example)
         self.console.print(overview.table(self.results, self.items, hardware, self.request.workers))
+        if untuned := tuned.untuned_rows(self.experiments.paper, self.experiments.scale):
+            self._say(f"not yet tuned on validation data at this scale: {', '.join(untuned)}")
         return hardware
 
     def run(self) -> int:
@@ -118,8 +116,8 @@ class Reproduction:
             return ""
         return (
             f"--scale {self.request.scale}: the runs would take about {cost.describe(seconds)} on "
-            f"{hardware}, and the limit is {MAX_DAYS} days; use --scale offline, fewer tables or "
-            "--seeds, or more GPUs"
+            f"{hardware}, and the limit is {MAX_DAYS} days; use --scale cpu or offline, fewer "
+            "tables or --seeds, or more GPUs"
         )
 
     def _download(self, runs: Sequence[RunConfig]) -> set[str]:
@@ -198,10 +196,10 @@ class Reproduction:
     def _runs(self) -> Iterator[RunConfig]:
         """Yield each run of the chosen items once, with its seed."""
         experiments = self.experiments
-        # A run's `case` is a label in the results. It names the paper's first item that uses the
+        # A run's `case` is a label in the results. It names the report's first item that uses the
         # run, so the items are visited in reverse and earlier ones overwrite later ones.
         case_by_run_id = {}
-        for item in reversed(experiments.paper.items):
+        for item in reversed(experiments.reported_items):
             for run_id in experiments.runs([item]):
                 case_by_run_id[run_id] = item.name
         # `counted` yields its items unchanged, and shows the progress.
@@ -227,19 +225,14 @@ class Reproduction:
         results = Results.load(self.experiments, self.folder)  # Training may have added results.
         for item in self.items:
             if item.kind == "table":
-                self._print_table(results, item)
+                for part in tables.split(tables.item_table(results, item)):
+                    self.console.print(item.title, for_terminal(part))
         # A verdict says whether the results support one of the paper's claims.
         verdicts = tables.verdict_table(results, self.items)
         if verdicts.rows:
             self.console.print(for_terminal(verdicts))
         track = partial(counted, activity="writing the report", unit="items")
-        return document.write(results, files.join(self.folder, "report"), track)
-
-    def _print_table(self, results: Results, item: Item) -> None:
-        columns = list(item.columns.items())
-        for first in range(0, len(columns), TERMINAL_COLUMNS):
-            narrow_item = replace(item, columns=dict(columns[first : first + TERMINAL_COLUMNS]))
-            self.console.print(item.title, for_terminal(tables.item_table(results, narrow_item)))
+        return document.write(results, files.join(self.folder, self.experiments.report_name), track)
 
     def _say(self, line: str) -> None:
         self.console.print(line, soft_wrap=True, markup=False, emoji=False)

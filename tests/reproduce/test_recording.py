@@ -1,0 +1,90 @@
+"""Tuning the cpu scale, recording its runs in pieces, and the generated pages."""
+
+import math
+from dataclasses import replace
+
+import pytest
+
+from analysis import reproduction_tuning, reproductions
+from analysis.theory import publish
+from fedscale._papers import PAPERS, tuned
+from fedscale._papers.declaration import Tuning
+from fedscale.cli import cli
+from fedscale.report._reproduction.experiments import Experiments
+from fedscale.sweep.options import run_command
+
+
+@pytest.fixture
+def empty_manual(tmp_path, monkeypatch):
+    monkeypatch.setattr(tuned, "FILE", tmp_path / "tuning.json")
+    tuned.FILE.write_text("{}")
+    monkeypatch.setattr(reproductions, "FOLDER", tmp_path / "summaries")
+    monkeypatch.setattr(reproductions, "PAGES", tmp_path)
+    (tmp_path / "ssdfl.md").write_text("<!-- reproductions -->\n<!-- end -->")
+
+
+@pytest.mark.parametrize("paper", PAPERS)
+def test_the_manual_shows_the_recorded_results(paper):
+    text = (reproductions.PAGES / f"{paper}.md").read_text()
+    advice = "Run: python -m analysis.reproductions render"
+    assert reproductions.render_page(paper, text) == text, advice
+    assert publish.render_page(text) == text, "Run: python -m analysis.theory.publish"
+
+
+@pytest.mark.parametrize(("optimum", "found"), [(1, 1), (100, 100), (1e-9, 0.001)])
+def test_a_search_moves_past_the_end_of_its_grid_within_its_budget(optimum, found):
+    tuning = Tuning(["row"], start=1, factor=10)
+    assert reproduction_tuning.search(tuning, lambda rate: abs(math.log(rate / optimum))) == found
+
+
+def test_an_interrupted_tuning_repeats_no_trial_and_also_sets_the_control(
+    empty_manual, monkeypatch
+):
+    paper = PAPERS["dfrost"]
+    tuning = paper.scales["cpu"].tunings[0]
+    tried = []
+
+    def score(config, cell):
+        assert config.data.validation and config.seed not in paper.scales["cpu"].seeds
+        tried.append(config.local.lr)
+        if len(tried) == 3:
+            raise KeyboardInterrupt
+        return {0.01: 50, 0.0033: 40, 0.03: 60, 0.09: None}[config.local.lr]
+
+    monkeypatch.setattr(reproduction_tuning, "_score", score)
+    with pytest.raises(KeyboardInterrupt):
+        reproduction_tuning.tune(paper, tuning)
+    assert "D-FROST" in tuned.untuned_rows(paper, "cpu")
+    reproduction_tuning.tune(paper, tuning)
+    assert tried == [0.01, 0.0033, 0.03, 0.03, 0.09]
+    experiments = Experiments(paper, "cpu")
+    for row in tuning.rows:
+        assert experiments.cell(paper.items[0], (row, "extreme")).config.local.lr == 0.03
+
+
+@pytest.mark.slow
+def test_pieces_from_two_folders_fill_one_table(empty_manual, cache, without_ray, monkeypatch):
+    paper = PAPERS["ssdfl"]
+    small = {"data.name": "fashion", "data.train_size": 100, "rounds": 2, "threshold": 1}
+    scale = replace(
+        paper.scales["cpu"],
+        shrink=lambda settings: {**paper.scales["cpu"].shrink(settings), **small},
+        plan={"table1": [("τr = 3", "mild", "65 %")]},
+        tunings=[Tuning(["SSD-FL"], start=0.01, matches_published=True)],
+    )
+    monkeypatch.setitem(PAPERS, "ssdfl", replace(paper, scales={"cpu": scale}))
+    monkeypatch.setenv("RAY_ADDRESS", "local")
+
+    def record(folder):
+        line = f"record ssdfl --scale cpu --results {folder} --hardware {folder}"
+        return run_command(reproductions.main, line.split())
+
+    for row in ("sDFL", "pDFL"):
+        line = f"reproduce ssdfl --scale cpu --rows {row} --seeds 20 --results {row}"
+        assert run_command(cli, line.split()) == 0
+    assert record("sDFL") == 2, "No rate is fixed yet."
+    assert run_command(reproductions.main, ["tune", "ssdfl"]) == 0
+    assert record("sDFL") == record("pDFL") == 0
+    page = (reproductions.PAGES / "ssdfl.md").read_text()
+    assert page.count("(n=1)") == 2 and "14 of 16 runs are not complete" in page
+    assert "chosen on validation data" in page and "Hardware: sDFL; pDFL." in page
