@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 COLUMN = "trial"
 VALIDATION = "-validation"
 """The suffix of the folder that holds a tuned sweep's trials."""
+RACE_LOG = "_race.json"
+"""The file beside a journal whose entry "trials" numbers the further runs of a race."""
 _SEARCH_OPTIONS = ("metric", "mode", "seed", "seeds", "space", "startup", "prune", "chosen")
 _Settings = Mapping[str, Any]
 
@@ -33,11 +35,14 @@ class Trial:
     search: str
     """The search's fixed settings as JSON, without those that an edit of custom code can change."""
     has_lost: bool
-    """Whether the trial has ended, and another one has a better score."""
+    """Whether the trial has ended, and the journal does not show it as the winner."""
 
 
 def find(folder: files.Place, runs: pd.DataFrame) -> dict[str, Trial]:
-    """Return the trial of each run by run ID. The latest search numbers a run that several have."""
+    """Return the trial of each run by run ID.
+
+    A run of several searches counts for the latest one, preferring those that it has not lost.
+    """
     searches = list(_searches(folder))
     if not searches:
         return {}
@@ -45,15 +50,22 @@ def find(folder: files.Place, runs: pd.DataFrame) -> dict[str, Trial]:
     trials: dict[str, Trial] = {}
     for search in searches:
         about = search["about"]
-        losers = _losers(search)
-        seeds = [*about.get("seeds", ()), *about.get("race_seeds", ())]
+        seeds = about.get("seeds", [])
         points = [point for kind, _, point in search["events"] if kind == "ask"]
+        contenders = _contenders(search)
+        found = {}
         for number, point in enumerate(points):
             fixed = _fixed_settings(about, point)
-            identity = _without_custom_settings(fixed)
-            for run_id in index.matching(point, fixed, seeds):
-                has_lost_others = run_id not in trials or trials[run_id].has_lost
-                trials[run_id] = Trial(number + 1, identity, number in losers and has_lost_others)
+            trial = Trial(number + 1, _without_custom_settings(fixed), number not in contenders)
+            found |= dict.fromkeys(index.matching(point, fixed, seeds), trial)
+        for run_id, number in search["race_trials"].items():
+            fixed = _fixed_settings(about, about["space"])
+            found.setdefault(
+                run_id, Trial(number + 1, _without_custom_settings(fixed), has_lost=True)
+            )
+        for run_id, trial in found.items():
+            if run_id not in trials or trials[run_id].has_lost or not trial.has_lost:
+                trials[run_id] = trial
     return trials
 
 
@@ -71,18 +83,23 @@ def _searches(folder: files.Place) -> Iterator[_Settings]:
     entries = files._list_folder(*files.locate(tuning_folder))
     names = sorted(entry.base_name for entry in entries if not entry.is_file)
     for place in [folder, *(files.join(tuning_folder, name) for name in names)]:
-        with suppress(journal.SearchJournalError):  # The results stay readable without it.
-            yield from journal.read(place)
+        with suppress(journal.SearchJournalError, ValueError):  # The results stay readable.
+            for search in journal.read(place):
+                race = json.loads(files.read_bytes(place, RACE_LOG) or "{}")
+                yield {**search, "race_trials": race.get("trials", {})}
 
 
-def _losers(search: _Settings) -> set[int]:
-    """Return the trials that were pruned, failed or scored worse than the best one."""
+def _contenders(search: _Settings) -> set[int]:
+    """Return the unfinished trials and the best one. A race's winner is not in its journal."""
     events = search["events"]
     scores = {number: score for kind, number, score in events if kind == "tell"}
     choose = min if search["about"].get("mode") == "min" else max
-    best = choose(sorted(scores), key=scores.__getitem__, default=None)
+    asked = {number for kind, number, _ in events if kind == "ask"}
     ended = {number for kind, number, _ in events if kind in ("tell", "prune", "fail")}
-    return ended - {best}
+    contenders = asked - ended
+    if scores and not search["race_trials"]:
+        contenders.add(choose(sorted(scores), key=scores.__getitem__))
+    return contenders
 
 
 def _fixed_settings(about: _Settings, point: _Settings) -> dict[str, Any]:

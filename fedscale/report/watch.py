@@ -88,7 +88,8 @@ def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     # A round's score is the task's primary metric, such as accuracy, or NaN without an evaluation.
     evaluated = rounds.assign(score=scores.round_scores(rounds)).dropna(subset="score")
     runs_by_title = {"running" if is_active else "unfinished": running}
-    runs_by_title |= _best_runs(place, current, rounds, evaluated)
+    if (current["status"] == "completed").any():
+        runs_by_title |= _best_runs(place, current, rounds, evaluated)
     parts += _run_tables(runs_by_title, runs, rounds, evaluated)
 
     failures = current[current["status"].isin(["failed", "diverged"])]

@@ -20,6 +20,8 @@ from typing import Any
 
 from rich.console import Console
 
+from fedscale.records._invocation import typed_arguments
+
 STOPPED = 130
 """Exit status of an interrupted sweep; the shell convention for SIGINT."""
 
@@ -146,7 +148,7 @@ def build_resume_command(fresh: bool) -> str:
     dropped = ["--no-train"]
     if not fresh:
         dropped.append("--fresh")
-    program, *arguments = [word for word in _typed_arguments() if word not in dropped]
+    program, *arguments = [word for word in typed_arguments() if word not in dropped]
     # `sys.argv` omits Python's own arguments, so they are reconstructed for each way of starting.
     spec = getattr(sys.modules["__main__"], "__spec__", None)
     if spec and spec.origin == program:  # With `python -m MODULE`, `program` is the module's file.
@@ -161,15 +163,6 @@ def build_resume_command(fresh: bool) -> str:
     else:  # The program is a script.
         python_arguments = [program]
     return qualify_commands(shlex.join(["python", *python_arguments, *arguments]))
-
-
-def _typed_arguments() -> list[str]:
-    """Return `sys.argv` without the options that slurm.sh appends for the job's own cluster."""
-    appended = ["--address", os.environ.get("RAY_ADDRESS"), "--shared-path"]
-    is_slurm_job = "FEDSCALE_PROGRESS_FILE" in os.environ  # slurm.sh exports this variable.
-    if is_slurm_job and sys.argv[-len(appended) :] == appended:
-        return sys.argv[: -len(appended)]
-    return list(sys.argv)
 
 
 def qualify_commands(text: str) -> str:

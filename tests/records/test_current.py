@@ -5,7 +5,7 @@ import json
 import pytest
 
 import fedscale as fs
-from fedscale.records import _current, _inherited, _versions, files, store
+from fedscale.records import _current, _inherited, _versions, checkpoint, files, store, tuning
 from fedscale.records._versions import Use, Version
 from fedscale.records.tuning import Selection
 from tests.support import records
@@ -76,6 +76,8 @@ def test_another_sweep_can_only_make_runs_stale(tmp_path, use, expected):
     new = write(tmp_path, "rule:Rule", "new", 2, sweep="ablation", use=use)
     assert statuses(tmp_path / "s", old) == [expected]
     assert statuses(tmp_path / "ablation", new) == ["current"]
+    if use is None:
+        assert fedscale(f"watch {tmp_path} --once --sweep s") == 0
 
 
 def test_a_rerun_supersedes_although_it_inherits_other_tuned_values(tmp_path):
@@ -157,6 +159,17 @@ def test_tuned_sweeps_add_up_and_know_their_code(project, capsys, monkeypatch):
     write_method(1, name="Ours")
     assert sweep(f"mine.py:Ours {tuned} --dry-run") == 0
     assert "Ours seems to be Mine renamed" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_cleaning_a_race_keeps_all_seeds_of_its_winner(project):
+    assert sweep("fedavg --tune 2 --tuner race --seeds 0") == 0
+    assert fedscale("runs clean --yes") == 0
+    numbers = fs.load("results/main-validation", "runs").set_index("run_id")["trial"]
+    assert sorted(numbers) == [1, 1, 1, 2, 2, 2]
+    (winner,) = tuning.read("results/main")
+    kept = checkpoint.saved_runs("results", "main-validation")
+    assert numbers[list(kept)].tolist() == [winner.trial + 1] * 3
 
 
 @pytest.mark.slow_except("search")

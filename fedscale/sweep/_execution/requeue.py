@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from fedscale.records import files, provenance
-from fedscale.sweep.interrupt import _typed_arguments
+from fedscale.records._invocation import typed_arguments
 from fedscale.sweep.request import Request
 
 MAX_ID_CHANGES = 2
@@ -151,7 +151,7 @@ def _record_name(job: str, folder: str) -> str:
     # A job may run several commands, and a script may start several sweeps in one folder. The path
     # therefore depends on the command's arguments and on the number of the sweep.
     _calls[folder] += 1
-    arguments = _typed_arguments()[1:]  # `sys.argv[1:]` without the options that slurm.sh adds
+    arguments = typed_arguments()[1:]  # `sys.argv[1:]` without the options that slurm.sh adds
     command_hash = _digest([*arguments, str(_calls[folder])])
     return f"_jobs/{job}-{command_hash}.json"
 

@@ -36,7 +36,8 @@ def _experiment(plan: Plan) -> str:
     request = plan.request
     run_ids = sorted(config.run_id for config in plan.every)
     ranges = {key: [axis.low, axis.high, axis.log] for key, axis in plan.sweep.axes.items()}
-    definition = [run_ids, ranges, request.seeds, request.tune, plan.samples, request.until]
+    search = [plan.samples, plan.ranking, request.tune, request._chosen_tuner, request.tune_repeats]
+    definition = [run_ids, ranges, search, request.seeds, request.until]
     return hashlib.sha256(json.dumps(definition).encode()).hexdigest()[:16]
 
 

@@ -208,6 +208,12 @@ class Race(Search):
     def tell(self, run: RunConfig, score: float | None) -> None:
         """Save the score of one of the `race_runs`; None or NaN stands for a failed run."""
         self._log.scores[run.run_id] = score if score is not None and math.isfinite(score) else None
+        entrants = [] if self._unfinished_trials else list(self._qualified)
+        if self._can_inherit:
+            entrants.append(self._inherited)
+        for number, trial_runs, further_runs in entrants:
+            for own_run in (*trial_runs, *further_runs):
+                self._log.trials[own_run.run_id] = number
         if not self.remaining:  # The choice then no longer depends on the stored runs.
             self._look_for_spikes(self.race_runs())
         self._log.write(self._folder)

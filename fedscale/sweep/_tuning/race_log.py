@@ -7,8 +7,9 @@ from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from fedscale.records import files
+from fedscale.records._trials import RACE_LOG
 
-NAME = "_race.json"
+NAME = RACE_LOG
 
 
 @dataclass
@@ -21,6 +22,8 @@ class RaceLog:
     """Whether the training loss had a spike."""
     inherited: list[dict[str, Any]] = field(default_factory=list)
     """The values that were taken from baselines, whose runs `--fresh` must find."""
+    trials: dict[str, int] = field(default_factory=dict)
+    """The number of the trial that each run belongs to, for readers of the results."""
 
     @staticmethod
     def read(folder: str) -> RaceLog:
