@@ -15,9 +15,17 @@ def test_a_board_stores_how_far_its_searches_differ(tmp_path, monkeypatch, witho
         monkeypatch.setattr(leaderboard._Checks, check, lambda self, results: results)
     monkeypatch.setattr(leaderboard, "MARGIN_SEARCHES", 2)
     settings = {"data.name": "fashion", "data.clients": 3, "backbone.name": "linear"}
-    settings |= {"rounds": 1, "local.lr": 1e-4, "data.train_size": 200, "data.test_size": 200}
-    ranges = {"local.lr": "0.0001..0.1:log"}
-    board = fs.Benchmark("ours", settings, ranges=ranges, tuner="race", file=tmp_path / "b.jsonl")
+    settings |= {
+        "rounds": 1,
+        "local.epochs": 3,
+        "local.lr": 1e-4,
+        "data.train_size": 200,
+        "data.test_size": 200,
+    }
+    ranges = {"local.lr": "0.0001..0.003:log"}
+    board = fs.Benchmark(
+        "ours", settings, objective="loss", ranges=ranges, tuner="race", file=tmp_path / "b.jsonl"
+    )
     request = Request(results=str(tmp_path), tune=2, seeds=(3,), workers=0, typed=False)
     assert leaderboard.store(board, ["fedavg"], request, "") == 0
     assert leaderboard.store(board, ["fedavg", "fedprox"], request, "", only=["fedprox"]) == 0
@@ -26,7 +34,7 @@ def test_a_board_stores_how_far_its_searches_differ(tmp_path, monkeypatch, witho
     assert stored.selections["fedprox"]["inherited_from"] == "fedavg"
     (again,) = tuning.read(tmp_path / "ours-search2-tuned")
     assert {*again.trial_runs}.isdisjoint(stored.selections["fedavg"]["trial_runs"])
-    (score,) = fs.load(tmp_path / "ours-search2-tuned", where={"round": 1})["accuracy_mean"]
+    (score,) = fs.load(tmp_path / "ours-search2-tuned", where={"round": 1})["loss"]
     assert 0 < stored.margin == pytest.approx(abs(score - stored.scores["fedavg"][0]), abs=1e-6)
 
 

@@ -14,6 +14,9 @@ from fedscale.sweep._tuning.race_space import RaceSpace
 from fedscale.sweep.search import Study
 from fedscale.sweep.suggestions import Point, suggest_value
 
+MIN_RANDOM_TRIALS = 4
+"""With fewer results, TPE stays close to the first trial, so small batches remain random."""
+
 
 class BatchStudy(Study):
     """A study in which each batch depends only on the seed and on the earlier batches' scores.
@@ -64,7 +67,9 @@ class BatchStudy(Study):
             warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
             # `constant_liar` keeps the suggestions of one batch apart.
             sampler = optuna.samplers.TPESampler(
-                seed=int(seed), n_startup_trials=self.startup, constant_liar=True
+                seed=int(seed),
+                n_startup_trials=max(self.startup, MIN_RANDOM_TRIALS),
+                constant_liar=True,
             )
         self.study = optuna.create_study(sampler=sampler, direction=self.study.direction)
         self.study.add_trials(map(self._finished_trial, range(start)))
