@@ -95,7 +95,7 @@ def with_unrecorded(
     by_start = sorted(starts, key=starts.__getitem__)
     last_starts = {(version.slot, version.class_name): starts[version] for version in by_start}
 
-    ranks = {}
+    ranks: dict[str, int] = {}
     for rank, text in enumerate(preferred):
         if text.startswith("{"):  # The other entries are evaluation settings.
             ranks |= dict.fromkeys(json.loads(text).values(), rank)
