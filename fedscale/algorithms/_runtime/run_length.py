@@ -32,7 +32,7 @@ def guarding_run_length(watcher: ConditionWatcher) -> Iterator[None]:
                 raise UnsupportedFeatureError(stopping._length_conflict())
         return object.__getattribute__(config, name)
 
-    config_class.__getattribute__ = read
+    config_class.__getattribute__ = read  # type: ignore[assignment]
     try:
         yield
     finally:
