@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
-from fedscale.payload import Payload, per_client
+from fedscale.payload import Payload
 
 Backward = Callable[[Mapping[str, Tensor], Mapping[str, float]], Tensor]
 """`backward(totals, scales)` adds the gradients times `scales` to `totals`, and returns losses."""
@@ -61,7 +61,7 @@ class FusedSGD:
             losses = backward(grads, unscaled)
             factors = clipping_factors(grads.values(), self.max_grad_norm)
             for name, grad in grads.items():
-                directions[name].addcmul_(grad, per_client(factors, grad))
+                directions[name].addcmul_(grad, factors.view(-1, *[1] * (grad.ndim - 1)))
         else:
             losses = backward(directions, unscaled)
 
