@@ -473,7 +473,7 @@ CPU = Scale(
     "its own learning rate for the head; that of the prompts is 0.001.",
     shrink=on_cpu,
     substitutes={"five": "cifar10", "four": "fmnist", "fmnist": "fmnist"},
-    seeds=range(20, 25),
+    seeds=range(20, 24),
     plan={"table2": [("extreme",)], "figure1": [("extreme",)]},
     tunings=(
         Tuning([OURS, CONTROL], start=0.01),

@@ -479,7 +479,7 @@ CPU = Scale(
             [OURS, "sDFL", "pDFL", "STC", "cSTC"],
             start=0.01,
             factor=2,
-            seeds=(100, 101, 102),
+            seeds=range(100, 106),
             matches_published=True,
         )
     ],

@@ -76,7 +76,7 @@ def test_verdicts_follow_the_results(lead, options, verdict):
 def test_controls_are_marked_and_not_counted():
     results, item = invent(TABLE2)
     text = markdown(tables.verdict_table(results, [item]))
-    assert text.count("Table 2, ours") == 3 and "4 are judged and 4 decided" in text
+    assert text.count("Table 2, ours") == 3 and "judged: 4; decided: 4" in text
 
 
 def test_a_missing_or_diverged_rival_cannot_confirm_a_claim_but_another_can_refute_it():

@@ -168,8 +168,8 @@ def verdict_table(results: Results, items: Iterable[Item]) -> TextTable:
     judged = sum(verdict.is_judged for verdict in of_paper)
     decided = sum(verdict.is_decided for verdict in of_paper)
     text = (
-        f"The paper makes {len(of_paper)} claim(s) here, of which {judged} are judged and "
-        f"{decided} decided. The lead is the claim's least favourable difference or value, with "
+        f"Claims of the paper: {len(of_paper)}; judged: {judged}; decided: {decided}. "
+        "The lead is the claim's least favourable difference or value, with "
         "its 95 % interval in parentheses and the published lead in square brackets."
     )
     return TextTable(

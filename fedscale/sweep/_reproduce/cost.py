@@ -137,9 +137,9 @@ def training_passes(run: RunConfig) -> float:
         if run.head.from_statistics:  # A closed-form classifier needs the features of all samples.
             passes += _training_size(run)
         return passes
-    # A method without gradients only passes over the training set once.
-    passes_per_gradient = 1.0 if getattr(run.backbone, "train", "") == "head" else 3.0
-    passes = passes_per_gradient * gradients if gradients else _training_size(run)
+    # Without gradients, or with only a trained head, the features are computed once.
+    trains_features = gradients and getattr(run.backbone, "train", "") != "head"
+    passes = 3.0 * gradients if trains_features else _training_size(run)
     if isinstance(run.merge, Distilled):  # `run.merge` is the aggregation rule.
         passes += _distillation_passes(run, run.merge)
     return passes
