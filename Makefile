@@ -14,8 +14,10 @@ PYTEST := $(BIN)/python -m pytest --numprocesses=2 --dist=loadfile --max-worker-
 # Without cached bytecode, every subprocess of the tests would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-PIP := $(BIN)/python -m pip install --disable-pip-version-check --constraint constraints.txt
-UV := PATH="$(CURDIR)/$(BIN):$$PATH" uv pip install --python $(BIN)/python --constraint constraints.txt
+# Another build of PyTorch needs other CUDA packages than the pinned ones, and selects them itself.
+PINS := $(if $(TORCH_BUILD),$(VENV)/constraints-without-cuda.txt,constraints.txt)
+PIP := $(BIN)/python -m pip install --disable-pip-version-check --constraint $(PINS)
+UV := PATH="$(abspath $(BIN)):$$PATH" uv pip install --python $(BIN)/python --constraint $(PINS)
 # uv is several times as fast as pip, but reads neither pip's configuration nor PIP_ARGS.
 ifeq ($(PIP_ARGS),)
 install = $(UV) $(1) || { echo "uv could not install the packages, so pip does."; $(PIP) $(1); }
@@ -25,10 +27,12 @@ endif
 # Written out in a `call`, the comma would end the argument.
 WITH_TOOLS := ".[dev,docs]"
 
-.PHONY: sweep test test-slow test-all lint docs constraints clean
+.PHONY: sweep install test test-slow test-all lint docs constraints clean
 
 sweep: $(VENV)/runtime-installed
 	$(BIN)/python sweeps/dfrost_eps.py $(ARGS)
+
+install: $(VENV)/runtime-installed
 
 test: $(VENV)/dev-installed
 	$(PYTEST) -m "not slow" $(ARGS)
@@ -56,22 +60,35 @@ constraints: $(VENV)/dev-installed
 	@cat constraints.txt >> $(VENV)/constraints.txt
 	@mv $(VENV)/constraints.txt constraints.txt
 
+# Without python3-venv, or after Ctrl-C, the environment has an interpreter but no pip. After its
+# Python was removed, it has no interpreter. It is then created again, and so are its packages.
+HAS_INSTALLER := test -x $(BIN)/python && { test -x $(BIN)/pip || command -v uv > /dev/null; }
+ifeq ($(shell $(HAS_INSTALLER) && echo yes),)
+.PHONY: $(VENV)/created
+endif
+
 $(VENV)/created:
 	@$(PYTHON) -c 'import sys; v = sys.version_info[:2]; sys.exit(0 if (3, 10) <= v < (3, 14) else \
 	"Python %d.%d is not supported. Select 3.10 to 3.13, as in: make PYTHON=python3.12" % v)'
 	@echo "Creating $(VENV) ..."
-	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	@command -v uv > /dev/null || $(PIP) $(PIP_ARGS) --quiet uv || true
+	@test -x $(BIN)/python || rm -f $(BIN)/python*
+	@$(HAS_INSTALLER) || $(PYTHON) -m venv $(VENV) || { echo "Python cannot create an environment;" \
+	"on Debian and Ubuntu, install python3-venv and run make again." >&2; exit 1; }
+	@command -v uv > /dev/null || $(BIN)/python -m pip install --disable-pip-version-check \
+	--constraint constraints.txt $(PIP_ARGS) --quiet uv || true
 	@touch $@
 
+$(VENV)/constraints-without-cuda.txt: constraints.txt | $(VENV)/created
+	@grep -Ev '^(cuda|nvidia)-' $< > $@
+
 # Only these two packages come from PyTorch's index. The next step installs their dependencies.
-$(VENV)/torch-%: constraints.txt | $(VENV)/created
+$(VENV)/torch-%: $(PINS) $(VENV)/created
 	@echo "Installing PyTorch's $* build from $(TORCH_INDEX) ..."
 	@$(call install,--index-url $(TORCH_INDEX) --force-reinstall --no-deps torch torchvision)
 	@rm -f $(VENV)/torch-*
 	@touch $@
 
-$(VENV)/runtime-installed: pyproject.toml constraints.txt $(TORCH_BUILD:%=$(VENV)/torch-%) | $(VENV)/created
+$(VENV)/runtime-installed: pyproject.toml constraints.txt $(TORCH_BUILD:%=$(VENV)/torch-%) $(VENV)/created
 	@echo "Installing fedscale and its dependencies into $(VENV) ..."
 	@$(call install,--editable .)
 	@touch $@

@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+import venv
 import zipfile
 from pathlib import Path
 
@@ -31,12 +32,13 @@ def build_editable(wheel_directory, config_settings=None, metadata_directory=Non
 
 def publish(index, name, version, *requirements):
     """Add an empty wheel to a package index in a folder."""
-    file = index / name / f"{name}-{version}-py3-none-any.whl"
+    stem = f"{name.replace('-', '_')}-{version}"
+    file = index / name / f"{stem}-py3-none-any.whl"
     file.parent.mkdir(parents=True)
     metadata = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
     metadata += [f"Requires-Dist: {requirement}" for requirement in requirements]
     metadata += ["Provides-Extra: dev", "Provides-Extra: docs"]
-    info = f"{name}-{version}.dist-info"
+    info = f"{stem}.dist-info"
     with zipfile.ZipFile(file, "w") as wheel:
         wheel.writestr(f"{info}/METADATA", "\n".join(metadata))
         wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
@@ -48,9 +50,9 @@ def publish(index, name, version, *requirements):
 def make(tmp_path):
     """Return a function that installs a mock project, and returns each package's installer."""
     pypi = tmp_path / "pypi"
-    publish(pypi, "torch", "2.0", "cuda", "sympy")
+    publish(pypi, "torch", "2.0", "cuda-toolkit==13", "sympy")
     publish(pypi, "torchvision", "1.0", "torch")
-    publish(pypi, "cuda", "13")
+    publish(pypi, "cuda-toolkit", "13")
     publish(pypi, "sympy", "1")
     publish(tmp_path / "cpu", "torch", "2.0+cpu", "sympy")
     publish(tmp_path / "cpu", "torchvision", "1.0+cpu", "torch")
@@ -61,7 +63,7 @@ def make(tmp_path):
     shutil.copy(ROOT / "Makefile", tmp_path)
     (tmp_path / "pyproject.toml").write_text(PYPROJECT)
     (tmp_path / "backend.py").write_text(BACKEND)
-    (tmp_path / "constraints.txt").write_text("torch==2.0\ntorchvision==1.0\n")
+    (tmp_path / "constraints.txt").write_text("torch==2.0\ntorchvision==1.0\ncuda-toolkit==13\n")
     tools = tmp_path / "tools"
     tools.mkdir()
     (tools / "uv").symlink_to(Path(sys.executable).with_name("uv"))
@@ -76,7 +78,7 @@ def make(tmp_path):
     }
 
     def run(*variables):
-        command = [shutil.which("make"), ".venv/runtime-installed", f"PYTHON={sys.executable}"]
+        command = [shutil.which("make"), "install", f"PYTHON={sys.executable}"]
         done = subprocess.run(
             [*command, *variables], cwd=tmp_path, env=environment, capture_output=True, text=True
         )
@@ -95,10 +97,15 @@ CPU_BUILD = ["project-1", "sympy-1", "torch-2.0+cpu", "torchvision-1.0+cpu"]
 
 @pytest.mark.slow
 def test_the_default_build_has_cuda_and_can_be_replaced(make):
-    default_build = ["project-1", "sympy-1", "torch-2.0", "torchvision-1.0", "cuda-13"]
+    default_build = ["project-1", "sympy-1", "torch-2.0", "torchvision-1.0", "cuda_toolkit-13"]
     assert make() == dict.fromkeys(default_build, "uv")
-    assert make("TORCH_BUILD=cpu") == dict.fromkeys([*CPU_BUILD, "cuda-13"], "uv")
-    assert make(".venv/dev-installed").keys() == {*CPU_BUILD, "cuda-13", "pytest-9", "mkdocs-1"}
+    assert make("TORCH_BUILD=cpu") == dict.fromkeys([*CPU_BUILD, "cuda_toolkit-13"], "uv")
+    assert make(".venv/dev-installed").keys() == {
+        *CPU_BUILD,
+        "cuda_toolkit-13",
+        "pytest-9",
+        "mkdocs-1",
+    }
 
 
 @pytest.mark.slow
@@ -118,3 +125,23 @@ def test_pip_installs_if_uv_fails(make, tmp_path):
     uv.write_text("#!/bin/sh\nexit 1\n")
     uv.chmod(0o755)
     assert make("TORCH_BUILD=cpu") == dict.fromkeys(CPU_BUILD, "pip")
+
+
+@pytest.mark.slow
+def test_an_older_cuda_build_gets_its_own_cuda_packages(make, tmp_path):
+    index = tmp_path / "cu126"
+    publish(index, "torch", "2.0+cu126", "cuda-toolkit==12")
+    publish(index, "torchvision", "1.0+cu126")
+    shutil.rmtree(tmp_path / "pypi/cuda-toolkit")
+    publish(tmp_path / "pypi", "cuda-toolkit", "12")
+    venv.create(tmp_path / ".venv", symlinks=True)
+    installed = make("TORCH_BUILD=cu126", f"TORCH_INDEX={index.as_uri()}")
+    assert {"torch-2.0+cu126", "cuda_toolkit-12"} <= installed.keys()
+
+
+@pytest.mark.slow
+def test_an_environment_without_pip_is_completed(make, tmp_path):
+    (tmp_path / "tools/uv").unlink()
+    venv.create(tmp_path / ".venv", symlinks=True)  # Debian leaves this without python3-venv.
+    (tmp_path / ".venv/created").touch()
+    assert "project-1" in make()
