@@ -25,3 +25,9 @@ def unpack_release(tmp_path_factory):
         return SimpleNamespace(version=version, folder=folder, same_ids=same_ids, **expected)
 
     return unpack
+
+
+@pytest.fixture
+def without_figures(monkeypatch):
+    """Skip the rendering of figures, which takes longer than these sweeps' training."""
+    monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)

@@ -13,7 +13,7 @@ from fedscale.sweep.options import run_command
 
 
 @pytest.fixture(params=["326b504d", "fd0c20b2"])
-def release(request, unpack_release, monkeypatch):
+def release(request, unpack_release, without_figures, monkeypatch):
     release = unpack_release(request.param)
     monkeypatch.chdir(release.folder)
     release.script = runpy.run_path("benchmark.py")

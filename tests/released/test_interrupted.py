@@ -21,7 +21,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore:Field n
 
 
 @pytest.fixture
-def release(request, unpack_release, monkeypatch):
+def release(request, unpack_release, without_figures, monkeypatch):
     release = unpack_release(request.param)
     if not release.same_ids:
         pytest.skip("the fixtures were recorded with another Python version")
