@@ -295,22 +295,22 @@ def data_show(name: str, words: Sequence[str], seed: int, out: str | None) -> in
 @click.option(
     "--gpu",
     is_flag=True,
-    help="Also compare small runs on the GPU with the CPU and with a PyTorch loop, and write the "
-    "results to fedscale-gpu-report.txt.",
+    help="Also compare small runs on Ray's GPU workers with the CPU and with a PyTorch loop, and "
+    "write the results to fedscale-gpu-report.txt. On a cluster, run it on the head node.",
 )
 def doctor_(gpu: bool = False) -> int:
     """Print this machine's hardware, package versions, datasets, model weights and Ray cluster."""
     from fedscale.placement.doctor import overview
 
-    if gpu and not sessions.local_gpus():
+    address = sessions.resolve("auto") if gpu else "local"
+    if gpu and address == "local" and not sessions.local_gpus():
         raise ConfigError("--gpu: this machine has no usable GPU; `fedscale doctor` says why")
-    table = overview()
-    _console().print(table)
+    _console().print(overview())
     if not gpu:
         return 0
     from fedscale.placement._gpu_check import write_report
 
-    return 0 if write_report(Path("fedscale-gpu-report.txt"), table) else FAILED
+    return 0 if write_report(Path("fedscale-gpu-report.txt"), address) else FAILED
 
 
 @cli.command("report", help="Create tables and figures from the saved runs in RESULTS.")

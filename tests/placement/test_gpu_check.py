@@ -1,21 +1,25 @@
-"""`fedscale doctor --gpu` on the simulated GPU."""
+"""`fedscale doctor --gpu` on the simulated GPU, without Ray (see test_gpu_workers.py)."""
 
 import pytest
 
 from fedscale import cli
+from fedscale.engine import pools
 from fedscale.models.full.cnn import Cnn
-from fedscale.placement import _gpu_check
+from fedscale.placement import _gpu_check, capacity
 from fedscale.sweep.options import run_command
 from tests.support.fake_gpu import simulated_gpu
 
 
 @pytest.fixture
-def doctor(monkeypatch, tmp_path):
+def doctor(monkeypatch, without_ray, tmp_path):
     """Return a function that checks the given families, and returns the status and the report."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(_gpu_check.SMALL, "data.train_size", 40)
     monkeypatch.setitem(_gpu_check.COMMON, "data.test_size", 10)
     monkeypatch.setitem(_gpu_check.LOOP, "data.train_size", 40)
+    monkeypatch.setattr(_gpu_check, "SHARED", {})
+    monkeypatch.setattr(capacity, "live_nodes", lambda: [capacity.Machine(2, 1)])
+    monkeypatch.setattr(pools, "RayPool", lambda **_: pools.InlinePool(1, "cuda"))
 
     def check(*families):
         monkeypatch.setattr(_gpu_check, "FAMILIES", {k: _gpu_check.FAMILIES[k] for k in families})
@@ -44,7 +48,7 @@ def test_wrong_gradients_and_errors_are_reported(doctor, monkeypatch):
         return grads * (0.5 if losses.is_cuda else 1), losses
 
     monkeypatch.setattr(Cnn, "gradients", wrong)
-    monkeypatch.setattr(_gpu_check, "_compare_with_loop", lambda: 1 / 0)
+    monkeypatch.setattr(_gpu_check, "_compare_with_loop", lambda _: 1 / 0)
     status, report = doctor("server")
     assert status == 1
     assert "FAILED server (fedavg): the losses differ" in report
@@ -53,6 +57,7 @@ def test_wrong_gradients_and_errors_are_reported(doctor, monkeypatch):
 
 def test_without_a_gpu_one_line_says_so(monkeypatch, tmp_path, capsys):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAY_ADDRESS", "local")
     monkeypatch.setattr("fedscale.placement.sessions.local_gpus", lambda: 0)
     assert run_command(cli.cli, ["doctor", "--gpu"]) == 2
     (line,) = capsys.readouterr().err.splitlines()
