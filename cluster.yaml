@@ -51,6 +51,7 @@ available_node_types:
         min_workers: 0
         max_workers: 8
         node_config:
+            # Ray tries every zone, but no other type. If none is available, use g6.xlarge.
             InstanceType: g5.xlarge
             ImageId: *image
             IamInstanceProfile: {Name: fedscale-worker}
@@ -63,8 +64,11 @@ head_node_type: head
 file_mounts:
     "~/fedscale": "."
     "~/.ray/auth_token": "~/.ray/auth_token"
-rsync_exclude: [".git", ".venv", "results"]
-rsync_filter: [".gitignore"]
+# The nodes get data that Git ignores, and .git, from which results record their commit. They do not
+# get .env and .git/config, which may hold credentials.
+rsync_exclude: [.venv, /venv, /results, /build, /dist, /wandb, /mlruns, .env, /.git/config,
+    /.git/lfs, __pycache__, "*.egg-info", ".*cache", .hypothesis]
+rsync_filter: []
 
 setup_commands:
     - >-
@@ -78,7 +82,8 @@ setup_commands:
         (grep -qs fedscale.sh ~/.bashrc || echo 'source ~/.fedscale.sh' >> ~/.bashrc)
     # Add further extras (such as wandb) and packages here, so that every node gets them.
     - cd ~/fedscale && python -m pip install --quiet -c constraints.txt boto3==1.44.8 -e ".[language,huggingface]"
-    - python -c 'import ray; assert ray.__version__ == "2.60.0", ray.__version__'
+    - python -c 'import importlib.metadata as m; assert m.version("ray") == "2.60.0", m.version("ray")'
+head_setup_commands: []  # Ray's default would call pip again, without the pinned versions.
 
 # Ray reports even that usage statistics are disabled, unless the report URL is empty.
 head_start_ray_commands:

@@ -26,8 +26,11 @@ auth:
 file_mounts:
     "~/fedscale": "."
     "~/.ray/auth_token": "~/.ray/auth_token"
-rsync_exclude: [".git", ".venv", "results"]
-rsync_filter: [".gitignore"]
+# The nodes get data that Git ignores, and .git, from which results record their commit. They do not
+# get .env and .git/config, which may hold credentials.
+rsync_exclude: [.venv, /venv, /results, /build, /dist, /wandb, /mlruns, .env, /.git/config,
+    /.git/lfs, __pycache__, "*.egg-info", ".*cache", .hypothesis]
+rsync_filter: []
 
 setup_commands:
     - test -x ~/fedscale-venv/bin/pip || python3 -m venv ~/fedscale-venv

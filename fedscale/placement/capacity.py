@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 import os
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -26,7 +27,15 @@ from typing import Any
 from fedscale.config import ConfigError, RunConfig, gpu_share
 
 GROWTH_S = 1200.0
-"""Timeout in seconds for the autoscaler to start and set up new nodes."""
+"""Timeout in seconds for the replacement of a node that a single run has lost."""
+_CAPACITY_S = 2 * 3600.0
+"""Timeout in seconds for a run's first nodes.
+
+Spot instances can be unavailable for long. The wait is still limited, because the autoscaler keeps
+replacing paid instances whose setup fails.
+"""
+_REMINDER_S = 600.0
+"""Seconds between the messages during that wait."""
 JOIN_S = 180.0
 """Timeout in seconds for the cluster's `min_workers` nodes to join."""
 
@@ -45,11 +54,15 @@ class Machine:
     object_store: float = field(default=0.0, compare=False)
 
 
+def _tell(line: str) -> None:
+    print(line, file=sys.stderr)
+
+
 def admit(
     config: RunConfig,
     address: str = "local",
-    tell: Callable[[str], Any] = lambda line: None,
-    growth_s: float = GROWTH_S,
+    tell: Callable[[str], Any] = _tell,
+    growth_s: float = _CAPACITY_S,
     join_s: float = JOIN_S,
 ) -> float:
     """Wait until the Ray cluster has enough nodes for a run; return the GPUs per worker.
@@ -81,8 +94,7 @@ def admit(
     share = check_fit(config, possible_nodes(address))
     workers = len(config.blocks())
     if count_fitting_workers(running_nodes, config.cpus, share) < workers:
-        tell(f"waiting for the cluster to grow, at most {growth_s:.0f} s ...")
-        _grow(config.cpus, share, workers, growth_s)
+        _grow(config.cpus, share, workers, growth_s, tell)
     return share
 
 
@@ -92,7 +104,7 @@ def admit_memory(
     share: float,
     needed: int,
     require: Callable[[int, int, str], None],
-    tell: Callable[[str], Any] = lambda line: None,
+    tell: Callable[[str], Any] = _tell,
 ) -> int:
     """Check that the cluster has enough RAM for a run; return the bytes to reserve per worker.
 
@@ -125,12 +137,18 @@ def admit_memory(
     require(needed, available_bytes, "memory per worker")
     reserved_bytes = min(needed, max_worker_memory(nodes, workers, config.cpus, share))
     if count_fitting_workers(live, config.cpus, share, reserved_bytes) < workers:
-        tell(f"waiting for the cluster to grow, at most {GROWTH_S:.0f} s ...")
-        _grow(config.cpus, share, workers, GROWTH_S, reserved_bytes)
+        _grow(config.cpus, share, workers, _CAPACITY_S, tell, reserved_bytes)
     return reserved_bytes
 
 
-def _grow(cpus: int, share: float, workers: int, growth_s: float, memory_bytes: int = 0) -> None:
+def _grow(
+    cpus: int,
+    share: float,
+    workers: int,
+    growth_s: float,
+    tell: Callable[[str], Any],
+    memory_bytes: int = 0,
+) -> None:
     """Ask Ray's autoscaler for enough nodes for a run's workers; wait up to `growth_s` seconds.
 
     The placement group only tells the autoscaler what is needed. The wait ends when the nodes are
@@ -139,7 +157,9 @@ def _grow(cpus: int, share: float, workers: int, growth_s: float, memory_bytes: 
     from ray.util import placement_group, remove_placement_group
 
     group = placement_group([worker_bundle(cpus, share, memory_bytes)] * workers)
+    tell(f"waiting for the cluster to grow, at most {growth_s / 3600:.2g} hours ...")
     deadline = time.monotonic() + growth_s
+    next_reminder = time.monotonic() + _REMINDER_S
     try:
         while count_fitting_workers(nodes := live_nodes(), cpus, share, memory_bytes) < workers:
             if time.monotonic() > deadline:
@@ -148,6 +168,12 @@ def _grow(cpus: int, share: float, workers: int, growth_s: float, memory_bytes: 
                     f"be placed within {growth_s:.0f} s on the cluster, whose nodes have "
                     f"{describe_nodes(nodes)}; run `ray status` on the head node to see why no "
                     "more nodes started"
+                )
+            if time.monotonic() > next_reminder:
+                next_reminder += _REMINDER_S
+                tell(
+                    f"still waiting, with {describe_nodes(nodes)}; `ray status` on the head node "
+                    "shows whether nodes lack quota or spot capacity, or fail in their setup"
                 )
             time.sleep(0.5)
     finally:

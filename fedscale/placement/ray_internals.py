@@ -10,7 +10,9 @@ head node that knows all nodes. A Ray Tune trial executes one run of a sweep.
 from __future__ import annotations
 
 import os
+import re
 import shutil
+import sys
 import time
 import warnings
 from collections.abc import Iterator
@@ -20,6 +22,12 @@ from typing import Any
 
 _REGISTRATION_S = 5.0
 """How long to poll for a new local node before leaving the wait to Ray."""
+_REDUNDANT_MESSAGES = ("infeasible resource requests", "Raylet is terminated")
+"""Parts of Ray's messages that are not shown.
+
+Every request is infeasible for a cluster without workers, although `capacity.admit` has checked
+that it will fit. The second message dumps the log of a node whose loss is reported anyway.
+"""
 
 
 @contextmanager
@@ -90,6 +98,28 @@ def _quick_start(forward_logs: bool) -> Iterator[None]:
             # Ray calls the autoscaler's process the monitor.
             for name in ("start_monitor", *(() if forward_logs else ("start_log_monitor",))):
                 undo.enter_context(_override(Node, name, lambda node: None))
+        yield
+
+
+@contextmanager
+def brief_cluster_messages() -> Iterator[None]:
+    """Shorten the messages that a cluster sends to the driver inside a `with` block."""
+    with ExitStack() as undo:
+        with _fallback("Ray prints its own reports of lost nodes"):
+            from ray._private import worker
+
+            print_messages = worker.print_to_stdstream
+
+            def print_briefly(data: dict[str, Any], ignore_prefix: bool) -> None:
+                text = " ".join(data["lines"])
+                if any(phrase in text for phrase in _REDUNDANT_MESSAGES):
+                    return
+                if lost := re.search(r"address: (\S+) .* has been marked dead", text):
+                    print(f"node {lost[1]} was lost", file=sys.stderr)
+                else:
+                    print_messages(data, ignore_prefix)
+
+            undo.enter_context(_override(worker, "print_to_stdstream", print_briefly))
         yield
 
 

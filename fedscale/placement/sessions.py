@@ -217,7 +217,8 @@ def _connect(address: str, options: dict[str, Any]) -> Iterator[None]:
             "check that it is running with the same Ray and Python versions as this process"
         ) from None
     try:
-        yield
+        with ray_internals.brief_cluster_messages():
+            yield
     finally:
         ray.shutdown()
 

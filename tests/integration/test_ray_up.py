@@ -1,16 +1,11 @@
 """Run `ray up`, a sweep on the head node and `ray down` with clusters/own.yaml.
 
-The two nodes are loopback addresses with separate home folders; `ssh` and `rsync` are local fakes.
-Every process started has a marker variable in its environment and is killed by process ID. `ray
-stop`, which would kill all Ray processes on the machine, is never run.
+The two nodes are loopback addresses with separate home folders (tests/support/launcher.py).
 """
 
 import hashlib
-import os
 import shutil
-import signal
 import socket
-import subprocess
 import sys
 import tempfile
 import time
@@ -20,6 +15,13 @@ from pathlib import Path
 import pytest
 
 from fedscale.placement import sessions
+from tests.support.launcher import (
+    Laptop,
+    create_machine,
+    install_ssh,
+    kill_marked,
+    marked_processes,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -30,110 +32,6 @@ TINY = (
     "--seeds 0 rounds=1 eval_every=1 data.clients=8 graph.degree=3 data.train_size=20 "
     "data.test_size=10 backbone.weights=random local.epochs=1 merge.steps=2 precision=float32"
 )
-SSH = """#!/bin/bash
-# ssh OPTIONS USER@ADDRESS COMMAND...: run the command as that machine.
-while [[ $1 == -* ]]; do [[ $1 == -[oiL] ]] && shift; shift; done
-machine=${{1#*@}}; shift
-case "$*" in
-    *"(uptime)"*) exit ;;
-    *"ray stop"*) exec "{python}" "{this}" {mark} ;;
-esac
-cd "{root}/$machine" && exec env -i HOME="$PWD" ADDRESS=$machine {mark}=1 RAY_TMPDIR={root}/tmp \\
-    PATH="{root}/bin:/usr/local/bin:/usr/bin:/bin" PYTHONPATH="$PWD/fedscale" bash -c "$*"
-"""
-RSYNC = """#!/bin/bash
-exec "{python}" "{root}/bin/copy.py" "$@"
-"""
-COPY = """# rsync OPTIONS SOURCE USER@ADDRESS:TARGET: copy locally, honouring --exclude.
-import shutil, sys
-from pathlib import Path
-places, leave_out, words = [], [], sys.argv[1:]
-while words:
-    word = words.pop(0)
-    if word == "--exclude":
-        leave_out.append(words.pop(0))
-    elif word in ("--rsh", "--filter"):
-        words.pop(0)
-    elif not word.startswith("-"):
-        places.append(word)
-source, (machine, target) = Path(places[0]), places[1].split("@")[1].split(":")
-target = Path("{root}", machine, target.removeprefix("~/"))
-if (source / ".gitignore").exists():
-    leave_out += [line.rstrip("/") for line in (source / ".gitignore").read_text().split()]
-if source.is_dir():
-    shutil.copytree(source, target, ignore=shutil.ignore_patterns(*leave_out), dirs_exist_ok=True)
-else:
-    shutil.copy(source, target)
-"""
-ENVIRONMENT = {  # a fake virtual environment that forwards to the tests' interpreter
-    "activate": 'PATH="$HOME/fedscale-venv/bin:{root}/bin:$PATH"\n',
-    "pip": "",
-    "python": """#!/bin/bash
-[[ "$1 $2" == "-m pip" ]] && echo "$PWD: $*" >> ~/pip.log && exit
-exec "{python}" "$@"
-""",
-    "ray": '#!/bin/bash\nexec "{python}" -m ray.scripts.scripts "$@"\n',
-}
-
-
-def marked_processes(mark):
-    """Return the IDs of other processes that have the marker variable, and of their descendants."""
-    parents, pids = {}, set()
-    for entry in Path("/proc").iterdir():
-        try:
-            pid = int(entry.name)
-            parents[pid] = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
-            if f"\0{mark}=1\0".encode() in b"\0" + (entry / "environ").read_bytes():
-                pids.add(pid)
-        except (ValueError, OSError):  # not a process, or gone, or another user's
-            continue
-    size = -1
-    while size < len(pids):
-        size = len(pids)
-        pids |= {pid for pid, parent in parents.items() if parent in pids}
-    return pids - {os.getpid()}
-
-
-def kill_marked(mark):
-    for pid in marked_processes(mark):
-        try:
-            os.kill(pid, signal.SIGKILL)
-        except ProcessLookupError:
-            continue
-
-
-class Laptop:
-    """The user's machine, on which `ray up` runs."""
-
-    def __init__(self, root, mark):
-        self.root, self.mark, self.name = root, mark, f"test-{mark[-12:].lower()}"
-        self.home = root / "laptop"
-        self.project = self.home / "fedscale"
-        self.file = root / "own.yaml"
-        self.environ = {
-            **{k: v for k, v in os.environ.items() if not k.startswith("RAY_")},
-            "HOME": str(self.home),
-            "TMPDIR": str(self.home),
-            "RAY_TMPDIR": str(self.home),
-            "RAY_USAGE_STATS_ENABLED": "0",
-            "PATH": f"{root}/bin{os.pathsep}{os.environ['PATH']}",
-        }
-
-    def ray(self, *words):
-        # A new session keeps Ray's interactive shells from taking over the tests' terminal.
-        done = subprocess.run(
-            [sys.executable, "-m", "ray.scripts.scripts", *words],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            env=self.environ,
-            cwd=self.project,
-            start_new_session=True,
-            timeout=150,
-        )
-        print(done.stdout, done.stderr, sep="\n")  # shown if a test fails
-        assert done.returncode == 0, words
-        return done.stdout
 
 
 def cluster_file(root, name, port):
@@ -158,22 +56,18 @@ def cluster_file(root, name, port):
 
 @pytest.fixture(scope="module")
 def laptop():
-    if not sys.platform.startswith("linux") or not shutil.which("bash"):
-        pytest.skip("needs Linux (/proc, 127.0.0.2 and 127.0.0.3 on the loopback) and bash")
+    if not sys.platform.startswith("linux") or not shutil.which("rsync"):
+        pytest.skip("needs Linux (/proc, 127.0.0.2 and 127.0.0.3 on the loopback) and rsync")
     root, mark = Path(tempfile.mkdtemp(prefix="up-", dir="/tmp")), f"RAY_UP_TEST_{uuid.uuid4().hex}"
-    laptop = Laptop(root, mark)
-    words = {"root": root, "mark": mark, "python": sys.executable, "this": Path(__file__)}
-    scripts = {"bin/ssh": SSH, "bin/rsync": RSYNC, "bin/copy.py": COPY}
+    laptop = Laptop(root)
+    laptop.mark, laptop.name, laptop.file = mark, f"test-{mark[-12:].lower()}", root / "own.yaml"
+    install_ssh(root, mark)
     for machine in (HEAD, WORKER):
-        scripts |= {f"{machine}/fedscale-venv/bin/{n}": text for n, text in ENVIRONMENT.items()}
-    for path, text in scripts.items():
-        (root / path).parent.mkdir(parents=True, exist_ok=True)
-        (root / path).write_text(text.format(**words))
-        (root / path).chmod(0o755)
+        create_machine(root, machine)
     # A copy, as Ray reads every file of the folder, and other tests may write into this one.
     ignored = (ROOT / ".gitignore").read_text().replace("/", "").split()
     shutil.copytree(ROOT, laptop.project, ignore=shutil.ignore_patterns(".git", *ignored))
-    (laptop.project / ".git").mkdir()
+    (laptop.project / ".venv").mkdir()
     with socket.socket() as any_port:
         any_port.bind((HEAD, 0))
         laptop.port = any_port.getsockname()[1]
@@ -218,7 +112,7 @@ def test_up_sweep_results_down(laptop, monkeypatch):
         home = laptop.root / machine
         assert (home / ".ray" / "auth_token").read_text() == token
         assert (home / "fedscale" / "sweeps" / "dfrost_eps.py").exists()
-        assert not (home / "fedscale" / ".git").exists()
+        assert not (home / "fedscale" / ".venv").exists()
         installed = (home / "pip.log").read_text().split(maxsplit=1)
         assert installed[0] == f"{home}/fedscale:" and "-c constraints.txt -e ." in installed[1]
 
@@ -238,7 +132,3 @@ def test_up_sweep_results_down(laptop, monkeypatch):
     left = (laptop.root / "tmp" / "ray" / "ray_current_cluster").read_text()
     assert left == f"{HEAD}:{laptop.port}"
     assert sessions.resolve("auto") == "local"
-
-
-if __name__ == "__main__":
-    kill_marked(sys.argv[1])

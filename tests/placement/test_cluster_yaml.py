@@ -2,6 +2,7 @@
 
 import copy
 import re
+import runpy
 import subprocess
 from pathlib import Path
 
@@ -69,7 +70,7 @@ def test_nodes_install_the_pinned_project_with_extras(path):
 
     content = read(path)
     assert content["file_mounts"]["~/fedscale"] == "."
-    assert {".git", ".venv", "results"} <= set(content["rsync_exclude"])
+    assert content["rsync_exclude"] == read(AWS)["rsync_exclude"] and not content["rsync_filter"]
     install = [line for line in content["setup_commands"] if " pip install " in line]
     assert len(install) == 1 and install[0].startswith("cd ~/fedscale && python -m pip install")
     assert "-c constraints.txt" in install[0] and install[0].endswith(EXTRAS)
@@ -121,6 +122,12 @@ def test_paper_scale_run_fits_on_the_aws_cluster():
     assert (
         check_fit(quarters, [Machine(0), Machine(4, 1)]) == 0.25
     )  # one machine holds the whole run
+
+
+def test_the_manual_states_the_size_of_the_paid_sweep():
+    sweep = runpy.run_path(str(ROOT / "sweeps/dfrost_eps.py"))["SWEEP"]._at_scale("paper")
+    runs = (len(sweep.points("paper")) + len(sweep.reference_points())) * len(sweep.seeds)
+    assert f"full sweep has {runs} runs" in (ROOT / "docs/reference/clusters.md").read_text()
 
 
 def test_on_premises_cluster_uses_autoscaler_v1():
