@@ -30,14 +30,21 @@ from fedscale.tasks import measures
 class _Plan(Protocol):
     """The members of `Plan` on which the choice depends."""
 
-    sweep: SweepSpec
-    """The sweep's definition."""
-    request: Request
-    """The options of this invocation."""
-    base: RunConfig
-    """The first method's configuration without any swept values."""
-    space: Space | None
-    """The search space; None for a grid."""
+    @property
+    def sweep(self) -> SweepSpec:
+        """The sweep's definition."""
+
+    @property
+    def request(self) -> Request:
+        """The options of this invocation."""
+
+    @property
+    def base(self) -> RunConfig:
+        """The first method's configuration without any swept values."""
+
+    @property
+    def space(self) -> Space | None:
+        """The search space; None for a grid."""
 
     @property
     def every(self) -> list[RunConfig]:
