@@ -71,17 +71,24 @@ plugins:
         training.md: reference/training.md
         troubleshooting.md: reference/troubleshooting.md
         tuning.md: reference/tuning.md
-        tutorial.md: guide/tutorial.md
+        tutorial.md: guide/first-sweep.md
         upgrading.md: development/upgrading.md
 nav:
   - Overview: index.md
   - Guide:
       - Installation: guide/installation.md
-      - Tutorial: guide/tutorial.md
+      - Your first sweep: guide/first-sweep.md
+      - Write a method: guide/method.md
+      - Train without a server: guide/gossip.md
+      - Your data and model: guide/data.md
+      - Compare fairly: guide/compare.md
+      - From results to a paper: guide/paper.md
+      - Run on a cluster: guide/clusters.md
       - Notebook: guide/sweep.ipynb
   - Reference:
       - Concepts and glossary: reference/concepts.md
       - Troubleshooting: reference/troubleshooting.md
+      - Combinations and limits: reference/limits.md
       - Sweeps:
           - Runs and sweeps: reference/running.md
           - Fair comparisons: reference/tuning.md
@@ -91,7 +98,7 @@ nav:
           - Early stopping and warm starts: reference/phases.md
           - Clusters: reference/clusters.md
       - Methods:
-          - Write a method: reference/algorithms.md
+          - Algorithms and their hooks: reference/algorithms.md
           - Batched hooks and components: reference/components.md
           - Debugging: reference/debugging.md
           - All methods: reference/methods.md

@@ -1,6 +1,6 @@
 """Every command in the README and the guides is accepted, and every Python block runs.
 
-test_published.py checks the commands in docs/results/, and test_tutorial.py runs the tutorial.
+test_published.py checks the commands in docs/results/, and test_guide.py runs the guide.
 """
 
 import json

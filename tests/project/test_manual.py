@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from analysis import combinations
 from fedscale.config import help_texts, preset
 from fedscale.config.settings import documented_choices
 from fedscale.config.slots import BASES
@@ -45,6 +46,11 @@ def test_links_lead_to_existing_pages_and_headings():
 def test_the_navigation_lists_every_page():
     listed = re.findall(r"- .*: (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.M)
     assert set(listed) == {str(path.relative_to(DOCS)) for path in DOCS.rglob("*.md")}
+
+
+def test_the_table_of_combinations_is_current():
+    is_current = combinations.render_page() == combinations.PAGE.read_text(encoding="utf-8")
+    assert is_current, "Run: python -m analysis.combinations"
 
 
 def test_every_method_is_documented():

@@ -22,7 +22,7 @@ from tests.support import records
 
 ROOT = Path(__file__).parents[2]
 LABEL = "<b>prox</b> & co"
-PAGES = ("index", "guide/tutorial", "reference/methods", "reference/api", "results/leaderboards")
+PAGES = ("index", "guide/compare", "reference/methods", "reference/api", "results/leaderboards")
 """The manual's first page, and those with the most images, code and wide tables."""
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

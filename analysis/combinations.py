@@ -1,0 +1,60 @@
+"""Rewrite the table of which features combine: `python -m analysis.combinations`."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import fedscale as fs
+
+PAGE = Path(__file__).parents[1] / "docs/reference/limits.md"
+BLOCK = re.compile(r"(?<=<!-- combinations -->\n).*?(?=<!-- end -->)", re.S)
+
+METHODS = {
+    "Server": "fedavg",
+    "Gossip": "dpsgd",
+    "Clusters": "sdfl",
+    "Push-sum": "sgp",
+    "FedBuff": "fedbuff",
+    "FedAsync": "fedasync",
+    "AD-PSGD": "adpsgd",
+}
+PRIVACY: dict[str, Any] = {"privacy.epsilon": 2}
+FEATURES: dict[str, dict[str, Any]] = {
+    "[Differential privacy](privacy.md)": PRIVACY,
+    "[Compression](compression.md)": {"compression.name": "topk"},
+    "[Attacks](byzantine.md)": {"attack.name": "sign_flip"},
+    "[Robust aggregation](byzantine.md#robust-rules)": {"merge.name": "median"},
+    "[Server optimizer](aggregation.md#server-optimizers)": {"server.name": "adam"},
+    "[Simulated time](time.md)": {"devices.name": "lognormal"},
+    "[Early stopping](phases.md)": {"early_stopping.patience": 5},
+    "[Local test sets](personalization.md)": {"data.local_test": 0.25},
+    "[A custom loss](algorithms.md), as in FedLC": {"algorithm.name": "fedlc"},
+    "SCAFFOLD's control variates": {"local.name": "scaffold", "optimizer.name": "sgd"},
+}
+
+
+def is_accepted(method: str, settings: dict[str, Any]) -> bool:
+    """Return whether fedscale accepts a method with these settings."""
+    try:
+        fs.preset(method, **settings)
+    except fs.ConfigError:
+        return False
+    return True
+
+
+def render_page() -> str:
+    """Return the page with a current table."""
+    header = ["Feature", *METHODS, "Private server"]
+    rows = [header, ["---"] * len(header)]
+    for feature, settings in FEATURES.items():
+        accepted = [is_accepted(method, settings) for method in METHODS.values()]
+        accepted.append(is_accepted("fedavg", settings | PRIVACY))
+        rows.append([feature, *("yes" if cell else "no" for cell in accepted)])
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    return BLOCK.sub(f"\n{table}\n", PAGE.read_text(encoding="utf-8"))
+
+
+if __name__ == "__main__":
+    PAGE.write_text(render_page(), encoding="utf-8")
