@@ -73,9 +73,9 @@ def offered():
     from fedscale.local.clients import Clients, Near
 
     commands = {f"fedscale {name}": each for name, each in cli.commands.items()}
-    commands |= {
-        f"fedscale data {name}": each for name, each in cli.commands["data"].commands.items()
-    }
+    for prefix, group in list(commands.items()):
+        if isinstance(group, click.Group):
+            commands |= {f"{prefix} {name}": each for name, each in group.commands.items()}
     commands["a sweep script"] = sweep_options("", "", (), (0,), 0, int)
     public = {name: getattr(fs, name) for name in fs.__all__}
     parts = {name: kind for name, kind in public.items() if kind in BASES.values()}
