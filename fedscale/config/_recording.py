@@ -49,8 +49,16 @@ def recording(
     for version, component in components.items():
         snapshot = _snapshot(component, version.code)
         sources[version.code] = _store(folder, snapshot)
-        defaults = _defaults(component)
-        use = Use(version, time, snapshot.definition, hashes, defaults, snapshot.is_object)
+        use = Use(
+            version,
+            time,
+            snapshot.definition,
+            used_with=hashes,
+            defaults=_defaults(component),
+            is_object=snapshot.is_object,
+            dependencies=snapshot.dependencies,
+            file_digests=sources[version.code].files,
+        )
         _versions.write(folder, use)
 
     paths = [path for source in sources.values() for path in source.files]

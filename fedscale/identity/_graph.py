@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 Variable = tuple[int, str]
@@ -66,6 +66,22 @@ def hash_graph(nodes: list[Node]) -> GraphHash:
     cyclic_indices = [index for index in range(len(nodes)) if index not in acyclic_hashes]
     before, after = _refine_hashes(nodes, cyclic_indices, acyclic_hashes, variable_hashes)
     return GraphHash(_combine_hashes(cyclic_indices, before, after), variable_hashes)
+
+
+def subgraph(nodes: list[Node], root: int) -> list[Node]:
+    """Return the nodes that `nodes[root]` reaches, as a graph with that root."""
+    reached = [root]
+    indices = {root: 0}
+    copies = []
+    for index in reached:
+        children = nodes[index].children
+        for child in children:
+            if isinstance(child, int) and child not in indices:
+                indices[child] = len(reached)
+                reached.append(child)
+        renumbered = [indices[child] if isinstance(child, int) else child for child in children]
+        copies.append(replace(nodes[index], children=renumbered))
+    return copies
 
 
 def _hash_acyclic_nodes(

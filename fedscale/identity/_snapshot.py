@@ -20,7 +20,9 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from fedscale.identity import code, modules
+from fedscale.identity._graph import hash_graph, subgraph
 from fedscale.identity._sources import loaded_from
+from fedscale.identity.fingerprint import LENGTH
 from fedscale.identity.walk import Walk, _is_importable_from_package
 from fedscale.part import Part
 
@@ -38,6 +40,7 @@ class Snapshot:
     reference: str = ""
     definition: str = ""
     is_object: bool = False
+    dependencies: dict[str, str] = field(default_factory=dict)
 
 
 def take_snapshot(component: type[Part]) -> Snapshot:
@@ -60,14 +63,29 @@ def take_snapshot(component: type[Part]) -> Snapshot:
         if _was_edited(namespace, content, functions):
             snapshot.edited.append(path)
         snapshot.reference = snapshot.reference or _reference(target, namespace, path, content)
+        module_path = path.removeprefix("external/").removesuffix(".py").replace("/", ".")
+        module_path = module_path.removesuffix(".__init__")
         if not snapshot.is_object and namespace["__name__"] == target.__module__:
-            module_path = path.removeprefix("external/").removesuffix(".py").replace("/", ".")
-            snapshot.definition = f"{module_path.removesuffix('.__init__')}:{name}"
+            snapshot.definition = f"{module_path}:{name}"
+        for defined, code_hash in _definition_hashes(walk, namespace):
+            snapshot.dependencies[f"{module_path}:{defined}"] = code_hash
     if not snapshot.is_object and _is_importable_from_package(target):
         snapshot.reference = f"{target.__module__}:{name}"
     if cells := _notebook_cells(functions):
         snapshot.files[f"notebook_{component.slot}.py"] = cells.encode(errors="replace")
     return snapshot
+
+
+def _definition_hashes(walk: Walk, namespace: _Namespace) -> Iterator[tuple[str, str]]:
+    """Yield the name and hash of each of a module's classes and functions that `walk` reached."""
+    if walk.strange:  # An unhashable value gives other hashes in every process.
+        return
+    for name, value in namespace.items():
+        index = walk._index_by_id.get(id(value))
+        if index is None or not isinstance(value, type | FunctionType):
+            continue
+        if (value.__module__, value.__qualname__) == (namespace["__name__"], name):
+            yield name, hash_graph(subgraph(walk.nodes, index)).digest[:LENGTH]
 
 
 def _with_imports(namespaces: Iterable[_Namespace]) -> Iterator[tuple[_Namespace, bytes]]:

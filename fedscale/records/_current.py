@@ -2,7 +2,8 @@
 
 A run is *superseded* if tuning no longer selects its hyperparameters, or if its own sweep repeated
 it with later code or evaluation settings. Any other run is *stale* if a later command, in any sweep
-of the results folder, used other code for one of its components. The remaining runs are *current*.
+of the results folder, used other code for one of its components, or for a base class or helper of
+one. The remaining runs are *current*.
 
 Other sweeps can thus mark a table's numbers as stale, but they never change them.
 """
@@ -15,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedscale.compat.decorators import backward_compatible
 from fedscale.records import (
@@ -70,6 +71,13 @@ def split_folder(folder: files.Place) -> tuple[str, str]:
     return root + mark + query, name
 
 
+class _Change(NamedTuple):
+    """Why a component is outdated, such as ("Rule", "now 3f2a81c0")."""
+
+    class_name: str
+    description: str
+
+
 class StoredSweep:
     """A sweep's runs as they were stored at one moment, with the status of each."""
 
@@ -92,7 +100,7 @@ class StoredSweep:
         for run_id, versions in self.versions.items():
             if run_id not in kept:
                 statuses.append(SUPERSEDED)
-            elif any(version in self._successors for version in versions):
+            elif any(version in self._changes for version in versions):
                 statuses.append(STALE)
             else:
                 statuses.append(CURRENT)
@@ -120,21 +128,21 @@ class StoredSweep:
         if stale.empty:
             return []
         log = CommandLog(self.folder)
-        lines: dict[Version, list[str]] = defaultdict(list)
-        old_hashes: dict[Version, set[str]] = defaultdict(set)
+        lines: dict[_Change, list[str]] = defaultdict(list)
+        old_hashes: dict[_Change, set[str]] = defaultdict(set)
         for run_id, start in zip(stale["run_id"], stale["start"].fillna(""), strict=True):
             commands = log.of_run(run_id, start)
             for version in self.versions[run_id]:
-                if latest := self._successors.get(version):
-                    lines[latest].append(commands[-1].line if commands else "")
-                    old_hashes[latest].add(version.code[:SHORT_HASH])
+                if change := self._changes.get(version):
+                    lines[change].append(commands[-1].line if commands else "")
+                    old_hashes[change].add(version.code[:SHORT_HASH])
         notes = []
-        for latest, of_runs in lines.items():
+        for change, of_runs in lines.items():
             count = "1 run" if len(of_runs) == 1 else f"{len(of_runs)} runs"
-            hashes = f"{', '.join(sorted(old_hashes[latest]))}, now {latest.code[:SHORT_HASH]}"
+            hashes = f"{', '.join(sorted(old_hashes[change]))}, {change.description}"
             notes.append(
                 f"{count} in '{self.name}' used an earlier version of the code of "
-                f"{latest.class_name} ({hashes}). {_how_to_rerun(of_runs)}"
+                f"{change.class_name} ({hashes}). {_how_to_rerun(of_runs)}"
             )
         return notes
 
@@ -168,12 +176,19 @@ class StoredSweep:
         return Lineages(self.uses)
 
     @cached_property
-    def _successors(self) -> dict[Version, Version]:
-        """The latest version in the results folder, for each of this sweep's outdated ones."""
+    def _changes(self) -> dict[Version, _Change]:
+        """This sweep's versions that a later command in the results folder has outdated."""
         if not self._distinct:
             return {}
         lineages = Lineages(self.uses, _uses_in_other_sweeps(self.root, self.name))
-        return {old: lineages.latest(old) for old in self._distinct if lineages.age(old)}
+        changes = {}
+        for version in self._distinct:
+            if lineages.age(version):
+                latest = lineages.latest(version)
+                changes[version] = _Change(latest.class_name, f"now {latest.code[:SHORT_HASH]}")
+            elif edited := lineages.edited_dependencies(version):
+                changes[version] = _Change(version.class_name, f"before {edited[0]} changed")
+        return changes
 
     @cached_property
     def _respelled(self) -> dict[Version, Version]:

@@ -52,6 +52,10 @@ class Use:
     """The default value of each of the component's settings."""
     is_object: bool = False
     """Whether it is a model instance or a lambda, whose name identifies nothing in other sweeps."""
+    dependencies: dict[str, str] = field(default_factory=dict)
+    """The hash of each top-level class and function that the code reaches, by its definition."""
+    file_digests: dict[str, str] = field(default_factory=dict)
+    """The SHA-256 of each source file, by path."""
 
 
 USES = Documents("_versions", Use)
@@ -123,8 +127,10 @@ class Lineages:
         for first, second in _links(self._uses):
             self._parents[self._root(first)] = self._root(second)
         self._histories: dict[Hashable, list[Use]] = defaultdict(list)
+        self._last_use_of: dict[str, Use] = {}
         for entry, use in sorted(self._uses.items(), key=lambda item: item[1].time):
             self._histories[self._root(entry)].insert(0, use)
+            self._last_use_of |= dict.fromkeys(use.dependencies, use)
 
     def _root(self, key: Hashable) -> Hashable:
         """Return the representative of a key's set, as in the union-find algorithm."""
@@ -147,6 +153,20 @@ class Lineages:
         ages = [age for age, use in enumerate(history) if use.version.code == version.code]
         was_compared = any(history[0].version.code in history[age].used_with for age in ages)
         return 0 if was_compared else ages[0]
+
+    def edited_dependencies(self, version: Version) -> list[str]:
+        """Return the version's classes and functions that a later command used with other code."""
+        use = self._uses["", version]
+        names = []
+        for definition, code in use.dependencies.items():
+            last = self._last_use_of[definition]
+            if last.time == use.time or last.dependencies[definition] == code:
+                continue
+            # If the files are equal, a program has set a variable. No rerun would clear the mark.
+            shared = use.file_digests.keys() & last.file_digests.keys()
+            if any(use.file_digests[path] != last.file_digests[path] for path in shared):
+                names.append(definition.rpartition(":")[2])
+        return names
 
     def defaults(self, version: Version) -> Mapping[str, object]:
         """Return a version's default settings or, if they are unknown, those of the latest one."""

@@ -5,6 +5,7 @@ import json
 import pytest
 
 import fedscale as fs
+from fedscale.config._recording import custom_components, recording
 from fedscale.records import _current, _inherited, _versions, checkpoint, files, store, tuning
 from fedscale.records._versions import Use, Version
 from fedscale.records.tuning import Selection
@@ -120,6 +121,62 @@ def test_the_warning_names_the_command_that_clears_it(project, capsys):
     assert fedscale(str(caught[0].message).partition("To rerun: fedscale ")[2]) == 0
     assert "1 of 2 runs are complete" in capsys.readouterr().out
     assert fs.load("results/main", "runs")["version_status"].tolist() == ["current"] * 2
+
+
+FAMILY = """
+import fedscale as fs
+
+SCALE = {scale}
+
+def scaled(loss):
+    return SCALE * loss
+
+class Mine(fs.Algorithm):
+    def client_loss(self, client, outputs, y):
+        return scaled(super().client_loss(client, outputs, y)) + {shift}
+
+class Sibling(fs.Algorithm):
+    def client_loss(self, client, outputs, y):
+        return scaled(outputs.sum())
+
+class Unrelated(fs.Algorithm):
+    def client_loss(self, client, outputs, y):
+        return outputs.sum() + {other}
+"""
+
+
+def record(reference):
+    """Record a command and one run of a method, in a sweep with its name, without training."""
+    name = reference.rpartition(":")[2]
+    config = fs.preset(reference)
+    with recording(f"results/{name}", [config], list):
+        (version,) = custom_components([config])
+    part = {"name": version.name, "code": version.code}
+    store.write_run("results", name, records.run_record({**records.config(), version.slot: part}))
+
+
+def test_an_edit_marks_exactly_the_classes_that_depend_on_it(project):
+    def stale_after(*references, scale=1, shift=0, other=0):
+        (project / "mine.py").write_text(FAMILY.format(scale=scale, shift=shift, other=other))
+        for reference in references:
+            record(reference)
+        sweeps = map(_current.StoredSweep, project.glob("results/[A-Z]*"))
+        return {each.name for each in sweeps if "stale" in set(each.runs["version_status"])}
+
+    subclass = "import mine\nclass Modest(mine.Mine):\n    weight: float = 0.5\n"
+    (project / "modest.py").write_text(subclass)
+    mine, modest = "mine.py:Mine", "modest.py:Modest"
+    assert not stale_after(modest, "mine.py:Sibling", "mine.py:Unrelated")
+    assert not stale_after(mine, other=1)
+    assert stale_after(mine, shift=1) == {"Modest"}
+    with pytest.warns(UserWarning, match=r"code of Modest \(\w+, before Mine changed\)"):
+        fs.load("results/Modest", "runs")
+    assert not stale_after(mine)  # The edit is reverted.
+    assert stale_after(modest, scale=2) == {"Mine", "Sibling"}
+    assert not stale_after(mine, "mine.py:Sibling", scale=2)
+
+    (project / "modest.py").write_text(subclass + "mine.SCALE = 3\n")
+    assert not stale_after(modest, scale=2)  # This variant leaves the other classes as they are.
 
 
 @pytest.mark.slow
