@@ -1,11 +1,13 @@
 """Run `ray up`, a sweep on the head node and `ray down` with clusters/own.yaml.
 
-The two nodes are loopback addresses with separate home folders (tests/support/launcher.py).
+The two nodes are loopback addresses with separate home folders (tests/support/launcher.py). They
+share a network namespace, because Ray seeks its own address through a public DNS server.
 """
 
 import hashlib
 import shutil
 import socket
+import subprocess
 import sys
 import tempfile
 import time
@@ -72,8 +74,13 @@ def laptop():
         any_port.bind((HEAD, 0))
         laptop.port = any_port.getsockname()[1]
     laptop.file.write_text(cluster_file(root, laptop.name, laptop.port))
+    hold_namespace = ["unshare", "-rn", "sh", "-c", "ip link set lo up && echo ready && cat"]
     try:
-        yield laptop
+        with subprocess.Popen(hold_namespace, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as net:
+            if net.stdout.readline() != b"ready\n":
+                pytest.skip("needs user namespaces and ip")
+            laptop.prefix = f"nsenter -t {net.pid} -U -n --preserve-credentials".split()
+            yield laptop
     finally:
         kill_marked(mark)
         shutil.rmtree(root, ignore_errors=True)
