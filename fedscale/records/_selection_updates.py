@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
-from fedscale.records import files, tuning
+from fedscale.records import files, reading, tuning
+from fedscale.records._run_ids import selections_by_run_id
 from fedscale.records.tuning import Selection
+
+log = logging.getLogger(__name__)
 
 _IGNORED_KEYS = {"seed", "eval_every", "data.eval_size"}
 
@@ -18,7 +22,25 @@ def add(folder: files.Place, selections: Sequence[Selection]) -> list[Selection]
         saved = []
     kept = [old for old in saved if not any(_replaces(new, old) for new in selections)]
     tuning.write(folder, [*kept, *selections])
+    if not saved:
+        _warn_of_hidden_runs(folder, selections)
     return kept
+
+
+def _warn_of_hidden_runs(folder: files.Place, selections: Sequence[Selection]) -> None:
+    """Name the earlier runs that a sweep's first selections remove from its table."""
+    try:
+        runs = reading._open_runs(folder).runs
+    except files.StoreError:  # Usually, the sweep has no runs yet.
+        return
+    hidden = runs[~runs["run_id"].isin(list(selections_by_run_id(selections, runs)))]
+    if len(hidden):
+        log.warning(
+            "%s now shows only tuned runs, so its earlier runs of %s count as superseded; tune "
+            "them too, or repeat their command with another --name",
+            files.display_path(folder),
+            ", ".join(sorted(set(hidden["method"]))),
+        )
 
 
 def _replaces(new: Selection, old: Selection) -> bool:

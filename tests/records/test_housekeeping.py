@@ -9,7 +9,8 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.records import files, loading, lock, packs
+from fedscale.records import _selection_updates, files, loading, lock, packs
+from fedscale.records.tuning import Selection
 from tests.support import records
 from tests.support.edited_project import fedscale
 
@@ -74,6 +75,17 @@ def test_an_unfinished_single_run_is_removed_only_by_its_id(run_ids):
     assert fedscale("runs remove results status=running --yes") == 2
     assert fedscale(f"runs remove results {run_id} --yes") == 0
     assert set(fs.load("results")["sweep"]) == {"s"}
+
+
+def test_tuning_another_method_warns_and_frees_no_checkpoint(run_ids, tmp_path, caplog):
+    winner = Selection("fedavg", "", {}, [], "", [], {}, {})
+    winner.content["method"] = "fedavg"
+    for folder in ("results/new", "results/s", "results/s"):
+        _selection_updates.add(folder, [winner])
+    (warning,) = caplog.messages
+    assert "its earlier runs of dfrost count as superseded" in warning
+    assert fedscale("runs clean results/s --yes") == 0
+    assert len(checkpoint_files(tmp_path)) == 8
 
 
 class Killed(BaseException):
