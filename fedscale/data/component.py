@@ -487,6 +487,8 @@ class Data(Part):
         changes_parsing = any(key in overrides for key in _READ_SETTINGS)
         if changes_parsing or cls._changes_meaning_of_subfolders(old):
             return kept_without_hash
+        if overrides.get("sha256", old.sha256) != old.sha256:
+            return kept_without_hash
         # The data is unchanged, and is not read again.
         return {**kept, "sha256": old.sha256, "split_sha256": old.split_sha256}
 

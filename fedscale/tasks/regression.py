@@ -79,7 +79,10 @@ class Regression(Task):
         """Return mean and standard deviation of the training labels, or a warm start's."""
         if saved := getattr(data, "_target_scale", None):
             return saved[0], saved[1]
-        return float(data.train.targets.mean()), float(data.train.targets.std())
+        targets = data.train.targets
+        if (validates := getattr(data.train, "_validates", None)) is not None:
+            targets = targets[~validates]
+        return float(targets.mean()), float(targets.std())
 
     def in_unit(self, values: Any, unit: Any) -> Any:
         """Undo the standardization of predicted or true `values`, given the statistics `unit`."""

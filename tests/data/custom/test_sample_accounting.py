@@ -11,6 +11,7 @@ from PIL import Image
 import fedscale as fs
 from fedscale.data._client_splits import partition_clients
 from fedscale.data._unused_samples import unused_sample_warnings
+from fedscale.data.custom import loading
 from fedscale.models.language.tokenization import TokenizedTexts, next_token_dataset
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -151,6 +152,23 @@ def test_validation_files_choose_the_round_and_leave_training_unchanged(method):
         rows = table(ids("val", [site]))
         hits.extend(fs.load_model(run, site)(rows).argmax(1).numpy() == rows["label"])
     assert run.rounds["validation_value"].max() == pytest.approx(np.mean(hits))
+
+
+def test_validation_files_do_not_affect_the_scale_of_regression_targets():
+    run = config(write() | STOPPING | {"task.name": "regression", "data.label": "a"})
+    targets = table(ids("train"))["a"].to_numpy()
+    assert run.task.unit(run.data.load()) == pytest.approx((targets.mean(), targets.std()))
+
+
+def test_replacing_the_data_also_replaces_the_validation_files():
+    keys = write() | STOPPING
+    earlier = config(keys)
+    table(range(200, 230)).to_csv("data/oslo/train.csv", index=False)
+    loading._checked.clear()
+    expected = config(keys).data
+    assert expected.split_sha256 != earlier.data.split_sha256
+    for change in ({"data.sha256": ""}, {"data.sha256": expected.sha256}, {"data.name": "./data"}):
+        assert earlier.replace(change).data.split_sha256 == expected.split_sha256
 
 
 def test_a_shared_validation_file_serves_all_clients():
