@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from fedscale.algorithms._runtime.declarations import exchanges
+from fedscale.algorithms._runtime.declarations import exchanges, has_custom_loss
 from fedscale.compat.members import is_builtin_class
 from fedscale.config.run import RunConfig
 from fedscale.models._lora_targets import PATTERN_SYNTAX
@@ -127,6 +127,13 @@ def _has_custom_algorithm(run: RunConfig) -> bool:
     return run.algorithm is not None and not is_builtin_class(type(run.algorithm))
 
 
+def _may_misapply_deadline(run: RunConfig) -> bool:
+    """Return whether partial work may have had another length than the clock assumed."""
+    built_in = "fedfomo", "fedmd", "fedrep"
+    has_other_length = _has_custom_algorithm(run) or _has_algorithm(run, *built_in)
+    return has_other_length and getattr(run.devices, "late", "") == "partial"
+
+
 def _times_custom_nodes(run: RunConfig) -> object:
     """Return a true value if simulated time counts the operations in a gossip node's own hooks."""
     has_node_hooks = run.algorithm and run.algorithm._has_server_hooks and not run.regime.server
@@ -226,9 +233,15 @@ CORRECTIONS = (
     ),
     Correction(
         "0.8.0",
-        lambda run: _has_custom_algorithm(run) and getattr(run.devices, "late", "") == "partial",
-        "the algorithm has its own training loop, which ignored the deadline",
+        _may_misapply_deadline,
+        "the algorithm has its own training loop, which ignored the deadline, or passes epochs or "
+        "a loader to client.train(), which stopped at the wrong step",
         required_setting="devices.deadline",
+    ),
+    Correction(
+        "0.8.0",
+        lambda run: run.algorithm and has_custom_loss(run.algorithm),
+        "they should have trained with client_loss(), as new runs do (otherwise, rename it)",
     ),
     Correction(
         "0.8.0",

@@ -20,6 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from fedscale.algorithms._runtime.features import SettingsConflictError
 from fedscale.config import RunConfig
 from fedscale.data.custom import loading
 from fedscale.data.custom.loading import UserData
@@ -271,6 +272,8 @@ class Trial(tune.Trainable):
             status, reason = "failed", str(error)
         except Exception as error:  # Retrying would raise it again, so the run ends.
             status, reason = self._record_error(error)
+            if isinstance(error, SettingsConflictError) and not rounds_before:
+                fatal_error = error
 
         self.failed |= status == "failed"
         run_score = self.shared.penalty if status in ("failed", "diverged") else self.latest

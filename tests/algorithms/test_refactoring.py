@@ -12,10 +12,11 @@ from fedscale.algorithms._runtime import features
 from fedscale.algorithms.ccvr import CCVR
 from fedscale.compat.suspect_runs import reuse_warnings
 from fedscale.records import provenance
-from tests.support import tabular
+from tests.support import edited_project, tabular
 from tests.support.tiny_run import untimed
 
 UPDATE, AGGREGATE = "client_update(self, client, message)", "aggregate(self, server, updates)"
+LOSS = "client_loss(self, client, outputs, y)"
 LOOP = """optimizer = client.optimizer(client.model.parameters())
 for x, y in client.loader():
     optimizer.zero_grad()
@@ -63,6 +64,7 @@ CASES = {
         RING,
         lambda row: pd.isna(row["rho"]),
     ),
+    "loss": ("", LOSS, "return 0 * outputs.sum()", {}, lambda row: row["gradient_steps"] == 16),
     "exchanges": (
         "exchanges = 2",
         UPDATE,
@@ -83,7 +85,7 @@ def styles(declaration, hook, body):
         members = f"{declaration}\n{function(hook, body)}"
         return f"class Mine(fs.Algorithm):\n{textwrap.indent(members, '    ')}"
 
-    party = "client" if hook == UPDATE else "server"
+    party = "server" if hook == AGGREGATE else "client"
     return [
         method(body),
         method(body).replace("Mine", "Base") + "class Mine(Base):\n    pass\n",
@@ -107,7 +109,7 @@ def test_refactoring_a_method_changes_nothing(case, tmp_path):
     for index, source in enumerate(styles(*parts)):
         run = config(source, keys, tmp_path / f"style_{index}.py")
         if isinstance(expected, str):
-            with pytest.raises(fs.ConfigError, match=expected):
+            with pytest.raises(features.SettingsConflictError, match=expected):
                 fs.run(run)
         else:
             runs.append(fs.run(run))
@@ -116,6 +118,30 @@ def test_refactoring_a_method_changes_nothing(case, tmp_path):
         rows = (untimed(each.rounds).select_dtypes("number") for each in (run, runs[0]))
         pd.testing.assert_frame_equal(*rows, check_exact=True)
         assert run.summary["warnings"] == runs[0].summary["warnings"]
+
+
+@pytest.mark.parametrize("calls", [(4,), (2, 2), (1, 1, 1, 1)])
+def test_a_deadline_allows_the_same_steps_however_the_epochs_are_divided(calls):
+    class Divided(fs.Algorithm):
+        def client_update(self, client, message):
+            for epochs in calls:
+                client.train(client.model, epochs=epochs)
+            return {"model": client.model.state_dict()}
+
+    keys = DEADLINE | {"rounds": 1, "local.batch_size": 4, "data.partition": "iid"}
+    keys |= {"devices.deadline": 0.4, "regime.participation": 1}
+    ordinary = fs.run(tabular.config("fedavg", 4, 16, **keys, **{"local.epochs": 4}))
+    divided = fs.run(tabular.config(Divided, 4, 16, **keys, **{"local.epochs": 2}))
+    assert divided.summary["gradient_steps"] == ordinary.summary["gradient_steps"] == 4 * 8
+
+
+def test_a_conflict_in_the_first_round_stops_a_sweep(cache, without_ray, tmp_path, capsys):
+    source = styles(*CASES["own rule"][:3])[0]
+    (tmp_path / "mine.py").write_text(f"import fedscale as fs\n{source}")
+    settings = "data.name=synthetic backbone.name=linear data.clients=4 rounds=1 merge.name=median"
+    assert edited_project.fedscale(f"sweep mine.py:Mine {settings} --seeds 3") == 2
+    assert "median was not applied" in capsys.readouterr().err.splitlines()[-1]
+    assert len(list(tmp_path.rglob("*.log"))) == 1
 
 
 def test_a_subclass_does_not_stop_before_its_last_phase():
@@ -168,6 +194,7 @@ def test_the_built_in_algorithms_declare_the_features_that_they_use():
         ("rounds", "last phase"),
         ("own weights", "rho"),
         ("exchanges", "one exchange"),
+        ("loss", "client_loss()"),
     ],
 )
 def test_a_stored_run_that_may_be_wrong_is_not_reused_silently(case, cause, tmp_path):

@@ -68,6 +68,19 @@ def test_another_method_and_partition_start_from_the_honest_clients_average():
     assert "their average" in second.summary["warnings"]
 
 
+def test_an_initialize_that_overwrites_the_saved_weights_is_reported():
+    class Scaling(fs.Algorithm):
+        factor: float = 1
+
+        def initialize(self, server):
+            fs.output_layer(server.model).weight.data.mul_(self.factor)
+
+    save()
+    for factor in (0, 1):
+        run = fs.run(config(Scaling, START | FROZEN | {"algorithm.factor": factor}))
+        assert ("changes the saved weights" in run.summary["warnings"]) == (factor == 0)
+
+
 def test_the_id_depends_on_the_weights_and_not_on_their_location():
     fs.save_model(save("dpsgd", RING), "model.safetensors")
     started = config(keys=START)

@@ -203,6 +203,13 @@ def loss_hook(algorithm_class: type) -> FunctionType | None:
     return None
 
 
+def has_custom_loss(algorithm: object) -> bool:
+    """Return whether an algorithm has a hook `client_loss` that the user has written."""
+    algorithm_class: type = type(algorithm)
+    hook = loss_hook(algorithm_class)
+    return hook is not None and not hook.__module__.startswith("fedscale.")
+
+
 def _has_loss_arguments(method: FunctionType) -> bool:
     signature = inspect.signature(method)
     try:

@@ -88,9 +88,7 @@ class Environment:
         That of a built-in method serves only the default `client_update`, because a subclass from
         an earlier release expects `client.train(model)` to use the task's loss.
         """
-        algorithm_class: type = type(self.run.algorithm)
-        hook = declarations.loss_hook(algorithm_class)
-        return hook is not None and not hook.__module__.startswith("fedscale.")
+        return declarations.has_custom_loss(self.run.algorithm)
 
     @cached_property
     def perturbs(self) -> bool:

@@ -13,6 +13,7 @@ from typing import Any
 
 from fedscale.algorithms._runtime import declarations
 from fedscale.compat.members import is_builtin_class
+from fedscale.part import ConfigError
 from fedscale.updates.checks import refuse
 
 # The features, spelled as error messages name them.
@@ -47,6 +48,10 @@ _PROTOCOLS = {
 
 class UnsupportedFeatureError(ValueError):
     """A hook has used a feature that the run cannot support."""
+
+
+class SettingsConflictError(ConfigError):
+    """What a hook does conflicts with the run's settings. At a run's start, this stops a sweep."""
 
 
 def is_declared(algorithm: object, feature: str) -> bool:

@@ -37,7 +37,7 @@ from fedscale.algorithms._runtime.activity import fetch_numbers
 from fedscale.algorithms._runtime.attribute_watcher import STATE_ADVICE, AttributeWatcher
 from fedscale.algorithms._runtime.codec import Codec
 from fedscale.algorithms._runtime.environment import Environment
-from fedscale.algorithms._runtime.features import UnsupportedFeatureError
+from fedscale.algorithms._runtime.features import SettingsConflictError, UnsupportedFeatureError
 from fedscale.algorithms._runtime.hook_errors import converting_errors, hook_error, suggest_member
 from fedscale.algorithms._runtime.parties import Party, Server
 from fedscale.algorithms._runtime.run_length import guarding_run_length
@@ -144,7 +144,7 @@ class HookCaller:
             with torch.enable_grad():
                 result = getattr(self.algorithm, hook)(party, *arguments)
         except UnsupportedFeatureError as error:
-            raise self.error(hook, str(error)) from None
+            raise self.conflict(hook, str(error)) from None
         except Exception as error:
             suggest_member(error)  # This adds "did you mean …?" to a misspelled attribute.
             # Raising the error again lets both context managers add the hook's name to it.
@@ -238,3 +238,7 @@ class HookCaller:
     def error(self, hook: str, text: str) -> ConfigError:
         """Return the error for a mistake in a hook; `text` has the cause and the remedy."""
         return hook_error(self.algorithm, hook, text)
+
+    def conflict(self, hook: str, text: str) -> SettingsConflictError:
+        """Return the error for a hook that cannot work with the run's settings."""
+        return SettingsConflictError(str(self.error(hook, text)))

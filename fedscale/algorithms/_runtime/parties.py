@@ -23,7 +23,9 @@ Each class lists the members that hooks use first, and its private ones after th
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from contextlib import suppress
 from functools import cached_property, partial
 from itertools import chain, islice, repeat
 from types import MappingProxyType
@@ -748,8 +750,32 @@ class Client(Party):
         elif isinstance(loader, Iterator):  # An iterator would be exhausted after one epoch.
             loader = list(loader)
         num_epochs = local.epochs if epochs is None else epochs
+        if self._max_steps_by_deadline and isinstance(loader, Sized):
+            with suppress(TypeError):  # A `DataLoader` of an `IterableDataset` has no length.
+                max_steps = self._steps_before_deadline(num_epochs * len(loader))
         batches = chain(*repeat(loader, num_epochs))
         return islice(batches, max_steps)
+
+    @property
+    def _max_steps_by_deadline(self) -> int:
+        """The steps of an ordinary update that `devices.late=partial` allows; 0 for no limit."""
+        limits = self._step.step_limits
+        if limits is None or getattr(self.config.devices, "late", "") != "partial":
+            return 0
+        return int(limits.at([self.id])[0])
+
+    def _steps_before_deadline(self, num_batches: int) -> int:
+        """Return how many of its `num_batches` steps one call of `train` may take.
+
+        The clock assumes that all work of a late client shrinks by the same factor as an ordinary
+        update, so a shorter or longer call gets a proportional limit.
+        """
+        local = self.config.local
+        ordinary_steps = local.epochs * math.ceil(self.num_samples / local.batch_size)
+        if local.steps:
+            ordinary_steps = min(ordinary_steps, local.steps)
+            num_batches = min(num_batches, local.steps)
+        return max(1, num_batches * self._max_steps_by_deadline // max(1, ordinary_steps))
 
     def _repeat_current_batch(self, count: int) -> Iterator[tuple[Any, Tensor]]:
         """Yield the current mini-batch `count` times, or never if it is empty."""

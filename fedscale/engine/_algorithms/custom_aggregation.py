@@ -225,7 +225,7 @@ class _CustomAggregation:
         components_needing_super = self.runner.components_needing_super
         if components_needing_super and is_skipped:
             problem = f"{components_needing_super[0].as_setting} was not applied"
-            raise self.hooks.error(
+            raise self.hooks.conflict(
                 "aggregate", f"{problem}; call super().aggregate() in every round"
             )
         # If a node has replaced the graph's weights, the results omit the graph's mixing rate.

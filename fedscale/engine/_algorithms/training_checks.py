@@ -29,21 +29,20 @@ from fedscale.timing.fleet import processed_samples
 
 def check_deadline(runner: AlgorithmRunner, client: Client) -> None:
     """Refuse a loop that has trained on after the deadline of `devices.late=partial`."""
-    limits = client._step.step_limits
-    if limits is None or getattr(runner.run.devices, "late", "") != "partial":
+    max_steps = client._max_steps_by_deadline
+    if not max_steps:
         return
     local = runner.run.local
-    max_steps = limits.at([client.id])
     sizes = np.array([client.num_samples])
     max_samples = processed_samples(local, sizes, max_steps)[0]
     is_late = max_samples < processed_samples(local, sizes, None)[0]
     activity = client._activity
     # `client.train` obeys the limit. Without it, the samples count too, because a loop may take few
     # large steps, or compute no gradients.
-    took_too_many_steps = activity.gradient_steps - activity.train_steps > max_steps[0]
+    took_too_many_steps = activity.gradient_steps - activity.train_steps > max_steps
     read_too_many_samples = not activity.train_steps and activity.samples > max_samples
     if is_late and (took_too_many_steps or read_too_many_samples):
-        raise runner.hooks.error(
+        raise runner.hooks.conflict(
             "client_update",
             "only client.train() can stop after a given number of steps, which "
             "devices.late=partial needs; use devices.late=drop",

@@ -142,6 +142,8 @@ def _checked_values_by_receiver(
         receiver.item() if hasattr(receiver, "item") else receiver: value  # An ID may be a tensor.
         for receiver, value in item.items()
     }
+    if obstacle := features.obstacle(runner.run, features.TO):
+        raise runner.hooks.conflict("client_update", obstacle)
     if problem := _addressing_problem(runner, client, key, by_receiver):
         raise runner.hooks.error("client_update", problem)
     return by_receiver
@@ -151,8 +153,6 @@ def _addressing_problem(
     runner: AlgorithmRunner, client: Client, key: Any, by_receiver: dict[int, Any]
 ) -> str:
     """Return why the values of an `fs.To` cannot be delivered, or ""."""
-    if obstacle := features.obstacle(runner.run, features.TO):  # The run's settings forbid `fs.To`.
-        return obstacle
     if not runner.has_custom_aggregate:
         return "fs.To needs a custom aggregate(), which may call super()"
     # An item may be addressed to any neighbour in the graph, even to one that the hook `select` has
