@@ -14,12 +14,17 @@ log = logging.getLogger(__name__)
 _IGNORED_KEYS = {"seed", "eval_every", "data.eval_size"}
 
 
+def saved_selections(folder: files.Place) -> list[Selection]:
+    """Return the selections that a new tuned sweep in `folder` builds on."""
+    try:
+        return tuning.read(folder)
+    except tuning._DamagedSelectionsError:  # Repeating a sweep's command rebuilds the file.
+        return []
+
+
 def add(folder: files.Place, selections: Sequence[Selection]) -> list[Selection]:
     """Save `selections` after the earlier ones that they do not replace, and return those."""
-    try:
-        saved = tuning.read(folder)
-    except tuning._DamagedSelectionsError:  # Repeating a sweep's command rebuilds the file.
-        saved = []
+    saved = saved_selections(folder)
     kept = [old for old in saved if not any(_replaces(new, old) for new in selections)]
     tuning.write(folder, [*kept, *selections])
     if not saved:

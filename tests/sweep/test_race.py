@@ -179,6 +179,21 @@ def test_a_method_tries_the_winner_of_its_baseline_at_the_same_grid_point(tmp_pa
         assert len(own.best) == 3 and own.finalists[-1]["trial"] == 2
 
 
+def test_a_method_that_is_added_later_is_tuned_as_if_it_were_listed_with_its_baseline(tmp_path):
+    grid = {**RIDGE, "local.epochs": [1, 2]}
+
+    def tuned(folder, methods, **settings):
+        plan = plan_of(tmp_path / folder, methods, 3, grid=grid, **settings)
+        simulate(plan, lambda run: rate(run) * (-1) ** run.local.epochs, 8)
+        adopt_winners(plan, plan.searches[0].final)
+        return selections(plan)
+
+    together = tuned("a", ["fedavg", Parent])
+    assert together[0].chosen != together[1].chosen
+    assert tuned("b", "fedavg") + tuned("b", Parent) == together
+    assert not tuned("b", Parent, **{"data.name": "scenes"})[0].inherited_from
+
+
 def test_a_stored_winner_keeps_its_effective_rate_under_server_momentum(tmp_path):
     board = fs.config._benchmarks.find("fmnist-server-v2")
     request = {"benchmark": board, "scale": board.name}

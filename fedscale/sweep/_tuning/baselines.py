@@ -6,13 +6,22 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
 from fedscale.config import RunConfig
+from fedscale.records import _selection_updates
 from fedscale.records.tuning import Selection
 from fedscale.sweep._tuning.race import Race
 from fedscale.sweep.request import Request
 
+_EXPERIMENT = ("data.", "backbone.", "rounds")
+"""An earlier winner is a baseline only if it shares the settings with these prefixes."""
+
 
 def link(races: Sequence[Race], request: Request) -> None:
-    """Give each race of one repeat its baseline: another of these races, or else a stored one."""
+    """Give each race of one repeat its baseline: another of these races, or else a saved winner.
+
+    A winner in the sweep's own folder precedes the benchmark's, so that adding a method later gives
+    the same result as listing it with its baseline.
+    """
+    earlier = _selection_updates.saved_selections(races[0].final.folder)
     stored = _stored_winners(request)
     by_method = defaultdict[str, list[Race]](list)
     for race in races:
@@ -20,7 +29,27 @@ def link(races: Sequence[Race], request: Request) -> None:
     for race in races:
         tries_every_point = race.space.size(race.trials + 1) <= race.trials
         if race.trials > 1 and not tries_every_point:
-            race.baseline = _baseline_of(race, by_method, stored)
+            saved = {**stored, **_in_same_experiment(race, earlier)}
+            race.baseline = _baseline_of(race, by_method, saved)
+
+
+def _in_same_experiment(race: Race, winners: Sequence[Selection]) -> dict[str, Selection]:
+    """Return, by method, the winner of this repeat and experiment that is most like the race."""
+    if not winners:
+        return {}
+    settings = race.base.content()
+
+    def differing_keys(winner: Selection) -> list[str]:
+        keys = settings.keys() | winner.content.keys()
+        untuned = keys - winner.defaults.keys() - race.space.axes.keys()
+        return [key for key in untuned if settings.get(key) != winner.content.get(key)]
+
+    nearest: dict[str, Selection] = {}
+    for winner in sorted(winners, key=lambda winner: len(differing_keys(winner))):
+        differs = any(key.startswith(_EXPERIMENT) for key in differing_keys(winner))
+        if winner.repeat == race.repeat and not differs:
+            nearest.setdefault(winner.name, winner)
+    return nearest
 
 
 def _baseline_of(
