@@ -1,8 +1,4 @@
-"""FedAvg, FedProx and SCAFFOLD with the model and training of NIID-Bench (arXiv 2102.02079).
-
-The Dirichlet case draws each client's class proportions. NIID-Bench instead divides each class
-among the clients, as `--benchmark niid-fmnist` does.
-"""
+"""The model and training of NIID-Bench (arXiv 2102.02079); `niid-fmnist` has its partition too."""
 
 import torch
 from torch import Tensor, nn

@@ -18,7 +18,6 @@ from typing import Any
 
 import pandas as pd
 
-import fedscale
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
 from fedscale.config._own_data import is_own_data
@@ -106,7 +105,7 @@ class Sweeps:
     @cached_property
     def shipped_benchmarks(self) -> list[str]:
         """The benchmarks whose stored results came with fedscale, and not from the user."""
-        folder = Path(fedscale.__file__).with_name("benchmarks")
+        folder = Path(__file__).parents[2] / "benchmarks"
         shipped = {path.name: path for path in folder.glob("*.baselines.jsonl")}
         examples = {run.settings["benchmark"]: run.id for run in self.runs if run.is_stored}
         return [

@@ -19,11 +19,11 @@ from functools import lru_cache
 from fedscale._papers import tuned
 from fedscale._papers.declaration import SEEDS, Claim, Item, Paper, Position, Settings, Value
 from fedscale.config import ConfigError, RunConfig, preset
+from fedscale.config._paper_rows import added_rows
 from fedscale.config.run import run_id_of
 from fedscale.records.keys import LAYOUT_KEYS
 from fedscale.report._reproduction.selection import (
     Selection,
-    added_rows,
     choose_columns,
     choose_rows,
     with_columns,
