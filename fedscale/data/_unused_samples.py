@@ -27,8 +27,8 @@ def unused_sample_warnings(
     warnings = []
     if metadata._has_validation_files and not data._uses_validation_files:
         warnings.append(
-            "data.layout: the validation files are not used in this run; they serve early "
-            "stopping and tuning, unless data.local_test is set"
+            "data.layout: the validation files are not used for training or testing; they serve "
+            "only early stopping and the trials of tuning, and not with data.local_test"
         )
     if dataset._left_out:
         warnings.append(

@@ -127,9 +127,13 @@ class TuningPlan(Plan):
         """Yield lines with the tuning budget, validation split, metric and search ranges."""
         seeds = ", ".join(map(str, self.request.seeds))
         num_runs = self.searched
+        data = self.base.data
+        source = f"data.validation={data.validation:g}"
+        if data._uses_validation_files:
+            source = "the validation files"
         yield (
             f"tuning: {self.request.tune} trials per method and grid point, {num_runs} "
-            f"validation runs in all (data.validation={self.base.data.validation:g}, seed {seeds}),"
+            f"validation runs in all ({source}, seed {seeds}),"
             f" to {self.mode}imize {self.metric}"
         )
         request = self.request

@@ -73,4 +73,7 @@ def _matching(runs: pd.DataFrame, key: str, text: str) -> pd.DataFrame:
     words = [text, *text.split(",")]
     present = runs[key].dropna().unique().tolist()
     wanted = [value for value in present if any(matches(value, word) for word in words)]
+    if key == "method":  # Tables print FedAvg for fedavg.
+        other_words = {word.lower() for word in words if word not in present}
+        wanted += [value for value in present if value in other_words]
     return runs[runs[key].isin(wanted)]

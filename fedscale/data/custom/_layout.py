@@ -143,7 +143,7 @@ class Assignment:
         if names.isdisjoint(ROLES["val"]) or names.isdisjoint(ROLES["test"]):
             return ""
         setting = as_settings([self.pattern])
-        return Info(f"with {setting}, the validation files serve early stopping and tuning")
+        return Info(f"to use the validation files for early stopping and tuning, set {setting}")
 
     def describe(self, train: RawSplit) -> RawSplit:
         """Return a copy of the parsed training set `train` that also records this assignment."""

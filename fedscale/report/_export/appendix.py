@@ -187,7 +187,7 @@ def _caption(grid: Arrangement) -> Iterator[str]:
     if selections:
         metrics = markup.plain(", ".join(dict.fromkeys(chosen.metric for chosen in selections)))
         yield (
-            f"The chosen trial has the best {metrics} on held-out training data, with seeds that "
+            f"The chosen trial has the best {metrics} on validation data, with seeds that "
             "the test runs do not use. The tuning time is the sum over the trials."
         )
     yield from _protocol_sentences(grid)
@@ -204,7 +204,7 @@ def _caption(grid: Arrangement) -> Iterator[str]:
         yield from _caveats.sentences(run.settings["benchmark"] for run in runs)
     facts = {
         "Software": _software_versions(runs),
-        "Revision": _distinct_texts(runs, "revision"),
+        "Revision of fedscale": _distinct_texts(runs, "revision"),
         "Device": _distinct_texts(runs, "device"),
     }
     for title, texts in facts.items():

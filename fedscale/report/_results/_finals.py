@@ -86,7 +86,7 @@ def reported_round(rounds: pd.DataFrame, last: int = 1) -> str:
     stops_early = _stops_early(rounds)
     if not stops_early.any():
         return final
-    best_round = "the best round (chosen on held-out training data)"
+    best_round = "the best round (chosen on validation data)"
     best = f"evaluation of {best_round}" if last == 1 else f"{final} up to {best_round}"
     if stops_early.all():
         return best

@@ -74,7 +74,7 @@ def _option_notes(summary: SweepSummary) -> list[str]:
     if summary.tuned_keys is not None:
         notes.append(
             f"Chosen values: the best of up to {summary.rows['tuned.trials'].max()} trials by "
-            f"{summary.tuning_metric} on held-out training data, with separate seeds; (edge) "
+            f"{summary.tuning_metric} on validation data, with separate seeds; (edge) "
             "marks a value near the end of its range."
         )
         notes += unimproved_note(map(format_value, summary.unimproved))
