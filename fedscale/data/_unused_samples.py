@@ -2,7 +2,8 @@
 
 The readers name the files and rows that they skip. The checks here count what was read against what
 the run uses, so they hold for every reader. Samples that the user leaves out by asking for a subset
-of the samples or of the natural clients are not reported.
+of the samples or of the natural clients, or for local test sets in place of a stated one, are not
+reported.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def unused_sample_warnings(
             f"data.test_client={splits.test_client}: {dataset._left_out:,} samples are not used, "
             "because this client's training and test samples replace the dataset's test set"
         )
-    if splits.local_test and personalized:
+    if splits.local_test and personalized and metadata._has_drawn_test_set:
         warnings.append(
             f"data.local_test={splits.local_test:g}: the {len(dataset.test):,} samples of the "
             "global test set are not used, because personal models are scored on local test sets"

@@ -205,8 +205,9 @@ def test_samples_that_a_partition_or_personal_scores_leave_out_are_reported():
     one_class = {"data.partition": FirstTen, "data.clients": 2}
     assert "50 of 60 training samples are not used" in uses(keys | one_class)[3]
     assert not uses(keys | {"data.clients": 2, "data.public": 5})[3]
+    keys["data.layout"] = "{client}/train.csv"
     run = fs.run(config(keys | {"data.local_test": 0.2}, "local_only"))
-    assert "the 24 samples of the global test set are not used" in run.summary["warnings"]
+    assert "the 12 samples of the global test set are not used" in run.summary["warnings"]
 
 
 class FirstTen(fs.Data):
