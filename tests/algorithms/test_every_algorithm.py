@@ -109,7 +109,10 @@ def test_a_copy_of_the_file_on_two_workers_gives_the_same_results(name, tmp_path
     copy = shutil.copy(inspect.getsourcefile(kind), tmp_path / f"my_{name}.py")
     own = config(name, *usual(name), workers=2, **{"algorithm.name": f"{copy}:{kind.__name__}"})
     assert own.algorithm.origin and own.personalized == config(name, *usual(name)).personalized
-    actual, expected = (finish(tabular.start(run)) for run in (own, config(name, *usual(name))))
+    runs = [own, config(name, *usual(name))]
+    if name == "feddf":  # Its Adam amplifies the rounding of clients that train in other groups.
+        runs = [run.replace({"fast_paths": False}) for run in runs]
+    actual, expected = (finish(tabular.start(run)) for run in runs)
     tolerance = 0 if needs_gossip(name) else 1e-5  # A server adds up the workers' partial sums.
     np.testing.assert_allclose(scores(actual)["loss"], scores(expected)["loss"], rtol=tolerance)
 
