@@ -29,7 +29,7 @@ def describe_gpus(devices: str = "/dev") -> str:
     if any(Path(devices).glob("nvidia[0-9]*")):
         return (
             "not used (training runs on the CPU): the NVIDIA driver is missing or shows no GPU; "
-            "check nvidia-smi and CUDA_VISIBLE_DEVICES"
+            "check that nvidia-smi lists one, and that it is not hidden from this process"
         )
     return "none (training runs on the CPU)"
 

@@ -38,7 +38,8 @@ def run(line):
 
 
 def check_output(shown, printed, is_shortened):
-    assert {*re.findall(WORD, shown.replace("(edge)", ""))} <= {*re.findall(WORD, printed)}
+    shown = re.sub(r"(?<=estimated duration):.*", "", shown)  # It depends on the machine.
+    assert {*re.findall(WORD, shown)} <= {*re.findall(WORD, printed)}
     if is_shortened:
         return
     rows = [row for row in shown.splitlines() if re.search(SCORE, row)]
