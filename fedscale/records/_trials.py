@@ -53,7 +53,7 @@ def find(folder: files.Place, runs: pd.DataFrame) -> dict[str, Trial]:
         seeds = about.get("seeds", [])
         points = [point for kind, _, point in search["events"] if kind == "ask"]
         contenders = _contenders(search)
-        found = {}
+        found: dict[str, Trial] = {}
         for number, point in enumerate(points):
             fixed = _fixed_settings(about, point)
             trial = Trial(number + 1, _without_custom_settings(fixed), number not in contenders)

@@ -251,7 +251,7 @@ class Trial(tune.Trainable):
         # remaining rounds.
         rounds_before = 0
         rounds_after = config.total_steps
-        fatal_error = None
+        fatal_error: Exception | None = None
         try:
             if self.current is None:
                 self.current = self._start_run(config)

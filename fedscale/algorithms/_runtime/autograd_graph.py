@@ -33,6 +33,11 @@ def nodes_at(values: Iterable[object]) -> list[Node]:
     return nodes
 
 
+def metadata_of(node: Node) -> dict[str, Any]:
+    """Return the metadata of a node, which PyTorch wrongly annotates as a method."""
+    return node.metadata  # type: ignore[return-value]
+
+
 def split_graph(roots: Iterable[Node | None]) -> tuple[set[Node], set[Any]]:
     """Follow a graph as far as module calls; return the nodes on the way, and the calls."""
     pending = list(roots)
@@ -41,7 +46,7 @@ def split_graph(roots: Iterable[Node | None]) -> tuple[set[Node], set[Any]]:
     for node in pending:  # The list grows by each node's predecessors.
         if node is None or node in nodes:
             continue
-        if call := node.metadata.get(CALL):
+        if call := metadata_of(node).get(CALL):
             calls.add(call)
             continue
         nodes.add(node)

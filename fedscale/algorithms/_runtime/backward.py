@@ -33,6 +33,7 @@ from fedscale.algorithms._runtime.autograd_graph import (
     leaves_before,
     leaves_of,
     may_be_layer,
+    metadata_of,
     nodes_at,
     roots_of,
     split_graph,
@@ -84,7 +85,7 @@ class _Call:
     def claim(self, node: Node) -> None:
         """Record that the module, or one of its layers, has returned the tensor of `node`."""
         if node not in self.input_nodes:
-            node.metadata.setdefault(CALL, self)
+            metadata_of(node).setdefault(CALL, self)
 
     def finish(self, outputs: list[Tensor]) -> None:
         """Claim the module's outputs, and correct the batch size by what they show."""
@@ -224,7 +225,7 @@ def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
     functional_sizes: dict[Node, int] = {}
 
     def on_reached(node: Node, gradients: tuple[Tensor | None, ...]) -> None:
-        if call := node.metadata.get(CALL):
+        if call := metadata_of(node).get(CALL):
             calls.add(call)
         elif gradients[0] is not None:
             functional_sizes[node] = _vmap_size(gradients[0]) * _batch_size(gradients[0])
@@ -233,7 +234,7 @@ def _run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
     if len(last_calls) == 1 and all(call.starts_graph for call in last_calls):
         calls.update(last_calls)
     else:  # With `inputs=`, autograd leaves out parts of the graph, such as a teacher.
-        watched += [node for node in all_nodes(roots) if CALL in node.metadata]
+        watched += [node for node in all_nodes(roots) if CALL in metadata_of(node)]
     hooks = [node.register_prehook(partial(on_reached, node)) for node in watched]
     meter.in_backward = True
     try:
