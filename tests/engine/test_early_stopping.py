@@ -137,7 +137,7 @@ def test_tables_report_the_best_round_and_say_so(tmp_path):
     assert score != run.rounds["accuracy_mean"].iloc[-1]
     table = tables.sweep_table(fs.load(tmp_path / "runs"))
     assert table[["accuracy", "best_round"]].iloc[0].tolist() == [score, run.summary["round"]]
-    assert "best round (chosen on held-out" in str(layout.render(table).caption)
+    assert "best round (chosen on validation data)" in str(layout.render(table).caption)
     (shown,) = html_report.sweep_data(tmp_path / "runs", "runs")["runs"]
     assert np.mean(shown["clients"]) == pytest.approx(score, abs=1e-4)
     assert shown["reported"] == run.summary["round"]
