@@ -99,3 +99,12 @@ def test_one_search_gets_a_caveat_and_a_star_only_beyond_the_margin(tmp_path):
         assert cell in [str(text) for column in shown.columns for text in column.cells]
         assert f"differ by up to {100 * margin:.2f} points" in str(shown.caption)
         assert "for the chosen values only" in str(shown.caption)
+
+
+@pytest.mark.parametrize("tuner", ["tpe", "race"])
+def test_captions_say_how_the_tuner_chose(tmp_path, tuner):
+    tuning.write(tmp_path / "s", [write_search(tmp_path, "fedavg", 0.1, [0], tuner=tuner)])
+    details = appendix.table(fs.compare(tmp_path)._grid)
+    for caption in (str(layout.render(summary(tmp_path)).caption), details.caption):
+        assert ("first by stability" in caption) == (tuner == "race")
+        assert ("the best" in caption) == (tuner == "tpe")

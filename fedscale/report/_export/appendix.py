@@ -184,8 +184,14 @@ def _caption(grid: Arrangement) -> Iterator[str]:
     selections = [run.selection for run in runs if run.selection]
     yield f"{'Tuned hyperparameters, seeds' if selections else 'Seeds'} and wall-clock times."
     yield from _citation_sentences(grid)
-    if selections:
-        metrics = markup.plain(", ".join(dict.fromkeys(chosen.metric for chosen in selections)))
+    metrics = markup.plain(", ".join(dict.fromkeys(chosen.metric for chosen in selections)))
+    if any(selection.tuner == "race" for selection in selections):
+        yield (
+            f"The trials were scored by {metrics} on validation data, with seeds that the test "
+            f"runs do not use. {tuning._RACE_NOTE} The tuning time is the sum over the trials and "
+            "these further runs."
+        )
+    elif selections:
         yield (
             f"The chosen trial has the best {metrics} on validation data, with seeds that "
             "the test runs do not use. The tuning time is the sum over the trials."
@@ -213,10 +219,8 @@ def _caption(grid: Arrangement) -> Iterator[str]:
 
 
 def _protocol_sentences(grid: Arrangement) -> Iterator[str]:
-    """Yield the sentences on races, repeated searches and values inherited from a baseline."""
+    """Yield the sentences on repeated searches and values inherited from a baseline."""
     selections = [run.selection for run in grid.runs if run.selection]
-    if any(selection.finalists for selection in selections):
-        yield "In a race, the finalists ran with further seeds, and unstable ones ranked last."
     if any(selection.seeds for selection in selections):
         yield "Each repeated search has its own rows and test seeds."
     title = partial(grid.titles.of_value, "method")

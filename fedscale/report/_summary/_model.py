@@ -73,6 +73,8 @@ class SweepSummary:
     tuned_keys: Sequence[str] | None = None
     """The tuned settings, or None for a sweep without tuning."""
     tuning_metric: str = ""
+    tuners: Sequence[str] = ()
+    """The distinct tuners behind the rows, such as "race"."""
     unimproved: Sequence[str] = ()
     """The methods for which no trial beat the starting values."""
     is_effort_measured: bool = True

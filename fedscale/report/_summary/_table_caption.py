@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedscale.records.tuning import unimproved_note
+from fedscale.records.tuning import _RACE_NOTE, unimproved_note
 from fedscale.report import scores
 from fedscale.report._results import _finals, _intervals
 from fedscale.report._summary._columns import (
@@ -72,11 +72,15 @@ def _option_notes(summary: SweepSummary) -> list[str]:
         )
         notes += summary.stored_remarks
     if summary.tuned_keys is not None:
+        has_race = "race" in summary.tuners
+        choice = "selected from" if has_race else "the best of"
         notes.append(
-            f"Chosen values: the best of up to {summary.rows['tuned.trials'].max()} trials by "
+            f"Chosen values: {choice} up to {summary.rows['tuned.trials'].max()} trials by "
             f"{summary.tuning_metric} on validation data, with separate seeds; (edge) "
             "marks a value near the end of its range."
         )
+        if has_race:
+            notes.append(_RACE_NOTE)
         notes += unimproved_note(map(format_value, summary.unimproved))
     if summary.at:
         notes.append("At a round: a dash means that some seed was not evaluated in that round.")

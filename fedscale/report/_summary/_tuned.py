@@ -45,6 +45,7 @@ def with_tuning(
         rows=table,
         tuned_keys=tuned_keys,
         tuning_metric=next(iter(selections.values())).metric,
+        tuners=sorted({search.tuner for row in rows for search in row}),
         unimproved=[*table["name"][is_unimproved]],
     )
 
