@@ -16,8 +16,9 @@ from rich.console import Console
 import fedscale as fs
 from fedscale._papers import tuned
 from fedscale._papers.declaration import Paper, Tuning
-from fedscale.report._reproduction.experiments import Cell, Experiments
+from fedscale.report._reproduction.experiments import Cell
 from fedscale.report._reproduction.results import MEASURES, first_crossing
+from fedscale.report._reproduction.trials import Trials
 
 MAX_TRIALS = 5
 
@@ -45,18 +46,15 @@ def search(tuning: Tuning, loss: Callable[[float], float]) -> float:
 def tune(paper: Paper, tuning: Tuning) -> float:
     """Run the trials that are not stored yet, then store and return the best value."""
     row = tuning.rows[0]
-    item = paper.items[0]
-    position = (row, *paper.headline_claim.positions[0][1:])
-    cell = Experiments(paper, "cpu").cell(item, position)
-    settings = {**paper.scales["cpu"].trial_settings, "cpus_per_worker": 1}
+    planned = Trials(paper, "cpu", tuning)
+    cell = planned.cell
     stored = tuned.searches(paper).get(row, {}).get("trials", {})
     trials: dict[str, tuned.Trial] = {}
 
     def loss(value: float) -> float:
         scores = []
-        for seed in tuning.seeds:
-            config = cell.config.replace({**settings, tuning.key: value, "seed": seed})
-            print(f"{row}, {tuning.key}={value:g}, seed {seed}", flush=True)
+        for config in planned.configs(value):
+            print(f"{row}, {tuning.key}={value:g}, seed {config.seed}", flush=True)
             if config.run_id not in stored:
                 stored[config.run_id] = {"value": value, "score": _score(config, cell)}
                 tuned.store(paper, row, {"trials": stored})
@@ -65,10 +63,12 @@ def tune(paper: Paper, tuning: Tuning) -> float:
             if score is None:
                 return math.inf
             scores.append(score)
+        if cell.threshold and min(scores) == cell.unreached:
+            return math.inf
         mean = statistics.fmean(scores)
         print(f"  validation score: {mean:.2f}", flush=True)
         if tuning.matches_published:
-            return abs(mean - item.published[position])
+            return abs(mean - paper.items[0].published[planned.position])
         return -mean if MEASURES[cell.measure].best == "max" else mean
 
     best = search(tuning, loss)
@@ -77,7 +77,7 @@ def tune(paper: Paper, tuning: Tuning) -> float:
 
 
 def _score(config: fs.RunConfig, cell: Cell) -> float | None:
-    """Return a trial's value of the cell's measure, or None if it diverges or misses its target."""
+    """Return a trial's value of the cell's measure, or None if it diverges."""
     try:
         with Console().status("training"):
             rounds = fs.run(config, workers=0).rounds
@@ -87,4 +87,4 @@ def _score(config: fs.RunConfig, cell: Cell) -> float | None:
         return float(100 * rounds[cell.measure].iloc[-1])
     curve = 100 * rounds.set_index("cycle")["accuracy_averaged"].dropna()
     cycles = first_crossing(curve, cell.threshold)
-    return cycles if math.isfinite(cycles) else None
+    return min(cycles, cell.unreached)

@@ -24,7 +24,7 @@ from fedscale._papers import PAPERS, tuned
 from fedscale._papers.declaration import Item, Paper
 from fedscale.config import ConfigError
 from fedscale.records import files
-from fedscale.report._reproduction import tables
+from fedscale.report._reproduction import tables, trials
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import MEASURES, Results
 from fedscale.report._reproduction.selection import with_columns
@@ -204,10 +204,10 @@ def record(paper: str, scale: str, seeds: tuple[int, ...] | None, root: str, har
     """Add every run that has ended to the summary. The manual omits the offline scale."""
     if scale == "cpu" and seeds:
         raise ConfigError("--seeds: the cpu scale's seeds are fixed in advance; remove the option")
-    if untuned := tuned.untuned_rows(PAPERS[paper], scale):
+    if untuned := trials.untuned_rows(PAPERS[paper], scale):
         raise ConfigError(
-            f"{', '.join(untuned)}: no rate has been fixed on validation data; first run "
-            f"python -m analysis.reproductions tune {paper}"
+            f"{', '.join(untuned)}: no rate has been fixed on validation data with the current "
+            f"settings; first run python -m analysis.reproductions tune {paper}"
         )
     experiments = Experiments(PAPERS[paper], scale, seeds or ())
     results = Results.load(experiments, files.join(root, SUBFOLDER, experiments.name))

@@ -14,7 +14,7 @@ FILE = Path(__file__).with_name("cpu_tuning.json")
 
 
 class Trial(TypedDict):
-    """A validation run. Its score is None if it diverged or missed its target."""
+    """A validation run. Its score is None if it diverged."""
 
     value: float
     score: float | None
@@ -49,15 +49,6 @@ def store(paper: Paper, row: str, search: Search) -> None:
 def fixed_values(paper: Paper) -> dict[str, float]:
     """Return the result of each finished tuning, by the label of its first row."""
     return {row: search["value"] for row, search in searches(paper).items() if "value" in search}
-
-
-def untuned_rows(paper: Paper, scale: str) -> list[str]:
-    """Return the rows that still run with their starting value."""
-    if scale not in paper.scales:
-        return []
-    fixed = fixed_values(paper)
-    unfinished = [tuning for tuning in paper.scales[scale].tunings if tuning.rows[0] not in fixed]
-    return [tuning.rows[0] for tuning in unfinished]
 
 
 def settings_by_row(paper: Paper, scale: str) -> dict[str, Settings]:

@@ -2,7 +2,9 @@
 
 import math
 from dataclasses import replace
+from types import SimpleNamespace
 
+import pandas as pd
 import pytest
 
 from analysis import reproduction_tuning, reproductions
@@ -10,6 +12,8 @@ from analysis.theory import publish
 from fedscale._papers import PAPERS, tuned
 from fedscale._papers.declaration import Tuning
 from fedscale.cli import cli
+from fedscale.config import ConfigError
+from fedscale.report._reproduction import trials
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.sweep.options import run_command
 
@@ -54,12 +58,41 @@ def test_an_interrupted_tuning_repeats_no_trial_and_also_sets_the_control(
     monkeypatch.setattr(reproduction_tuning, "_score", score)
     with pytest.raises(KeyboardInterrupt):
         reproduction_tuning.tune(paper, tuning)
-    assert "D-FROST" in tuned.untuned_rows(paper, "cpu")
+    assert "D-FROST" in trials.untuned_rows(paper, "cpu")
     reproduction_tuning.tune(paper, tuning)
     assert tried == [0.01, 0.0033, 0.03, 0.03, 0.09]
     experiments = Experiments(paper, "cpu")
     for row in tuning.rows:
         assert experiments.cell(paper.items[0], (row, "extreme")).config.local.lr == 0.03
+
+
+def test_a_rate_that_was_chosen_for_other_settings_is_not_tuned(empty_manual, monkeypatch):
+    paper = PAPERS["ssdfl"]
+    scale = paper.scales["cpu"]
+    monkeypatch.setattr(reproduction_tuning, "_score", lambda config, _: 0.13 / config.local.lr)
+    assert reproduction_tuning.tune(paper, scale.tunings[0]) == 0.02
+    assert not trials.untuned_rows(paper, "cpu")
+    wider = replace(scale, shrink=lambda settings: {**scale.shrink(settings), "backbone.width": 64})
+    assert trials.untuned_rows(replace(paper, scales={"cpu": wider}), "cpu") == ["SSD-FL"]
+
+
+@pytest.mark.parametrize("slow_seeds", [1, 6])
+def test_tuning_counts_a_missed_target_as_the_table_does(slow_seeds, empty_manual, monkeypatch):
+    paper = PAPERS["ssdfl"]
+    (tuning,) = paper.scales["cpu"].tunings
+
+    def run(config, workers):
+        needed = 100 if config.seed in tuning.seeds[:slow_seeds] else 0.07 / config.local.lr
+        rounds = pd.DataFrame({"cycle": range(1, 21)})
+        return SimpleNamespace(rounds=rounds.assign(accuracy_averaged=0.65 * rounds.cycle / needed))
+
+    monkeypatch.setattr(reproduction_tuning.fs, "run", run)
+    if slow_seeds == len(tuning.seeds):
+        with pytest.raises(ConfigError, match="no trial has a finite score"):
+            reproduction_tuning.tune(paper, tuning)
+    else:
+        # (21 + 5 × 3.5) / 6 is nearest to the published 6.56 cycles.
+        assert reproduction_tuning.tune(paper, tuning) == 0.02
 
 
 @pytest.mark.slow

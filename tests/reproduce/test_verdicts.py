@@ -121,6 +121,26 @@ def test_a_seed_that_never_reaches_the_target_counts():
 
 
 @pytest.mark.parametrize(
+    ("ours", "sdfl", "verdict"),
+    [
+        ([None] * 3, [19, None, None], verdicts.NOT_REACHED),
+        ([None] * 3, [9] * 3, f"does not hold, {verdicts.SMALLER}"),
+        ([19.8] * 3, [None] * 3, AGREES),
+        ([17, 17, 17], [18] * 3, f"direction holds, {verdicts.SMALLER}"),
+        ([9] * 3, [None] * 3, f"direction holds, {verdicts.LARGER}"),
+    ],
+)
+def test_the_end_of_training_neither_makes_a_tie_nor_limits_a_lead(ours, sdfl, verdict):
+    results, item = invent(None, "ssdfl", "table1", scale="cpu", seeds=(0, 1, 2))
+    for row in item.rows:
+        cell = results.experiments.cell(item, (row, "τr = 3", "extreme", "40 %"))
+        for seed, cycles in enumerate({"SSD-FL": ours, "sDFL": sdfl}.get(row, [None] * 3)):
+            results.values[cell.run_ids[seed]][cell.quantity] = cycles
+    # The published lead is 2.03 cycles.
+    assert judged(results, item)["S7"].removeprefix("at reduced scale: ") == verdict
+
+
+@pytest.mark.parametrize(
     ("lead", "verdict"), [(4, "holds"), (4.4, "holds"), (30, f"direction holds, {verdicts.LARGER}")]
 )
 def test_a_rounded_lead_that_is_published_for_every_column_is_judged_in_each(lead, verdict):

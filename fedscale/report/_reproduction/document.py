@@ -14,10 +14,9 @@ from dataclasses import dataclass
 from html import escape
 from itertools import groupby
 
-from fedscale._papers import tuned
 from fedscale._papers.declaration import Item
 from fedscale.records import files
-from fedscale.report._reproduction import figures, tables
+from fedscale.report._reproduction import figures, tables, trials
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import Results
 from fedscale.report._reproduction.verdicts import RULE
@@ -97,7 +96,7 @@ def _setup(experiments: Experiments) -> Iterator[str]:
             f"{experiments.reduction.summary} Labels are the paper's, and each caption says what "
             "was run instead."
         )
-    if untuned := tuned.untuned_rows(experiments.paper, experiments.scale):
+    if untuned := trials.untuned_rows(experiments.paper, experiments.scale):
         yield f"The settings of {', '.join(untuned)} have not been fixed on validation data yet."
     yield (
         f"Values are means ± standard deviations over {len(experiments.seeds)} seed(s); n counts "

@@ -60,6 +60,11 @@ class Cell:
         """The name under which the cell's value is stored for each run."""
         return f"{self.measure} to {self.threshold:g}" if self.threshold else self.measure
 
+    @property
+    def unreached(self) -> int:
+        """The cycles that are counted for a run that never reaches the threshold."""
+        return self.config.rounds + 1
+
 
 @dataclass
 class Experiments:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -40,6 +41,9 @@ class Mean:
     seeds: int = 0
     is_forecast: bool = False
     """Whether the seeds have not run yet, so that the limits must also allow for `POWER`."""
+    may_be_larger: bool = False
+    """Whether the difference could grow if the runs that missed their target trained longer."""
+    may_be_smaller: bool = False
 
     @classmethod
     def of(cls, values: Iterable[float]) -> Mean:
@@ -50,15 +54,20 @@ class Mean:
         std = float(sample.std(ddof=1)) if sample.size > 1 else math.nan
         return cls(round(float(sample.mean()), _DECIMALS), round(std, _DECIMALS), sample.size)
 
-    def interval(self, comparisons: int) -> Interval:
-        """Return one of `comparisons` simultaneous 95 % t-intervals."""
+    def interval(self, comparisons: int, *, uncensored: bool = False) -> Interval:
+        """Return one of `comparisons` simultaneous 95 % t-intervals.
+
+        With `uncensored`, it covers the difference of runs that train until they reach the target.
+        """
         if self.seeds < differences.MIN_SEEDS:
             return Interval(self.value)
         errors = differences.critical_value(self.seeds, comparisons)
         if self.is_forecast:
             errors += stdtrit(self.seeds - 1, POWER)
         margin = float(errors * self.std / math.sqrt(self.seeds))
-        return Interval(self.value, self.value - margin, self.value + margin)
+        low = -math.inf if uncensored and self.may_be_smaller else self.value - margin
+        high = math.inf if uncensored and self.may_be_larger else self.value + margin
+        return Interval(self.value, low, high)
 
 
 @dataclass(frozen=True)
@@ -81,14 +90,15 @@ class Evidence:
         """Whether no difference has been measured."""
         return not any(mean.seeds for group in self.groups for mean in group)
 
-    def smallest(self, claims: int = 1) -> Interval:
+    def smallest(self, claims: int = 1, *, uncensored: bool = False) -> Interval:
         """Return the interval of the lead, as one of `claims` that share the error rate."""
+        interval = partial(Mean.interval, uncensored=uncensored)
         estimates = []
         lows = []
         highs = []
         for group in self.groups:
-            lows.append(min(mean.interval(claims * len(self.groups)).low for mean in group))
-            highs.append(min(mean.interval(claims * len(group)).high for mean in group))
+            lows.append(min(interval(mean, claims * len(self.groups)).low for mean in group))
+            highs.append(min(interval(mean, claims * len(group)).high for mean in group))
             if measured := [mean.value for mean in group if mean.seeds]:
                 estimates.append(min(measured))
         return Interval(max(estimates, default=math.nan), max(lows), max(highs))

@@ -120,9 +120,13 @@ class Results:
         """Return a cell's numbers by seed. An unreached target counts as a cycle after the last."""
         values = self.by_seed(cell)
         if cell.threshold:
-            never = cell.config.rounds + 1
+            never = cell.unreached
             return {seed: never if value is None else value for seed, value in values.items()}
         return {seed: value for seed, value in values.items() if value is not None}
+
+    def is_censored(self, cell: Cell) -> bool:
+        """Return whether a seed never reached the target, so that the cell's mean is too low."""
+        return bool(cell.threshold) and None in self.by_seed(cell).values()
 
     def failure(self, cell: Cell) -> str:
         """Return "diverged" or "failed" if one of a cell's runs did, and otherwise ""."""

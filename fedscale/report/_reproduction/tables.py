@@ -123,7 +123,7 @@ def _caveats(experiments: Experiments, item: Item) -> list[str]:
             )
         if cell.threshold:
             sentences.append(
-                f"A seed that never reaches a target counts as {cell.config.rounds + 1} cycles."
+                f"A seed that never reaches a target counts as {cell.unreached} cycles."
             )
     for row, settings in experiments.added_rows.items():
         sentences.append(f"{row} is not in the paper, and was not tuned.")
@@ -168,7 +168,7 @@ def verdict_table(results: Results, items: Iterable[Item]) -> TextTable:
     judged = sum(verdict.is_judged for verdict in of_paper)
     decided = sum(verdict.is_decided for verdict in of_paper)
     text = (
-        f"Claims of the paper: {len(of_paper)}; judged: {judged}; decided: {decided}. "
+        f"Published claims on these items: {len(of_paper)}; judged: {judged}; decided: {decided}. "
         "The lead is the claim's least favourable difference or value, with "
         "its 95 % interval in parentheses and the published lead in square brackets."
     )

@@ -19,8 +19,9 @@ RULE = (
     "Bonferroni-corrected for all published leads that the report tests. A published lead is "
     "excluded if it lies outside its interval even after allowing for the paper's rounding, and "
     "compatible if the interval contains it but not zero. A run that never reaches a target counts "
-    "as one cycle after the last. A verdict at a reduced scale or with changed settings says "
-    "nothing about the paper's own setting."
+    "as one cycle after the last, but a published lead is not excluded if training that run longer "
+    "could produce it. A verdict at a reduced scale or with changed settings says nothing about "
+    "the paper's own setting."
 )
 HOLDS = "holds"
 DIRECTION_HOLDS = "direction holds"
@@ -28,6 +29,7 @@ FAILS = "does not hold"
 UNDECIDED = "the seeds do not decide"
 NOT_RUN = "not run"
 NEEDS_SCALE = "none: needs the paper's scale"
+NOT_REACHED = "none: threshold not reached"
 NO_LIMIT = "none: the paper gives no limit"
 
 SMALLER = "published lead excluded (ours is smaller)"
@@ -139,6 +141,8 @@ def _judge(results: Results, item: Item, claim: Claim, tested_leads: int) -> Ver
         return verdict
     if failure := max(map(results.failure, cells.values())):
         return replace(verdict, direction=f"none: a run {failure}")
+    if _unreached_pairs(results, claim, cells):
+        return replace(verdict, direction=NOT_REACHED)
     if not evidence.seeds:
         reason = NOT_RUN if evidence.is_empty else "none: some cells have not run"
         return replace(verdict, direction=reason)
@@ -153,9 +157,23 @@ def _obstacle(results: Results, claim: Claim, cells: Mapping[Position, Cell]) ->
         return ""
     if claim.needs_paper_scale:
         return NEEDS_SCALE
-    values = {value for cell in cells.values() for value in results.by_seed(cell).values()}
-    has_target = any(cell.threshold for cell in cells.values())
-    return "none: threshold not reached" if has_target and values == {None} else ""
+    return NOT_REACHED if _never_reach(results, [*cells.values()]) else ""
+
+
+def _never_reach(results: Results, cells: Sequence[Cell]) -> bool:
+    values = {value for cell in cells for value in results.by_seed(cell).values()}
+    return any(cell.threshold for cell in cells) and values == {None}
+
+
+def _unreached_pairs(results: Results, claim: Claim, cells: Mapping[Position, Cell]) -> list[Pair]:
+    """Return the pairs that tie only because the paper's target is too high for this setting."""
+    if all(cell.is_full_scale for cell in cells.values()):
+        return []
+    return [
+        (first, second)
+        for first, second in (*claim.pairs, *claim.exceeds)
+        if _never_reach(results, [cells[first]]) and _never_reach(results, [cells[second]])
+    ]
 
 
 def _scope(scale: str, cells: Sequence[Cell]) -> str:
@@ -171,29 +189,50 @@ def _sign(cell: Cell) -> int:
     return 1 if MEASURES[cell.measure].best == "max" else -1
 
 
-def _subtract(first: Mapping[int, float], second: Mapping[int, float]) -> dict[int, float]:
-    return {seed: value - second[seed] for seed, value in first.items() if seed in second}
+@dataclass(frozen=True)
+class _Sample:
+    """The values of a cell or of a difference, and the directions in which they are censored."""
+
+    by_seed: Mapping[int, float]
+    may_be_larger: bool = False
+    may_be_smaller: bool = False
+
+    def minus(self, other: _Sample) -> _Sample:
+        seeds = [seed for seed in self.by_seed if seed in other.by_seed]
+        return _Sample(
+            {seed: self.by_seed[seed] - other.by_seed[seed] for seed in seeds},
+            may_be_larger=self.may_be_larger or other.may_be_smaller,
+            may_be_smaller=self.may_be_smaller or other.may_be_larger,
+        )
+
+    def mean(self) -> Mean:
+        mean = Mean.of(self.by_seed.values())
+        return replace(mean, may_be_larger=self.may_be_larger, may_be_smaller=self.may_be_smaller)
 
 
 def _evidence(results: Results, claim: Claim, cells: Mapping[Position, Cell]) -> Evidence:
-    # A cell with a failed run is left out, because its other seeds would look too good.
-    values = {
-        position: {} if results.failure(cell) else results.counted(cell)
-        for position, cell in cells.items()
-    }
+    samples = {}
+    for position, cell in cells.items():
+        # A cell with a failed run is left out, because its other seeds would look too good.
+        values = {} if results.failure(cell) else results.counted(cell)
+        samples[position] = _Sample(values, may_be_larger=results.is_censored(cell))
     if claim.cells:
-        return Evidence([[Mean.of(values[position].values()) for position in claim.cells]])
+        return Evidence([[samples[position].mean() for position in claim.cells]])
 
-    def lead(pair: Pair) -> dict[int, float]:
+    unreached = _unreached_pairs(results, claim, cells)
+
+    def lead(pair: Pair) -> _Sample:
+        if pair in unreached:
+            return _Sample({})
         higher, lower = pair if _sign(cells[pair[0]]) > 0 else reversed(pair)
-        return _subtract(values[higher], values[lower])
+        return samples[higher].minus(samples[lower])
 
     leads = [*map(lead, claim.pairs)]
     if not claim.exceeds:
-        return Evidence([[Mean.of(by_seed.values()) for by_seed in leads]])
+        return Evidence([[sample.mean() for sample in leads]])
     groups = []
     for smaller in map(lead, claim.exceeds):
-        groups.append([Mean.of(_subtract(larger, smaller).values()) for larger in leads])
+        groups.append([larger.minus(smaller).mean() for larger in leads])
     return Evidence(groups)
 
 
@@ -259,7 +298,7 @@ def _direction(evidence: Evidence, between: tuple[float, float] | None) -> tuple
 
 
 def _size(evidence: Evidence, claim: Claim, published: PublishedLead, tested_leads: int) -> str:
-    smallest = evidence.smallest(tested_leads)
+    smallest = evidence.smallest(tested_leads, uncensored=True)
     largest = evidence.largest(tested_leads) if claim.lead_applies_to_all else smallest
     if smallest.high < published.value - published.rounding:
         return SMALLER

@@ -12,11 +12,10 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
-from fedscale._papers import tuned
 from fedscale.config import ConfigError, RunConfig
 from fedscale.placement import sessions
 from fedscale.records import files
-from fedscale.report._reproduction import document, tables
+from fedscale.report._reproduction import document, tables, trials
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import Results
 from fedscale.report._table.typesetting import for_terminal
@@ -69,7 +68,7 @@ class Reproduction:
         example = self.experiments.cell(first, first.positions[0]).config
         hardware = cost.Hardware.at(sessions.resolve(self.request.address), example)
         self.console.print(overview.table(self.results, self.items, hardware, self.request.workers))
-        if untuned := tuned.untuned_rows(self.experiments.paper, self.experiments.scale):
+        if untuned := trials.untuned_rows(self.experiments.paper, self.experiments.scale):
             self._say(f"not yet tuned on validation data at this scale: {', '.join(untuned)}")
         return hardware
 
