@@ -228,6 +228,16 @@ def _worst_cells(cells: list[Cell]) -> dict[tuple[str, str], Cell]:
     }
 
 
+def _fill_references(cells: dict[tuple[str, str], Cell]) -> dict[tuple[str, str], Cell]:
+    """Show a reference that lacks the columns' setting, such as "no privacy", in every column."""
+    columns = [column for _, column in cells if column] or [""]
+    filled = {}
+    for (row, own_column), cell in cells.items():
+        for column in [own_column] if own_column else columns:
+            filled[row, column] = cell
+    return filled
+
+
 def _name(keys: list[str], label: str) -> str:
     """Return a row's or column's label, with methods under their papers' names."""
     if "method" not in keys:
@@ -238,7 +248,7 @@ def _name(keys: list[str], label: str) -> str:
 def score_table(summary: Summary) -> TextTable:
     """Return the means and standard deviations, with the best of each column in bold."""
     cells = {(cell.row, cell.column): cell for cell in summary.cells}
-    cells = _worst_cells(summary.cells) if summary.worst else cells
+    cells = _worst_cells(summary.cells) if summary.worst else _fill_references(cells)
     rows, columns = ([*dict.fromkeys(names)] for names in zip(*cells, strict=True))
     prefix = "" if summary.columns in (["case"], ["method"]) else f"{', '.join(summary.columns)}="
     seeds = len(summary.cells[0].run_ids)

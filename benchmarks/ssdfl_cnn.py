@@ -2,7 +2,7 @@
 
 Command: python benchmarks/ssdfl_cnn.py [--seeds N] [--rounds N]
 
-The runs are those of the last table in docs/results/ssdfl.md. For each model, the script prints the
+The results are summarized in docs/results/ssdfl.md. For each model, the script prints the
 squared norm of the initial features that enter the output layer, and the share of it that is common
 to all images. It then prints the final accuracy, and how often a cycle reverses the previous change
 in accuracy. Two further rows freeze the CNN's convolutions, and also subtract their mean output.

@@ -103,6 +103,13 @@ def test_a_method_that_lacks_a_case_has_empty_cells():
     assert "| b | **50.0** |  | **2.0** |  |" in text
 
 
+def test_a_reference_without_the_setting_of_the_columns_gets_no_column_of_its_own():
+    scores = {("plain", ""): 70, ("private", "a"): 50, ("private", "b"): 60}
+    cells = [Cell(row=r, column=c, run_ids=["id"], scores=[s]) for (r, c), s in scores.items()]
+    text = published.render_summary(Summary(commands=[], rows=[], columns=["case"], cells=cells))
+    assert "| plain | **70.0** | **70.0** |\n| private | 50.0 | 60.0 |" in text
+
+
 def test_the_plot_shows_the_mean_and_every_seed():
     cells = [Cell(row=row, run_ids=[], scores=s) for row, s in (("a", [1, 3]), ("b", [4, 8]))]
     (axes,) = published.plot_summary(Summary(commands=[], rows=["method"], cells=cells)).axes
