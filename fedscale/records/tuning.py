@@ -14,10 +14,6 @@ from typing import Any, TypedDict
 from fedscale.records import files
 
 NAME = "_tuning.json"
-_RACE_NOTE = (
-    "In a race, the finalists ran with further seeds, and were ranked first by stability and then "
-    "by their mean score."
-)
 
 
 class _DamagedSelectionsError(files.StoreError):

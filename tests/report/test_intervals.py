@@ -1,5 +1,6 @@
 """Intervals over repeated searches, a benchmark's margin, and unstable winners."""
 
+import io
 import json
 from dataclasses import replace
 
@@ -79,6 +80,9 @@ def test_both_tables_take_the_interval_over_the_repeats(tmp_path):
     assert table["difference_ci"][0] == pytest.approx((high - low) / 2, rel=1e-4)
     comparison = fs.compare(tmp_path, versus="fedavg")
     assert f"(+12.5 ± {50 * (high - low):.1f}) ‡ |" in comparison.to_markdown()
+    saved = pd.read_csv(io.StringIO(typesetting.csv(comparison._table)))
+    baseline, other = saved[["accuracy_difference", "accuracy_difference_ci"]].to_numpy()
+    assert np.isnan(baseline).all() and other == pytest.approx([12.5, 50 * (high - low)], rel=1e-4)
     for text in (str(layout.render(table).caption), comparison.to_markdown()):
         assert "over repeated searches" in text and "chosen values only" not in text
         assert "spiked or diverged in 1 of 6 test runs" in text

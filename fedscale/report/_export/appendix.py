@@ -25,6 +25,7 @@ from fedscale.report._export import citations
 from fedscale.report._export._caption import stored_note
 from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.sweeps import Run, Sweeps, by_search, inheritance_note
+from fedscale.report._summary._table_caption import RACE_NOTE
 from fedscale.report._table import markup
 from fedscale.report._table.model import Cell, TextTable
 
@@ -188,7 +189,7 @@ def _caption(grid: Arrangement) -> Iterator[str]:
     if any(selection.tuner == "race" for selection in selections):
         yield (
             f"The trials were scored by {metrics} on validation data, with seeds that the test "
-            f"runs do not use. {tuning._RACE_NOTE} The tuning time is the sum over the trials and "
+            f"runs do not use. {RACE_NOTE} The tuning time is the sum over the trials and "
             "these further runs."
         )
     elif selections:

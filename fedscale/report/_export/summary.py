@@ -14,6 +14,7 @@ quantity, and not a number.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -343,7 +344,8 @@ class Summary:
     def flat_frame(self) -> pd.DataFrame:
         """Return the table for a CSV file: each column's mean, standard deviation and seeds.
 
-        The last columns say how a row's effort differs from the baseline's, if any does.
+        Further columns say how a row's effort differs from the baseline's, if any does, and give
+        the paired differences.
         """
         frames = {"": self.frame("mean"), "_std": self.frame("std"), "_seeds": self.frame("seeds")}
         columns = {}
@@ -358,7 +360,22 @@ class Summary:
             for name, texts in _effort_columns([note] * len(self._rows)).items():
                 notes[name + self._condition(position)] = texts
         table = pd.DataFrame(columns).reset_index().assign(**notes)
-        return _caption.with_stored_remarks(table, self.grid)
+        return _caption.with_stored_remarks(table, self.grid).assign(**self._difference_columns())
+
+    def _difference_columns(self) -> dict[str, list[float]]:
+        """Return the paired differences and the half-widths of their intervals, by CSV column."""
+        name = f"{self.values[0].name}_difference"
+        missing = _intervals.Interval(math.nan, math.nan)
+        columns = {}
+        for quantity, position, _ in self._columns:
+            places = [(row, position) for row in self._rows]
+            if quantity is not self.values[0] or self._pairs.keys().isdisjoint(places):
+                continue
+            intervals = [self._differences.get(place, missing) for place in places]
+            condition = self._condition(position)
+            columns[name + condition] = [interval.mean for interval in intervals]
+            columns[f"{name}_ci{condition}"] = [interval.half_width for interval in intervals]
+        return columns
 
     def _condition(self, column: Position) -> str:
         settings = zip(self.grid.column_keys, column, strict=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedscale.records.tuning import _RACE_NOTE, unimproved_note
+from fedscale.records.tuning import unimproved_note
 from fedscale.report import scores
 from fedscale.report._results import _finals, _intervals
 from fedscale.report._summary._columns import (
@@ -14,6 +14,10 @@ from fedscale.report._summary._model import SweepSummary
 from fedscale.report.tables import format_value
 
 SEQUENTIAL_NOTE = " (corrected for adaptive stopping)"
+RACE_NOTE = (
+    "In a race, the finalists ran with further seeds, and were ranked first by stability and then "
+    "by their mean score."
+)
 _MAX_NAMED = 8
 """Maximum number of rows that a caption names."""
 
@@ -80,7 +84,7 @@ def _option_notes(summary: SweepSummary) -> list[str]:
             "marks a value near the end of its range."
         )
         if has_race:
-            notes.append(_RACE_NOTE)
+            notes.append(RACE_NOTE)
         notes += unimproved_note(map(format_value, summary.unimproved))
     if summary.at:
         notes.append("At a round: a dash means that some seed was not evaluated in that round.")
