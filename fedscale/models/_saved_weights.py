@@ -108,7 +108,8 @@ def completed_runs(folder: str, selected: str, argument: str) -> pd.DataFrame:
         raise StoreError(
             f"no completed run matches {argument}={selected}; use a run ID or one of {method_names}"
         )
-    return runs
+    winners = runs[runs[_current.COLUMN] != _current.UNSELECTED]
+    return runs if winners.empty else winners
 
 
 def for_test_client(saved: tuple[SavedWeights, ...], test_client: str) -> tuple[SavedWeights, ...]:

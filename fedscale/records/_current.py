@@ -1,9 +1,10 @@
 """The one rule that says which runs of a sweep count, for tables, pandas and all commands.
 
-A run is *superseded* if tuning no longer selects its hyperparameters, or if its own sweep repeated
-it with later code or evaluation settings. Any other run is *stale* if a later command, in any sweep
-of the results folder, used other code for one of its components, or for a base class or helper of
-one. The remaining runs are *current*.
+A run is *superseded* if its own sweep repeated it with later code or evaluation settings. Otherwise
+it is *unselected* if the sweep is tuned and the run is not among the present winners. Tables leave
+out both kinds. Any other run is *stale* if a later command, in any sweep of the results folder,
+used other code for one of its components, or for a base class or helper of one. The remaining runs
+are *current*.
 
 Other sweeps can thus mark a table's numbers as stale, but they never change them.
 """
@@ -41,6 +42,8 @@ COLUMN = "version_status"
 CURRENT = "current"
 STALE = "stale"
 SUPERSEDED = "superseded"
+UNSELECTED = "unselected"
+IN_TABLES = (CURRENT, STALE)
 _LISTED_COMMANDS = 3
 
 
@@ -52,7 +55,7 @@ def load(
     *,
     replaced: bool = False,
 ) -> pd.DataFrame:
-    """Read one sweep like `fedscale.load`, but without a warning about stale runs."""
+    """Read one sweep like `fedscale.load`, but without unselected runs and without warnings."""
     reading._check_table(table)
     return reading._retry_read(lambda: StoredSweep(folder).select(table, where, replaced))
 
@@ -95,16 +98,22 @@ class StoredSweep:
     @cached_property
     def runs(self) -> pd.DataFrame:
         """All stored runs, with their status in `COLUMN` and one name for each component."""
-        kept = self._not_superseded()
+        stored = self._stored.runs
+        selections = tuning.read(self.folder)
+        kept = self._not_superseded(stored, selections)
+        shown = kept
+        if selections:
+            is_winner = stored["run_id"].isin(list(selections_by_run_id(selections, stored)))
+            shown = self._not_superseded(stored[is_winner], selections)
         statuses = []
         for run_id, versions in self.versions.items():
-            if run_id not in kept:
-                statuses.append(SUPERSEDED)
+            if run_id not in shown:
+                statuses.append(UNSELECTED if run_id in kept else SUPERSEDED)
             elif any(version in self._changes for version in versions):
                 statuses.append(STALE)
             else:
                 statuses.append(CURRENT)
-        return self._with_one_name(self._stored.runs.assign(**{COLUMN: statuses}))
+        return self._with_one_name(stored.assign(**{COLUMN: statuses}))
 
     @cached_property
     def trials(self) -> dict[str, _trials.Trial]:
@@ -112,8 +121,8 @@ class StoredSweep:
         return _trials.find(self.folder, self._stored.runs)
 
     def select(self, table: str, where: Mapping[str, Any] | None, replaced: bool) -> pd.DataFrame:
-        """Return the rows of a result table; the arguments are those of `fedscale.load`."""
-        runs = self.runs if replaced else self.runs[self.runs[COLUMN] != SUPERSEDED]
+        """Return the rows of a result table; the arguments are those of `load`."""
+        runs = self.runs if replaced else self.runs[self.runs[COLUMN].isin(IN_TABLES)]
         if table == "runs":
             runs = _trials.numbered(runs, self.trials)
         wanted = {key: _frames.as_list(values) for key, values in (where or {}).items()}
@@ -124,8 +133,9 @@ class StoredSweep:
 
     def stale_notes(self, run_ids: Collection[str]) -> list[str]:
         """Describe the stale runs among `run_ids` and how to rerun them."""
-        stale = self.runs[(self.runs[COLUMN] == STALE) & self.runs["run_id"].isin(list(run_ids))]
-        if stale.empty:
+        may_be_stale = self.runs[COLUMN].isin([STALE, UNSELECTED])
+        stale = self.runs[may_be_stale & self.runs["run_id"].isin(list(run_ids))]
+        if stale.empty or not self._changes:
             return []
         log = CommandLog(self.folder)
         lines: dict[_Change, list[str]] = defaultdict(list)
@@ -146,13 +156,10 @@ class StoredSweep:
             )
         return notes
 
-    def _not_superseded(self) -> set[str]:
-        runs = self._stored.runs
-        if selections := tuning.read(self.folder):
-            runs = runs[runs["run_id"].isin(list(selections_by_run_id(selections, runs)))]
-        has_code = any(name.endswith(".code") for name in runs.columns)
-        evaluation_varies = (runs.filter(["eval_every", "data.eval_size"]).nunique() > 1).any()
-        if not has_code and not evaluation_varies:
+    def _not_superseded(
+        self, runs: pd.DataFrame, selections: Sequence[tuning.Selection]
+    ) -> set[str]:
+        if not (_reruns.may_have_versions(runs) or _reruns.evaluation_varies(runs)):
             return set(runs["run_id"].tolist())
         was_edited = any(map(self._lineages.age, self._distinct))
         trials = self.trials if was_edited else {}

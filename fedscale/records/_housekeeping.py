@@ -63,9 +63,6 @@ def unneeded_checkpoints(sweep: StoredSweep) -> set[str]:
     """Return the superseded runs and the runs of losing trials that still have a checkpoint."""
     runs = sweep.runs
     superseded = set(runs.loc[runs[COLUMN] == SUPERSEDED, "run_id"])
-    if tuned_methods := {selection.content["method"] for selection in tuning.read(sweep.folder)}:
-        # A tuned sweep hides the runs of other methods, but nothing has replaced their models.
-        superseded &= set(runs.loc[runs["method"].isin(tuned_methods), "run_id"])
     ended = set(runs.loc[runs["status"] != "running", "run_id"])
     losers = {run_id for run_id, trial in sweep.trials.items() if trial.has_lost}
     unneeded = superseded | ((losers & ended) - _selected_trials(sweep))

@@ -38,7 +38,8 @@ class _Run:
     seed: int
     code: str
     corrections: tuple[str, ...]
-    """The labels of the bug fixes in its built-in components."""
+    """The labels of the bug fixes in its built-in components, and the hash of its data split."""
+    has_split_hash: bool
     age: int
     """0 if all of its custom code is up to date in this sweep."""
     requests: tuple[Hashable, ...]
@@ -73,6 +74,17 @@ def split_config(config: dict[str, Any]) -> tuple[dict[str, Any], dict[str, str]
     return settings, code
 
 
+def may_have_versions(runs: pd.DataFrame) -> bool:
+    """Return whether runs with equal settings may differ in their code or their data split."""
+    splits_vary = (runs.filter(["data.split_sha256"]).nunique(dropna=False) > 1).any()
+    return bool(splits_vary) or any(name.endswith(".code") for name in runs.columns)
+
+
+def evaluation_varies(rows: pd.DataFrame) -> bool:
+    """Return whether the rows of a result table differ in their evaluation settings."""
+    return bool((rows.filter(["eval_every", "data.eval_size"]).nunique() > 1).any())
+
+
 def not_replaced(
     runs: pd.DataFrame,
     lineages: Lineages,
@@ -91,13 +103,15 @@ def not_replaced(
     """
     ranks = defaultdict(lambda: -1, {version: rank for rank, version in enumerate(preferred)})
     described = list(_describe(runs, lineages, trials, tuned_keys))
-    described.sort(key=lambda run: (-run.age, ranks[run.code], run.start))
+    described.sort(key=lambda run: (-run.age, ranks[run.code], run.has_split_hash, run.start))
     latest = {run.settings: run for run in described}
     repeated = {request for run in described if not run.age for request in run.requests}
 
     def has_latest_code(run: _Run) -> bool:
+        if run.corrections != latest[run.settings].corrections:
+            return False
         if not run.age:
-            return run.corrections == latest[run.settings].corrections
+            return True
         return run.code == latest[run.settings].code and repeated.isdisjoint(run.requests)
 
     kept = list(filter(has_latest_code, described))
@@ -119,6 +133,7 @@ def _describe(
         for slot, name in _FILE_SETTINGS.items():
             if settings.get(slot, {}).get("sha256"):
                 settings[slot].pop(name, None)
+        split_hash = settings.get("data", {}).pop("split_sha256", "")
         components = tuple(map(lineages.latest, versions))
         for component in components:
             set_name(settings, component)
@@ -135,7 +150,8 @@ def _describe(
             settings=json.dumps(settings, sort_keys=True),
             seed=config["seed"],
             code=json.dumps(code, sort_keys=True),
-            corrections=tuple(sorted(labels)),
+            corrections=(*sorted(labels), split_hash),
+            has_split_hash=bool(split_hash),
             age=sum(map(age_of, versions)),
             requests=tuple(requests),
             evaluation=evaluation_version(config),
@@ -161,5 +177,5 @@ def _chosen_by_user(
     for version in versions:
         for name, default in lineages.defaults(version).items():
             if chosen.get(f"{version.slot}.{name}") == default:
-                del chosen[f"{version.slot}.{name}"]
+                chosen.pop(f"{version.slot}.{name}", None)  # A tuned one is already gone.
     return json.dumps(chosen, sort_keys=True)

@@ -11,7 +11,7 @@ from fedscale.records.tuning import Selection
 
 log = logging.getLogger(__name__)
 
-_IGNORED_KEYS = {"seed", "eval_every", "data.eval_size"}
+_IGNORED_KEYS = {"seed", "eval_every", "data.eval_size", "data.split_sha256"}
 
 
 def saved_selections(folder: files.Place) -> list[Selection]:
@@ -41,7 +41,7 @@ def _warn_of_hidden_runs(folder: files.Place, selections: Sequence[Selection]) -
     hidden = runs[~runs["run_id"].isin(list(selections_by_run_id(selections, runs)))]
     if len(hidden):
         log.warning(
-            "%s now shows only tuned runs, so its earlier runs of %s count as superseded; tune "
+            "%s now shows only tuned runs, so its earlier runs of %s count as unselected; tune "
             "them too, or repeat their command with another --name",
             files.display_path(folder),
             ", ".join(sorted(set(hidden["method"]))),

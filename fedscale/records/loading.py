@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedscale.compat.decorators import backward_compatible
 from fedscale.records import _frames, _reruns, _versions, files, reading
-from fedscale.records._current import StoredSweep
+from fedscale.records._current import COLUMN, IN_TABLES, SUPERSEDED, UNSELECTED, StoredSweep
 from fedscale.records._trials import VALIDATION
 from fedscale.records.files import Place
 
@@ -28,9 +28,10 @@ def load(
     *,
     replaced: bool = False,
 ) -> pd.DataFrame:
-    """Load one result table of a sweep as a DataFrame, with the runs that its reports show.
+    """Load one result table of a sweep as a DataFrame.
 
     A warning names the stale runs, whose custom code was edited later, and how to rerun them.
+    Another counts the unselected runs of a tuned sweep, which its reports leave out.
 
     Args:
         path_or_uri: The sweep's folder, such as `results/dfrost_eps` or `s3://bucket/dfrost_eps`.
@@ -40,12 +41,13 @@ def load(
         where: Row filter, as column → value or list of values. `{"label": ""}` excludes baseline
             runs.
         replaced: Also return runs that were superseded by a rerun with changed component code or
-            evaluation settings, or by a later result of tuning.
+            evaluation settings.
 
     Returns:
         The table, joined with each run's label, method, seed, status, precision and one column per
         setting (null if the run lacks it). Rows are sorted by the settings that vary, then by seed,
-        round and client. The column `version_status` is "current", "stale" or "superseded".
+        round and client. The column `version_status` is "current", "stale", "unselected" or
+        "superseded".
 
     Raises:
         ValueError: The table or a column in `where` is unknown.
@@ -64,7 +66,7 @@ def load(
     else:
         rows, notes = _load_sweep(path_or_uri, table, where, replaced)
     for note in notes:
-        warnings.warn(f"stale results: {note}", stacklevel=4)  # The decorator adds two frames.
+        warnings.warn(note, stacklevel=4)  # The decorator adds two frames.
     return rows
 
 
@@ -81,12 +83,24 @@ def _sweeps_inside(place: Place) -> list[str]:
 def _load_sweep(
     folder: Place, table: str, where: Mapping[str, Any] | None, replaced: bool
 ) -> tuple[pd.DataFrame, list[str]]:
-    """Return a sweep's rows, and the notes on the stale runs among them."""
+    """Return a sweep's rows, and the warnings about the stale and unselected runs among them."""
 
     def attempt() -> tuple[pd.DataFrame, list[str]]:
         sweep = StoredSweep(folder)
-        rows = sweep.select(table, where, replaced)
-        return rows, sweep.stale_notes(rows["run_id"].unique().tolist())
+        rows = sweep.select(table, where, replaced=True)
+        # A filter for one evaluation setting gets its runs, even if they were repeated since.
+        may_mix = _reruns.may_have_versions(sweep.runs) or _reruns.evaluation_varies(rows)
+        if may_mix and not replaced:
+            rows = rows[rows[COLUMN] != SUPERSEDED].reset_index(drop=True)
+        run_ids = rows["run_id"].unique().tolist()
+        notes = [f"stale results: {note}" for note in sweep.stale_notes(run_ids)]
+        unselected = rows.loc[rows[COLUMN] == UNSELECTED, "run_id"].nunique()
+        if unselected and not replaced and COLUMN not in (where or {}):
+            notes.append(
+                f"tuning has not selected {unselected} of these runs of '{sweep.name}', so its "
+                f"tables leave them out; to do the same, pass where={{'{COLUMN}': {[*IN_TABLES]}}}"
+            )
+        return rows, notes
 
     return reading._retry_read(attempt)
 

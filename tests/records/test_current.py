@@ -6,6 +6,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.config._recording import custom_components, recording
+from fedscale.models._saved_weights import completed_runs
 from fedscale.records import _current, _inherited, _versions, checkpoint, files, store, tuning
 from fedscale.records._versions import Use, Version
 from fedscale.records.tuning import Selection
@@ -88,6 +89,34 @@ def test_a_rerun_supersedes_although_it_inherits_other_tuned_values(tmp_path):
     _inherited.write(tmp_path / "s", [_inherited.Inherited("dfrost", "the sweep main", winner)])
     _inherited.update(tmp_path / "s", {"fedavg"}, [])  # Another method is added later.
     assert statuses(tmp_path / "s", *old) == ["superseded", "stale"]
+
+
+def write_preset(root, method, **settings):
+    config = fs.preset(method, **settings)
+    record = records.run_record(json.loads(config.json_text()), run_id=config.run_id)
+    store.write_run(root, "s", record)
+    return config
+
+
+def test_pandas_gets_the_runs_that_tuning_has_not_selected(tmp_path):
+    folder = tmp_path / "s"
+    former, winner = (write_preset(tmp_path, "fedavg", **{"local.lr": lr}) for lr in (0.1, 0.2))
+    untuned = write_preset(tmp_path, "fedprox")
+    tuning.write(folder, [Selection("fedavg", "", {}, [], "", [], {}, winner.content())])
+    with pytest.warns(UserWarning, match="tuning has not selected 2 of these runs"):
+        assert len(fs.load(folder, "runs")) == 3
+    assert statuses(folder, former.run_id, untuned.run_id) == ["unselected"] * 2
+    filtered = fs.load(folder, "runs", {"version_status": ["current", "stale"]})
+    for runs in (filtered, _current.load(folder, "runs"), completed_runs(folder, "", "run")):
+        assert runs["run_id"].tolist() == [winner.run_id]
+    assert completed_runs(folder, "fedprox", "run")["run_id"].tolist() == [untuned.run_id]
+
+
+def test_a_filter_finds_the_runs_with_an_earlier_evaluation_setting(tmp_path):
+    for interval in (1, 2):
+        write_preset(tmp_path, "fedavg", eval_every=interval)
+    for where in (None, {"eval_every": 1}, {"eval_every": 2}):
+        assert len(fs.load(tmp_path / "s", "runs", where)) == 1
 
 
 def test_a_results_folder_loads_as_its_sweeps(tmp_path):

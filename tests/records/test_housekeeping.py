@@ -77,15 +77,16 @@ def test_an_unfinished_single_run_is_removed_only_by_its_id(run_ids):
     assert set(fs.load("results")["sweep"]) == {"s"}
 
 
-def test_tuning_another_method_warns_and_frees_no_checkpoint(run_ids, tmp_path, caplog):
+def test_tuning_another_method_warns_and_frees_no_further_checkpoint(run_ids, tmp_path, caplog):
     winner = Selection("fedavg", "", {}, [], "", [], {}, {})
     winner.content["method"] = "fedavg"
     for folder in ("results/new", "results/s", "results/s"):
         _selection_updates.add(folder, [winner])
     (warning,) = caplog.messages
-    assert "its earlier runs of dfrost count as superseded" in warning
+    assert "its earlier runs of dfrost count as unselected" in warning
     assert fedscale("runs clean results/s --yes") == 0
-    assert len(checkpoint_files(tmp_path)) == 8
+    kept = {path.stem for path in checkpoint_files(tmp_path)}
+    assert kept == {run_ids["bbbb", 0], run_ids["bbbb", 1], "a"}
 
 
 class Killed(BaseException):

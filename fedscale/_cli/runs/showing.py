@@ -14,7 +14,7 @@ from fedscale._cli.runs import selecting
 from fedscale._cli.runs.listing import echo, print_runs
 from fedscale.config import ConfigError
 from fedscale.records._commands import CommandLog
-from fedscale.records._current import COLUMN, SUPERSEDED, StoredSweep
+from fedscale.records._current import COLUMN, IN_TABLES, StoredSweep
 from fedscale.records._restoring import SCRIPT_NAME, RunCode
 from fedscale.records._versions import SHORT_HASH
 
@@ -48,9 +48,9 @@ def show(
 
 
 def _with_one_version(sweeps: Sequence[StoredSweep], selectors: Sequence[str]) -> selecting.Chosen:
-    """Select runs that all have the same code, and superseded ones only if no others match."""
+    """Select runs that all have the same code, preferring those that tables show."""
     chosen = selecting.require(sweeps, selectors)
-    kept = {sweep: runs[runs[COLUMN] != SUPERSEDED] for sweep, runs in chosen.items()}
+    kept = {sweep: runs[runs[COLUMN].isin(IN_TABLES)] for sweep, runs in chosen.items()}
     chosen = {sweep: runs for sweep, runs in kept.items() if len(runs)} or chosen
     examples = {}
     for sweep, runs in chosen.items():
