@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedscale.config import ConfigError, RunConfig, from_json
 from fedscale.config.recorded import changed_components
+from fedscale.data import _stored_runs
 from fedscale.engine.api import Run
 from fedscale.models._saved_weights import completed_runs
 from fedscale.part import CORRECTION_PREFIX
@@ -54,7 +55,8 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
             "use the ID of a run that has reached an evaluation"
         )
     record = tables["runs"].to_dict("records")[0]  # the run's only row of the `runs` table
-    config = from_json(record["config"], **own)
+    with _stored_runs.restoring():
+        config = from_json(record["config"], **own)
     # The run ID includes a hash of custom code, so it differs if that code has changed.
     if config.run_id != run_id and (slots := changed_components(config, record["config"])):
         _report_changed_code(config, record, slots, accept_changed_model=changed)

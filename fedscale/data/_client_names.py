@@ -6,6 +6,7 @@ import re
 import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from itertools import combinations
 
 from fedscale.data._text_tables import to_number
 from fedscale.data.custom.table import join_first, name_key, normalize_name
@@ -52,16 +53,12 @@ class NameIndex:
     def numbers(self, pieces: Sequence[str]) -> list[int]:
         """Return the clients in a list that was split at each "+", which a name may also contain.
 
+        If every piece names a client, the list means these clients.
+
         Raises:
-            ValueError: a name is unknown, or the list can be read in two ways.
+            ValueError: a name is unknown.
         """
-        whole = "+".join(pieces)
         if None not in map(self.find, pieces):
-            if len(pieces) > 1 and whole in self.names:
-                raise ValueError(
-                    f"{whole!r} names one client, but also lists {len(pieces)} others; write "
-                    f"{'_'.join(pieces)} for the one, or list the others in another order"
-                )
             return [self.number(piece) for piece in pieces]
         for end in range(len(pieces), 1, -1):
             name = "+".join(pieces[:end])
@@ -69,6 +66,13 @@ class NameIndex:
             if number is not None and self.names[number].count("+") == end - 1:
                 return [number, *self.numbers(pieces[end:])]
         return [self.number(pieces[0]), *self.numbers(pieces[1:])]
+
+
+def possible_names(text: str) -> list[str]:
+    """Return every name that `NameIndex.numbers` may read in a list: "A+E" has A, A+E and E."""
+    pieces = text.split("+") if text else []
+    spans = combinations(range(len(pieces) + 1), 2)
+    return list(dict.fromkeys("+".join(pieces[start:end]) for start, end in spans))
 
 
 def id_key(name: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from fedscale.data._client_names import possible_names
 from fedscale.data._sizes import size_warnings
 from fedscale.data.base import Data, Natural
 from fedscale.data.catalogue import Dataset
@@ -56,8 +57,14 @@ def _unscored_clients(dataset: Dataset) -> list[str]:
 
 
 def _test_client_warnings(data: Data, dataset: Dataset) -> list[str]:
-    """Return warnings if the held-out clients' samples are not comparable with the training set."""
+    """Return warnings if the held-out clients are ambiguous, or unlike the training set."""
     problems = []
+    for name in possible_names(data.test_client):
+        if "+" in name and name in map(str, dataset.client_names):
+            problems.append(
+                f"the client {name!r} still trains, because + separates the names of other "
+                f"clients; write {name.replace('+', '_')} to hold it out instead"
+            )
     missing = np.setdiff1d(dataset.test.labels, dataset.train._without_validation().labels)
     if len(missing) and data.labels_are == "classes":
         classes = join_first([dataset.class_names[label] for label in missing])

@@ -15,13 +15,21 @@ them, loading and partitioning, and the checks against the rest of a run.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple
 
 import numpy as np
 from pydantic import BeforeValidator, Field, model_validator
 
 from fedscale import seeds
-from fedscale.data import _sample_checks, _setting_checks, catalogue, partitioning, synthetic
+from fedscale.data import (
+    _sample_checks,
+    _setting_checks,
+    _stored_runs,
+    catalogue,
+    partitioning,
+    synthetic,
+)
 from fedscale.data._client_names import NameIndex
 from fedscale.data._shifts import Shift
 from fedscale.data._split_result import checked_partition
@@ -271,6 +279,14 @@ class Data(Part):
     def _whole_clients_hash(self) -> str:
         return hashing.hash_text(f"{self.sha256} whole clients")
 
+    @property
+    def _omits_drawn_test_set(self) -> bool:
+        """Whether a test set that `test_client` replaces stays unused, as in runs of release 0.7.
+
+        Where such a test set exists, `_for_run` sets the hash of every new run.
+        """
+        return "split_sha256" in self.model_fields_set and not self.split_sha256
+
     def _test_clients(self) -> list[str]:
         """Return the names, as the data spells them, of the clients that form the test set."""
         if not self.client_splits.test_client:
@@ -363,12 +379,26 @@ class Data(Part):
             return None
 
         if has_hash:  # The metadata is looked up by the hash, without reading the data again.
-            return self.dataset_metadata
-        metadata = _setting_checks.inspect_custom_dataset(
-            self.name, self.read_options, self._keeps_natural_clients
-        )
+            return self.dataset_metadata or self._read_pinned_data()
+        metadata = self._inspect()
         self.__dict__["sha256"] = metadata.sha256
         return metadata
+
+    def _read_pinned_data(self) -> loading.DatasetMetadata | None:
+        """Read uncached data whose hash is given, if `split_sha256` may depend on its metadata."""
+        may_change_split = self.read_options.layout or self.client_splits.test_client
+        if not may_change_split or self.split_sha256 or _stored_runs.is_restoring.get():
+            return None
+        # The data may be on another machine. Otherwise, `load` reports what is wrong with it.
+        with suppress(ValueError, catalogue.DataUnavailableError):
+            self._inspect()
+        return self.dataset_metadata
+
+    def _inspect(self, validation_files: bool = False) -> loading.DatasetMetadata:
+        """Return the metadata of the custom dataset as its files are now."""
+        options = self.read_options._replace(validation=validation_files)
+        is_natural = self._keeps_natural_clients
+        return _setting_checks.inspect_custom_dataset(self.name, options, is_natural)
 
     def _record_synthetic_clients_and_hash(self) -> None:
         if image_size := self.read_options.side:
@@ -525,6 +555,8 @@ class Data(Part):
 
     def _for_run(self, stops_early: bool) -> Self:
         """Return these settings with the `split_sha256` of a run with or without early stopping."""
+        if _stored_runs.is_restoring.get():
+            return self
         split_hash = self._split_hash(stops_early)
         if split_hash == self.split_sha256:
             return self
@@ -544,10 +576,9 @@ class Data(Part):
             return self._whole_clients_hash
         if not (validates and metadata._has_validation_files and loading.exists(self.name)):
             return ""
-        options = self.read_options._replace(validation=True)
-        extended = _setting_checks.inspect_custom_dataset(
-            self.name, options, self._keeps_natural_clients
-        )
+        if self.sha256 not in self._inspect()._hashes:  # Edited files must not evade the hash.
+            raise ValueError(loading._CHANGED.format(name=self.name, sha=self.sha256))
+        extended = self._inspect(validation_files=True)
         loading.report_once(self.name, extended, _VALIDATION_FILES_NOTE)
         return extended.sha256
 
@@ -579,6 +610,7 @@ class Data(Part):
                 self.test_size,
                 self._keeps_natural_clients,
                 self.client_splits._test_names,
+                _omits_drawn_test_set=self._omits_drawn_test_set,
             )
         built_in_images = catalogue.load(self.name, self.train_size, self.test_size)
         image_size = self.read_options.side

@@ -148,14 +148,24 @@ class PartitionSummary:
             description = f"samples of {train.images[0].dtype} {shapes[0]}"
             if train.scale is not None:
                 description += ", standardized"
+        purpose = "validation" if self.data._global_validation else "testing"
         lines = [
             f"{self.dataset.name}: {len(train):,} {description} for training, "
-            f"{len(test):,} for testing"
+            f"{len(test):,} for {purpose}"
         ]
         metadata = self.data.dataset_metadata
+        if metadata and metadata._has_validation_files and not self.data._uses_validation_files:
+            lines.append(self._validation_files_line())
         if metadata and metadata.about:
             lines.append(metadata.about)
         return lines
+
+    def _validation_files_line(self) -> str:
+        try:
+            count = self.data._inspect(validation_files=True)._validation
+        except ValueError as error:  # Only the runs that use these files are refused.
+            return f"the validation files cannot be read: {error}"
+        return f"samples in the validation files: {count:,}"
 
     def _class_line(self) -> str:
         """List the first classes and the last one, or say that the samples have no labels."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import numpy as np
 from pydantic import model_validator
 
-from fedscale.data._client_names import with_names
+from fedscale.data._client_names import possible_names, with_names
 from fedscale.data.settings_files import file_hash, with_file_hash
 from fedscale.graphs._edge_file import NodeNames, read_edges
 from fedscale.graphs.base import Graph, draw_graph
@@ -148,6 +148,11 @@ class GivenEdges(Directed):
         held_out_names = tuple(data._test_clients()) if client_names else ()
         training_names = tuple(name for name in client_names if name not in held_out_names)
         return self._with_names(training_names, held_out_names)
+
+    def _for_stored_run(self, training: tuple[str, ...], test_client: str) -> GivenEdges:
+        """Return this topology for results, which store only the names of the training clients."""
+        held_out = tuple(name for name in possible_names(test_client) if name not in training)
+        return self._with_names(training, held_out)
 
     def _with_names(
         self, training: tuple[str, ...] | None, held_out: tuple[str, ...] = ()

@@ -255,5 +255,18 @@ def test_all_settings_match_names_alike():
     devices = run.devices._for_dataset(run, run.data.load())
     speeds = np.array([devices.device(client, None).speed for client in range(3)])
     assert speeds / speeds[0] == pytest.approx([1, 2, 3])
-    with pytest.raises(ValueError, match="names one client, but also lists 2 others"):
-        NameIndex(["A", "E", "A+E"]).numbers(["A", "E"])
+
+
+def test_a_list_that_is_also_a_name_holds_out_the_listed_clients_and_warns():
+    data = dict(zip(["A", "A+E", "E", "Z"], (table(n, "train") for n in SIZES), strict=True))
+    for text, remaining in [("A+E", ["A+E", "Z"]), ("A_E", ["A", "E", "Z"])]:
+        summary = PartitionSummary.of(config(data=data, **{"data.test_client": text}).data, 0)
+        assert summary.dataset.client_names.tolist() == remaining
+        assert any("write A_E" in line for line in summary.lines()) == (text == "A+E")
+
+
+def test_the_report_draws_the_graph_if_a_held_out_name_has_a_plus_sign():
+    data = dict(zip(["A", "A+E", "Y", "Z"], (table(n, "train") for n in SIZES), strict=True))
+    run = gossip("A,Z\nZ,Y\nY,A+E\n", data=data, **{"data.test_client": "A+E"})
+    fs.run(run, results="results")
+    assert sweep_data("results/runs", "runs")["runs"][0]["network"]["links"] == [[0, 2], [1, 2]]

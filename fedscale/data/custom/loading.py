@@ -22,6 +22,7 @@ import re
 import time
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from fedscale.data.catalogue import Dataset, DataUnavailableError
@@ -54,6 +55,10 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
+_CHANGED = (
+    "data.name={name}: the content no longer matches data.sha256={sha}, the hash recorded for this "
+    "run; restore the original files, or remove data.sha256 to start a new run"
+)
 _OUT_OF_MEMORY = (
     "memory ran out while the data was read; shrink images with data.image_size=64, or use fewer "
     "samples"
@@ -187,6 +192,8 @@ def load(
     test_size: int = 0,
     natural: bool = False,
     test_clients: Sequence[str] = (),
+    *,
+    _omits_drawn_test_set: bool = False,
 ) -> Dataset:
     """Load a custom dataset, verifying its content hash.
 
@@ -208,20 +215,20 @@ def load(
         except BadDataError as error:
             raise DataUnavailableError(f"data.name={name}: {error}") from None
         if changed:
-            raise DataUnavailableError(
-                f"data.name={name}: the content no longer matches data.sha256={sha}, the hash "
-                "recorded for this run; restore the original files, or remove data.sha256 to "
-                "start a new run"
-            )
-    if sha in held:
-        return _in_memory.select(sha, options).dataset(name, train_size, test_size, test_clients)
+            raise DataUnavailableError(_CHANGED.format(name=name, sha=sha))
+    data = _in_memory.select(sha, options) if sha in held else _read_cached(name, sha, options)
+    if test_clients and _omits_drawn_test_set:
+        data = replace(data, metadata=replace(data.metadata, _has_drawn_test_set=False))
+    return data.dataset(name, train_size, test_size, test_clients)
+
+
+def _read_cached(name: str, sha: str, options: ReadOptions) -> UserData:
     try:
-        data = cached.read(cached.entry_path(sha, options))
+        return cached.read(cached.entry_path(sha, options))
     except OSError as error:
         if error.errno != errno.ENOMEM:  # A limit on address space also applies to mapped files.
             raise
         raise DataUnavailableError(f"data.name={name}: {_OUT_OF_MEMORY}") from None
-    return data.dataset(name, train_size, test_size, test_clients)
 
 
 def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> DatasetMetadata | None:

@@ -67,11 +67,8 @@ def _rebuild_topology(config: str, names: tuple[str, ...]) -> dict[str, Any] | N
     try:
         graph: Any = restore_component("graph", run["graph"])
         # The graph "edge_list" is the user's own list of edges, which may refer to clients by name.
-        # `_with_names` returns a copy that knows the names of the training clients and of those
-        # that are held out for testing. The setting `data.test_client` joins the latter with "+".
         if graph.key == "edge_list":
-            held_out = str(run["data"].get("test_client", "")).split("+")
-            graph = graph._with_names(names, tuple(held_out))
+            graph = graph._for_stored_run(names, str(run["data"].get("test_client", "")))
         first_round = 1
         edges = graph.network(settings, first_round).edges
         return _topology(edges, clusters=[range(clients)])  # All clients form one cluster.

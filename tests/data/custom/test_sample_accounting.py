@@ -1,6 +1,7 @@
 """Each sample trains, validates, tests or is reported as unused, whatever reads it."""
 
 import json
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +13,7 @@ import fedscale as fs
 from fedscale.data._client_splits import partition_clients
 from fedscale.data._unused_samples import unused_sample_warnings
 from fedscale.data.custom import loading
+from fedscale.data.show import PartitionSummary
 from fedscale.models.language.tokenization import TokenizedTexts, next_token_dataset
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -169,6 +171,47 @@ def test_replacing_the_data_also_replaces_the_validation_files():
     assert expected.split_sha256 != earlier.data.split_sha256
     for change in ({"data.sha256": ""}, {"data.sha256": expected.sha256}, {"data.name": "./data"}):
         assert earlier.replace(change).data.split_sha256 == expected.split_sha256
+
+
+CHANGED_SPLITS = [(SPLITS, STOPPING), (["train"], {"data.test_client": "oslo"})]
+
+
+@pytest.mark.parametrize(("splits", "keys"), CHANGED_SPLITS)
+def test_a_pinned_hash_gives_the_same_run_without_a_cache(cache, splits, keys):
+    keys = write(splits=splits) | keys
+    expected = config(keys)
+    shutil.rmtree(cache)
+    assert config(keys | {"data.sha256": expected.data.sha256}).run_id == expected.run_id
+
+
+def test_early_stopping_does_not_evade_a_pinned_hash():
+    keys = write()
+    keys["data.sha256"] = config(keys).data.sha256
+    table(range(200, 230)).to_csv("data/oslo/train.csv", index=False)
+    with pytest.raises(fs.ConfigError, match="no longer matches"):
+        config(keys | STOPPING)
+
+
+@pytest.mark.parametrize(("splits", "keys"), CHANGED_SPLITS)
+def test_a_run_with_the_earlier_split_opens_unchanged_and_is_superseded(splits, keys):
+    current = config(write(splits=splits) | keys)
+    data = current.data.model_copy(update={"split_sha256": ""})  # as in release 0.7
+    earlier = current.model_copy(update={"data": data})
+    for run in (earlier, current):
+        fs.run(run, results="results")
+    for run in (earlier, current):
+        assert fs.load_run("results/runs", run.run_id).config.run_id == run.run_id
+    loaded = fs.load_run("results/runs", earlier.run_id).config
+    assert len(loaded.data.load().train) < len(current.data.load().train)
+    assert loaded.replace({}).run_id == current.run_id
+    assert fs.load("results/runs", "runs")["run_id"].tolist() == [current.run_id]
+
+
+def test_the_summary_counts_validation_samples():
+    run = config(write())
+    assert "samples in the validation files: 18" in PartitionSummary.of(run.data, 0).lines()
+    tuning = PartitionSummary.of(run.replace({"data.validation": 0.2}).data, 0)
+    assert tuning.lines()[0].endswith("for training, 18 for validation")
 
 
 def test_a_shared_validation_file_serves_all_clients():
