@@ -16,9 +16,9 @@ import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from rich.console import Console
 
@@ -62,9 +62,14 @@ class _InProgress(Generic[Value]):
         return cast(Value, self if plan is None else getattr(plan.progress, self._name))
 
     def __set__(self, plan: Plan, value: Value) -> None:
-        setattr(plan.progress, self._name, value)  # Released programs may assign to a plan.
+        is_omitted = isinstance(
+            value, _InProgress
+        )  # A dataclass passes this object as the default.
+        if not is_omitted:
+            setattr(plan.progress, self._name, value)
 
 
+@dataclass
 class Plan:
     """What was requested for one results folder. Whatever changes later is in `progress`.
 
@@ -74,21 +79,25 @@ class Plan:
         address: The address of the Ray cluster, or "local".
         notes: Warnings and hints to print before the runs start.
         attempt: The state that the sweep shares with its other attempts if Slurm requeues its job.
-        progress: The runs that are known, reused and started. The plan offers its fields too.
     """
 
-    grid = _InProgress[list[tuple[RunConfig, str]]]()
-    full_grid = _InProgress[tuple[tuple[RunConfig, str], ...]]()
-    run_ids = _InProgress[set[str]]()
-    labels = _InProgress[dict[str, str]]()
-    planned = _InProgress[int]()
-    done = _InProgress[frozenset[str]]()
-    started = _InProgress[set[str]]()
-    reasons = _InProgress[dict[str, str]]()
-    findings = _InProgress[list[str]]()
-    untested = _InProgress[list[str]]()
-
+    sweep: SweepSpec
+    request: Request
+    base: RunConfig
+    space: Space | None
+    address: str
+    grid: _InProgress[list[tuple[RunConfig, str]]] = _InProgress()
+    run_ids: _InProgress[set[str]] = _InProgress()
+    labels: _InProgress[dict[str, str]] = _InProgress()
+    started: _InProgress[set[str]] = _InProgress()
+    planned: _InProgress[int] = _InProgress()
+    reasons: _InProgress[dict[str, str]] = _InProgress()
+    findings: _InProgress[list[str]] = _InProgress()
     notes: tuple[str, ...] = ()
+    done: _InProgress[frozenset[str]] = _InProgress()
+    full_grid: _InProgress[tuple[tuple[RunConfig, str], ...]] = _InProgress()
+    untested: _InProgress[list[str]] = _InProgress()
+    attempt: Attempt = field(default_factory=Attempt)
     _reports_other_runs = True
     """Whether the sweep's report also shows saved runs that are not planned.
 
@@ -96,27 +105,10 @@ class Plan:
     only the planned runs.
     """
 
-    def __init__(
-        self,
-        sweep: SweepSpec,
-        request: Request,
-        base: RunConfig,
-        space: Space | None,
-        address: str,
-        grid: list[tuple[RunConfig, str]],
-        *,
-        notes: tuple[str, ...] = (),
-        attempt: Attempt | None = None,
-        **progress: Any,
-    ) -> None:
-        self.sweep: Final = sweep
-        self.request: Final = request
-        self.base: Final = base
-        self.space: Final = space
-        self.address: Final = address
-        self.notes = notes
-        self.attempt: Final = attempt or Attempt()
-        self.progress: Final = Progress(grid, **progress)
+    @cached_property
+    def progress(self) -> Progress:
+        """The runs that are known, reused and started. The plan offers their fields too."""
+        return Progress(grid=[])
 
     def _replace(self, **attributes: object) -> Plan:
         """Return a plan with other `attributes`, which otherwise shares this one's progress."""

@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, Final
+from typing import Any
 
 from rich.console import Console
 
@@ -32,6 +32,7 @@ from fedscale.sweep.request import Request
 from fedscale.sweep.tuning_space import TuningSpace
 
 
+@dataclass
 class TuningPlan(Plan):
     """The hyperparameter searches that `--tune` runs on validation data before the final test.
 
@@ -39,9 +40,7 @@ class TuningPlan(Plan):
     `Plan` of that sweep, and inherits the bookkeeping of its runs, such as which are complete.
     """
 
-    def __init__(self, *args: Any, searches: Sequence[Search] = (), **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.searches: Final = list(searches)
+    searches: list[Search] = field(default_factory=list)
 
     @staticmethod
     def of(final: Plan, *, _sampler_offset: int = 0) -> TuningPlan:
