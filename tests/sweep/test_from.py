@@ -2,6 +2,7 @@
 
 import json
 import runpy
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -186,3 +187,14 @@ def test_an_ablation_reuses_the_winners_runs_and_both_are_exported(without_ray, 
     rows = [row.split(",")[:2] for row in table["abl_appendix.csv"].splitlines()[1:]]
     assert rows == [["full", "local.lr"], ["full", "local.mu"], ["no proximal term", "local.lr"]]
     assert "The tuned values come from the sweep main." in table["abl_appendix.md"]
+
+
+def test_an_interrupted_addition_blocks_only_its_own_methods():
+    fedavg, fedprox = fs.preset("fedavg", **{"local.lr": 0.25}), fs.preset("fedprox")
+    store_winners((fedavg, ["local.lr"], ""), (fedprox, [], ""))
+    saved = tuning.read("results/main")
+    untested = replace(saved[1], content=fedprox.replace({"rounds": 77}).content())
+    tuning.write("results/main", [*saved, untested])
+    assert planned("fedavg")[0].run_id == fedavg.run_id
+    with pytest.raises(fs.ConfigError, match="tuned fedprox has not finished"):
+        planned("fedprox rounds=77")

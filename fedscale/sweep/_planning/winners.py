@@ -63,10 +63,12 @@ class Winners:
     winners: Sequence[Winner]
     objective: str = ""
     """The sweep's objective, such as "loss:min"; "" stands for the task's score."""
+    untested: Collection[str] = ()
+    """The methods with a winner that has no test run yet, and thus no stored configuration."""
 
     @staticmethod
     def load(folder: str | os.PathLike[str]) -> Winners:
-        """Read a sweep's winners. Raise ConfigError if it is not a finished, tuned sweep."""
+        """Read a sweep's winners. Raise ConfigError if it has tested none."""
         from fedscale.report import _objective
 
         folder = os.fspath(folder)
@@ -84,8 +86,7 @@ class Winners:
         for run_id, config_json in zip(runs["run_id"], runs["config"], strict=True):
             if run_id in selection_of_run:
                 config_of_selection[id(selection_of_run[run_id])] = config_json
-        some_winner_has_no_run = len(config_of_selection) < len(selections)
-        if not selections or some_winner_has_no_run:
+        if not config_of_selection:
             raise ConfigError(
                 f"--from {files.display_path(folder)}: this is not a finished sweep with --tune, "
                 "so it has no winners; give the folder of one, such as results/main"
@@ -93,12 +94,15 @@ class Winners:
         shown_ids = runs.loc[runs[_current.COLUMN] != _current.SUPERSEDED, "run_id"]
         shown = {id(selection_of_run.get(run_id)) for run_id in shown_ids}
         winners = []
+        untested = set()
         for selection in selections:
-            config = json.loads(config_of_selection[id(selection)])
-            settings = dict(leaves(config))  # {"local": {"lr": 0.1}} becomes {"local.lr": 0.1}.
-            if id(selection) in shown:
+            if id(selection) not in config_of_selection:
+                untested.add(selection.name)
+            elif id(selection) in shown:
+                config = json.loads(config_of_selection[id(selection)])
+                settings = dict(leaves(config))  # {"local": {"lr": 0.1}} becomes {"local.lr": 0.1}.
                 winners.append(Winner(selection, settings))
-        return Winners(folder, winners, objective=_objective.read(folder))
+        return Winners(folder, winners, objective=_objective.read(folder), untested=untested)
 
     @property
     def name(self) -> str:
@@ -190,6 +194,11 @@ class Winners:
         for winner in self.winners:
             by_name.setdefault(winner.selection.name, []).append(winner)
         for name in names:
+            if name in self.untested:  # Another condition's or a parent's winner must not stand in.
+                raise ConfigError(
+                    f"{self.option}: the sweep that tuned {name} has not finished; repeat its "
+                    "command to resume it"
+                )
             if name in by_name:
                 return by_name[name]
         raise ConfigError(
