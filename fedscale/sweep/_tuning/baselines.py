@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from fedscale.config import RunConfig
 from fedscale.records import _selection_updates
@@ -15,56 +15,65 @@ _EXPERIMENT = ("data.", "backbone.", "rounds")
 """An earlier winner is a baseline only if it shares the settings with these prefixes."""
 
 
+class _Candidate(NamedTuple):
+    """A race or an earlier winner, with the settings by which it is compared with others."""
+
+    source: Race | Selection
+    settings: Mapping[str, object]
+    tuned_keys: Collection[str]
+
+    @staticmethod
+    def of(source: Race | Selection) -> _Candidate:
+        """Describe a race by its untuned test run, and a winner by its tuned one."""
+        if isinstance(source, Race):
+            return _Candidate(source, source.base.content(), source.space.axes.keys())
+        return _Candidate(source, source.content, {*source.chosen, *source.defaults})
+
+    def differing_keys(self, other: _Candidate) -> list[str]:
+        """Return the settings that differ although neither search has tuned them."""
+        keys = {*self.settings, *other.settings}.difference(self.tuned_keys, other.tuned_keys)
+        return [key for key in keys if self.settings.get(key) != other.settings.get(key)]
+
+    def distance_to(self, other: _Candidate) -> tuple[int, int]:
+        """Count the differing settings and, to break ties, those that only this search tunes."""
+        return len(self.differing_keys(other)), len({*self.tuned_keys} - {*other.tuned_keys})
+
+    def has_experiment_of(self, other: _Candidate) -> bool:
+        """Return whether both searches have the same data, model and rounds."""
+        return not any(key.startswith(_EXPERIMENT) for key in self.differing_keys(other))
+
+
 def link(races: Sequence[Race], request: Request) -> None:
     """Give each race of one repeat its baseline: another of these races, or else a saved winner.
 
     A winner in the sweep's own folder precedes the benchmark's, so that adding a method later gives
     the same result as listing it with its baseline.
     """
-    earlier = _selection_updates.saved_selections(races[0].final.folder)
-    stored = _stored_winners(request)
-    by_method = defaultdict[str, list[Race]](list)
-    for race in races:
-        by_method[race.point.method].append(race)
-    for race in races:
+    saved = _selection_updates.saved_selections(races[0].final.folder)
+    listed = [_Candidate.of(race) for race in races]
+    earlier = [_Candidate.of(winner) for winner in saved if winner.repeat == races[0].repeat]
+    stored = [_Candidate.of(winner) for winner in _stored_winners(request)]
+    for race, own in zip(races, listed, strict=True):
         tries_every_point = race.space.size(race.trials + 1) <= race.trials
         if race.trials > 1 and not tries_every_point:
-            saved = {**stored, **_in_same_experiment(race, earlier)}
-            race.baseline = _baseline_of(race, by_method, saved)
+            comparable = [winner for winner in earlier if own.has_experiment_of(winner)]
+            race.baseline = _baseline_of(race, groups=[listed, comparable, stored])
 
 
-def _in_same_experiment(race: Race, winners: Sequence[Selection]) -> dict[str, Selection]:
-    """Return, by method, the winner of this repeat and experiment that is most like the race."""
-    if not winners:
-        return {}
-    settings = race.base.content()
+def _baseline_of(race: Race, groups: Sequence[Sequence[_Candidate]]) -> Race | Selection | None:
+    """Return the most similar search of the nearest extended method, preferring earlier groups.
 
-    def differing_keys(winner: Selection) -> list[str]:
-        keys = settings.keys() | winner.content.keys()
-        untuned = keys - winner.defaults.keys() - race.space.axes.keys()
-        return [key for key in untuned if settings.get(key) != winner.content.get(key)]
-
-    nearest: dict[str, Selection] = {}
-    for winner in sorted(winners, key=lambda winner: len(differing_keys(winner))):
-        differs = any(key.startswith(_EXPERIMENT) for key in differing_keys(winner))
-        if winner.repeat == race.repeat and not differs:
-            nearest.setdefault(winner.name, winner)
-    return nearest
-
-
-def _baseline_of(
-    race: Race, by_method: Mapping[str, Sequence[Race]], stored: Mapping[str, Selection]
-) -> Race | Selection | None:
-    """Return the nearest extended method that has tuned one of this race's settings."""
-    tuned_keys = race.space.axes.keys()
+    That search must have tuned one of this race's settings.
+    """
+    own = _Candidate.of(race)
     for name in _extended_methods(race.base):
         if name == race.point.method:
             continue
-        candidates = [other for other in by_method[name] if tuned_keys & other.space.axes.keys()]
-        if candidates:
-            return max(candidates, key=lambda other: _shared_grid_values(race, other))
-        if name in stored and tuned_keys & stored[name].chosen.keys():
-            return stored[name]
+        for group in groups:
+            of_method = [other for other in group if other.settings["method"] == name]
+            usable = [other for other in of_method if race.space.axes.keys() & other.tuned_keys]
+            if usable:
+                return min(usable, key=own.distance_to).source
     return None
 
 
@@ -81,15 +90,10 @@ def _extended_methods(run: RunConfig) -> Iterator[str]:
         yield "fedavg"
 
 
-def _shared_grid_values(race: Race, other: Race) -> int:
-    # The points of a grid share the objects of their values, some of which cannot be compared.
-    return sum(
-        other.point.overrides.get(key) is value for key, value in race.point.overrides.items()
-    )
-
-
-def _stored_winners(request: Request) -> Mapping[str, Selection]:
+def _stored_winners(request: Request) -> list[Selection]:
+    """Return the winners of the benchmark's methods, without the controls that vary them."""
     benchmark = request.benchmark
     stored = benchmark._stored() if benchmark and benchmark._starts_tuned else None
     selections = stored.selections if stored else request._baseline_selections
-    return {name: Selection(**fields) for name, fields in selections.items()}
+    winners = [Selection(**fields) for fields in selections.values()]
+    return [winner for winner in winners if winner.name == winner.content["method"]]
