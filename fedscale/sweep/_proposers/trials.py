@@ -25,6 +25,8 @@ class _OpenTrial:
     number: int
     runs: list[RunConfig]
     scores: dict[int, float | None] = field(default_factory=dict)
+    num_ended: int = 0
+    """The number of ended runs, which exceeds that of the scores if a seed is listed twice."""
 
 
 class _Trials(Proposer):
@@ -89,9 +91,10 @@ class _Trials(Proposer):
         """Record a run's score, and end its trial if it was the last run."""
         trial, _ = self._running.pop(self._position(run))
         trial.scores[run.seed] = score
+        trial.num_ended += 1
         if trial.number in self._study.pruned:
             del self._open[trial.number]
-        elif len(trial.scores) == len(trial.runs):
+        elif trial.num_ended == len(trial.runs):
             self._close(trial)
         elif self._prunes and run is trial.runs[0]:
             self._ready.extend((trial, later) for later in trial.runs[1:])
