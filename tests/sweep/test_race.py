@@ -14,6 +14,8 @@ from fedscale.cli import cli
 from fedscale.records import _stability, tuning
 from fedscale.sweep import Request, dry_run
 from fedscale.sweep._estimates.schedule import Schedule
+from fedscale.sweep._planning import code_record
+from fedscale.sweep._proposers.trials import SearchTrials
 from fedscale.sweep._tuning import race
 from fedscale.sweep.options import run_command
 from fedscale.sweep.plan import Plan
@@ -292,3 +294,57 @@ def test_a_real_race_is_reused_copied_and_repeated_afresh(tmp_path, without_ray,
     before = fs.load(tmp_path / "a-validation", "runs")["start"].max()
     assert run("a", fresh=True) == chosen
     assert fs.load(tmp_path / "a-validation", "runs")["start"].min() >= before
+
+
+def test_a_reference_with_other_settings_is_not_the_nearest_baseline(tmp_path):
+    references = {"IID": ("fedavg", {"data.partition": "iid"})}
+    _, fedavg, fedprox = plan_of(tmp_path, ["fedavg", "fedprox"], references=references).searches
+    assert fedprox.baseline is fedavg
+
+
+def test_a_reference_is_also_the_baseline_of_a_method_that_is_added_later(tmp_path):
+    plan = plan_of(tmp_path, "fedprox", 2, references={"Plain": ("fedavg", {})})
+    simulate(plan, rate)
+    adopt_winners(plan, plan.searches[0].final)
+    (added,) = plan_of(tmp_path, Parent, 2).searches
+    assert added.baseline.name == plan.searches[1].baseline.name == "Plain"
+
+
+def test_a_plan_is_still_a_dataclass(tmp_path):
+    tuning_plan = plan_of(tmp_path)
+    plan = tuning_plan.searches[0].final
+    shorter = replace(plan, grid=plan.grid[:1])
+    assert (len(plan.grid), len(shorter.progress.grid), shorter.run_ids) == (3, 1, plan.run_ids)
+    assert replace(plan) == plan != shorter
+    assert replace(tuning_plan, notes=("a",)).searches == tuning_plan.searches
+    built = Plan(plan.sweep, plan.request, plan.base, None, "local", [], {"a"}, {"a": "A"})
+    assert (built.progress.run_ids, built.labels, built.started) == ({"a"}, {"a": "A"}, set())
+
+
+def test_a_search_scores_its_trials_if_a_seed_is_listed_twice(tmp_path):
+    request = Request(results=str(tmp_path), search="optuna", num_samples=2, seeds=(0, 0, 3))
+    plan = Plan.make(fs.Sweep("fedavg", grid=RIDGE), replace(request, address="local"))
+    trials = SearchTrials(plan, width=lambda: 1)
+    while run := trials.propose():
+        trials.finish(run, run.seed)
+    assert plan.study.told == {0: 1, 1: 1}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"tune_seeds": 2},
+        {"tune_overrides": {"rounds": 1}},
+        {"metric": "loss"},
+        {"request": {"tune_batch": 2}},
+        {"request": {"ranges": {"local.lr": fs.Axis(low=0.1, high=1)}}},
+    ],
+)
+def test_a_sweep_does_not_take_the_runs_of_another_search_for_its_own(tmp_path, options):
+    def final(**options):
+        return plan_of(tmp_path, **options).searches[0].final
+
+    with code_record.record(plan := final()):
+        pass
+    assert code_record.earlier_run_ids(final()) == plan.run_ids
+    assert not code_record.earlier_run_ids(final(**options))

@@ -35,9 +35,13 @@ def earlier_run_ids(plan: Plan) -> set[str]:
 def _experiment(plan: Plan) -> str:
     request = plan.request
     run_ids = sorted(config.run_id for config in plan.every)
-    ranges = {key: [axis.low, axis.high, axis.log] for key, axis in plan.sweep.axes.items()}
-    search = [plan.samples, plan.ranking, request.tune, request._chosen_tuner, request.tune_repeats]
-    definition = [run_ids, ranges, search, request.seeds, request.until]
+    sweep = plan.sweep
+    axes = {**sweep.axes, **request.ranges}
+    ranges = {key: [axis.low, axis.high, axis.log] for key, axis in axes.items()}
+    search = [plan.samples, plan.ranking, sweep.metric, sweep.mode]
+    tuner = [request.tune, request._chosen_tuner, request.tune_batch, request.tune_repeats]
+    trials = [sweep.tune_seeds, sorted(map(str, sweep.tune_overrides.items()))]
+    definition = [run_ids, ranges, search, tuner, trials, request.seeds, request.until]
     return hashlib.sha256(json.dumps(definition).encode()).hexdigest()[:16]
 
 
