@@ -62,10 +62,8 @@ class _InProgress(Generic[Value]):
         return cast(Value, self if plan is None else getattr(plan.progress, self._name))
 
     def __set__(self, plan: Plan, value: Value) -> None:
-        is_omitted = isinstance(
-            value, _InProgress
-        )  # A dataclass passes this object as the default.
-        if not is_omitted:
+        # For an omitted argument, a dataclass assigns this descriptor itself.
+        if not isinstance(value, _InProgress):
             setattr(plan.progress, self._name, value)
 
 
