@@ -1,8 +1,8 @@
 """Drafts of the next Fashion-MNIST leaderboards, which have no stored results yet.
 
 They keep the designs of the second versions, but are tuned by a race and weight all clients
-equally, as SCAFFOLD and FedDyn require. The ranges were chosen after pilots that scored the seeds
-100 to 139 on the test set, so the boards must be tested with other seeds:
+equally. Their ranges contain the effective rates that the second versions chose on validation data.
+Pilots have scored the seeds 100 to 139 on the test set, so the boards must be tested with others:
 
     fedscale benchmarks analysis/draft_boards.py:RING --store --tune 12 --seeds 200-209
 
@@ -12,23 +12,9 @@ A board moves into `fedscale/benchmarks/` together with its results. Its name is
 from fedscale import Benchmark
 from fedscale.benchmarks.fmnist_personal_v2 import BENCHMARK as PERSONAL_V2
 from fedscale.benchmarks.fmnist_ring_v2 import BENCHMARK as RING_V2
-from fedscale.benchmarks.fmnist_server_v2 import BENCHMARK as SERVER_V2
 
 RANGES = {"local.lr": "0.05..2:log", "optimizer.momentum": "0..0.98"}
 """In a race, the range of `local.lr` bounds the effective rate."""
-
-SERVER = Benchmark(
-    "fmnist-server-v3",
-    {**SERVER_V2.settings, "regime.average": "uniform", "optimizer.max_grad_norm": 5.0},
-    about=SERVER_V2.about,
-    baselines=SERVER_V2.baselines,
-    hyperparameters={
-        **SERVER_V2.hyperparameters,
-        "fedavgm": {"server.momentum": 0.5, "server.follow_schedule": True},
-    },
-    ranges={**SERVER_V2.ranges, **RANGES},
-    tuner="race",
-)
 
 RING = Benchmark(
     "fmnist-ring-v3",
@@ -52,6 +38,12 @@ PERSONAL = Benchmark(
     about=PERSONAL_V2.about,
     baselines=PERSONAL_V2.baselines,
     hyperparameters=PERSONAL_V2.hyperparameters,
-    ranges={**PERSONAL_V2.ranges, **RANGES, "fedbabu": {"local.lr": "0.15..6:log"}},
+    ranges={
+        **PERSONAL_V2.ranges,
+        **RANGES,
+        "local.lr": "0.1..5:log",
+        "fedbabu": {"local.lr": "0.3..12:log"},
+        "centralized": {"local.lr": "0.005..0.5:log"},
+    },
     tuner="race",
 )

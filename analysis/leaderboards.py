@@ -42,15 +42,9 @@ COSTS = {"gradient_steps": ("Gradient steps", 1.0), "bytes_sent": ("Sent (MB)", 
 Leaderboards = Mapping[Benchmark, Baselines]
 
 
-def _is_current(benchmark: Benchmark) -> bool:
-    """Return whether a built-in benchmark has no successor with stored baselines yet."""
-    successor = _benchmarks.successor(benchmark)
-    return successor is None or not successor._stored()
-
-
 def load(benchmarks: Iterable[Benchmark] = ()) -> Leaderboards:
     """Return the stored baselines of those benchmarks, by default the current, that have any."""
-    benchmarks = benchmarks or filter(_is_current, map(_benchmarks.find, _benchmarks.names()))
+    benchmarks = benchmarks or map(_benchmarks.find, _benchmarks.current_names())
     return {each: stored for each in benchmarks if (stored := each._stored(with_runs=True))}
 
 

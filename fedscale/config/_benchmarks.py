@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import difflib
 import pkgutil
+import re
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -27,10 +28,22 @@ def names() -> list[str]:
     return sorted(name.replace("_", "-") for name in modules if not name.startswith("_"))
 
 
-def successor(benchmark: Benchmark) -> Benchmark | None:
-    """Return the next version of a built-in benchmark, or None if there is none."""
-    name = f"{benchmark.name}-v2"
-    return find(name) if name in names() else None
+def current_names() -> list[str]:
+    """Return the names of the built-in benchmarks that no later version has replaced."""
+    return [name for name in names() if newest_version(name) == name]
+
+
+def newest_version(name: str) -> str:
+    """Return the name of a built-in benchmark's newest version, and any other name unchanged."""
+    if name not in names():
+        return name
+    first_name = re.sub(r"-v\d+$", "", name)
+    newest = first_name
+    version = 2
+    while f"{first_name}-v{version}" in names():
+        newest = f"{first_name}-v{version}"
+        version += 1
+    return newest
 
 
 def find(benchmark: Any) -> Benchmark:
@@ -49,7 +62,7 @@ def find(benchmark: Any) -> Benchmark:
         did_you_mean = f"did you mean {matches[0]}? " if matches else ""
         raise ConfigError(
             f"benchmark={benchmark!s:.70}: unknown benchmark; {did_you_mean}use one of "
-            f"{', '.join(names())}, or your own fs.Benchmark as FILE.py:NAME"
+            f"{', '.join(current_names())}, or your own fs.Benchmark as FILE.py:NAME"
         )
     # A scale, such as "offline" or "paper", selects a method's preset data and model. Runs record
     # their benchmark's name in the same field as a scale, so the names must differ.

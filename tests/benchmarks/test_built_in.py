@@ -24,6 +24,7 @@ SMALLER = {
     "fmnist-server-v2": SMALL | FEW,
     "fmnist-ring-v2": SMALL | FEW,
     "fmnist-personal-v2": SMALL | FEW | {"data.local_test": 0.5},
+    "fmnist-server-v3": SMALL | FEW,
     "ring-cifar10": SMALL | FEW | {"local.steps": 1, "local.batch_size": 4},
     "personal-cifar100": SMALL | FEW,
     "cifar100": SMALL | FEW | {"regime.clients_per_round": 2, "backbone.width": 8},
@@ -33,6 +34,12 @@ SMALLER = {
     "heart": {},
 }
 """The overrides that fit each benchmark to its miniature."""
+SUCCESSORS = {
+    "fmnist-server": "fmnist-server-v3",
+    "fmnist-server-v2": "fmnist-server-v3",
+    "fmnist-ring": "fmnist-ring-v2",
+    "fmnist-personal": "fmnist-personal-v2",
+}
 
 
 def write_miniature(root, name):
@@ -74,9 +81,13 @@ def test_the_list_and_the_details_need_no_data(capsys, monkeypatch):
     assert run_command(cli, ["benchmarks"]) == 0
     rows = {line.split()[0]: line for line in capsys.readouterr().out.splitlines() if line}
     for benchmark in map(_benchmarks.find, NAMES):
-        was_run = benchmark.file.exists() or benchmark.name == "heart"
-        assert ("never run in full" in rows[benchmark.name]) != was_run
         assert run_command(cli, ["benchmarks", benchmark.name]) == 0
         details = capsys.readouterr().out
+        if successor := SUCCESSORS.get(benchmark.name):
+            assert benchmark.name not in rows and f"successor: {successor}\n" in details
+        else:
+            was_run = benchmark.file.exists() or benchmark.name == "heart"
+            assert ("never run in full" in rows[benchmark.name]) != was_run
+            assert "successor" not in details
         assert f"rounds={benchmark.settings['rounds']}" in details and "data licence" in details
         assert all(str(value) in details for value in benchmark.published.values())

@@ -166,4 +166,3 @@ def test_every_row_of_a_successor_searches_the_learning_rate_and_a_momentum(name
         assert "local.lr" in keys, run.method
         assert len(keys & {"optimizer.momentum", "algorithm.beta"}) == 1, run.method
         assert not run.optimizer.weight_decay
-    assert f"successor: {name}-v2" in command(f"benchmarks {name}")[1]

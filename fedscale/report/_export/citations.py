@@ -158,6 +158,7 @@ BENCHMARKS = {
     "fmnist-server-v2": Source("Fashion-MNIST, server (v2)"),
     "fmnist-ring-v2": Source("Fashion-MNIST, ring (v2)"),
     "fmnist-personal-v2": Source("Fashion-MNIST, personalized (v2)"),
+    "fmnist-server-v3": Source("Fashion-MNIST, server (v3)"),
 }
 
 # The table in which each setting's values are looked up.

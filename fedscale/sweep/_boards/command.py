@@ -173,20 +173,10 @@ def _with_plural(count: int, noun: str) -> str:
     return f"{count} {noun}s" if count > 1 else f"{count} {noun}"
 
 
-def _describe_successor(benchmark: Benchmark) -> str:
-    """Return the name and the state of a built-in benchmark's next version, or ""."""
-    successor = _benchmarks.successor(benchmark)
-    if successor is None:
-        return ""
-    if successor._stored():
-        return successor.name
-    return f"{successor.name}, which has no stored baselines yet"
-
-
 def _print_list() -> None:
     console = _console()
     table = _table("benchmark", "experiment", "stored baselines")
-    for name in _benchmarks.names():
+    for name in _benchmarks.current_names():
         benchmark = _benchmarks.find(name)
         table.add_row(benchmark.name, benchmark.about, _describe_stored(benchmark))
     console.print(table)
@@ -199,9 +189,10 @@ def _print_benchmark(typed_name: str, benchmark: Benchmark) -> None:
     console = _console()
     stored = benchmark._stored(with_runs=True)
     dataset = layouts.SOURCES.get(str(benchmark.settings.get("data.name")))
+    newest = _benchmarks.newest_version(benchmark.name)
     details = {
         benchmark.name: benchmark.about or "a custom benchmark",
-        "successor": _describe_successor(benchmark),
+        "successor": newest if newest != benchmark.name else "",
         "source": benchmark.source,
         "differences": benchmark.differences,
         "objective": benchmark.objective,
