@@ -471,7 +471,8 @@ CPU = Scale(
     "2,000 images of CIFAR-10, one of FiveDataset's domains, and train for 8 rounds of 10 steps "
     "(D-PSGD: 2). Two clients are tested on 2,000 images. Unlike in the paper, each optimizer has "
     "its own learning rate for the head, which is tuned with batches of 4 and used with batches of "
-    "8. The prompts' learning rate is 0.001 for every optimizer and is not tuned.",
+    "8. The prompts' learning rate is 0.001 for every optimizer. It is not tuned here; separate "
+    "searches with this model chose 0.0005 for Adam and 0.0008 for SGD with momentum.",
     shrink=on_cpu,
     substitutes={"five": "cifar10", "four": "fmnist", "fmnist": "fmnist"},
     seeds=range(20, 24),

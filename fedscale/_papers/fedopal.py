@@ -222,6 +222,15 @@ def miniature(settings: Settings) -> Settings:
     return small
 
 
+DINOV2: Settings = {
+    "backbone.name": "hf:facebook/dinov2-small",
+    "backbone.image_size": 56,
+    "local.lr": 0.04,
+    "local.prompt_lr": 4e-5,
+}
+"""The rates are those that the sweep `fedopal_tuned` chose for this model on validation data."""
+
+
 def on_cpu(settings: Settings) -> Settings:
     """Replace CLIP by DINOv2-small, and use fewer and smaller images."""
     small = {**settings, "data.train_size": 3000, "data.test_size": 5000, "precision": "float32"}
@@ -229,21 +238,24 @@ def on_cpu(settings: Settings) -> Settings:
         return small
     small["local.batch_size"] = 16
     if settings["backbone.name"] == "clip_b16":
-        return {**small, "backbone.name": "hf:facebook/dinov2-small", "backbone.image_size": 56}
+        return {**small, **DINOV2}
     # At this size, ResNet-18 needs about as many operations per image as the transformer.
     return {**small, "backbone.image_size": 112}
 
 
 CPU = Scale(
     summary="Ten clients share 3,000 images of CIFAR-10, which also stands in for CIFAR-100, and "
-    "are tested on 5,000. DINOv2-small at 56 pixels replaces CLIP, and the ResNets see 112 pixels.",
+    "are tested on 5,000. DINOv2-small at 56 pixels replaces CLIP, and the ResNets see 112 pixels. "
+    "On DINOv2, FedOPAL tunes the prompts' learning rate and FedAvg the head's. Their other rate "
+    "comes from a separate search of FedOPAL on validation data. FedOPAL and AFL keep the paper's "
+    "λ.",
     shrink=on_cpu,
     substitutes={"cifar10": "cifar10", "cifar100": "cifar10", "svhn": "svhn", "dtd": "dtd"},
     seeds=range(20, 26),
     plan={"table2": [HEADLINE]},
     tunings=(
-        Tuning([OURS], start=1e-4),
-        Tuning(["FedAvg (CLIP)"], start=1e-4),
+        Tuning([OURS], start=4e-5, key="local.prompt_lr"),
+        Tuning(["FedAvg (CLIP)"], start=1e-3),
         Tuning(["FedAvg (ResNet)"], start=1e-3),
         Tuning(["FedCGS"], start=0.01, key="head.lam", factor=10),
     ),
