@@ -25,6 +25,7 @@ SMALLER = {
     "fmnist-ring-v2": SMALL | FEW,
     "fmnist-personal-v2": SMALL | FEW | {"data.local_test": 0.5},
     "fmnist-server-v3": SMALL | FEW,
+    "fmnist-ring-v3": SMALL | FEW,
     "ring-cifar10": SMALL | FEW | {"local.steps": 1, "local.batch_size": 4},
     "personal-cifar100": SMALL | FEW,
     "cifar100": SMALL | FEW | {"regime.clients_per_round": 2, "backbone.width": 8},
@@ -37,7 +38,8 @@ SMALLER = {
 SUCCESSORS = {
     "fmnist-server": "fmnist-server-v3",
     "fmnist-server-v2": "fmnist-server-v3",
-    "fmnist-ring": "fmnist-ring-v2",
+    "fmnist-ring": "fmnist-ring-v3",
+    "fmnist-ring-v2": "fmnist-ring-v3",
     "fmnist-personal": "fmnist-personal-v2",
 }
 

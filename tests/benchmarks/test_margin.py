@@ -4,6 +4,7 @@ import pytest
 
 import fedscale as fs
 from analysis import draft_boards
+from fedscale.benchmarks.fmnist_ring_v3 import BENCHMARK as RING
 from fedscale.benchmarks.fmnist_server_v3 import BENCHMARK as SERVER
 from fedscale.records import tuning
 from fedscale.sweep import Request
@@ -39,7 +40,7 @@ def test_a_board_stores_how_far_its_searches_differ(tmp_path, monkeypatch, witho
     assert 0 < stored.margin == pytest.approx(abs(score - stored.scores["fedavg"][0]), abs=1e-6)
 
 
-@pytest.mark.parametrize("board", [SERVER, draft_boards.RING, draft_boards.PERSONAL], ids=repr)
+@pytest.mark.parametrize("board", [SERVER, RING, draft_boards.PERSONAL], ids=repr)
 def test_a_board_weights_and_clips_all_methods_alike(board):
     runs = [fs.preset(method, benchmark=board).flat() for method in board.baselines]
     assert len({(run.get("regime.average"), run["optimizer.max_grad_norm"]) for run in runs}) == 1

@@ -32,7 +32,9 @@ def test_the_table_shows_the_stored_and_recorded_scores():
     expected = [f"{baseline.mean():.1f} ± {baseline.std(ddof=1):.1f}"]
     for scores in others:
         leads = scores - baseline
-        lead = f"{leads.mean():+.1f} ± {quantile * stats.sem(leads):.1f}".replace("-", "−")
+        lead = f"{leads.mean():+.1f}".replace("-", "−")
+        if leads.any():  # A row that equals the baseline has no interval.
+            lead += f" ± {quantile * stats.sem(leads):.1f}"
         expected.append(f"{scores.mean():.1f} ± {scores.std(ddof=1):.1f} ({lead})")
     table = headline.BLOCK.search(TEXT)[2].replace("**", "")
     shown = re.findall(r"\| (\d.*) \|$", table, re.M)
@@ -45,9 +47,10 @@ def test_the_example_still_trains_as_recorded(tmp_path):
         pytest.skip("needs Fashion-MNIST")
     path = tmp_path / "mine.py"
     path.write_text(headline.example_code())
-    keys = RECORD["tuned"] | {"seed": 0, "cpus_per_worker": 1}
+    first_seed = _benchmarks.find(BENCHMARK)._stored().seeds[0]
+    keys = RECORD["tuned"] | {"seed": first_seed, "cpus_per_worker": 1}
     run = fs.run(fs.preset(f"{path}:Mine", benchmark=BENCHMARK, **keys))
     assert not run.summary["warnings"]
-    # Another processor's rounding errors grow over the 50 rounds.
+    # Another processor's rounding errors grow during training.
     expected = pytest.approx(RECORD["accuracies"][0], abs=0.015)
     assert run.rounds["accuracy_mean"].iloc[-1] == expected, ADVICE

@@ -159,6 +159,7 @@ BENCHMARKS = {
     "fmnist-ring-v2": Source("Fashion-MNIST, ring (v2)"),
     "fmnist-personal-v2": Source("Fashion-MNIST, personalized (v2)"),
     "fmnist-server-v3": Source("Fashion-MNIST, server (v3)"),
+    "fmnist-ring-v3": Source("Fashion-MNIST, ring (v3)"),
 }
 
 # The table in which each setting's values are looked up.
