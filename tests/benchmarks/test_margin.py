@@ -1,5 +1,7 @@
 """Leaderboards that are tuned by a race, and the margin that they store."""
 
+from statistics import fmean
+
 import pytest
 
 import fedscale as fs
@@ -44,3 +46,17 @@ def test_a_board_stores_how_far_its_searches_differ(tmp_path, monkeypatch, witho
 def test_a_board_weights_and_clips_all_methods_alike(board):
     runs = [fs.preset(method, benchmark=board).flat() for method in board.baselines]
     assert len({(run.get("regime.average"), run["optimizer.max_grad_norm"]) for run in runs}) == 1
+
+
+@pytest.mark.parametrize("board", [SERVER, RING], ids=repr)
+def test_no_stored_row_tests_far_below_its_validation_score(board):
+    stored = board._stored()
+    for name, scores in stored.scores.items():
+        best_validation_score = stored.selections[name]["best"][-1]
+        assert fmean(scores) >= best_validation_score - 0.025, name
+
+
+@pytest.mark.parametrize("method", ["fedprox", "fedavgm"])
+def test_a_stored_method_that_contains_fedavg_is_not_far_below_it(method):
+    scores = SERVER._stored().scores
+    assert fmean(scores[method]) >= fmean(scores["fedavg"]) - 0.005
