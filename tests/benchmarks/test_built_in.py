@@ -26,6 +26,7 @@ SMALLER = {
     "fmnist-personal-v2": SMALL | FEW | {"data.local_test": 0.5},
     "fmnist-server-v3": SMALL | FEW,
     "fmnist-ring-v3": SMALL | FEW,
+    "fmnist-personal-v3": SMALL | FEW | {"data.local_test": 0.5},
     "ring-cifar10": SMALL | FEW | {"local.steps": 1, "local.batch_size": 4},
     "personal-cifar100": SMALL | FEW,
     "cifar100": SMALL | FEW | {"regime.clients_per_round": 2, "backbone.width": 8},
@@ -40,7 +41,8 @@ SUCCESSORS = {
     "fmnist-server-v2": "fmnist-server-v3",
     "fmnist-ring": "fmnist-ring-v3",
     "fmnist-ring-v2": "fmnist-ring-v3",
-    "fmnist-personal": "fmnist-personal-v2",
+    "fmnist-personal": "fmnist-personal-v3",
+    "fmnist-personal-v2": "fmnist-personal-v3",
 }
 
 

@@ -160,6 +160,7 @@ BENCHMARKS = {
     "fmnist-personal-v2": Source("Fashion-MNIST, personalized (v2)"),
     "fmnist-server-v3": Source("Fashion-MNIST, server (v3)"),
     "fmnist-ring-v3": Source("Fashion-MNIST, ring (v3)"),
+    "fmnist-personal-v3": Source("Fashion-MNIST, personalized (v3)"),
 }
 
 # The table in which each setting's values are looked up.
