@@ -442,10 +442,10 @@ def miniature(settings: Settings) -> Settings:
 
 
 def on_cpu(settings: Settings) -> Settings:
-    """Keep one domain with its ten clients, and shorten the images and the training."""
+    """Keep one domain with its ten clients, and shrink the model, images and training."""
     backbone = settings["backbone.name"]
     if backbone == "vit_b32":
-        backbone = "hf:google/vit-base-patch32-224-in21k"
+        backbone = "timm:vit_tiny_patch16_224.augreg_in21k_ft_in1k"
     has_one_epoch = str(settings["method"]).startswith("dpsgd")
     return {
         **settings,
@@ -460,30 +460,31 @@ def on_cpu(settings: Settings) -> Settings:
         "data.eval_clients": 2,
         "local.lr": 0.01,
         "local.prompt_lr": 0.001,
-        "local.steps": 2 if has_one_epoch else 10,
-        "local.batch_size": 8,
-        "rounds": min(int(settings["rounds"]), 8),
+        "local.steps": 1 if has_one_epoch else 5,
+        "local.batch_size": 4,
+        "rounds": min(int(settings["rounds"]), 20),
+        "eval_every": 2 * int(settings["eval_every"]),
     }
 
 
 CPU = Scale(
-    summary="Ten clients on a 5-regular graph tune prompts for ViT-B/32 at 96 pixels. They share "
-    "2,000 images of CIFAR-10, one of FiveDataset's domains, and train for 8 rounds of 10 steps "
-    "(D-PSGD: 2). Two clients are tested on 2,000 images. Unlike in the paper, each optimizer has "
-    "its own learning rate for the head, which is tuned with batches of 4 and used with batches of "
-    "8. The prompts' learning rate is 0.001 for every optimizer. It is not tuned here; separate "
-    "searches with this model chose 0.0005 for Adam and 0.0008 for SGD with momentum.",
+    summary="Ten clients on a 5-regular graph tune prompts for ViT-Ti/16 at 96 pixels. They share "
+    "2,000 images of CIFAR-10, one of FiveDataset's domains, and train for 20 rounds of 5 steps "
+    "(D-PSGD: 1) with batches of 4. Two clients are tested on 2,000 images. Unlike in the paper, "
+    "each optimizer has its own tuned learning rate for the head. The prompts' learning rate is "
+    "0.001 for every optimizer. It is not tuned here; separate searches with ViT-B/32 chose "
+    "0.0005 for Adam and 0.0008 for SGD with momentum.",
     shrink=on_cpu,
     substitutes={"five": "cifar10", "four": "fmnist", "fmnist": "fmnist"},
-    seeds=range(20, 24),
+    seeds=range(20, 25),
     plan={"table2": [("extreme",)], "figure1": [("extreme",)]},
     tunings=(
-        Tuning([OURS, CONTROL], start=0.01),
-        Tuning([DFEDAVGM, f"{DFEDAVGM}+"], start=0.1),
-        Tuning([DFEDSAM, f"{DFEDSAM}+"], start=0.3),
-        Tuning([DPSGD, f"{DPSGD}+"], start=1),
+        Tuning([OURS, CONTROL], start=0.001),
+        Tuning([DFEDAVGM, f"{DFEDAVGM}+"], start=0.001),
+        Tuning([DFEDSAM, f"{DFEDSAM}+"], start=0.003),
+        Tuning([DPSGD, f"{DPSGD}+"], start=0.01),
     ),
-    trial_settings={"data.validation": 0.25, "local.batch_size": 4, "eval_every": 8},
+    trial_settings={"data.validation": 0.25, "eval_every": 20},
 )
 OFFLINE = Scale(
     summary="A bundled transformer trains for 3 rounds of 2 epochs on 80 images, and two clients "

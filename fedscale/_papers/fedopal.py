@@ -189,7 +189,7 @@ SMALL_DISTILLATION: Settings = {
     "merge.generator_width": 4,
 }
 SMALL_EPOCHS = {1: 1, 5: 2, 10: 4}
-"""The miniature's local epochs for each of the paper's values of E."""
+"""The reduced scales' local epochs for each of the paper's values of E."""
 
 
 def miniature(settings: Settings) -> Settings:
@@ -224,7 +224,6 @@ def miniature(settings: Settings) -> Settings:
 
 DINOV2: Settings = {
     "backbone.name": "hf:facebook/dinov2-small",
-    "backbone.image_size": 56,
     "local.lr": 0.04,
     "local.prompt_lr": 4e-5,
 }
@@ -232,26 +231,28 @@ DINOV2: Settings = {
 
 
 def on_cpu(settings: Settings) -> Settings:
-    """Replace CLIP by DINOv2-small, and use fewer and smaller images."""
-    small = {**settings, "data.train_size": 3000, "data.test_size": 5000, "precision": "float32"}
+    """Replace CLIP by DINOv2-small, and use fewer epochs and fewer and smaller images."""
+    small = {**settings, "data.train_size": 3000, "data.test_size": 3000, "precision": "float32"}
     if settings["backbone.name"] == "cnn":
         return small
+    small["backbone.image_size"] = 56
     small["local.batch_size"] = 16
+    small["local.epochs"] = SMALL_EPOCHS[int(settings.get("local.epochs", 5))]
     if settings["backbone.name"] == "clip_b16":
         return {**small, **DINOV2}
-    # At this size, ResNet-18 needs about as many operations per image as the transformer.
-    return {**small, "backbone.image_size": 112}
+    return small
 
 
 CPU = Scale(
-    summary="Ten clients share 3,000 images of CIFAR-10, which also stands in for CIFAR-100, and "
-    "are tested on 5,000. DINOv2-small at 56 pixels replaces CLIP, and the ResNets see 112 pixels. "
+    summary="Ten clients share 3,000 images of CIFAR-10, which also stands in for CIFAR-100, train "
+    "for 2 epochs in place of 5, and are tested on 3,000 images. DINOv2-small replaces CLIP, and "
+    "all pretrained backbones see 56 pixels. "
     "On DINOv2, FedOPAL tunes the prompts' learning rate and FedAvg the head's. Their other rate "
     "comes from a separate search of FedOPAL on validation data. FedOPAL and AFL keep the paper's "
     "λ.",
     shrink=on_cpu,
     substitutes={"cifar10": "cifar10", "cifar100": "cifar10", "svhn": "svhn", "dtd": "dtd"},
-    seeds=range(20, 26),
+    seeds=range(20, 24),
     plan={"table2": [HEADLINE]},
     tunings=(
         Tuning([OURS], start=4e-5, key="local.prompt_lr"),

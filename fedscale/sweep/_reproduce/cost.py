@@ -34,6 +34,7 @@ CORE_PASS_SECONDS = 2e-6
 TRANSFORMERS = {
     "vit_b32": (768, 32),
     "hf:google/vit-base-patch32-224-in21k": (768, 32),
+    "timm:vit_tiny_patch16_224.augreg_in21k_ft_in1k": (192, 16),
     "deit_b16": (768, 16),
     "convit_base": (768, 16),
     "clip_b16": (768, 16),
