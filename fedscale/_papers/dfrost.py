@@ -453,13 +453,13 @@ def on_cpu(settings: Settings) -> Settings:
         "backbone.image_size": 96,
         "precision": "float32",
         "prompts.start": "noise",
+        "prompts.head_init": "zeros",
         "data.clients": max(10, int(settings["data.clients"]) // 5),
         "data.train_size": 2000,
         "data.test_size": 2000,
         "data.eval_size": 100,
         "data.eval_clients": 2,
-        "local.lr": 0.01,
-        "local.prompt_lr": 0.001,
+        "local.lr": 0.0003,
         "local.steps": 1 if has_one_epoch else 5,
         "local.batch_size": 4,
         "rounds": min(int(settings["rounds"]), 20),
@@ -471,18 +471,17 @@ CPU = Scale(
     summary="Ten clients on a 5-regular graph tune prompts for ViT-Ti/16 at 96 pixels. They share "
     "2,000 images of CIFAR-10, one of FiveDataset's domains, and train for 20 rounds of 5 steps "
     "(D-PSGD: 1) with batches of 4. Two clients are tested on 2,000 images. Unlike in the paper, "
-    "each optimizer has its own tuned learning rate for the head. The prompts' learning rate is "
-    "0.001 for every optimizer. It is not tuned here; separate searches with ViT-B/32 chose "
-    "0.0005 for Adam and 0.0008 for SGD with momentum.",
+    "each optimizer has its own tuned learning rate. Heads start at zero, because such short "
+    "training does not overcome a random head on validation data.",
     shrink=on_cpu,
     substitutes={"five": "cifar10", "four": "fmnist", "fmnist": "fmnist"},
     seeds=range(20, 25),
     plan={"table2": [("extreme",)], "figure1": [("extreme",)]},
     tunings=(
-        Tuning([OURS, CONTROL], start=0.001),
-        Tuning([DFEDAVGM, f"{DFEDAVGM}+"], start=0.001),
-        Tuning([DFEDSAM, f"{DFEDSAM}+"], start=0.003),
-        Tuning([DPSGD, f"{DPSGD}+"], start=0.01),
+        Tuning([OURS, CONTROL], start=0.0003),
+        Tuning([DFEDAVGM, f"{DFEDAVGM}+"], start=0.0003),
+        Tuning([DFEDSAM, f"{DFEDSAM}+"], start=0.001),
+        Tuning([DPSGD, f"{DPSGD}+"], start=0.003),
     ),
     trial_settings={"data.validation": 0.25, "eval_every": 20},
 )
