@@ -97,7 +97,7 @@ def example_folder(tmp_path_factory):
                 config = records.config(seed, 24, method, graph=graph)
                 accuracy = rng.uniform(0.4, 0.6)
                 records.write(folder / "results", "dfrost_eps", config, accuracy=accuracy)
-        for method in ("fedavg", "fedadam"):
+        for method in ("fedavg", "fedadam", "dpsgd"):
             config = records.config(seed, 2, method)
             records.write(folder / "results", "main", config, accuracy=rng.uniform(0.4, 0.6))
     for sweep in ("dfrost_eps", "main"):
