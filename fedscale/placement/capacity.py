@@ -36,6 +36,8 @@ replacing paid instances whose setup fails.
 """
 _REMINDER_S = 600.0
 """Seconds between the messages during that wait."""
+_PLACEMENT_S = 15.0
+"""Seconds after which a placement group that is still pending must be waiting for other jobs."""
 JOIN_S = 180.0
 """Timeout in seconds for the cluster's `min_workers` nodes to join."""
 
@@ -176,6 +178,9 @@ def _grow(
                     "shows whether nodes lack quota or spot capacity, or fail in their setup"
                 )
             time.sleep(0.5)
+        # Ray is placing the group on the new nodes now. If the group is removed meanwhile, Ray can
+        # keep its resources reserved, and no worker would ever start on those nodes.
+        group.wait(_PLACEMENT_S)
     finally:
         remove_placement_group(group)
 
