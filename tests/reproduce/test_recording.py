@@ -45,7 +45,7 @@ def test_an_interrupted_tuning_repeats_no_trial_and_also_sets_the_control(
     empty_manual, monkeypatch
 ):
     paper = PAPERS["dfrost"]
-    tuning = paper.scales["cpu"].tunings[0]
+    tuning = replace(paper.scales["cpu"].tunings[0], start=0.01)
     tried = []
 
     def score(config, cell):
