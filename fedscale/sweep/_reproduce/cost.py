@@ -29,8 +29,9 @@ CORE_FLOPS = 50e9
 GPU_STEP_SECONDS = 0.002
 """The assumed minimum duration of an optimizer step on a GPU. It determines the speed of a model
 that is too small to keep the GPU busy."""
-CORE_PASS_SECONDS = 2e-6
-"""The overhead of one image's pass on a CPU, which determines the speed of a very small model."""
+CORE_PASS_SECONDS = 1.4e-6
+"""The overhead of one image's pass on a CPU, which determines the speed of a very small model.
+The value lies between those measured for SSD-FL's MLP on an AMD EPYC and on a 2.0 GHz Xeon."""
 TRANSFORMERS = {
     "vit_b32": (768, 32),
     "hf:google/vit-base-patch32-224-in21k": (768, 32),
