@@ -1,8 +1,8 @@
 """Fix the learning rates of the cpu scale on validation data.
 
-A search tries its starting value and both neighbours on a geometric grid. It then extends the grid
-while the best value is at an end, up to `MAX_TRIALS` values. Every score is stored as soon as it is
-known, so that a search can continue on another machine.
+A search tries its starting value and two values on each side of it on a geometric grid. It then
+extends the grid while the best value is at an end, up to `MAX_TRIALS` values. Every score is stored
+as soon as it is known, so that a search can continue on another machine.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from fedscale.report._reproduction.experiments import Cell
 from fedscale.report._reproduction.results import MEASURES, first_crossing
 from fedscale.report._reproduction.trials import Trials
 
-MAX_TRIALS = 5
+MAX_TRIALS = 8
 
 
 def search(tuning: Tuning, loss: Callable[[float], float]) -> float:
@@ -29,7 +29,7 @@ def search(tuning: Tuning, loss: Callable[[float], float]) -> float:
     def value_at(step: int) -> float:
         return float(f"{tuning.start * tuning.factor**step:.2g}")
 
-    losses = {step: loss(value_at(step)) for step in (0, -1, 1)}
+    losses = {step: loss(value_at(step)) for step in (0, -1, 1, -2, 2)}
     while True:
         best = min(losses, key=lambda step: losses[step])
         if math.isinf(losses[best]):

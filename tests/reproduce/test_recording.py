@@ -35,10 +35,15 @@ def test_the_manual_shows_the_recorded_results(paper):
     assert publish.render_page(text) == text, "Run: python -m analysis.theory.publish"
 
 
-@pytest.mark.parametrize(("optimum", "found"), [(1, 1), (100, 100), (1e-9, 0.001)])
+@pytest.mark.parametrize(("optimum", "found"), [(1, 1), (1000, 1000), (1e-9, 1e-5)])
 def test_a_search_moves_past_the_end_of_its_grid_within_its_budget(optimum, found):
     tuning = Tuning(["row"], start=1, factor=10)
     assert reproduction_tuning.search(tuning, lambda rate: abs(math.log(rate / optimum))) == found
+
+
+def test_a_search_looks_past_a_worse_neighbour():
+    losses = {0.01: 3, 0.1: 2, 1: 3, 10: 4, 100: 1, 1000: 5}
+    assert reproduction_tuning.search(Tuning(["row"], start=1, factor=10), losses.get) == 100
 
 
 def test_an_interrupted_tuning_repeats_no_trial_and_also_sets_the_control(
@@ -53,14 +58,14 @@ def test_an_interrupted_tuning_repeats_no_trial_and_also_sets_the_control(
         tried.append(config.local.lr)
         if len(tried) == 3:
             raise KeyboardInterrupt
-        return {0.01: 50, 0.0033: 40, 0.03: 60, 0.09: None}[config.local.lr]
+        return {0.01: 50, 0.0033: 40, 0.03: 60, 0.0011: 30, 0.09: None}[config.local.lr]
 
     monkeypatch.setattr(reproduction_tuning, "_score", score)
     with pytest.raises(KeyboardInterrupt):
         reproduction_tuning.tune(paper, tuning)
     assert "D-FROST" in trials.untuned_rows(paper, "cpu")
     reproduction_tuning.tune(paper, tuning)
-    assert tried == [0.01, 0.0033, 0.03, 0.03, 0.09]
+    assert tried == [0.01, 0.0033, 0.03, 0.03, 0.0011, 0.09]
     experiments = Experiments(paper, "cpu")
     for row in tuning.rows:
         assert experiments.cell(paper.items[0], (row, "extreme")).config.local.lr == 0.03
