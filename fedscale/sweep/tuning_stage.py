@@ -210,7 +210,12 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
 
 
 def _warnings(search: Search, selection: tuning.Selection) -> Iterator[str]:
-    """Yield the signs that a search's ranges should change."""
+    """Yield the signs that a search's ranges or budget should change."""
+    if unvaried := search._unvaried_keys():
+        yield (
+            f"warning: {search.title}: the trials tried only one value of {', '.join(unvaried)}; "
+            "raise --tune to search the range"
+        )
     for key in selection.at_edge:
         search_range = search.space.axes[key].text(search=True)
         if selection.tuner == "race":  # Its range may bound the effective rate.

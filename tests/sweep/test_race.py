@@ -122,6 +122,16 @@ def test_the_released_tuner_tries_the_values_of_the_released_searcher(tmp_path, 
     assert len(waves) == 16 - len(old.searches[0].study.pruned)
 
 
+@pytest.mark.parametrize("trials, warnings", [(2, 1), (3, 0)])
+def test_a_setting_that_no_trial_varied_is_reported(tmp_path, trials, warnings):
+    plan = plan_of(tmp_path, methods=["fedavg", "fedsam"], tune=trials, grid={})
+    simulate(plan, rate, 8)
+    final = plan.searches[0].final
+    adopt_winners(plan, final)
+    findings = final.progress.findings
+    assert sum("only one value of algorithm.rho" in line for line in findings) == warnings
+
+
 def test_the_effective_rate_and_one_minus_momentum_are_log_uniform(tmp_path):
     plan = plan_of(tmp_path, tune=60, request={"tune_batch": 60})
     runs = simulate(plan, rate, 60)[0]

@@ -250,6 +250,11 @@ class Search:
         scores = {number: self._sign * score for number, (_, score) in trials if score is not None}
         return self._selection(max(scores, key=scores.__getitem__)) if scores else None
 
+    def _unvaried_keys(self) -> list[str]:
+        """Return the tuned settings that had the same value in every trial."""
+        first, *others = (values for values, _ in self._scored_trials())
+        return [key for key in first if all(other.get(key) == first[key] for other in others)]
+
     def _selection(self, number: int) -> tuple[RunConfig, Selection]:
         """Return the test configuration of the winning trial, and the record of its choice."""
         trials = self._scored_trials()
