@@ -1,6 +1,7 @@
 """Interrupted sweeps of older releases resume to the same results, and their models load."""
 
 import io
+import math
 import runpy
 import warnings
 from contextlib import redirect_stdout
@@ -8,6 +9,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from optuna.samplers import TPESampler
 from record_release import COLUMNS, IMAGES, node_state, run_until, stored_rounds
 
 import fedscale as fs
@@ -108,10 +110,27 @@ def test_an_interrupted_sweep_resumes_to_the_same_results(release):
         assert_same_rounds(rounds[rounds["run_id"] == run_id], expected, label)
 
 
+@pytest.fixture
+def recorded_rounding(release, monkeypatch):
+    """Round Optuna's suggestions as the recording CPU did, because run IDs hash every digit."""
+    trials = fs.load("test-runs/main-validation", "runs")
+    recorded = [*trials["local.lr"], *trials["algorithm.tau"].dropna()]
+    independent, relative = TPESampler.sample_independent, TPESampler.sample_relative
+
+    def rounded(value):
+        return next((old for old in recorded if math.isclose(old, value, rel_tol=1e-12)), value)
+
+    def sample_relative(*args):
+        return {key: rounded(value) for key, value in relative(*args).items()}
+
+    monkeypatch.setattr(TPESampler, "sample_independent", lambda *args: rounded(independent(*args)))
+    monkeypatch.setattr(TPESampler, "sample_relative", sample_relative)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("release", VERSIONS[5:], indirect=True)
 @pytest.mark.parametrize("name", ["tuning", "test-runs", "warm-start", "reproduce"])
-@pytest.mark.usefixtures("without_ray")
+@pytest.mark.usefixtures("without_ray", "recorded_rounding")
 def test_an_interrupted_command_trains_only_what_remains(release, name, monkeypatch):
     table = [item for item in PAPERS["ssdfl"].items if item.name == "table1"]
     monkeypatch.setitem(PAPERS, "ssdfl", replace(PAPERS["ssdfl"], items=table))  # a short report
