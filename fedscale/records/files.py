@@ -32,6 +32,7 @@ TEMP_SUFFIX = ".tmp"
 """Suffix of the temporary files used for atomic writes."""
 GCS_RETRY_SECONDS = 20
 """Retry time limit for Google Cloud Storage, in seconds. Its default is 15 minutes."""
+_LISTING_RETRIES = 5
 
 
 class StoreError(RuntimeError):
@@ -247,6 +248,11 @@ def _list_folder(files: fs.FileSystem, folder: str, recursive: bool = False) -> 
     """Return a folder's entries; none if it does not exist."""
     selector = fs.FileSelector(folder, recursive=recursive, allow_not_found=True)
     with as_store_error(folder):
+        # pyarrow raises if another process creates a folder just after pyarrow failed to open it.
+        # That may be a subfolder, so the error does not mean that there are no entries.
+        for _ in range(_LISTING_RETRIES):
+            with contextlib.suppress(FileNotFoundError):
+                return list(files.get_file_info(selector))
         return list(files.get_file_info(selector))
 
 

@@ -292,9 +292,7 @@ def is_sweep(folder: Place) -> bool:
     # `entries` collects the names of everything that lies directly inside these two folders.
     entries = set()
     for name in ("runs", LIVE):
-        with files.as_store_error(path):
-            selector = fs.FileSelector(f"{path}/{name}", allow_not_found=True)
-            entries |= {info.base_name for info in system.get_file_info(selector)}
+        entries |= {info.base_name for info in files._list_folder(system, f"{path}/{name}")}
     # If runs/runs/ or runs/_live/ exists, then runs/ is not a table, but a sweep that is called
     # "runs". In that case, `folder` is the parent of all sweeps, such as results/.
     if entries & {"runs", LIVE}:

@@ -6,6 +6,7 @@ import resource
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -215,3 +216,24 @@ def test_options_that_workers_would_not_get_are_refused(option):
     with pytest.raises(StoreError, match=option.partition("=")[0]) as error:
         files.locate(f"{place}&{option}")
     assert "tls_ca_file_path=FILE" in str(error.value) and "secret" not in str(error.value)
+
+
+def test_a_folder_can_be_listed_while_another_process_creates_it(tmp_path):
+    local, folder = files.locate(tmp_path / "new")
+
+    def get_file_info(selector):
+        if os.path.exists(folder):
+            return local.get_file_info(selector)
+        files.write_bytes(folder, "first", b"")
+        # This is pyarrow's error if the folder appears between its two system calls.
+        raise FileNotFoundError(errno.ENOENT, "Cannot list directory")
+
+    entries = files._list_folder(Mock(get_file_info=get_file_info), folder)
+    assert [entry.base_name for entry in entries] == ["first"]
+
+
+def test_a_listing_that_keeps_failing_is_not_taken_for_an_empty_folder():
+    system = Mock()
+    system.get_file_info.side_effect = FileNotFoundError(errno.ENOENT, "Cannot list directory")
+    with pytest.raises(StoreError, match="results: No such file"):
+        files._list_folder(system, "results", recursive=True)
