@@ -64,6 +64,8 @@ class Selection:
     """The number of this search, from 0, among the independent searches of one configuration."""
     seeds: list[int] = field(default_factory=list)
     """The test seeds of this repeat. Without repeats, it is empty, which stands for all seeds."""
+    unvaried: list[str] = field(default_factory=list)
+    """The chosen keys that had one value in all trials. Releases before 0.8.0 did not store it."""
 
     @property
     def validation_score(self) -> float | None:

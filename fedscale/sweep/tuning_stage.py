@@ -211,7 +211,7 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
 
 def _warnings(search: Search, selection: tuning.Selection) -> Iterator[str]:
     """Yield the signs that a search's ranges or budget should change."""
-    if unvaried := search._unvaried_keys():
+    if unvaried := selection.unvaried:
         yield (
             f"warning: {search.title}: the trials tried only one value of {', '.join(unvaried)}; "
             "raise --tune to search the range"

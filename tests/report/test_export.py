@@ -4,6 +4,7 @@ import json
 import re
 import shutil
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -248,6 +249,9 @@ def test_the_appendix_has_the_tuned_values_that_the_cells_omit(tmp_path, monkeyp
     fs.compare(tmp_path).save()
     row = r"| FedAvg | local.lr | 0.25\* | 0.01 … 0.3 (log) | 2 | 1.5 s | 0 | 1.5 s |"
     assert row in (tmp_path / "paper/t_appendix.md").read_text()
+    tuning.write(tmp_path / "t", [replace(selection, unvaried=["local.lr"])])
+    fs.compare(tmp_path).save()
+    assert "(log) (one value tried) |" in (tmp_path / "paper/t_appendix.md").read_text()
 
 
 def test_stored_baselines_are_marked_and_paired_by_seed(tmp_path):

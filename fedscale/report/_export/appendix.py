@@ -158,6 +158,8 @@ def _tuning_cells(run: Run, trial_seconds: dict[str, float]) -> tuple[list[str],
     for key, value in selection.chosen.items():
         mark = _EDGE if key in selection.at_edge else ""
         search_range = markup.plain(selection.ranges.get(key, "–"))
+        if key in selection.unvaried:
+            search_range += " (one value tried)"
         cells_by_setting.append([markup.plain(key), _number(value) + mark, search_range])
     return search_cells, cells_by_setting or dashes
 

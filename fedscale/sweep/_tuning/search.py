@@ -281,6 +281,7 @@ class Search:
             trial=number,
             repeat=self.repeat - self.final.request._first_repeat,
             seeds=list(self.test_seeds) if self.final.request.tune_repeats > 1 else [],
+            unvaried=self._unvaried_keys(),
         )
 
     def _scored_trials(self) -> list[tuple[dict[str, Any], float | None]]:
