@@ -29,6 +29,7 @@ from fedscale.engine.errors import ClientFailedError, DivergedError
 from fedscale.engine.orchestrator import RUN_ERRORS, RoundOrchestrator, Sink
 from fedscale.engine.problems import Problem, load_problem, problem_key
 from fedscale.lazy import quick_imports
+from fedscale.methods import METHODS
 from fedscale.placement import capacity, output
 from fedscale.placement._gpus import UnusableGpuError
 from fedscale.placement._unattended import OutputCapture
@@ -66,6 +67,9 @@ class TrialContext:
         """Return a run's title for progress lines: its method, swept values and seed."""
         flat = config.flat()
         words = [self.labels.get(config.run_id) or config.method]
+        # A user's class can run with a built-in method's settings, and so under that method's name.
+        if config.algorithm and config.algorithm.origin and config.method in METHODS:
+            words.append(config.algorithm.as_setting)
         for axis in ("case", *self.axes, "seed"):
             # An axis can be a whole component, such as "merge", which is shown as "merge.name".
             key = axis if axis in flat else f"{axis}.name"
@@ -74,7 +78,7 @@ class TrialContext:
                 words.append(f"{key}={value:g}")
             elif value != "":
                 words.append(f"{key}={value}")
-        return " ".join(words)
+        return " ".join(dict.fromkeys(words))
 
 
 def resources(config: RunConfig, gpus: float, memory: int = 0) -> tune.PlacementGroupFactory:

@@ -171,6 +171,7 @@ def test_the_guides_method_joins_a_table_whose_runs_are_reused(
     runs = fs.load(folder, "runs").set_index("run_id")
     assert len(runs) == 2 and runs["start"][before.index].equals(before)
     assert runs["algorithm.mu"].dropna().tolist() == [0.5]
+    assert re.search(r"run \d+/\d+: \w+ algorithm.name=\S*Proximal", output)
     texts = [path.read_text() for path in folder.glob("report-*/report.md")]
     row = re.compile(r"^\| Proximal \| \W*(\d|never)", re.M)
     assert sorted(bool(row.search(text)) for text in texts) == [False, True]
