@@ -472,8 +472,7 @@ CPU = Scale(
         "table1": [*ITEMS[0].columns],
         "table4": [heading for heading in ITEMS[0].columns if "τr = 3" in heading],
         "figure2": [heading for heading in cross(SKEWS, TAU_A) if "τa = 3" not in heading],
-        # The paper's text gives accuracies only for these graphs.
-        "figure6": [(skew, graph) for skew in SKEWS for graph in ("RNG", "PrefA", "complete")],
+        "figure6": [*cross(SKEWS, GRAPHS)],
     },
     tunings=[
         Tuning(
