@@ -64,8 +64,11 @@ def write_columns(
     table_folder = f"{folder}/{table}"
     # The schema file is named `ALL_COLUMNS`. If it does not exist yet, the columns are collected
     # from the first release's files, which are in the subfolders TABLE/run_id=ID/.
-    if system.get_file_info(f"{table_folder}/{ALL_COLUMNS}").type == fs.FileType.NotFound:
-        paths = [info.path for info in files._list_folder(system, table_folder, recursive=True)]
+    # A missing folder is not listed, because that fails if another run creates it meanwhile.
+    folder_info, schema_info = system.get_file_info([table_folder, f"{table_folder}/{ALL_COLUMNS}"])
+    if folder_info.type == fs.FileType.Directory and schema_info.type == fs.FileType.NotFound:
+        selector = fs.FileSelector(table_folder, recursive=True, allow_not_found=True)
+        paths = [info.path for info in system.get_file_info(selector)]
         old_paths = [path for path in paths if "/run_id=" in path and path.endswith(".parquet")]
         columns = unify_schemas(
             [columns, *(pq.read_schema(path, filesystem=system) for path in old_paths)]
