@@ -33,14 +33,14 @@ _EXPERIMENT_SLOTS = (
     "warm_start",
 )
 """The components all of whose settings belong to the experiment."""
-_EXPERIMENT_SETTINGS = {
-    "": "rounds precision",
+_EXPERIMENT_SETTINGS = ("rounds", "precision", "regime.participation", "regime.clients_per_round")
+_TRAINING_SETTINGS = {
     "local": """epochs steps batch_size random_crop random_flip decay lr_schedule warmup_rounds
         lr_step_rounds lr_step_factor""",
     "optimizer": "weight_decay",
-    "regime": "name code participation clients_per_round mix_after train_rounds",
+    "regime": "name code mix_after train_rounds",
 }
-"""The experiment's settings in other slots, separated by spaces; "" is for keys without a slot."""
+"""The settings of each slot that determine the training effort, separated by spaces."""
 _REQUIRED = {
     "data": "data.name",
     "backbone": "backbone.name",
@@ -52,18 +52,25 @@ _RUN_KEYS = {"method", "seed", "scale", "algorithm", "algorithm.name"}
 """The settings that each run chooses for itself, and that a benchmark must not state."""
 
 
+def defines_experiment(key: str) -> bool:
+    """Return whether runs that differ in a setting belong to different experiments.
+
+    Tables, tuning and benchmarks all use this rule. `key` may name a whole component, like "data".
+    """
+    # `data.eval_size` limits only the intermediate evaluations; the final one uses all samples.
+    if key == "data.eval_size":
+        return False
+    slot, _, name = key.rpartition(".")
+    return (slot or name) in _EXPERIMENT_SLOTS or key in _EXPERIMENT_SETTINGS
+
+
 def is_condition(key: str) -> bool:
-    """Return whether a setting defines the experiment, so that all methods must share its value.
+    """Return whether a benchmark fixes a setting: it fixes the experiment and the training effort.
 
     The other settings are a method's hyperparameters, such as `local.lr` and `server.lr`.
     """
     slot, _, name = key.rpartition(".")
-    # A key without a dot has the slot "". It may name a whole component, as "data" does.
-    component = slot or name
-    if component in _EXPERIMENT_SLOTS:
-        # `data.eval_size` limits only the intermediate evaluations; the final one uses all samples.
-        return key != "data.eval_size"
-    return name in _EXPERIMENT_SETTINGS.get(slot, "").split()
+    return defines_experiment(key) or name in _TRAINING_SETTINGS.get(slot, "").split()
 
 
 class Benchmark:

@@ -19,12 +19,11 @@ import numpy as np
 import pandas as pd
 from scipy.special import stdtrit
 
+from fedscale.benchmarks._base import defines_experiment
 from fedscale.report._results import _problems
 
 TOP_LEVEL_KEYS = ("rounds", "precision", "diagnostics")
 """The settings that affect results and have no dot in their key, unlike `data.name`."""
-_CONDITIONS = ("case", "data.", "backbone.", "graph.", "warm_start.", *TOP_LEVEL_KEYS)
-"""Prefixes of the keys that describe experimental conditions rather than a method."""
 ERROR = 0.05
 """Family-wise error rate: the probability that any interval of a table misses its true value."""
 MIN_SEEDS = 3
@@ -56,7 +55,8 @@ def _condition_keys(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     # `most_values[key]` is the largest number of values of `key` that any one method was run with.
     most_values = runs.groupby("name")[[*keys]].nunique().max()
     fixed_by_method = [key for key in TOP_LEVEL_KEYS if key in keys and most_values[key] < 2]
-    return [key for key in keys if key.startswith(_CONDITIONS) and key not in fixed_by_method]
+    conditions = [key for key in keys if defines_experiment(key) or key in ("case", "diagnostics")]
+    return [key for key in conditions if key not in fixed_by_method]
 
 
 def _methods_overlap(runs: pd.DataFrame, keys: Sequence[str]) -> bool:

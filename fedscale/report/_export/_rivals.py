@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from fedscale.benchmarks._base import defines_experiment
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
 from fedscale.report._export._titles import MEAN, STORED
-from fedscale.report._export.arrangement import Arrangement, Place, Position, is_condition
+from fedscale.report._export.arrangement import Arrangement, Place, Position
 from fedscale.report._export.sweeps import CLIENT
 
 _PROBLEM_KEYS = (CLIENT, "benchmark", "data.name", "data.test_client")
@@ -29,12 +30,14 @@ def column_keys(grid: Arrangement) -> list[str]:
     """Return the keys in which competing columns differ; most tables have none."""
     if row_keys(grid) and "method" not in grid.column_keys:
         return []
-    return [key for key in grid.column_keys if key not in _PROBLEM_KEYS and not is_condition(key)]
+    keys = [key for key in grid.column_keys if key not in _PROBLEM_KEYS]
+    # As in the rows, the variants of an experiment compete if nothing else does.
+    return [key for key in keys if not defines_experiment(key)] or keys
 
 
 def ranked_keys(grid: Arrangement) -> list[str]:
     """Return the keys over which the best value is chosen."""
-    if column_keys(grid) and all(map(is_condition, row_keys(grid))):
+    if column_keys(grid) and all(map(defines_experiment, row_keys(grid))):
         return column_keys(grid)
     return row_keys(grid)
 

@@ -24,6 +24,7 @@ from typing import Any
 
 import pandas as pd
 
+from fedscale.benchmarks._base import defines_experiment
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
 from fedscale.report._export import citations, sweeps
@@ -38,12 +39,6 @@ Place = tuple[Position, Position]
 """The row and the column of a cell."""
 _Cells = dict[Place, list[Run]]
 """The runs of each cell, by row and column."""
-_CONDITION_PREFIXES = (
-    *("data.", "backbone.", "graph.", "attack.", "task.", "privacy.", "rounds", "eval_every"),
-    *("early_stopping.", "warm_start."),
-    *("regime.participation", "regime.clients_per_round"),
-)
-"""Prefixes of the experimental conditions, the settings that compared runs ought to share."""
 
 
 class Arrangement:
@@ -274,7 +269,9 @@ class Arrangement:
                 if cell_column == column
             ]
             for key in self._differing_keys(runs):
-                if not is_condition(key) or self._is_meant_to_differ(key, runs):
+                is_condition = defines_experiment(key) or key in self._distinct
+                is_hash = key.endswith((".code", "sha256"))
+                if not is_condition or is_hash or self._is_meant_to_differ(key, runs):
                     continue
                 # A key also counts as differing if some runs merely lack it, which is harmless.
                 values = {run.settings[key] for run in runs if key in run.settings}
@@ -303,12 +300,6 @@ def _recorded(run: Run, field: str) -> Any:
 def _component(key: str) -> str:
     """Return the component to which a setting belongs, such as "attack" for `attack.name`."""
     return key.partition(".")[0]
-
-
-def is_condition(key: str) -> bool:
-    """Return whether a setting is an experimental condition that a caption can usefully name."""
-    is_hash = key.endswith((".code", "sha256"))
-    return key.startswith(_CONDITION_PREFIXES) and not is_hash
 
 
 def _natural_rank(value: Any) -> tuple[int, float, str]:

@@ -19,6 +19,7 @@ from fedscale._papers.declaration import Item
 from fedscale.config import RunConfig
 from fedscale.records import reading, store
 from fedscale.report._notes import _transport
+from fedscale.report._notes._evidence import Evidence
 from fedscale.report._reproduction.experiments import Cell, Experiments
 from fedscale.report._results._finals import final_values
 
@@ -83,6 +84,8 @@ class Results:
     """
     notes: list[str] = field(default_factory=list)
     """Messages for the user if optimal transport only averaged the prompts, or collapsed them."""
+    evidence: Evidence | None = None
+    """The runs' effort and caveats. Recorded summaries do not store them."""
 
     @classmethod
     def load(cls, experiments: Experiments, folder: str) -> Results:
@@ -97,7 +100,7 @@ class Results:
             for run_id, status in statuses.items()
             if status in ("diverged", "failed")
         }
-        finals = results._read_histories_and_finals(folder)
+        finals = results._read_histories_and_finals(folder, runs)
         finals["best_clusters"] = results._read_clusters(folder, runs)
         finals["seconds"] = runs.set_index("run_id")["seconds"]
         results._measure_cells(statuses, finals)
@@ -144,8 +147,8 @@ class Results:
         values = self.histories[run_id][column].astype(float)
         return values[np.isfinite(values)]
 
-    def _read_histories_and_finals(self, folder: str) -> dict[str, pd.Series]:
-        """Fill `histories` and `notes` from the table with one row per run and round.
+    def _read_histories_and_finals(self, folder: str, runs: pd.DataFrame) -> dict[str, pd.Series]:
+        """Fill `histories`, `notes` and `evidence` from the table with one row per run and round.
 
         Return the final values of the completed runs, to be indexed as `finals[measure][run_id]`.
         """
@@ -155,10 +158,13 @@ class Results:
         cells = self.experiments.reported_cells()
         paper_runs = {run_id for cell in cells for run_id in cell.run_ids.values()}
         rounds = reading.load(folder)
-        rounds = rounds[rounds["run_id"].isin(paper_runs)].copy()
+        rounds = rounds[rounds["run_id"].isin(paper_runs)]
+        runs = runs[runs["run_id"].isin(paper_runs)]
+        self.evidence = Evidence(rounds, runs, folders=dict.fromkeys(paper_runs, folder))
         self.notes = _transport.notes(rounds[rounds["status"] == "completed"])
 
         # Convert to the units of `MEASURES`: percent, and seconds per client.
+        rounds = rounds.copy()
         rounds[_PERCENTAGES] *= 100
         for name in ("train_seconds", "merge_seconds"):
             rounds[name] /= rounds["active_clients"].clip(lower=1)

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from fedscale.benchmarks._base import defines_experiment
 from fedscale.config import RunConfig
 from fedscale.records import _selection_updates
 from fedscale.records.tuning import Selection
 from fedscale.sweep._tuning.race import Race
 from fedscale.sweep.request import Request
-
-_EXPERIMENT = ("data.", "backbone.", "rounds")
-"""An earlier winner is a baseline only if it shares the settings with these prefixes."""
 
 
 class _Candidate(NamedTuple):
@@ -39,8 +37,8 @@ class _Candidate(NamedTuple):
         return len(self.differing_keys(other)), len({*self.tuned_keys} - {*other.tuned_keys})
 
     def has_experiment_of(self, other: _Candidate) -> bool:
-        """Return whether both searches have the same data, model and rounds."""
-        return not any(key.startswith(_EXPERIMENT) for key in self.differing_keys(other))
+        """Return whether both searches belong to the same experiment."""
+        return not any(map(defines_experiment, self.differing_keys(other)))
 
 
 def link(races: Sequence[Race], request: Request) -> None:
