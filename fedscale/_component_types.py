@@ -96,6 +96,7 @@ if TYPE_CHECKING:
         warmup_rounds: int
         random_crop: int
         random_flip: bool
+        drop_last: bool
 
         def rate(self, name: str, round: int) -> float: ...
 

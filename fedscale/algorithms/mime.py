@@ -86,9 +86,11 @@ class Mime(fs.Algorithm):
         update: dict[str, Any] = {}
         if client.exchange == 1:
             full_gradient = {name: torch.zeros_like(w) for name, w in start.items()}
-            for inputs, targets in client.loader():
+            loader = client.loader()  # It may leave out the last batch.
+            num_samples = min(client.num_samples, len(loader) * loader.batch_size)
+            for inputs, targets in loader:
                 for name, grad in self.gradient(client, start, inputs, targets).items():
-                    full_gradient[name].add_(grad, alpha=len(targets) / client.num_samples)
+                    full_gradient[name].add_(grad, alpha=len(targets) / num_samples)
             update["gradient"] = full_gradient
         if client.exchange < self.exchanges:  # Only the last exchange has local steps.
             return update

@@ -54,6 +54,7 @@ from fedscale.engine.problems import Problem, describe_dataset, learner_key, pre
 from fedscale.engine.rows import StageReport
 from fedscale.engine.training import LocalTrainer
 from fedscale.local._compiler import configure_compiler
+from fedscale.local._epochs import tiny_batch_warnings
 from fedscale.local.clients import MOMENTS
 from fedscale.models import _memory, passes
 from fedscale.models.learner import Learner
@@ -185,6 +186,10 @@ class ClientWorker:
             max_samples = int(partition.sizes.max(initial=0))
             compiler_warnings = configure_compiler(self.learner, run, max_samples)
             self.context.warnings.update(compiler_warnings)
+        if run.trains:
+            is_pooled = "pooled data" in run.regime.offers
+            sizes = partition.sizes.sum(keepdims=True) if is_pooled else partition.sizes
+            self.context.warnings.update(tiny_batch_warnings(run.local, sizes, self.learner))
         if run.precision == "tf32" and precision != "tf32":
             self.context.warnings.add("precision=tf32: this device has no TF32, so float32 is used")
         return {

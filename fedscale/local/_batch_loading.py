@@ -82,7 +82,7 @@ def plan_batches(
         step_limits = np.ones(len(active), int)
     elif clients.step.step_limits is not None:  # Stragglers stop early, for example.
         step_limits = clients.step.step_limits.at(clients.ids)
-    schedule = BatchSchedule(scheduled_rows, active, local, streams, limits=step_limits)
+    schedule = BatchSchedule(scheduled_rows, active, local, streams, step_limits, clients.model)
 
     augmenter = None
     if local.random_crop or local.random_flip:
@@ -106,7 +106,7 @@ def _current_batches(clients: Clients, data: CohortData) -> list[np.ndarray]:
     orders = cast(Any, clients._unrestricted)._batch_orders
     # `current_batch` returns positions among the client's own samples, from 0 to `size` − 1.
     return [
-        rows[current_batch(clients.run, clients.step, client, size=len(rows), orders=orders)]
+        rows[current_batch(clients.run, clients.step, client, len(rows), orders, clients.model)]
         for client, rows in zip(clients.ids, data.rows, strict=True)
     ]
 

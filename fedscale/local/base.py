@@ -68,6 +68,8 @@ class Local(Part):
     """Shift each training image at random by up to this many pixels, with reflection padding."""
     random_flip: bool = False
     """Flip each training image horizontally with probability 0.5."""
+    drop_last: bool = False
+    """Leave out each epoch's incomplete last mini-batch, unless it is the client's only one."""
 
     def rate(self, name: str, round: int) -> float:
         """Return the learning rate of parameter `name` after its exponential decay up to `round`.

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from fedscale import seeds
+from fedscale.local._epochs import epoch_size
 from fedscale.local._seed_sequence import PrecomputedSeed, generator_states
 from fedscale.local.base import Local
 from fedscale.part import RunSettings, Step
@@ -40,13 +41,15 @@ class BatchSchedule:
         local: Local,
         generators: Iterator[np.random.Generator] | None,
         limits: np.ndarray | None = None,
+        learner: Any = None,
     ) -> None:
         """Shuffle each client's sample indices once per epoch, using its own generator, if any."""
         # `rows` has each client's sample indices, `active` masks the clients that train, and
         # `limits` has each client's maximum number of steps.
         rows = list(rows)
         sizes = np.fromiter(map(len, rows), np.int64, len(rows))
-        steps_per_epoch = (sizes + local.batch_size - 1) // local.batch_size
+        used = epoch_size(local, sizes, learner)
+        steps_per_epoch = (used + local.batch_size - 1) // local.batch_size
         steps = np.where(active, steps_per_epoch * local.epochs, 0)
         if limits is not None:  # Stragglers stop early.
             steps = np.minimum(steps, limits)
@@ -58,7 +61,7 @@ class BatchSchedule:
         # With 5 samples and a batch size of 2, an epoch has 3 steps. A client with 4 steps then
         # trains for one whole epoch and 1 step of a partial epoch, on 5 + 2 samples.
         whole_epochs, partial_epoch_steps = np.divmod(steps, steps_per_epoch.clip(min=1))
-        self.samples = int((whole_epochs * sizes + partial_epoch_steps * local.batch_size).sum())
+        self.samples = int((whole_epochs * used + partial_epoch_steps * local.batch_size).sum())
 
         # `_shuffled` holds one permutation of a client's indices for each of its epochs, including
         # a partial one. All epochs of the first client come first, then those of the second.
@@ -109,7 +112,12 @@ class BatchSchedule:
 
 
 def current_batch(
-    run: RunSettings, step: Step, client: int, size: int, orders: dict[int, tuple[int, np.ndarray]]
+    run: RunSettings,
+    step: Step,
+    client: int,
+    size: int,
+    orders: dict[int, tuple[int, np.ndarray]],
+    learner: Any = None,
 ) -> np.ndarray:
     """Return a client's current mini-batch, in a protocol that mixes after every mini-batch.
 
@@ -118,7 +126,7 @@ def current_batch(
     epoch and the order of its samples in that epoch.
     """
     batch_size = run.local.batch_size
-    steps_per_epoch = max(1, math.ceil(size / batch_size))
+    steps_per_epoch = max(1, math.ceil(epoch_size(run.local, size, learner) / batch_size))
     # `_position.batch` is the number of the mini-batch within the round, from 1.
     epoch, batch = divmod(step._position.batch - 1, steps_per_epoch)
     epoch_key = seed_round(step.round, epoch)  # One number identifies the round and the epoch.

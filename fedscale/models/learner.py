@@ -56,6 +56,16 @@ class Learner:
         """The plain path, if clients train and are evaluated on real modules."""
         return None
 
+    @property
+    def _trains_batch_norm(self) -> bool:
+        """Whether some BatchNorm layer uses the statistics of the training batch."""
+        return False
+
+    @property
+    def _min_batch_size(self) -> int:
+        """The size of the smallest training batch that PyTorch accepts for the model."""
+        return 1
+
     def _describe_path(self) -> str:
         """Return how clients are trained and why, for `--dry-run`."""
         return "the backbone's own training code"

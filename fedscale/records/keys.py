@@ -74,6 +74,7 @@ LATER: dict[str, Any] = {
     "data.test_client": "",
     "data.unseen_clients": 0,
     "fast_paths": True,
+    "local.drop_last": False,
     "local.lr_schedule": "constant",
     "local.lr_step_factor": 0.1,
     "local.lr_step_rounds": 10,

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedscale import seeds
+from fedscale.local._epochs import epoch_size
 from fedscale.part import ConfigError, RunSettings, Step, overrides_hook
 from fedscale.timing.devices import Device, Devices, effective_devices
 
@@ -196,7 +197,7 @@ class Fleet:
 
         `samples` is the number of training samples that each client has time to process.
         """
-        dataset_sizes = np.maximum(1, self.samples[ids])
+        dataset_sizes = np.maximum(1, epoch_size(self.run.local, self.samples[ids]))
         batch_size = self.run.local.batch_size
         # The budget is rounded down to whole samples, and cannot exceed a full local update. The
         # small constant keeps a rounding error from turning 31.9999999 into 31.
@@ -212,6 +213,7 @@ def processed_samples(local: Any, sizes: Any, limits: Any = None) -> Any:
     `local` holds the settings of local training. A client trains for `local.epochs` epochs, but
     stops after `limits` mini-batches or, if that is None, after `local.steps` (0 means no limit).
     """
+    sizes = epoch_size(local, sizes)
     if limits is None and not local.steps:
         return sizes * local.epochs
     batches_per_epoch = np.maximum(1, -(-sizes // local.batch_size))  # This division rounds up.
@@ -232,6 +234,7 @@ def step_samples(local: Any, step: Step, ids: Any, sizes: np.ndarray) -> np.ndar
         # The protocol may limit each client's number of mini-batches, for example by a deadline.
         limits = None if step.step_limits is None else step.step_limits.at(ids)
         return np.asarray(processed_samples(local, sizes, limits))
+    sizes = epoch_size(local, sizes)
     # With 70 samples and a batch size of 32, the mini-batches have 32, 32, 6, 32, 32, 6... samples.
     batches_per_epoch = np.maximum(1, -(-sizes // local.batch_size))  # This division rounds up.
     index_in_epoch = (batch_number - 1) % batches_per_epoch

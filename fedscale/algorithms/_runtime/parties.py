@@ -55,6 +55,7 @@ from fedscale.algorithms._runtime.training_loop import (
     take_steps,
 )
 from fedscale.local._batch_loading import load_rows, plan_batches
+from fedscale.local._epochs import epoch_size
 from fedscale.local.batching import current_batch
 from fedscale.local.clients import Clients
 from fedscale.part import Step
@@ -576,7 +577,7 @@ class Client(Party):
         self,
         batch_size: int | None = None,
         shuffle: bool = True,
-        drop_last: bool = False,
+        drop_last: bool | None = None,
         augment: bool = True,
         indices: Sequence[int] | Tensor | np.ndarray | None = None,
     ) -> Loader:
@@ -588,7 +589,9 @@ class Client(Party):
         Args:
             batch_size: by default `local.batch_size`.
             shuffle: whether each epoch has a new order.
-            drop_last: whether to leave out a smaller last batch.
+            drop_last: whether to leave out a smaller last batch. By default, a training loader
+                follows `local.drop_last` and skips a single sample that BatchNorm would refuse,
+                and a loader without `shuffle` or `augment` keeps all samples.
             augment: whether to apply `local.random_crop` and `local.random_flip`.
             indices: the positions of the samples to load, from 0, or a boolean mask; by default
                 all. Both refer to the order of `dataset` and of `shuffle=False`.
@@ -600,11 +603,18 @@ class Client(Party):
             rows = self._current_batch_indices()
             load = self._load_augmented if augment else self._new_load_function(augment=False)
             batch = Samples(len(rows), lambda chosen: load(rows[chosen]))
-            return Loader(batch, size, rng=None, drop_last=drop_last, on_read=on_read)
+            return Loader(batch, size, rng=None, drop_last=bool(drop_last), on_read=on_read)
         samples = self.dataset if augment else self._new_dataset(augment=False)
         samples = samples.subset(indices)
         rng = self._batch_rng if shuffle else None
+        if drop_last is None:
+            drop_last = shuffle and augment and self._epoch_size(len(samples), size) < len(samples)
         return Loader(samples, size, rng, drop_last, on_read)
+
+    def _epoch_size(self, num_samples: int, batch_size: int = 0) -> int:
+        """Return how many of `num_samples` samples one epoch of training uses."""
+        context = self._environment.context
+        return int(epoch_size(context.run.local, num_samples, context.learner, batch_size))
 
     def train(
         self,
@@ -725,8 +735,9 @@ class Client(Party):
             return None
         last_layers, cached_inputs = split
         on_read = self._activity.count_batch
+        drop_last = self._epoch_size(self.num_samples) < self.num_samples
         return last_layers, Loader(
-            cached_inputs, local.batch_size, self._batch_rng, on_read=on_read
+            cached_inputs, local.batch_size, self._batch_rng, drop_last, on_read
         )
 
     def _training_batches(self, loader: Iterable[Any] | None, epochs: int | None) -> Iterator[Any]:
@@ -771,7 +782,8 @@ class Client(Party):
         update, so a shorter or longer call gets a proportional limit.
         """
         local = self.config.local
-        ordinary_steps = local.epochs * math.ceil(self.num_samples / local.batch_size)
+        steps_per_epoch = math.ceil(self._epoch_size(self.num_samples) / local.batch_size)
+        ordinary_steps = local.epochs * steps_per_epoch
         if local.steps:
             ordinary_steps = min(ordinary_steps, local.steps)
             num_batches = min(num_batches, local.steps)
@@ -788,11 +800,18 @@ class Client(Party):
 
     def _current_batch_indices(self) -> np.ndarray:
         """Return the indices of the current mini-batch's samples under `regime.mix_after=batch`."""
-        cached_orders = self._environment.context._batch_orders
+        context = self._environment.context
         # The engine looks for this flag after the hook. If the hook has read several batches but
         # never the current one, the flag is missing, and the engine warns the user.
         vars(self)["_has_drawn_batch"] = True
-        return current_batch(self.config, self._step, self.id, self.num_samples, cached_orders)
+        return current_batch(
+            self.config,
+            self._step,
+            self.id,
+            self.num_samples,
+            context._batch_orders,
+            context.learner,
+        )
 
     # Loading the client's samples
 

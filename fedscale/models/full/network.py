@@ -24,7 +24,7 @@ A `Network` belongs to a learner, the object that trains the clients. Its method
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from threading import get_ident
 from typing import Any
@@ -178,7 +178,7 @@ class Network:
         self._initialize_lora_attributes()
 
         # The last trial pass runs in training mode.
-        with preserve_rng_state(x.device):
+        with preserve_rng_state(x.device), self._record_batch_norm_inputs(len(x)):
             self._buffer_paths = self._find_and_reset_mutable_buffers(x, initial, stateless)
         module.requires_grad_(False)  # noqa: FBT003
 
@@ -273,6 +273,20 @@ class Network:
         self.factored: set[str] = set()  # the paths of the weights whose adapters are factored
         # With `lora.freeze_a`, all clients use the same factors a, which are kept here by name.
         self.frozen_factors: Tensors = {}
+
+    @contextmanager
+    def _record_batch_norm_inputs(self, batch_size: int) -> Iterator[None]:
+        """Record how many values per channel a sample gives each BatchNorm layer that trains."""
+        self._values_per_channel: set[float] = set()
+
+        def record(layer: nn.Module, _: object, output: Tensor) -> None:
+            if layer.training:
+                self._values_per_channel.add(output.numel() / output.shape[1] / batch_size)
+
+        with ExitStack() as hooks:
+            for layer in self.batch_norms:
+                hooks.enter_context(layer.register_forward_hook(record))
+            yield
 
     def _find_and_reset_mutable_buffers(
         self, x: Tensor, initial_values: Tensors, stateless: bool

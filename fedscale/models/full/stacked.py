@@ -467,6 +467,14 @@ class Stacked(Learner):
             payload[name] = torch.from_numpy(stacked).to(self.device)
         return payload
 
+    @property
+    def _trains_batch_norm(self) -> bool:
+        return bool(self.network._values_per_channel)
+
+    @property
+    def _min_batch_size(self) -> int:
+        return 2 if 1 in self.network._values_per_channel else 1
+
     def normalization_entries(self) -> tuple[str, ...]:
         """Return the keys under which clients store BatchNorm parameters and buffers."""
         network = self.network
