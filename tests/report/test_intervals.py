@@ -3,6 +3,7 @@
 import io
 import json
 from dataclasses import replace
+from itertools import product
 
 import numpy as np
 import pandas as pd
@@ -51,9 +52,9 @@ def test_seeds_that_share_a_search_on_either_side_count_once():
     assert np.isnan(interval(values, dealt(4, 12) + dealt(3, 12), 1).half_width)
 
 
-def write_search(root, method, lr, seeds, **fields):
+def write_search(root, method, lr, seeds, alpha=0.5, **fields):
     """Store a search's test runs. FedProx leads by `LEADS`, and its loss spikes with seed 0."""
-    config = fs.preset(method, rounds=3, **{"local.lr": lr})
+    config = fs.preset(method, rounds=3, **{"local.lr": lr, "data.alpha": alpha})
     for seed in seeds:
         run = config.replace({"seed": seed})
         store.write_run(
@@ -89,6 +90,19 @@ def test_both_tables_take_the_interval_over_the_repeats(tmp_path):
     details = typesetting.markdown(appendix.table(comparison._grid))
     assert details.count("| local.lr |") == 6
     assert "The trials of FedProx include the values chosen for FedAvg." in details
+
+
+def test_the_interval_of_a_mean_over_columns_is_also_taken_over_the_repeats(tmp_path):
+    selections = []
+    for method, alpha in product(("fedavg", "fedprox"), (0.1, 1.0)):
+        for repeat, seeds in enumerate(dealt(3, 6)):
+            found = write_search(tmp_path, method, 0.1 + repeat / 10, seeds, alpha)
+            selections.append(replace(found, repeat=repeat, seeds=[*seeds]))
+    tuning.write(tmp_path / "s", selections)
+    comparison = fs.compare(tmp_path, columns="data.alpha", mean="data.alpha", versus="fedavg")
+    low, high = stats.ttest_1samp([0.105, 0.145, 0.125], 0).confidence_interval(1 - 0.05 / 3)
+    # Both columns have the same leads, and so has their mean.
+    assert comparison.to_markdown().count(f"(+12.5 ± {50 * (high - low):.1f})") == 3
 
 
 def test_one_search_gets_a_caveat_and_a_star_only_beyond_the_margin(tmp_path):

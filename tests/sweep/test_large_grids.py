@@ -12,10 +12,9 @@ from fedscale.records import listing, packs, reading
 from fedscale.sweep import _counting
 from fedscale.sweep._execution import backlog
 from fedscale.sweep._execution.recovery import Recovery
-from fedscale.sweep._released.study_searcher import StudySearcher
 from fedscale.sweep.ledger import Ledger
-from fedscale.sweep.search import Study
 from tests.support import inline_tune, records
+from tests.support.searches import COMPLETED, dispatcher_of, make_plan
 
 TINY = {"backbone.name": "linear", "data.clients": 2, "data.train_size": 20, "data.test_size": 10}
 
@@ -74,15 +73,13 @@ def test_a_cluster_is_offered_many_pending_trials(options, tmp_path, monkeypatch
 def test_a_search_suggests_ahead_only_if_the_cluster_can_grow(
     parallel, possible, variable, points, tmp_path, monkeypatch
 ):
-    from optuna.distributions import FloatDistribution
-
     monkeypatch.setenv(backlog.PENDING_VARIABLE, variable)
-    study = Study(tmp_path, {"x": FloatDistribution(0, 1)}, "max", 0, {})
-    width = backlog.SearchWidth(lambda: parallel, possible, study.startup)
-    searcher = StudySearcher(study, "max", lambda point: [point], width)
-    assert sum(searcher.suggest(str(number)) is not None for number in range(30)) == points
-    searcher.on_trial_complete("0", {"score": 0.5, "done": True, "conclusive": True})
-    assert searcher.suggest("next") and not searcher.suggest("after")
+    plan = make_plan(tmp_path, samples=40)
+    width = backlog.SearchWidth(lambda: parallel, possible, plan.study.startup)
+    dispatcher = dispatcher_of(plan, width)
+    assert sum(dispatcher.start(str(number)) is not None for number in range(30)) == points
+    dispatcher.finish("0", COMPLETED)
+    assert dispatcher.start("next") and not dispatcher.start("after")
 
 
 def test_compaction_reads_earlier_packs_once_and_lists_only_its_runs(tmp_path, monkeypatch):

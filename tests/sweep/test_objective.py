@@ -10,20 +10,12 @@ from rich.console import Console
 
 import fedscale as fs
 from fedscale.records import journal
-from fedscale.sweep import Axis, Request, Sweep
-from fedscale.sweep._released.study_searcher import StudySearcher
-from fedscale.sweep.plan import Plan
 from fedscale.sweep.progress import Display
 from fedscale.sweep.search import Study
+from tests.support.searches import COMPLETED, dispatcher_of, make_plan
 
 SPACE = {"x": optuna.distributions.FloatDistribution(0, 1)}
 both_modes = pytest.mark.parametrize(("mode", "sign"), [("max", 1), ("min", -1)])
-
-
-def make_plan(folder, samples=4, **options):
-    sweep = Sweep("fedavg", grid={"local.lr": Axis(low=0.01, high=1)}, **options)
-    search = {"search": "optuna", "num_samples": samples, "seeds": (0,)}
-    return Plan.make(sweep, Request(results=str(folder), address="local", **search))
 
 
 def make_study(folder, mode="max", **options):
@@ -114,12 +106,12 @@ def test_second_half_of_a_small_search_depends_on_the_objective(tmp_path, sample
 
 
 def test_small_search_waits_for_its_startup_results(tmp_path):
-    searcher = StudySearcher(make_study(tmp_path, startup=2), "max", lambda point: [point])
-    assert searcher.suggest("a") and searcher.suggest("b")
+    dispatcher = dispatcher_of(make_plan(tmp_path, samples=4))
+    assert dispatcher.start("a") and dispatcher.start("b")
     for name in "ab":
-        assert searcher.suggest("c") is None
-        searcher.on_trial_complete(name, {"score": 0.5, "done": True, "conclusive": True})
-    assert searcher.suggest("c") and searcher.suggest("d")
+        assert dispatcher.start("c") is None
+        dispatcher.finish(name, COMPLETED)
+    assert dispatcher.start("c") and dispatcher.start("d")
 
 
 @pytest.mark.parametrize("stored", [{}, {"startup": 2}])

@@ -22,7 +22,6 @@ from fedscale.sweep.plan import Plan
 from fedscale.sweep.tuning_plan import TuningPlan
 from fedscale.sweep.tuning_stage import adopt_winners
 from tests.support.simulated_cluster import simulate
-from tests.sweep import test_tuning
 
 RIDGE = {
     "local.lr": fs.Axis(low=0.05, high=2, log=True),
@@ -111,15 +110,6 @@ def test_a_dry_run_predicts_which_runs_wait_and_which_are_reused(
     assert predicted().tuning_seconds(lambda run: 1, 1) == sum(sizes)
     assert [*map(len, simulate(plan_of(tmp_path, request=request_, **options), rate, 64))] == sizes
     assert predicted().tuning_seconds(lambda run: 1, 1) == 0
-
-
-@pytest.mark.parametrize("prune", ["", "halving"])
-def test_the_released_tuner_tries_the_values_of_the_released_searcher(tmp_path, prune):
-    old, new = (test_tuning.plan_of(tmp_path / name, prune=prune, tune_seeds=2) for name in "ab")
-    test_tuning.search(old)
-    waves = simulate(new, test_tuning.peak, 5, in_step=False)
-    assert selections(new) == selections(old)
-    assert len(waves) == 16 - len(old.searches[0].study.pruned)
 
 
 @pytest.mark.parametrize("trials, warnings", [(2, 1), (3, 0)])

@@ -17,10 +17,10 @@ from fedscale.records.journal import SearchJournalError
 from fedscale.report import importance
 from fedscale.sweep import Axis, Request, Sweep, tune_runner
 from fedscale.sweep._output import failures
-from fedscale.sweep._released.study_searcher import StudySearcher
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.plan import ABORTED, Plan
 from fedscale.sweep.search import Study
+from tests.support.searches import COMPLETED, dispatcher_of, make_plan
 from tests.support.tiny_run import KEYS, config, finish, orchestrator
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
@@ -194,47 +194,44 @@ def test_repeated_point_keeps_its_saved_results(tmp_path, flags):
 
 
 def test_only_conclusive_trials_are_recorded(tmp_path):
-    search = study(tmp_path)
-    searcher = StudySearcher(search, "max", lambda point: [point])
-    assert [searcher.suggest(name)["runs"][0] for name in "abcde"] == search.points
-    result = {"score": 0.25, "done": True, "conclusive": True}
-    searcher.on_trial_complete("a", result)
-    searcher.on_trial_complete("b", error=True)
-    searcher.on_trial_complete("c", {**result, "done": False})
-    searcher.on_trial_complete("d", {**result, "conclusive": False})
-    searcher.on_trial_complete("e", {**result, "score": float("nan")})
-    assert search.told == {0: 0.25, 4: float("-inf")}
-    assert study(tmp_path).waiting == [1, 2, 3]
+    plan = make_plan(tmp_path, samples=20)
+    dispatcher = dispatcher_of(plan)
+    assert [{"local.lr": dispatcher.start(name).local.lr} for name in "abcde"] == plan.study.points
+    dispatcher.finish("a", COMPLETED)
+    dispatcher.finish("b", None)
+    dispatcher.finish("c", {**COMPLETED, "done": False})
+    dispatcher.finish("d", {**COMPLETED, "conclusive": False})
+    dispatcher.finish("e", {**COMPLETED, "score": float("nan")})
+    assert plan.study.told == {0: 0.5, 4: float("-inf")}
+    assert make_plan(tmp_path, samples=20).study.waiting == [1, 2, 3]
 
 
-INTEGERS = optuna.distributions.IntDistribution(1, 3)
 CHOICE = optuna.distributions.CategoricalDistribution(["a", "b"])
 
 
 @pytest.mark.parametrize("parallel", [1, 4])
 @pytest.mark.parametrize(
-    "space, points",
+    "grid, points",
     [
-        ({"merge.steps": optuna.distributions.CategoricalDistribution([5, 50])}, 2),
-        ({"merge.steps": INTEGERS, "merge.name": CHOICE}, 6),
+        ({"local.lr": (0.1, 0.2)}, 2),
+        ({"local.lr": (0.1, 0.2), "local.epochs": Axis(low=1, high=3)}, 6),
     ],
 )
-def test_finite_space_is_exhausted_without_duplicates(tmp_path, space, points, parallel):
-    options = {"space": space, "about": {"metric": "accuracy_mean"}}
-    search = study(tmp_path, **options)
-    searcher = StudySearcher(search, "max", lambda point: [point])
-    result = {"score": 0.5, "done": True, "conclusive": True}
+def test_finite_space_is_exhausted_without_duplicates(tmp_path, grid, points, parallel):
+    plan = make_plan(tmp_path, 20, grid)
+    dispatcher = dispatcher_of(plan)
     busy, tried = [], []
-    while (results := searcher.suggest(str(len(tried)))) != searcher.FINISHED:
+    while run := dispatcher.start(str(len(tried))):
         busy.append(str(len(tried)))
-        tried.append(results["runs"][0])
+        tried.append({key: run.flat()[key] for key in grid})
         if len(busy) == parallel:
-            searcher.on_trial_complete(busy.pop(0), result)
+            dispatcher.finish(busy.pop(0), COMPLETED)
     for name in busy:
-        searcher.on_trial_complete(name, result)
+        dispatcher.finish(name, COMPLETED)
+    assert dispatcher.start("after") is None
     assert len(tried) == len({str(point) for point in tried}) == points
-    assert study(tmp_path, **options).points == tried  # the journal restores them
-    assert f"all {points} points were tried" in search.findings()
+    assert make_plan(tmp_path, 20, grid).study.points == tried  # the journal restores them
+    assert f"all {points} points were tried" in plan.study.findings()
 
 
 def test_continuous_space_is_never_exhausted(tmp_path):

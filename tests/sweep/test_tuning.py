@@ -18,12 +18,12 @@ from fedscale.report.layout import render
 from fedscale.report.tables import summary_options, sweep_table
 from fedscale.report.tuning import budget_curve, comparison_table
 from fedscale.sweep import Request, shipped
-from fedscale.sweep._released.tuning_searcher import TuningSearcher
 from fedscale.sweep.options import run_command
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.tuning_plan import TuningPlan
 from fedscale.sweep.tuning_stage import adopt_winners
 from tests.support import languages, records, tabular
+from tests.support.simulated_cluster import simulate
 
 SMALL = {"backbone.name": "linear", "data.clients": 4, "rounds": 2, "eval_every": 1}
 
@@ -45,19 +45,9 @@ def train(run, root=""):
     return row[run.task.main_measure.mean]
 
 
-def search(plan, score=peak, parallel=1, results=1000):
-    """Act as Tune with `parallel` slots, in which the newest trial always finishes first."""
-    searcher = TuningSearcher(plan.searches, plan.mode, lambda s, n: s.runs(s.study.points[n]))
-    running, names = [], map(str, range(10**6))
-    for _ in range(results):
-        while len(running) < parallel and isinstance(t := searcher.suggest(n := next(names)), dict):
-            running.append((n, t["runs"][0]))
-        if running:
-            name, run = running.pop()
-            result = {"done": True, "conclusive": True, "score": score(run)}
-            if not searcher.report(name, 1, result["score"]):
-                searcher.on_trial_complete(name, result)
-            searcher.on_trial_complete(name)
+def search(plan, score=peak, parallel=1, results=None):
+    """Return each search's trials on `parallel` slots, where the newest run always ends first."""
+    simulate(plan, score, parallel, killed_after=results, in_step=False)
     return [each.study.points for each in plan.searches]
 
 
