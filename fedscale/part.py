@@ -24,6 +24,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 from fedscale.compat._member_names import lookup_name
 from fedscale.compat.members import legacy_members
 from fedscale.payload import ClientStats, Payload
+from fedscale.records._credentials import without_credentials
 from fedscale.records.keys import spell_setting
 from fedscale.steps.step import Step
 
@@ -66,6 +67,9 @@ class ConfigError(ValueError):
         ...     print(error)
         local.lr=-1: ...
     """
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*map(without_credentials, args))
 
 
 class RunSettings(Protocol):

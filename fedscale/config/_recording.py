@@ -1,4 +1,4 @@
-"""Record the running command, its commit and its custom code in a sweep's folder."""
+"""Record the running command, its commit, its custom code and its files in a sweep's folder."""
 
 from __future__ import annotations
 
@@ -6,23 +6,28 @@ import logging
 import os
 import re
 import uuid
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timezone
 from weakref import WeakKeyDictionary
 
+from fedscale.config import _source_files
 from fedscale.config.run import RunConfig
+from fedscale.data.custom.loading import with_earlier_hashes
 from fedscale.identity._snapshot import Snapshot, take_snapshot
 from fedscale.part import Part
-from fedscale.records import _commands, _invocation, _versions, files
-from fedscale.records._commands import COMMANDS, Command, Source
+from fedscale.records import _commands, _inputs, _invocation, _versions, files
+from fedscale.records._commands import COMMANDS, Command
+from fedscale.records._credentials import without_credentials
+from fedscale.records._current import split_folder
+from fedscale.records._lineages import Lineages
 from fedscale.records._versions import Use, Version
 
 log = logging.getLogger(__name__)
 
-STORE_SOURCE = "FEDSCALE_STORE_SOURCE"
-"""The environment variable that keeps source files out of the results if it is 0."""
+_INPUT_FIELDS = [key.split(".") for key in _inputs.KEYS]
 _snapshots: WeakKeyDictionary[type[Part], dict[tuple[str, str], Snapshot]] = WeakKeyDictionary()
 """Each class's source by code hash and working directory, since files change while scripts run."""
 
@@ -34,34 +39,34 @@ def recording(
     run_ids: Callable[[], Collection[str]],
     experiment: str = "",
 ) -> Iterator[None]:
-    """Record the command whose runs the `with` block trains, and make its code the latest.
+    """Record the command whose runs the `with` block trains, and make its versions the latest.
 
     Args:
         folder: The sweep's folder or URI.
-        configs: Configurations that together have all custom components of the command.
+        configs: Configurations that together have all custom components and files of the command.
         run_ids: Returns the runs that are known so far. It is called before and after the block.
         experiment: A hash of the sweep's definition.
     """
     time = datetime.now(timezone.utc).isoformat(timespec="microseconds")
-    components = custom_components(configs)
-    hashes = sorted({version.code for version in components})
-    sources = {}
-    for version, component in components.items():
-        snapshot = _snapshot(component, version.code)
-        sources[version.code] = _store(folder, snapshot)
+    configs = list(configs)
+    snapshots = {}
+    uses = list(_input_uses(configs, time))
+    for version, component in custom_components(configs).items():
+        snapshot = snapshots[version.code] = _snapshot(component, version.code)
         use = Use(
             version,
             time,
             snapshot.definition,
-            used_with=hashes,
             defaults=_defaults(component),
             is_object=snapshot.is_object,
             dependencies=snapshot.dependencies,
-            file_digests=sources[version.code].files,
+            file_digests=_source_files.digests(snapshot),
         )
-        _versions.write(folder, use)
+        uses.append(use)
+    sources = _source_files.store(folder, snapshots)
+    _make_latest(folder, uses)
 
-    paths = [path for source in sources.values() for path in source.files]
+    paths = [path for snapshot in snapshots.values() for path in snapshot.locations.values()]
     revision = _invocation.user_revision(paths)
     line = _invocation.command_line()
     command = Command(
@@ -101,13 +106,64 @@ def _snapshot(component: type[Part], code: str) -> Snapshot:
     return taken[key]
 
 
-def _store(folder: files.Place, snapshot: Snapshot) -> Source:
-    if os.environ.get(STORE_SOURCE, "").lower() not in ("0", "false", "no", "off"):
-        _commands.store_files(folder, snapshot.files.values())
-    digests = {path: _commands.file_digest(content) for path, content in snapshot.files.items()}
-    return Source(digests, sorted(snapshot.import_roots), snapshot.reference, snapshot.edited)
+def _input_uses(configs: Sequence[RunConfig], time: str) -> Iterator[Use]:
+    """Yield a use of each distinct file that the configurations read."""
+    examples = {_input_settings(config): config for config in configs}
+    readers = {
+        version: config
+        for config in examples.values()
+        for version in _inputs.of_settings(config.flat())
+    }
+    project = _commands.file_digest(os.fsencode(os.getcwd()))[:16]
+    for version, config in readers.items():
+        path = os.path.expanduser(version.location)
+        definition = os.path.relpath(path) if os.path.exists(path) else ""
+        # An earlier release may have computed another hash of the same content.
+        equal = [form[version.slot] for form in with_earlier_hashes({version.slot: version.code})]
+        use = Use(version, time, definition, used_with=equal, project=project)
+        if version.slot == _inputs.DATA:
+            use = replace(use, defaults=_implied_by_data(config))
+        elif version.slot == _inputs.WARM_START and config.warm_start:
+            use = replace(use, sources=config.warm_start._source_ids())
+        yield use
+
+
+def _input_settings(config: RunConfig) -> tuple[object, ...]:
+    """Return the values that determine a run's inputs, faster than `flat` does for a large grid."""
+    parts = ((getattr(config, slot), name) for slot, name in _INPUT_FIELDS)
+    return type(config.data), *(part and vars(part).get(name) for part, name in parts)
+
+
+def _implied_by_data(config: RunConfig) -> dict[str, bool | int | float | str]:
+    """Return the default settings that a correction of the data can change."""
+    metadata = config.data.dataset_metadata
+    if metadata is None:
+        return {}
+    return {"scale": "none" if metadata.in_scale else "standard", "clients": metadata.clients}
+
+
+def _make_latest(folder: files.Place, uses: Sequence[Use]) -> None:
+    """Record a command's versions as the successors of all others in the results folder."""
+    if not uses:
+        return
+    hashes = defaultdict(set)
+    for use in uses:
+        hashes[_kind(use.version)].update([use.version.code, *use.used_with])
+    uses = [replace(use, used_with=sorted(hashes[_kind(use.version)])) for use in uses]
+    earlier = sorted(_versions.USES.read(folder), key=lambda use: use.time)
+    previous = {(use.version.slot, use.version.code): replace(use, time="") for use in earlier}
+    lineages = Lineages([*earlier, *uses], _versions.in_other_sweeps(*split_folder(folder)))
+    for use in lineages.with_steps(uses):
+        if previous.get((use.version.slot, use.version.code)) != replace(use, time=""):
+            _versions.write(folder, use)
+
+
+def _kind(version: Version) -> tuple[str, str]:
+    """Return what the versions have in common that one command can compare."""
+    return version.slot, version.name if version.is_input else ""
 
 
 def _defaults(component: type[Part]) -> dict[str, bool | int | float | str]:
-    values = {name: field.default for name, field in component.model_fields.items()}
+    fields = component.model_fields
+    values = {name: without_credentials(field.default) for name, field in fields.items()}
     return {name: value for name, value in values.items() if type(value) in (bool, int, float, str)}

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, ClassVar
 
 from pydantic import model_validator
 
 from fedscale.part import ConfigError, Part, RunSettings
+from fedscale.records._credentials import without_credentials
 
 if TYPE_CHECKING:
     from fedscale.models._saved_weights import SavedWeights
+
+_given_paths: dict[str, str] = {}
+"""The paths that this process was given, by their stored form, which lacks any credentials."""
 
 
 class WarmStart(Part):
@@ -25,7 +30,7 @@ class WarmStart(Part):
     path: str = ""
     """A sweep's folder or URI, such as `results/clean`, or a file from `--save-model`."""
     run: str = ""
-    """A method or run ID, if the folder has several runs per seed."""
+    """A method, or run IDs joined by `+`, if the folder has several runs per seed."""
     sha256: str = ""
     """Hash of the weights, which is set automatically and replaces their location in the run ID."""
 
@@ -42,7 +47,8 @@ class WarmStart(Part):
             path = files.absolute_path(str(values["path"]))
             digest = _saved_weights.current_digest(path, str(values.get("run", "")))
         except files.StoreError as error:
-            raise ValueError(f"warm_start.path={values['path']}: {error}") from None
+            raise ConfigError(f"warm_start.path={values['path']}: {error}") from None
+        _given_paths[without_credentials(path)] = path
         return {**values, "path": path, "sha256": digest}
 
     def check(self, run: RunSettings) -> None:
@@ -53,13 +59,24 @@ class WarmStart(Part):
                 "to a file from --save-model"
             )
 
+    def _source_ids(self) -> list[str]:
+        """Return the IDs of the runs that have these weights; none for a model file."""
+        from fedscale.models import _saved_weights
+        from fedscale.records import files
+
+        path = _given_paths.get(self.path, self.path)
+        with suppress(files.StoreError):
+            if _saved_weights.current_digest(path, self.run) == self.sha256:
+                return _saved_weights.completed_runs(path, self.run, "")["run_id"].tolist()
+        return []
+
     def _load(self, test_client: str) -> tuple[SavedWeights, ...]:
         """Return the weights of each saved seed, or raise a ConfigError if they have changed."""
         from fedscale.models import _saved_weights
         from fedscale.records import files
 
         try:
-            saved = _saved_weights.read(self.path, self.run)
+            saved = _saved_weights.read(_given_paths.get(self.path, self.path), self.run)
             if _saved_weights.digest(saved) == self.sha256:
                 return _saved_weights.for_test_client(saved, test_client)
         except files.StoreError as error:

@@ -45,6 +45,7 @@ from fedscale.models.base import Backbone, Prompts, VitB32
 from fedscale.models.full import _standard, lstm  # noqa: F401  (to register them)
 from fedscale.models.lora import LoRA
 from fedscale.part import Part
+from fedscale.records._credentials import without_credentials
 from fedscale.records.keys import OPTIONAL_SLOTS
 from fedscale.regimes.base import Regime
 from fedscale.regimes.gossip import Gossip
@@ -285,7 +286,8 @@ def component_settings(part: Part, code: str) -> dict[str, Leaf]:
     # `origin`, the place from which its class was loaded. It also gets the hash of its source code,
     # so that editing the code changes the run ID.
     code_hash = {"code": code} if part.origin else {}
-    return {part.selector: part.display_name, **code_hash, **dict(iter_settings(part))}
+    settings = {name: without_credentials(value) for name, value in iter_settings(part)}
+    return {part.selector: part.display_name, **code_hash, **settings}
 
 
 def call_config_hook(method: Any, argument: Any) -> Any:

@@ -35,6 +35,8 @@ class Snapshot:
     """A component's source. The fields are those of the stored records `Source` and `Use`."""
 
     files: dict[str, bytes] = field(default_factory=dict)
+    locations: dict[str, str] = field(default_factory=dict)
+    """The absolute path of each of the `files`, which is not stored."""
     import_roots: set[str] = field(default_factory=set)
     edited: list[str] = field(default_factory=list)
     reference: str = ""
@@ -59,6 +61,7 @@ def take_snapshot(component: type[Part]) -> Snapshot:
     for namespace, content in _with_imports(namespaces):
         root, path = _stored_paths(namespace)
         snapshot.files[path] = content
+        snapshot.locations[path] = os.path.abspath(namespace["__file__"])
         snapshot.import_roots.add(root)
         if _was_edited(namespace, content, functions):
             snapshot.edited.append(path)

@@ -97,19 +97,20 @@ def completed_runs(folder: str, selected: str, argument: str) -> pd.DataFrame:
         StoreError: there are none. The message calls the selection `argument`.
     """
     runs = _current.load(folder, "runs", {"status": "completed"}, replaced=True)
-    is_eligible = (runs[_current.COLUMN] != _current.SUPERSEDED) | (runs["run_id"] == selected)
+    run_ids = selected.split("+")
+    is_eligible = (runs[_current.COLUMN] != _current.SUPERSEDED) | runs["run_id"].isin(run_ids)
     runs = runs[is_eligible].sort_values(["seed", "run_id"])
     if runs.empty:
         raise StoreError("no run in this folder has completed; finish its sweep first")
     method_names = ", ".join(runs["method"].unique())
     if selected:
-        runs = runs[(runs["run_id"] == selected) | (runs["method"] == selected)]
-    if runs.empty:
+        runs = runs[runs["run_id"].isin(run_ids) | (runs["method"] == selected)]
+    if len(runs) < len(run_ids):
         raise StoreError(
             f"no completed run matches {argument}={selected}; use a run ID or one of {method_names}"
         )
     winners = runs[runs[_current.COLUMN] != _current.UNSELECTED]
-    return runs if winners.empty else winners
+    return runs if len(winners) < len(run_ids) else winners
 
 
 def for_test_client(saved: tuple[SavedWeights, ...], test_client: str) -> tuple[SavedWeights, ...]:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from fedscale.records import files
+from fedscale.records import _revisions, files
 from fedscale.records.keys import fill_added_settings
 from fedscale.records.tuning import Selection
 
@@ -139,7 +139,8 @@ def write(folder: files.Place, name: str, baselines: Baselines) -> None:
     """Replace the file `name` in `folder` atomically."""
     summary = {key: value for key, value in vars(baselines).items() if key != "runs"}
     lines = (json.dumps(line, separators=(",", ":")) for line in (summary, *baselines.runs))
-    files.write_bytes(folder, name, "".join(f"{line}\n" for line in lines).encode())
+    save = _revisions.write if name == NAME else files.write_bytes
+    save(folder, name, "".join(f"{line}\n" for line in lines).encode())
 
 
 def read(folder: files.Place, name: str = NAME, with_runs: bool = True) -> Baselines | None:
@@ -148,7 +149,8 @@ def read(folder: files.Place, name: str = NAME, with_runs: bool = True) -> Basel
     Raises:
         StoreError: The file is damaged.
     """
-    if (content := files.read_bytes(folder, name)) is None:
+    content = _revisions.read(folder, name) if name == NAME else files.read_bytes(folder, name)
+    if content is None:
         return None
     try:
         summary, *run_lines = (line for line in content.splitlines() if line.strip())
@@ -291,6 +293,7 @@ def append_stored(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
     if not (stored := read(folder)):
         return records
     added = as_table(stored, _table_name(records))
+    added = added[~added["run_id"].isin(records["run_id"])]  # Another command has trained them.
     added = added.dropna(axis=1, how="all")
     # `_encode` has written whole numbers as integers, so the sweep's float types are restored.
     floats = [name for name in added if name in records and _is_float(records[name])]

@@ -11,7 +11,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from fedscale.records import files
 from fedscale.records._documents import Documents
@@ -31,6 +31,8 @@ class Source:
     """The FILE.py:Name or package.module:Name that loads the component, or "" if none does."""
     edited: list[str]
     """The files that had been edited since their import, so that other code ran."""
+    ignored: list[str] = field(default_factory=list)
+    """The further files that were not stored, because git ignores them."""
 
 
 @dataclass(frozen=True)

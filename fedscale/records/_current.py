@@ -1,10 +1,11 @@
 """The one rule that says which runs of a sweep count, for tables, pandas and all commands.
 
-A run is *superseded* if its own sweep repeated it with later code or evaluation settings. Otherwise
-it is *unselected* if the sweep is tuned and the run is not among the present winners. Tables leave
-out both kinds. Any other run is *stale* if a later command, in any sweep of the results folder,
-used other code for one of its components, or for a base class or helper of one. The remaining runs
-are *current*.
+A run is *superseded* if its own sweep repeated it with later code, files or evaluation settings.
+Otherwise it is *unselected* if the sweep is tuned and the run is not among the present winners.
+Tables leave out both kinds. Any other run is *stale* if a later command, in any sweep of the
+results folder, used another version of something that the run was computed from: a component, its
+base classes and helpers, a file, or any of these in the source of its warm start. The remaining
+runs are *current*.
 
 Other sweeps can thus mark a table's numbers as stale, but they never change them.
 """
@@ -22,18 +23,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from fedscale.compat.decorators import backward_compatible
 from fedscale.records import (
     _frames,
-    _inherited,
+    _inputs,
     _reruns,
     _trials,
+    _tuned_keys,
     _versions,
     files,
     reading,
     tuning,
 )
 from fedscale.records._commands import COMMANDS, CommandLog
+from fedscale.records._lineages import Lineages
 from fedscale.records._run_ids import selections_by_run_id
-from fedscale.records._versions import SHORT_HASH, USES, Lineages, Use, Version
-from fedscale.records.keys import selector_key
+from fedscale.records._versions import SHORT_HASH, USES, Use, Version
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -75,17 +77,19 @@ def split_folder(folder: files.Place) -> tuple[str, str]:
 
 
 class _Change(NamedTuple):
-    """Why a component is outdated, such as ("Rule", "now 3f2a81c0")."""
+    """Why a version is outdated, such as ("the code of Rule", "now 3f2a81c0")."""
 
-    class_name: str
+    subject: str
     description: str
 
 
 class StoredSweep:
     """A sweep's runs as they were stored at one moment, with the status of each."""
 
-    def __init__(self, folder: files.Place) -> None:
+    def __init__(self, folder: files.Place, opened: dict[str, StoredSweep] | None = None) -> None:
+        """Read a sweep. `opened` holds the other sweeps of a chain of warm starts, by name."""
         self.folder = folder
+        self._opened = opened or {}
         self.root, self.name = split_folder(folder)
         self._stored = reading._retry_read(lambda: reading._open_runs(folder))
         stored_runs = self._stored.runs
@@ -93,7 +97,38 @@ class StoredSweep:
             zip(stored_runs["run_id"].tolist(), _versions.of_runs(stored_runs), strict=True)
         )
         """The custom components of each run, by run ID."""
-        self._distinct = {version for versions in self.versions.values() for version in versions}
+        pairs = zip(self.versions.items(), _inputs.of_runs(stored_runs), strict=True)
+        self._as_stored = {run_id: code + inputs for (run_id, code), inputs in pairs}
+        self._distinct = set[Version]().union(*{*self._as_stored.values()})
+        self._known_changes: dict[Version, _Change | None] = {}
+
+    @cached_property
+    def _moved(self) -> dict[Version, Version]:
+        """The files whose content a later command has read from another location."""
+        uses = [use for use in self.uses if use.is_recorded and use.version.is_input]
+        in_order = [use.version for use in sorted(uses, key=lambda use: use.time)]
+        last = {(each.slot, each.options, each.code): each for each in in_order}
+        pairs = ((old, last.get((old.slot, old.options, old.code), old)) for old in self._distinct)
+        return {old: new for old, new in pairs if new != old}
+
+    @cached_property
+    def dependencies(self) -> dict[str, tuple[Version, ...]]:
+        """The custom components and the files of each run, by run ID."""
+        if not self._moved:
+            return self._as_stored
+        return {
+            run_id: tuple(self._moved.get(version, version) for version in versions)
+            for run_id, versions in self._as_stored.items()
+        }
+
+    @cached_property
+    def _in_use(self) -> list[Version]:
+        return sorted({self._moved.get(version, version) for version in self._distinct})
+
+    @cached_property
+    def was_edited(self) -> bool:
+        """Whether this sweep has used a later version of some run's code or files."""
+        return any(map(self._lineages.age, self._in_use))
 
     @cached_property
     def runs(self) -> pd.DataFrame:
@@ -106,10 +141,10 @@ class StoredSweep:
             is_winner = stored["run_id"].isin(list(selections_by_run_id(selections, stored)))
             shown = self._not_superseded(stored[is_winner], selections)
         statuses = []
-        for run_id, versions in self.versions.items():
+        for run_id, versions in self.dependencies.items():
             if run_id not in shown:
                 statuses.append(UNSELECTED if run_id in kept else SUPERSEDED)
-            elif any(version in self._changes for version in versions):
+            elif not self._changes.keys().isdisjoint(versions):
                 statuses.append(STALE)
             else:
                 statuses.append(CURRENT)
@@ -127,22 +162,25 @@ class StoredSweep:
             runs = _trials.numbered(runs, self.trials)
         wanted = {key: _frames.as_list(values) for key, values in (where or {}).items()}
         for stored, shown in self._respelled.items():
-            if stored.name in wanted.get(selector_key(stored.slot), ()):
-                wanted[selector_key(stored.slot)].append(shown.name)
+            if stored.location in wanted.get(_reruns.name_key(stored), ()):
+                wanted[_reruns.name_key(stored)].append(shown.location)
         return reading._select(self._stored._replace(runs=runs), table, wanted)
 
     def stale_notes(self, run_ids: Collection[str]) -> list[str]:
         """Describe the stale runs among `run_ids` and how to rerun them."""
+        if not self._changes:
+            return []
         may_be_stale = self.runs[COLUMN].isin([STALE, UNSELECTED])
         stale = self.runs[may_be_stale & self.runs["run_id"].isin(list(run_ids))]
-        if stale.empty or not self._changes:
+        if stale.empty:
             return []
+        stale = stale[~stale["method"].isin(self._removed_methods())]
         log = CommandLog(self.folder)
         lines: dict[_Change, list[str]] = defaultdict(list)
         old_hashes: dict[_Change, set[str]] = defaultdict(set)
         for run_id, start in zip(stale["run_id"], stale["start"].fillna(""), strict=True):
             commands = log.of_run(run_id, start)
-            for version in self.versions[run_id]:
+            for version in self.dependencies[run_id]:
                 if change := self._changes.get(version):
                     lines[change].append(commands[-1].line if commands else "")
                     old_hashes[change].add(version.code[:SHORT_HASH])
@@ -151,20 +189,81 @@ class StoredSweep:
             count = "1 run" if len(of_runs) == 1 else f"{len(of_runs)} runs"
             hashes = f"{', '.join(sorted(old_hashes[change]))}, {change.description}"
             notes.append(
-                f"{count} in '{self.name}' used an earlier version of the code of "
-                f"{change.class_name} ({hashes}). {_how_to_rerun(of_runs)}"
+                f"{count} in '{self.name}' used an earlier version of "
+                f"{change.subject} ({hashes}). {_how_to_rerun(of_runs)}"
             )
         return notes
+
+    def _removed_methods(self) -> set[str]:
+        """Return the methods of these tuning trials that their tuned sweep no longer has."""
+        if not (self.name.endswith(_trials.VALIDATION) and _trials.has_searches(self.folder)):
+            return set()
+        selections = tuning.read(files.join(self.root, self.name.removesuffix(_trials.VALIDATION)))
+        return set(self.runs["method"]) - {each.content["method"] for each in selections}
+
+    @cached_property
+    def rivals(self) -> dict[Version, list[str]]:
+        """The hashes that neither precede nor follow each up-to-date version, if there are any."""
+        found = {version: self._all_lineages.rivals(version) for version in self._in_use}
+        return {version: hashes for version, hashes in found.items() if hashes}
+
+    def warm_start_sources(self, version: Version) -> list[tuple[StoredSweep, list[str]]]:
+        """Return the sweep and the IDs of each set of stored runs that has a version's weights."""
+        source = (
+            self._source_sweep(version.location) if version.slot == _inputs.WARM_START else None
+        )
+        if source is None:
+            return []
+        uses = [use for use in self.uses if use.version == version]
+        groups = {tuple(use.sources) for use in uses if use.sources}
+        if not groups:  # Releases before 0.9 did not record them.
+            groups = {self._likely_sources(source, version)}
+        stored = ([each for each in group if each in source.versions] for group in sorted(groups))
+        return [(source, run_ids) for run_ids in stored if run_ids]
+
+    def _likely_sources(self, source: StoredSweep, version: Version) -> tuple[str, ...]:
+        """Return the latest matching run of each seed that precedes a warm start's first run."""
+        own = self._stored.runs[[version in each for each in self.dependencies.values()]]
+        runs = source._stored.runs
+        is_earlier = runs["start"].fillna("") <= own["start"].fillna("").min()
+        runs = runs[
+            is_earlier & (runs["status"] == "completed") & ~runs["run_id"].isin(own["run_id"])
+        ]
+        if selected := version.options.partition("=")[2]:
+            runs = runs[(runs["run_id"] == selected) | (runs["method"] == selected)]
+        keys = list(runs.filter(["seed", "data.test_client"]))
+        return tuple(runs.sort_values("start").drop_duplicates(keys, keep="last")["run_id"])
+
+    def _source_sweep(self, location: str) -> StoredSweep | None:
+        """Open the sweep of that name in this results folder, which may have moved since."""
+        name = split_folder(location)[1]
+        if name == self.name:
+            return self
+        self._opened[self.name] = self
+        if name not in self._opened:
+            with suppress(files.StoreError):
+                self._opened[name] = StoredSweep(files.join(self.root, name), self._opened)
+        return self._opened.get(name)
 
     def _not_superseded(
         self, runs: pd.DataFrame, selections: Sequence[tuning.Selection]
     ) -> set[str]:
-        if not (_reruns.may_have_versions(runs) or _reruns.evaluation_varies(runs)):
+        was_edited = self.was_edited
+        if not (was_edited or _reruns.may_have_versions(runs) or _reruns.evaluation_varies(runs)):
             return set(runs["run_id"].tolist())
-        was_edited = any(map(self._lineages.age, self._distinct))
         trials = self.trials if was_edited else {}
-        tuned_keys = _tuned_keys(self.folder, selections) if was_edited else {}
-        return _reruns.not_replaced(runs, self._lineages, self._preferred, trials, tuned_keys)
+        tuned_keys = {}
+        if was_edited:
+            tuned_keys = _tuned_keys.find(self.folder, runs, selections, self._without_history())
+        return _reruns.not_replaced(
+            runs, self.dependencies, self._lineages, self._preferred, trials, tuned_keys
+        )
+
+    def _without_history(self) -> set[str]:
+        """Return the runs with an outdated version that only releases before 0.9 have used."""
+        outdated = set(filter(self._lineages.age, self._in_use))
+        outdated -= {use.version for use in self.uses if use.steps}
+        return {run_id for run_id, each in self.dependencies.items() if outdated.intersection(each)}
 
     @cached_property
     def _preferred(self) -> list[str]:
@@ -172,85 +271,94 @@ class StoredSweep:
 
     @cached_property
     def uses(self) -> list[Use]:
-        """The last use of each version of custom code in this sweep."""
+        """The uses of custom code and files in this sweep."""
         if not self._distinct:
             return []
         recorded = USES.read(self.folder)
-        return _versions.with_unrecorded(recorded, self._stored.runs, self._preferred)
+        if self._distinct <= {use.version for use in recorded}:
+            return recorded
+        by_row = list(self._as_stored.values())
+        return _versions.with_unrecorded(recorded, self._stored.runs, by_row, self._preferred)
 
     @cached_property
     def _lineages(self) -> Lineages:
         return Lineages(self.uses)
 
     @cached_property
+    def _all_lineages(self) -> Lineages:
+        others = _versions.in_other_sweeps(self.root, self.name)
+        has_code = not all(version.is_input for version in self._distinct)
+        for name in [name for name, uses in others.items() if has_code and not uses]:
+            folder = files.join(self.root, name)
+            with suppress(files.StoreError, json.JSONDecodeError):
+                if not COMMANDS.paths(folder) and reading.is_sweep(folder):  # It predates 0.8.
+                    others[name] = StoredSweep(folder).uses
+        return Lineages(self.uses, others)
+
+    @cached_property
     def _changes(self) -> dict[Version, _Change]:
         """This sweep's versions that a later command in the results folder has outdated."""
-        if not self._distinct:
-            return {}
-        lineages = Lineages(self.uses, _uses_in_other_sweeps(self.root, self.name))
-        changes = {}
-        for version in self._distinct:
-            if lineages.age(version):
-                latest = lineages.latest(version)
-                changes[version] = _Change(latest.class_name, f"now {latest.code[:SHORT_HASH]}")
-            elif edited := lineages.edited_dependencies(version):
-                changes[version] = _Change(version.class_name, f"before {edited[0]} changed")
-        return changes
+        return {version: change for version in self._in_use if (change := self._change(version))}
+
+    def _change(self, version: Version) -> _Change | None:
+        if version not in self._known_changes:
+            self._known_changes[version] = None  # This ends any cycle of warm starts.
+            self._known_changes[version] = self._find_change(version)
+        return self._known_changes[version]
+
+    def _find_change(self, version: Version) -> _Change | None:
+        lineages = self._all_lineages
+        if lineages.age(version):
+            latest = lineages.latest(version)
+            return _Change(describe(latest), f"now {latest.code[:SHORT_HASH]}")
+        if edited := lineages.edited_dependencies(version):
+            return _Change(describe(version), f"before {edited[0]} changed")
+        inherited = None
+        for source, run_ids in self.warm_start_sources(version):
+            versions = (each for run_id in run_ids for each in source.dependencies[run_id])
+            cause = next(filter(None, map(source._change, versions)), None)
+            if cause is None:  # Up-to-date runs have the same weights.
+                return None
+            advice = f"before {cause.subject} changed; bring '{source.name}' up to date first"
+            inherited = _Change(describe(version), advice)
+        return inherited
 
     @cached_property
     def _respelled(self) -> dict[Version, Version]:
         """The versions that later runs refer to by another name, each with that name."""
         respelled = {}
-        for version in self._distinct:
+        in_use = set(self._in_use)
+        for stored in sorted(self._distinct):
+            version = self._moved.get(stored, stored)
             history = [use.version for use in self._lineages.history(version)]
             if not self._lineages.age(version):  # Versions that one command compared stay apart.
                 history = [other for other in history if other.code == version.code]
-            name = next(other.name for other in history if other in self._distinct)
-            if name != version.name:
-                respelled[version] = version._replace(name=name)
+            name = next(other.name for other in history if other in in_use)
+            if name != stored.name:
+                respelled[stored] = stored._replace(name=name)
         return respelled
 
     def _with_one_name(self, runs: pd.DataFrame) -> pd.DataFrame:
         """Rename components in place, so that grouping by their name keeps their runs together."""
         for stored, shown in self._respelled.items():
-            rows = [stored in versions for versions in self.versions.values()]
-            runs.loc[rows, selector_key(stored.slot)] = shown.name
+            rows = [stored in versions for versions in self._as_stored.values()]
+            runs.loc[rows, _reruns.name_key(stored)] = shown.location
             runs.loc[rows, "config"] = [_renamed(text, shown) for text in runs.loc[rows, "config"]]
         return _frames.sort_runs(runs) if self._respelled else runs
 
 
-def _tuned_keys(folder: files.Place, selections: Sequence[tuning.Selection]) -> dict[str, set[str]]:
-    """Return the settings that a sweep has tuned or inherited, by method."""
-    keys: dict[str, set[str]] = defaultdict(set)
-    for selection in selections:
-        keys[selection.content["method"]].update(selection.chosen, selection.defaults)
-    for entry in _inherited.read(folder):
-        keys[entry.name].update(entry.selection.chosen)
-    return keys
+def describe(version: Version) -> str:
+    """Name a version's component or file in a sentence, without the folders of this machine."""
+    if not version.is_input:
+        return f"the code of {version.class_name}"
+    name = posixpath.basename(version.location.partition("?")[0].rstrip("/"))
+    return f"the weights from {name}" if version.slot == _inputs.WARM_START else name
 
 
 def _renamed(config_text: str, version: Version) -> str:
     config = json.loads(config_text)
     _reruns.set_name(config, version)
     return json.dumps(config, sort_keys=True, separators=(",", ":"))
-
-
-def _uses_in_other_sweeps(root: str, own_name: str) -> dict[str, list[Use]]:
-    """Return the uses of custom code by sweep, skipping the folders that cannot be read."""
-    try:
-        entries = files._list_folder(*files.locate(root))
-    except files.StoreError:
-        return {}
-    names = {entry.base_name for entry in entries if not entry.is_file} - {own_name}
-    uses = {}
-    for name in sorted(name for name in names if not name.startswith((".", "_"))):
-        folder = files.join(root, name)
-        with suppress(files.StoreError, json.JSONDecodeError):
-            if COMMANDS.paths(folder):
-                uses[name] = USES.read(folder)
-            elif reading.is_sweep(folder):  # A release before 0.8 wrote it.
-                uses[name] = StoredSweep(folder).uses
-    return uses
 
 
 def _how_to_rerun(lines: Sequence[str]) -> str:

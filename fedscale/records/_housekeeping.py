@@ -14,8 +14,11 @@ from contextlib import ExitStack, contextmanager
 
 from fedscale.records import (
     _logs,
+    _revisions,
     _safetensors,
+    _selection_updates,
     _trained_samples,
+    _trials,
     checkpoint,
     files,
     lock,
@@ -25,6 +28,7 @@ from fedscale.records import (
 )
 from fedscale.records._commands import COMMANDS, SOURCE_FOLDER
 from fedscale.records._current import COLUMN, SUPERSEDED, StoredSweep
+from fedscale.records._inputs import WARM_START
 from fedscale.records._run_ids import selections_by_run_id
 from fedscale.records._trials import VALIDATION
 from fedscale.records._versions import USES
@@ -32,6 +36,9 @@ from fedscale.records.keys import RUNS
 from fedscale.records.listing import folder_of, list_results
 from fedscale.records.schemas import update_run_row
 from fedscale.records.tables import read_file, write
+
+RunKey = tuple[str, str]
+"""The name of a sweep, and the ID of one of its runs."""
 
 
 def folder_size(folder: files.Place) -> int:
@@ -69,9 +76,35 @@ def unneeded_checkpoints(sweep: StoredSweep) -> set[str]:
     return (unneeded & checkpoint_sizes(sweep.folder).keys()) - possibly_active(sweep)
 
 
+def needed_by_warm_starts(root: str, removed: Collection[RunKey] = ()) -> dict[RunKey, str]:
+    """Return the runs whose weights a shown run needs, directly or not, each with one such run."""
+    sweeps = [StoredSweep(files.join(root, name)) for name in reading.sweeps(root)]
+    pending = [
+        (sweep, run_id)
+        for sweep in sweeps
+        if WARM_START in sweep._stored.runs
+        for run_id in sweep.runs.loc[sweep.runs[COLUMN] != SUPERSEDED, "run_id"]
+        if (sweep.name, run_id) not in removed
+    ]
+    needed: dict[RunKey, str] = {}
+    visited = set()
+    for sweep, run_id in pending:
+        for version in sweep.dependencies[run_id]:
+            if (sweep.name, version) in visited:
+                continue
+            visited.add((sweep.name, version))
+            for source, source_ids in sweep.warm_start_sources(version):
+                needed |= {(source.name, source_id): run_id for source_id in source_ids}
+                pending += [(source, source_id) for source_id in source_ids]
+    return needed
+
+
 def _selected_trials(sweep: StoredSweep) -> set[str]:
     """Return the validation runs of tuning's winners, which a race chooses on further seeds."""
-    selections = tuning.read(files.join(sweep.root, sweep.name.removesuffix(VALIDATION)))
+    selections = []
+    # Either folder may have been renamed, so the winners of all sweeps count.
+    for name in reading.sweeps(sweep.root) if _trials.has_searches(sweep.folder) else ():
+        selections += tuning.read(files.join(sweep.root, name))
     selected = set()
     for selection in selections:
         for run_id in sweep.trials.keys() & selection.trial_runs:
@@ -108,18 +141,23 @@ def remove_results(sweep: StoredSweep, run_ids: set[str]) -> None:
     if not reading.is_sweep(sweep.folder):  # Its code must no longer make other sweeps stale.
         for name in (USES.subfolder, COMMANDS.subfolder, SOURCE_FOLDER):
             files.remove_folder(*files.locate(files.join(sweep.folder, name)))
-        files.remove(sweep.folder, tuning.NAME)
+        _revisions.remove(sweep.folder, tuning.NAME)
 
 
 def _drop_selections(sweep: StoredSweep, run_ids: set[str]) -> None:
-    """Forget the tuning winners whose last runs are removed."""
+    """Forget the winners whose last runs are removed, and restore those that they superseded."""
     selections = tuning.read(sweep.folder)
     kept = []
     for selection in selections:
         stored = selections_by_run_id([selection], sweep.runs).keys() & sweep.versions.keys()
         if not stored or stored - run_ids:
             kept.append(selection)
-    if 0 < len(kept) < len(selections):  # Without any, former winners would count again.
+    if len(kept) == len(selections):
+        return
+    runs = sweep.runs
+    superseded = runs[(runs[COLUMN] == SUPERSEDED) & ~runs["run_id"].isin(run_ids)]
+    kept += _selection_updates.former_winners(sweep.folder, kept, superseded)
+    if kept:  # Without any, former winners would count again.
         tuning.write(sweep.folder, kept)
 
 

@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from fedscale.records import files
+from fedscale.records import _revisions, files
 from fedscale.records.tuning import Selection
 
 NAME = "_inherited.json"
@@ -32,9 +33,9 @@ class Inherited:
 def write(folder: files.Place, inherited: Sequence[Inherited]) -> None:
     """Replace a sweep's inherited values, or remove them if there are none."""
     if inherited:
-        files.write_bytes(folder, NAME, json.dumps(list(map(asdict, inherited))).encode())
-    elif files.read_bytes(folder, NAME) is not None:
-        files.remove(folder, NAME)
+        _revisions.write(folder, NAME, json.dumps(list(map(asdict, inherited))).encode())
+    else:
+        _revisions.remove(folder, NAME)
 
 
 def update(folder: files.Place, names: Collection[str], inherited: Sequence[Inherited]) -> None:
@@ -55,13 +56,23 @@ def read(folder: files.Place) -> list[Inherited]:
     try:
         return [
             Inherited(entry["name"], entry["source"], Selection(**entry["selection"]))
-            for entry in json.loads(files.read_bytes(folder, NAME) or "[]")
+            for entry in json.loads(_revisions.read(folder, NAME) or "[]")
         ]
     except (ValueError, TypeError, KeyError) as error:
         raise files.StoreError(
             f"{files.display_path(folder)}/{NAME}: the file of inherited hyperparameters is "
             f"damaged ({files.one_line(error)}); repeat the sweep's command to rebuild it"
         ) from None
+
+
+def all_values(folder: files.Place) -> dict[str, dict[str, list[Any]]]:
+    """Return every value that a sweep has ever inherited, by method and setting."""
+    values: dict[str, dict[str, list[Any]]] = {}
+    for entry in [*map(asdict, read(folder)), *_revisions.past_items(folder, NAME)]:
+        with suppress(TypeError, KeyError):  # A former revision may be damaged.
+            for key, value in entry["selection"]["chosen"].items():
+                values.setdefault(entry["name"], {}).setdefault(key, []).append(value)
+    return values
 
 
 def kept(

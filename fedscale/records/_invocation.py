@@ -9,9 +9,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-_SECRET = r"(?:token|secret|passw(?:or)?d|credentials?|signature|\bsig|(?:api|[-_.?&])key(?:_id)?)"
-"""The endings of the names of options and URI parameters whose values are not stored."""
-_HIDDEN = "HIDDEN"
+from fedscale.records._credentials import HIDDEN, SECRET_NAME, without_credentials
 
 
 def typed_arguments() -> list[str]:
@@ -42,29 +40,44 @@ def command_line() -> str:
 def _without_credentials(arguments: Sequence[str]) -> list[str]:
     cleaned = []
     for previous, argument in zip(["", *arguments], arguments, strict=False):
-        is_secret = re.fullmatch(rf"-[\w.-]*{_SECRET}", previous, re.IGNORECASE)
-        word = re.sub(r"://(?:[^/?#]*|[^/?#:]*:[^?#]*)@", "://", argument)
+        is_secret = re.fullmatch(rf"-[\w.-]*{SECRET_NAME}", previous, re.IGNORECASE)
+        word = without_credentials(argument)
         value = "[^&]*" if "://" in word else ".*"  # Further parameters of a URI are kept.
         # A setting, such as `backbone.cls_token`, is part of the stored configuration anyway.
         is_setting = re.match(r"\w+\.\w+=", word) and "://" not in word
         if not is_setting:
-            word = re.sub(rf"({_SECRET})={value}", rf"\1={_HIDDEN}", word, flags=re.IGNORECASE)
-        cleaned.append(_HIDDEN if is_secret else word)
+            word = re.sub(rf"(?i)({SECRET_NAME}|[?&]key)={value}", rf"\1={HIDDEN}", word)
+        cleaned.append(HIDDEN if is_secret else word)
     return cleaned
 
 
 def user_revision(source_paths: Sequence[str]) -> str:
     """Return the commit of the working directory, or "" if it is not in a git repository.
 
-    The suffix "-dirty" says that a tracked file has changes, or that git lacks a source file.
+    The suffix "-dirty" says that a tracked file has changes, or that a source file in the
+    repository is neither tracked nor ignored. `source_paths` are absolute.
     """
     status = _git("status", "--porcelain=v2", "--branch", "--untracked-files=no")
     commit = re.search(r"^# branch\.oid ([0-9a-f]+)$", status, re.MULTILINE)
     if not commit:
         return ""
     has_changes = any(not line.startswith("#") for line in status.splitlines())
-    is_dirty = has_changes or (source_paths and _git("ls-files", "--others", "--", *source_paths))
+    is_dirty = has_changes or _has_untracked(source_paths)
     return commit[1] + ("-dirty" if is_dirty else "")
+
+
+def _has_untracked(paths: Sequence[str]) -> bool:
+    top = _git("rev-parse", "--show-toplevel").rstrip("\n") if paths else ""
+    inside = [
+        f":(literal){path}" for path in map(os.path.realpath, paths) if path.startswith(f"{top}/")
+    ]
+    return bool(inside and _git("ls-files", "--others", "--exclude-standard", "--", *inside))
+
+
+def is_git_ignored(path: str) -> bool:
+    """Return whether the repository around a file, or around a link's target, ignores it."""
+    places = map(os.path.split, {path, os.path.realpath(path)})
+    return any(_git("-C", folder, "check-ignore", "--", name) for folder, name in places)
 
 
 def _git(*arguments: str) -> str:

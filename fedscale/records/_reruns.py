@@ -1,4 +1,4 @@
-"""Find the runs of one sweep that were repeated with other code or evaluation settings."""
+"""Find the runs of one sweep that were repeated with other code, files or evaluation settings."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from fedscale.records import _versions, files
+from fedscale.records import _inputs, _revisions, _versions, files
+from fedscale.records._lineages import Lineages
 from fedscale.records._nested import leaves
 from fedscale.records._trials import Trial
-from fedscale.records._versions import Lineages, Version
+from fedscale.records._versions import Version
 from fedscale.records.keys import LAYOUT_KEYS, fill_added_settings, selector_key
 
 if TYPE_CHECKING:
@@ -25,8 +26,6 @@ It mixes entries such as '{"merge": "3f2a"}' with entries such as "eval_every=5 
 """
 REPETITION_KEYS = ("seed", "eval_every", *LAYOUT_KEYS)
 """Keys that may differ between repetitions of the same configuration."""
-_FILE_SETTINGS = {"data": "name", "backbone": "weights", "devices": "file", "graph": "file"}
-"""The setting of each slot that only locates a file, if the slot also stores the file's hash."""
 
 
 @dataclass(frozen=True)
@@ -37,11 +36,13 @@ class _Run:
     settings: str
     seed: int
     code: str
+    versions: tuple[Version, ...]
+    input_hashes: tuple[str, ...]
     corrections: tuple[str, ...]
     """The labels of the bug fixes in its built-in components, and the hash of its data split."""
     has_split_hash: bool
     age: int
-    """0 if all of its custom code is up to date in this sweep."""
+    """0 if all of its custom code and its files are up to date in this sweep."""
     requests: tuple[Hashable, ...]
     """What the user asked for: its settings apart from default and tuned ones, and its search."""
     evaluation: str
@@ -51,7 +52,7 @@ class _Run:
 
 def read_preferred(folder: files.Place) -> list[str]:
     """Return the content of a sweep's file `PREFERRED`."""
-    return list(json.loads(files.read_bytes(folder, PREFERRED) or "[]"))
+    return list(json.loads(_revisions.read(folder, PREFERRED) or "[]"))
 
 
 def evaluation_version(config: Mapping[str, Any]) -> str:
@@ -87,6 +88,7 @@ def evaluation_varies(rows: pd.DataFrame) -> bool:
 
 def not_replaced(
     runs: pd.DataFrame,
+    versions: Mapping[str, tuple[Version, ...]],
     lineages: Lineages,
     preferred: Sequence[str],
     trials: Mapping[str, Trial],
@@ -94,62 +96,85 @@ def not_replaced(
 ) -> set[str]:
     """Return the IDs of the `runs` that no rerun has replaced.
 
-    Later code replaces all seeds of a configuration, so that no mean covers two versions. Among
+    Later `versions` replace all seeds of a configuration, so that no mean covers two. Among
     runs that differ only in their evaluation settings, a completed one is kept: the one that a
     sweep asked for last, or else the latest.
 
     A search finds other values for other code. `trials` therefore has the search of each run ID,
-    and `tuned_keys` has the settings that tuning chose for each method.
+    and `tuned_keys` has the settings that tuning chose for each run.
     """
     ranks = defaultdict(lambda: -1, {version: rank for rank, version in enumerate(preferred)})
-    described = list(_describe(runs, lineages, trials, tuned_keys))
+    described = list(_describe(runs, versions, lineages, trials, tuned_keys))
     described.sort(key=lambda run: (-run.age, ranks[run.code], run.has_split_hash, run.start))
-    latest = {run.settings: run for run in described}
-    repeated = {request for run in described if not run.age for request in run.requests}
+    corrections = {(run.settings, run.input_hashes): run.corrections for run in described}
+    corrected = [
+        run for run in described if run.corrections == corrections[run.settings, run.input_hashes]
+    ]
+    repeats: dict[Hashable, dict[tuple[Version, ...], None]] = defaultdict(dict)
+    for run in reversed(corrected):  # The latest versions come first, and mostly decide at once.
+        for request in [run.settings, *(() if run.age else run.requests)]:
+            repeats[request][run.versions] = None
 
-    def has_latest_code(run: _Run) -> bool:
-        if run.corrections != latest[run.settings].corrections:
-            return False
-        if not run.age:
-            return True
-        return run.code == latest[run.settings].code and repeated.isdisjoint(run.requests)
+    @cache
+    def is_later(new: tuple[Version, ...], old: tuple[Version, ...]) -> bool:
+        by_slot = {version.slot: version for version in new}
+        changed = [each for each in old if by_slot.get(each.slot, each).code != each.code]
+        return bool(changed) and all(lineages.follows(by_slot[each.slot], each) for each in changed)
 
-    kept = list(filter(has_latest_code, described))
+    def is_replaced(run: _Run) -> bool:
+        others = (other for request in [run.settings, *run.requests] for other in repeats[request])
+        return bool(run.age) and any(is_later(other, run.versions) for other in others)
+
+    kept = [run for run in corrected if not is_replaced(run)]
     kept.sort(key=lambda run: (run.is_completed, ranks[run.evaluation], run.start))
-    return set({(run.settings, run.code, run.seed): run.id for run in kept}.values())
+    by_seed = {}
+    for run in kept:
+        hashes = tuple(version.code for version in run.versions)
+        by_seed[run.settings, run.code, hashes, run.seed] = run.id
+    return set(by_seed.values())
 
 
 def _describe(
     runs: pd.DataFrame,
+    versions_by_id: Mapping[str, tuple[Version, ...]],
     lineages: Lineages,
     trials: Mapping[str, Trial],
     tuned_keys: Mapping[str, Collection[str]],
 ) -> Iterator[_Run]:
     age_of = cache(lineages.age)
+    latest_of = cache(lineages.latest)
+    defaults_of = cache(lineages.defaults)
+    is_edited = any(age_of(version) for each in {*versions_by_id.values()} for version in each)
     rows = runs[["run_id", "config", "status", "start"]].fillna("").to_numpy()
-    for (run_id, text, status, start), versions in zip(rows, _versions.of_runs(runs), strict=True):
+    for run_id, text, status, start in rows:
         config = json.loads(text)
         settings, code = split_config(config)
-        for slot, name in _FILE_SETTINGS.items():
-            if settings.get(slot, {}).get("sha256"):
-                settings[slot].pop(name, None)
+        versions = versions_by_id[run_id]
+        latest = tuple(map(latest_of, versions))
+        _unify(settings, latest)
         split_hash = settings.get("data", {}).pop("split_sha256", "")
-        components = tuple(map(lineages.latest, versions))
-        for component in components:
-            set_name(settings, component)
 
         requests: list[Hashable] = []
-        if versions:
-            tuned = tuned_keys.get(config["method"], ())
-            requests.append(_chosen_by_user(settings, versions, lineages, tuned))
-        if run_id in trials:  # With other code, the same search suggests other values.
-            requests.append((trials[run_id].search, components))
+        if versions and is_edited:
+            defaults = {version.slot: defaults_of(version) for version in versions}
+            for omitted in {frozenset[str](), frozenset(tuned_keys.get(run_id, ()))}:
+                requests.append(_chosen_by_user(settings, defaults, omitted))
+        if run_id in trials:  # With other code or data, the same search suggests other values.
+            search = trials[run_id].search
+            for version, newest in zip(versions, latest, strict=True):
+                search = search.replace(version.code, newest.code)
+            requests.append((search, latest))
         labels = [label for label in code.values() if not _versions.is_code_hash(label)]
+        inputs = [each for each in versions if each.is_input]
         yield _Run(
             id=run_id,
             settings=json.dumps(settings, sort_keys=True),
             seed=config["seed"],
             code=json.dumps(code, sort_keys=True),
+            versions=versions,
+            input_hashes=tuple(
+                each.code for each in inputs if each.slot != _inputs.VALIDATION_FILES
+            ),
             corrections=(*sorted(labels), split_hash),
             has_split_hash=bool(split_hash),
             age=sum(map(age_of, versions)),
@@ -160,22 +185,41 @@ def _describe(
         )
 
 
+def _unify(settings: dict[str, Any], latest: Sequence[Version]) -> None:
+    """Make nested settings equal for all versions and locations of their components and files."""
+    for version in latest:
+        if version.is_input:
+            slot, _, name = version.slot.partition(".")
+            settings.setdefault(slot, {})[name] = version.code
+        else:
+            set_name(settings, version)
+    for hash_key, location_key in _inputs.LOCATION_KEYS.items():
+        slot, _, name = hash_key.partition(".")
+        if settings.get(slot, {}).get(name):
+            settings[slot].pop(location_key.partition(".")[2], None)
+
+
+def name_key(version: Version) -> str:
+    """Return the setting that names a version's component or file."""
+    return _inputs.LOCATION_KEYS.get(version.slot) or selector_key(version.slot)
+
+
 def set_name(config: dict[str, Any], version: Version) -> None:
     """Write the name of `version` into a nested configuration."""
-    slot, _, selector = selector_key(version.slot).partition(".")
-    config[slot][selector] = version.name
+    slot, _, selector = name_key(version).partition(".")
+    config[slot][selector] = version.location
 
 
 def _chosen_by_user(
     settings: Mapping[str, Any],
-    versions: Sequence[Version],
-    lineages: Lineages,
+    defaults_by_slot: Mapping[str, Mapping[str, object]],
     tuned_keys: Collection[str],
 ) -> str:
     """Return JSON that stays the same if an edit adds a setting, or changes a default or winner."""
     chosen = {key: value for key, value in leaves(settings) if key not in tuned_keys}
-    for version in versions:
-        for name, default in lineages.defaults(version).items():
-            if chosen.get(f"{version.slot}.{name}") == default:
-                chosen.pop(f"{version.slot}.{name}", None)  # A tuned one is already gone.
+    for slot, defaults in defaults_by_slot.items():
+        for name, default in defaults.items():
+            key = f"{slot.partition('.')[0]}.{name}"
+            if chosen.get(key) == default:
+                chosen.pop(key, None)  # A tuned one is already gone.
     return json.dumps(chosen, sort_keys=True)

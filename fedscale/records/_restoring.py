@@ -11,7 +11,9 @@ import pandas as pd
 
 from fedscale.records import _commands, files
 from fedscale.records._commands import CommandLog, Source
+from fedscale.records._credentials import without_credentials
 from fedscale.records._current import StoredSweep
+from fedscale.records._versions import Version
 
 SCRIPT_NAME = "rerun_restored.py"
 _RUNS_NAME = "rerun_restored.json"
@@ -71,6 +73,11 @@ class RunCode:
         """Whether a script can load all custom components from the restored files."""
         return all(source.reference for source in self.sources.values())
 
+    @property
+    def ignored_files(self) -> list[str]:
+        """The source files that were not stored, because git ignores them."""
+        return sorted({path for source in self.sources.values() for path in source.ignored})
+
     def read_files(self) -> dict[str, bytes]:
         """Return the source files by path. Raise StoreError if they were not stored."""
         if self.sweep.versions[self.run_id] and not self.sources:
@@ -105,10 +112,22 @@ class RunCode:
         for path, content in contents.items():
             files.write_bytes(destination, path, content)
 
+    def _starting_runs(self, warm_start: Mapping[str, str]) -> dict[str, str]:
+        """Return the settings that find a warm start's weights after a move or a rerun."""
+        for version in sorted(set[Version]().union(*self.sweep.dependencies.values())):
+            if version.code != warm_start["sha256"]:
+                continue
+            for source, run_ids in self.sweep.warm_start_sources(version):
+                path = without_credentials(files.absolute_path(source.folder))
+                return {"path": path, "run": "+".join(run_ids)}
+        return {}
+
     def _describe_runs(self, runs: pd.DataFrame) -> str:
         configs = {}
         for run_id, text, threads in runs[["run_id", "config", "threads"]].to_numpy():
             configs[run_id] = json.loads(text)
+            if "warm_start" in configs[run_id]:
+                configs[run_id]["warm_start"] |= self._starting_runs(configs[run_id]["warm_start"])
             if threads > 0 and not configs[run_id].get("cpus_per_worker"):
                 configs[run_id]["cpus_per_worker"] = int(threads)  # Rounding depends on them.
         roots = {root for source in self.sources.values() for root in source.import_roots}

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
 
-from fedscale.records import files, reading, tuning
+from fedscale.records import _revisions, files, reading, tuning
 from fedscale.records._run_ids import selections_by_run_id
 from fedscale.records.tuning import Selection
 
-log = logging.getLogger(__name__)
+if TYPE_CHECKING:
+    import pandas as pd
 
-_IGNORED_KEYS = {"seed", "eval_every", "data.eval_size", "data.split_sha256"}
+log = logging.getLogger(__name__)
 
 
 def saved_selections(folder: files.Place) -> list[Selection]:
@@ -46,6 +49,30 @@ def _warn_of_hidden_runs(folder: files.Place, selections: Sequence[Selection]) -
             files.display_path(folder),
             ", ".join(sorted(set(hidden["method"]))),
         )
+
+
+def former_winners(
+    folder: files.Place, selections: Sequence[Selection], runs: pd.DataFrame
+) -> list[Selection]:
+    """Return the latest former selections that chose some of `runs` and have no successor."""
+    run_ids = set(runs["run_id"])
+    restored: list[Selection] = []
+    for fields in _revisions.past_items(folder, tuning.NAME):
+        with suppress(TypeError):  # A former revision may be damaged.
+            former = Selection(**fields)
+            # The repeats of one search have separate seeds, and return together.
+            rivals = [each for each in restored if not _are_repeats(each, former)]
+            is_replaced = any(_replaces(new, former) for new in [*selections, *rivals])
+            if not is_replaced and run_ids & selections_by_run_id([former], runs).keys():
+                restored.append(former)
+    return restored
+
+
+def _are_repeats(first: Selection, second: Selection) -> bool:
+    return bool(first.seeds and second.seeds) and set(first.seeds).isdisjoint(second.seeds)
+
+
+_IGNORED_KEYS = {"seed", "eval_every", "data.eval_size", "data.split_sha256"}
 
 
 def _replaces(new: Selection, old: Selection) -> bool:

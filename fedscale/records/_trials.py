@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from fedscale.records import files, journal
+from fedscale.records import _revisions, files, journal
+from fedscale.records._commands import COMMANDS
 from fedscale.records._nested import leaves
 from fedscale.records._versions import is_code_hash
 from fedscale.records.keys import ALWAYS_CONNECTED, LATER, OPTIONAL_SLOTS, selector_key
@@ -77,15 +78,43 @@ def numbered(runs: pd.DataFrame, trials: Mapping[str, Trial]) -> pd.DataFrame:
     return runs.assign(**{COLUMN: runs["run_id"].map(numbers).astype("Int64")})
 
 
-def _searches(folder: files.Place) -> Iterator[_Settings]:
-    """Yield the sweep's own searches, and those of `--tune`, which have a subfolder each."""
+def without_trial_folders(root: files.Place, names: Sequence[str]) -> list[str]:
+    """Return the sweeps that do not hold the trials of `--tune`, or all if there are no others."""
+
+    def holds_trials(name: str) -> bool:
+        folder = files.join(root, name)
+        has_usual_name = name.endswith(VALIDATION) and name.removesuffix(VALIDATION) in names
+        # If only the Parquet files were copied, the name is all that is left to go by.
+        return has_searches(folder) or (has_usual_name and not COMMANDS.paths(folder))
+
+    return [name for name in names if not holds_trials(name)] or list(names)
+
+
+def has_searches(folder: files.Place) -> bool:
+    """Return whether a sweep's folder has journals of `--tune`."""
+    return bool(_tuning_places(folder))
+
+
+def commit_journals(folder: files.Place) -> None:
+    """Protect the logs of a sweep's searches from being overwritten by another copy's logs."""
+    for place in [folder, *_tuning_places(folder)]:
+        _revisions.commit(place, journal.NAME)
+        _revisions.commit(place, RACE_LOG)
+
+
+def _tuning_places(folder: files.Place) -> list[str]:
     tuning_folder = files.join(folder, "_searches")
     entries = files._list_folder(*files.locate(tuning_folder))
     names = sorted(entry.base_name for entry in entries if not entry.is_file)
-    for place in [folder, *(files.join(tuning_folder, name) for name in names)]:
+    return [files.join(tuning_folder, name) for name in names]
+
+
+def _searches(folder: files.Place) -> Iterator[_Settings]:
+    """Yield the sweep's own searches, and those of `--tune`, which have a subfolder each."""
+    for place in [folder, *_tuning_places(folder)]:
         with suppress(journal.SearchJournalError, ValueError):  # The results stay readable.
             for search in journal.read(place):
-                race = json.loads(files.read_bytes(place, RACE_LOG) or "{}")
+                race = json.loads(_revisions.read(place, RACE_LOG) or "{}")
                 yield {**search, "race_trials": race.get("trials", {})}
 
 

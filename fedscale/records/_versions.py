@@ -1,20 +1,20 @@
-"""The versions of custom components' code, and the order in which commands last used them.
+"""The versions of custom components' code and of input files, and the commands' uses of them.
 
-A command writes one file to `<sweep>/_versions` for each custom component. Reverting an edit and
-repeating the command rewrites the earlier version's file, which makes it the latest again. For
-results of releases before 0.8, the order comes from `_code.json` and the runs' start times.
+A command adds a file to `<sweep>/_versions` for each of its versions, unless that would repeat the
+previous one. For results of releases before 0.8, the uses come from `_code.json` and the runs.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections import defaultdict
-from collections.abc import Hashable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedscale.records import files
+from fedscale.records._ancestry import Step
 from fedscale.records._documents import Documents
 from fedscale.records.keys import selector_key
 
@@ -26,7 +26,10 @@ SHORT_HASH = 8
 
 
 class Version(NamedTuple):
-    """A custom component as a run stores it, such as ("merge", "rule.py:Rule", "3f2a…")."""
+    """A custom component as a run stores it, such as ("merge", "rule.py:Rule", "3f2a…").
+
+    The module `_inputs` describes a run's files in the same form.
+    """
 
     slot: str
     name: str
@@ -37,35 +40,66 @@ class Version(NamedTuple):
         """The name without its file or module."""
         return self.name.rpartition(":")[2]
 
+    @property
+    def is_input(self) -> bool:
+        """Whether this is the version of a file that the run reads, and not of code."""
+        return "." in self.slot
+
+    @property
+    def hash_key(self) -> str:
+        """The setting that holds `code`."""
+        return self.slot if self.is_input else f"{self.slot}.code"
+
+    @property
+    def location(self) -> str:
+        """The value of the setting that names the component or file."""
+        return self.name.partition("\n")[0]
+
+    @property
+    def options(self) -> str:
+        """The settings with which a file is read."""
+        return self.name.partition("\n")[2]
+
 
 @dataclass(frozen=True)
 class Use:
-    """The last use of a version in one sweep."""
+    """A command's use of a version in one sweep."""
 
     version: Version
     time: str
     definition: str = ""
-    """Where the class or function is defined, as "folder.module:Name"; "" if that is unknown."""
+    """Either "folder.module:Name", or a file's path from the working directory; "" if unknown."""
     used_with: list[str] = field(default_factory=list)
     """The code hashes in the same command. Versions that it compared do not replace each other."""
     defaults: dict[str, bool | int | float | str] = field(default_factory=dict)
-    """The default value of each of the component's settings."""
+    """The default value of each of the component's settings, or what a dataset implies."""
     is_object: bool = False
     """Whether it is a model instance or a lambda, whose name identifies nothing in other sweeps."""
     dependencies: dict[str, str] = field(default_factory=dict)
     """The hash of each top-level class and function that the code reaches, by its definition."""
     file_digests: dict[str, str] = field(default_factory=dict)
     """The SHA-256 of each source file, by path."""
+    steps: dict[str, Step] = field(default_factory=dict)
+    """The place of each of the `hashes` in its history. Releases before 0.9 did not store it."""
+    project: str = ""
+    """For a file, a hash of the working directory."""
+    sources: list[str] = field(default_factory=list)
+    """For a warm start, the IDs of the runs whose weights it reads."""
+    is_recorded: bool = True
+    """False if it was inferred from the `runs` table."""
+
+    @property
+    def hashes(self) -> dict[str, str]:
+        """The version's own hash under the key "", and its `dependencies`."""
+        return {"": self.version.code, **self.dependencies}
 
 
 USES = Documents("_versions", Use)
-_Entry = tuple[str, Version]
-"""The name of a sweep, and a version that it used."""
 
 
 def write(folder: files.Place, use: Use) -> None:
     """Record that a command uses a version now."""
-    digest = hashlib.sha256(json.dumps(use.version).encode()).hexdigest()
+    digest = hashlib.sha256(json.dumps(asdict(use)).encode()).hexdigest()
     USES.write(folder, digest[:16], use)
 
 
@@ -89,12 +123,17 @@ def is_code_hash(value: object) -> bool:
 
 
 def with_unrecorded(
-    recorded: Sequence[Use], runs: pd.DataFrame, preferred: Sequence[str]
+    recorded: Sequence[Use],
+    runs: pd.DataFrame,
+    versions_by_row: Sequence[tuple[Version, ...]],
+    preferred: Sequence[str],
 ) -> list[Use]:
     """Add the uses that only a sweep's `runs` and its list of `preferred` versions reveal."""
     known = {use.version for use in recorded}
     starts: dict[Version, str] = {}
-    for start, versions in sorted(zip(runs["start"].fillna(""), of_runs(runs), strict=True)):
+    for start, versions in sorted(
+        {*zip(runs["start"].fillna("").tolist(), versions_by_row, strict=True)}
+    ):
         starts |= {version: start for version in versions if version not in known}
     by_start = sorted(starts, key=starts.__getitem__)
     last_starts = {(version.slot, version.class_name): starts[version] for version in by_start}
@@ -107,92 +146,20 @@ def with_unrecorded(
     # The preferred versions of a class get the same time, so that their order decides.
     for version in sorted(by_start, key=lambda version: ranks.get(version.code, -1)):
         last_start = last_starts[version.slot, version.class_name]
-        uses.append(Use(version, last_start if version.code in ranks else starts[version]))
+        time = last_start if version.code in ranks else starts[version]
+        uses.append(Use(version, time, is_recorded=False))
     return [*uses, *recorded]
 
 
-class Lineages:
-    """Groups the versions in one or several sweeps by component, however it was referred to.
-
-    `rule.py:Rule`, `rule:Rule` and `package.rule:Rule` are one component, but `a.py:Rule` and
-    `b.py:Rule` are two. The methods take the versions of the sweep whose uses are `own`.
-    """
-
-    def __init__(
-        self, own: Sequence[Use], others: Mapping[str, Sequence[Use]] | None = None
-    ) -> None:
-        by_sweep = {**(others or {}), "": own}
-        self._uses = {(sweep, use.version): use for sweep in by_sweep for use in by_sweep[sweep]}
-        self._parents: dict[Hashable, Hashable] = {}
-        for first, second in _links(self._uses):
-            self._parents[self._root(first)] = self._root(second)
-        self._histories: dict[Hashable, list[Use]] = defaultdict(list)
-        self._last_use_of: dict[str, Use] = {}
-        for entry, use in sorted(self._uses.items(), key=lambda item: item[1].time):
-            self._histories[self._root(entry)].insert(0, use)
-            self._last_use_of |= dict.fromkeys(use.dependencies, use)
-
-    def _root(self, key: Hashable) -> Hashable:
-        """Return the representative of a key's set, as in the union-find algorithm."""
-        while (parent := self._parents.get(key, key)) != key:
-            self._parents[key] = self._parents.get(parent, parent)  # This keeps the paths short.
-            key = parent
-        return key
-
-    def history(self, version: Version) -> list[Use]:
-        """Return the uses of all versions of the same component, the latest first."""
-        return self._histories[self._root(("", version))]
-
-    def latest(self, version: Version) -> Version:
-        """Return the version of the same component that a command used last."""
-        return self.history(version)[0].version
-
-    def age(self, version: Version) -> int:
-        """Return 0 for up-to-date code, and otherwise the number of later uses of other code."""
-        history = self.history(version)
-        ages = [age for age, use in enumerate(history) if use.version.code == version.code]
-        was_compared = any(history[0].version.code in history[age].used_with for age in ages)
-        return 0 if was_compared else ages[0]
-
-    def edited_dependencies(self, version: Version) -> list[str]:
-        """Return the version's classes and functions that a later command used with other code."""
-        use = self._uses["", version]
-        names = []
-        for definition, code in use.dependencies.items():
-            last = self._last_use_of[definition]
-            if last.time == use.time or last.dependencies[definition] == code:
-                continue
-            # If the files are equal, a program has set a variable. No rerun would clear the mark.
-            shared = use.file_digests.keys() & last.file_digests.keys()
-            if any(use.file_digests[path] != last.file_digests[path] for path in shared):
-                names.append(definition.rpartition(":")[2])
-        return names
-
-    def defaults(self, version: Version) -> Mapping[str, object]:
-        """Return a version's default settings or, if they are unknown, those of the latest one."""
-        return self._uses["", version].defaults or self.history(version)[0].defaults
-
-
-def _links(uses: Mapping[_Entry, Use]) -> Iterator[tuple[Hashable, Hashable]]:
-    """Yield pairs of keys that denote the same component."""
-    # A short name, such as "rule:Rule", is linked to a longer one only if it is unambiguous.
-    expansions: dict[Hashable, set[Hashable]] = defaultdict(set)
-    for entry, use in uses.items():
-        sweep, version = entry
-        yield entry, ("name", sweep, version.slot, version.name)
-        yield entry, ("code", sweep, version.slot, version.class_name, version.code)
-        location, _, class_name = (use.definition or version.name).rpartition(":")
-        if not location:
-            continue
-        scope = sweep if use.is_object else None
-        path = location.removesuffix(".py").split(".")
-        definition = ("definition", scope, version.slot, class_name, *path)
-        yield entry, definition
-        for start in range(1, len(path)):
-            suffix = ("definition", scope, version.slot, class_name, *path[start:])
-            expansions[suffix].add(definition)
-        if ":" in version.name:
-            expansions["name", sweep, version.slot, class_name].add(definition)
-    for short_name, definitions in expansions.items():
-        if len(definitions) == 1:
-            yield short_name, definitions.pop()
+def in_other_sweeps(root: str, own_name: str) -> dict[str, list[Use]]:
+    """Return the recorded uses in a results folder by sweep, skipping unreadable folders."""
+    try:
+        entries = files._list_folder(*files.locate(root))
+    except files.StoreError:
+        return {}
+    names = {entry.base_name for entry in entries if not entry.is_file} - {own_name}
+    uses = {}
+    for name in sorted(name for name in names if not name.startswith((".", "_"))):
+        with suppress(files.StoreError):
+            uses[name] = USES.read(files.join(root, name))
+    return uses

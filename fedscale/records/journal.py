@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from fedscale.records import files
+from fedscale.records import _revisions, files
 
 if TYPE_CHECKING:
     import optuna
@@ -34,7 +34,7 @@ def read(place: files.Place) -> list[dict[str, Any]]:
         SearchJournalError: The journal is damaged.
         StoreError: The journal cannot be read.
     """
-    content = files.read_bytes(place, NAME)
+    content = _revisions.read(place, NAME, _prevails)
     if content is None:
         return []
     try:
@@ -46,6 +46,11 @@ def read(place: files.Place) -> list[dict[str, Any]]:
             f"{files.display_path(place)}/{NAME}: the log of the hyperparameter search is damaged "
             f"({files.one_line(error)}); {RESTART_HINT}"
         ) from None
+
+
+def _prevails(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Of two copies of one search, prefer the one that got further."""
+    return first["about"] == second["about"] and len(first["events"]) >= len(second["events"])
 
 
 def _validate(search: Mapping[str, Any]) -> dict[str, Any]:
@@ -78,7 +83,7 @@ def write(place: files.Place, searches: Sequence[Mapping[str, Any]]) -> None:
 
     Each search holds its settings (`about`) and its trials' suggestions and results (`events`).
     """
-    files.write_bytes(place, NAME, json.dumps(searches).encode())
+    _revisions.write_draft(place, NAME, json.dumps(searches).encode())
 
 
 def load_study(place: files.Place) -> optuna.Study | None:

@@ -8,9 +8,18 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedscale.compat.decorators import backward_compatible
-from fedscale.records import _frames, _reruns, _versions, files, reading
+from fedscale.records import (
+    _conflicts,
+    _frames,
+    _reruns,
+    _revisions,
+    _trials,
+    _versions,
+    files,
+    reading,
+)
 from fedscale.records._current import COLUMN, IN_TABLES, SUPERSEDED, UNSELECTED, StoredSweep
-from fedscale.records._trials import VALIDATION
+from fedscale.records._lineages import Lineages
 from fedscale.records.files import Place
 
 if TYPE_CHECKING:
@@ -30,8 +39,9 @@ def load(
 ) -> pd.DataFrame:
     """Load one result table of a sweep as a DataFrame.
 
-    A warning names the stale runs, whose custom code was edited later, and how to rerun them.
-    Another counts the unselected runs of a tuned sweep, which its reports leave out.
+    A warning names the stale runs, whose code or data was edited later, and how to rerun them.
+    Others count the unselected runs of a tuned sweep, which its reports leave out, and name
+    different versions that share a method's name.
 
     Args:
         path_or_uri: The sweep's folder, such as `results/dfrost_eps` or `s3://bucket/dfrost_eps`.
@@ -40,7 +50,7 @@ def load(
         table: "rounds", "clients", "runs" or "clusters".
         where: Row filter, as column → value or list of values. `{"label": ""}` excludes baseline
             runs.
-        replaced: Also return runs that were superseded by a rerun with changed component code or
+        replaced: Also return runs that were superseded by a rerun with changed code, data or
             evaluation settings.
 
     Returns:
@@ -65,7 +75,7 @@ def load(
         rows, notes = _load_sweeps(path_or_uri, names, table, where or {}, replaced)
     else:
         rows, notes = _load_sweep(path_or_uri, table, where, replaced)
-    for note in notes:
+    for note in dict.fromkeys([*notes, *_conflicts.namesakes(rows).values()]):
         warnings.warn(note, stacklevel=4)  # The decorator adds two frames.
     return rows
 
@@ -76,8 +86,7 @@ def _sweeps_inside(place: Place) -> list[str]:
         names = [] if reading.is_sweep(place) else reading.sweeps(place)
     except files.MissingResultError:
         return []
-    trial_folders = {name + VALIDATION for name in names}
-    return [name for name in names if name not in trial_folders]
+    return _trials.without_trial_folders(place, names)
 
 
 def _load_sweep(
@@ -90,10 +99,12 @@ def _load_sweep(
         rows = sweep.select(table, where, replaced=True)
         # A filter for one evaluation setting gets its runs, even if they were repeated since.
         may_mix = _reruns.may_have_versions(sweep.runs) or _reruns.evaluation_varies(rows)
-        if may_mix and not replaced:
+        if (may_mix or sweep.was_edited) and not replaced:
             rows = rows[rows[COLUMN] != SUPERSEDED].reset_index(drop=True)
         run_ids = rows["run_id"].unique().tolist()
         notes = [f"stale results: {note}" for note in sweep.stale_notes(run_ids)]
+        notes += _conflicts.notes(sweep, run_ids)
+        notes += _conflicts.losses(sweep)
         unselected = rows.loc[rows[COLUMN] == UNSELECTED, "run_id"].nunique()
         if unselected and not replaced and COLUMN not in (where or {}):
             notes.append(
@@ -149,7 +160,7 @@ def prefer_code(folder: Place, configs: Iterable[str]) -> None:
     saved = _reruns.read_preferred(folder)
     # The current versions move to the end of the list, which marks them as the most recent.
     earlier = [version for version in saved if version not in versions]
-    files.write_bytes(folder, PREFERRED, json.dumps(earlier + sorted(versions)).encode())
+    _revisions.write(folder, PREFERRED, json.dumps(earlier + sorted(versions)).encode())
 
 
 def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.DataFrame:
@@ -164,8 +175,10 @@ def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.D
         preferred: The versions that `prefer_code` saved, with the newest last.
     """
     order = list(preferred)
-    lineages = _versions.Lineages(_versions.with_unrecorded([], runs, order))
-    kept_ids = _reruns.not_replaced(runs, lineages, order, trials={}, tuned_keys={})
+    by_row = _versions.of_runs(runs)
+    lineages = Lineages(_versions.with_unrecorded([], runs, by_row, order))
+    by_id = dict(zip(runs["run_id"], by_row, strict=True))
+    kept_ids = _reruns.not_replaced(runs, by_id, lineages, order, trials={}, tuned_keys={})
     return runs[runs["run_id"].isin(kept_ids)]
 
 

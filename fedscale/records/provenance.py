@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
 import platform
 import re
-import subprocess
 from datetime import datetime, timezone
 from functools import lru_cache
 from importlib import metadata
-from pathlib import Path
 
 from fedscale._version import __version__
 from fedscale.install import DISTRIBUTION
+from fedscale.records._invocation import _git
 
 OTHER_VERSIONS = "started with other versions"
 """The start of the warning that a run records when it resumes after an upgrade."""
@@ -69,14 +69,8 @@ def _release_number(version: str) -> list[int]:
 @lru_cache(maxsize=1)
 def revision() -> str:
     """Return the git revision of the source tree, or "" when it is not a checkout."""
-    try:
-        process = subprocess.run(
-            ["git", "describe", "--always", "--dirty", "--abbrev=12"],
-            cwd=Path(__file__).parent,
-            capture_output=True,
-            text=True,
-            timeout=10,
-        )
-    except (OSError, subprocess.TimeoutExpired):
+    folder, name = os.path.split(__file__)
+    # An environment may lie inside the user's repository, whose commit is not that of fedscale.
+    if _git("-C", folder, "ls-files", "--full-name", name).strip() != f"fedscale/records/{name}":
         return ""
-    return process.stdout.strip() if process.returncode == 0 else ""
+    return _git("-C", folder, "describe", "--always", "--dirty", "--abbrev=12").strip()

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import pandas as pd
 
 from fedscale.config import ConfigError
-from fedscale.records import files
+from fedscale.records import _revisions, files
 from fedscale.report import scores
 from fedscale.tasks import measures
 
@@ -70,13 +70,13 @@ def parse(text: str, score: str) -> tuple[str, str]:
 
 def save(folder: files.Place, text: str) -> None:
     """Store the objective for later reports of a sweep; "" stands for the task's score."""
-    if text.encode() != (files.read_bytes(folder, NAME) or b""):
-        files.write_bytes(folder, NAME, text.encode())
+    if text.encode() != (_revisions.read(folder, NAME) or b""):
+        _revisions.write(folder, NAME, text.encode())
 
 
 def read(folder: files.Place) -> str:
     """Return a sweep's stored objective; "" stands for the task's score."""
-    return (files.read_bytes(folder, NAME) or b"").decode(errors="replace").strip()
+    return (_revisions.read(folder, NAME) or b"").decode(errors="replace").strip()
 
 
 @contextmanager

@@ -24,7 +24,7 @@ import numpy as np
 import pandas as pd
 from scipy.special import stdtrit
 
-from fedscale.records import files
+from fedscale.records import _revisions, files
 from fedscale.report.differences import (
     _ROUNDING_ERROR,
     ERROR,
@@ -236,7 +236,7 @@ def verdicts_by_run(runs: pd.DataFrame, keys: Sequence[str], within: float) -> p
 
 def save_precision(folder: str, within: float) -> None:
     """Save the confidence interval half-width at which a sweep stops adding seeds."""
-    files.write_bytes(folder, MARKER_FILE, json.dumps({"within": within}).encode())
+    _revisions.write(folder, MARKER_FILE, json.dumps({"within": within}).encode())
 
 
 def load_precision(folder: files.Place) -> float | None:
@@ -244,5 +244,5 @@ def load_precision(folder: files.Place) -> float | None:
 
     Return None if the sweep's seeds were fixed in advance.
     """
-    content = files.read_bytes(folder, MARKER_FILE)
+    content = _revisions.read(folder, MARKER_FILE)
     return None if content is None else float(json.loads(content)["within"])

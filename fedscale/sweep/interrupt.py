@@ -20,6 +20,7 @@ from typing import Any
 
 from rich.console import Console
 
+from fedscale.records._credentials import without_credentials
 from fedscale.records._invocation import typed_arguments
 
 STOPPED = 130
@@ -148,7 +149,8 @@ def build_resume_command(fresh: bool) -> str:
     dropped = ["--no-train"]
     if not fresh:
         dropped.append("--fresh")
-    program, *arguments = [word for word in typed_arguments() if word not in dropped]
+    words = map(without_credentials, typed_arguments())
+    program, *arguments = [word for word in words if word not in dropped]
     # `sys.argv` omits Python's own arguments, so they are reconstructed for each way of starting.
     spec = getattr(sys.modules["__main__"], "__spec__", None)
     if spec and spec.origin == program:  # With `python -m MODULE`, `program` is the module's file.

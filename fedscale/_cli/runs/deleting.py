@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from rich.filesize import decimal
 
@@ -30,12 +30,18 @@ def clean(folder: str, *, yes: bool, dry_run: bool) -> None:
         print(f"skipped, because a sweep is running there: {running}")
     with _reopened(idle, dry_run) as reopened:
         chosen = {}
-        for sweep in reopened:
-            if run_ids := _housekeeping.unneeded_checkpoints(sweep):
+        unneeded = {sweep: _housekeeping.unneeded_checkpoints(sweep) for sweep in reopened}
+        root = reopened[0].root
+        needed = _housekeeping.needed_by_warm_starts(root) if any(unneeded.values()) else {}
+        for sweep, candidates in unneeded.items():
+            sources = {run_id for run_id in candidates if (sweep.name, run_id) in needed}
+            for run_id in sorted(sources):
+                listing.echo(f"kept {run_id}, because {needed[sweep.name, run_id]} started from it")
+            if run_ids := candidates - sources:
                 runs = selecting.table_of(sweep)
                 chosen[sweep] = runs[runs["run_id"].isin(run_ids)]
         if not chosen:
-            print("no losing trial or superseded run has a checkpoint")
+            print("no losing trial or superseded run has a checkpoint to delete")
         elif _is_confirmed(chosen, "the checkpoints", yes=yes, dry_run=dry_run):
             _remove_checkpoints(chosen)
         else:
@@ -57,12 +63,23 @@ def remove(folder: str, selectors: Sequence[str], *, yes: bool, dry_run: bool) -
                     f"{min(unnamed)}: this single run has not ended and may still be training; "
                     "if it was interrupted, remove it by its ID"
                 )
+        _warn_of_warm_starts(chosen)
         if not _is_confirmed(chosen, "the results and checkpoints", yes=yes, dry_run=dry_run):
             return
         _remove_checkpoints(chosen)
         for sweep, runs in chosen.items():
             _housekeeping.remove_results(sweep, set(runs["run_id"]))
             _housekeeping.remove_leftovers(sweep)
+
+
+def _warn_of_warm_starts(chosen: selecting.Chosen) -> None:
+    removed = {(sweep.name, run_id) for sweep, runs in chosen.items() for run_id in runs["run_id"]}
+    needed = {}
+    with suppress(files.StoreError):  # Damage in another sweep must not prevent a removal.
+        needed = _housekeeping.needed_by_warm_starts(next(iter(chosen)).root, removed)
+    for name, run_id in sorted(removed & needed.keys()):
+        dependent = needed[name, run_id]
+        listing.echo(f"warning: {dependent} started from {run_id}, and cannot be rerun without it")
 
 
 @contextmanager

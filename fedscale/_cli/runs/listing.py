@@ -5,18 +5,20 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from weakref import WeakKeyDictionary
 
 import pandas as pd
 from rich.filesize import decimal
 
 from fedscale._cli.runs import selecting
-from fedscale.records import _housekeeping, _trials, files, reading
+from fedscale.records import _conflicts, _housekeeping, _trials, files, reading
 from fedscale.records._current import COLUMN, CURRENT, StoredSweep
 from fedscale.records._versions import SHORT_HASH
 from fedscale.records.keys import RUNS
 
 _MAX_SETTINGS = 4
 """The number of varying settings that a list of runs shows."""
+_known_sizes: WeakKeyDictionary[StoredSweep, Counter[str]] = WeakKeyDictionary()
 
 
 def echo(text: str) -> None:
@@ -37,8 +39,17 @@ def print_folder(folder: str, selectors: Sequence[str]) -> None:
     if not chosen:
         print("no run matches")
     for sweep, runs in chosen.items():
-        for note in sweep.stale_notes(runs["run_id"].tolist()):
+        run_ids = runs["run_id"].tolist()
+        notes = [*sweep.stale_notes(run_ids), *_conflicts.notes(sweep, run_ids)]
+        notes += dict.fromkeys(_conflicts.namesakes(runs).values())
+        for note in [*notes, *_conflicts.losses(sweep, _checkpoint_sizes(sweep))]:
             echo(note)
+
+
+def _checkpoint_sizes(sweep: StoredSweep) -> Counter[str]:
+    if sweep not in _known_sizes:
+        _known_sizes[sweep] = _housekeeping.checkpoint_sizes(sweep.folder)
+    return _known_sizes[sweep]
 
 
 def _describe_sweep(sweep: StoredSweep) -> dict[str, str]:
@@ -49,7 +60,7 @@ def _describe_sweep(sweep: StoredSweep) -> dict[str, str]:
         "state": "running" if _housekeeping.is_running(sweep) else "idle",
         "last start (UTC)": _minute(runs["start"].fillna("").max()),
         "size": decimal(_housekeeping.folder_size(sweep.folder)),
-        "checkpoints": decimal(_housekeeping.checkpoint_sizes(sweep.folder).total()),
+        "checkpoints": decimal(_checkpoint_sizes(sweep).total()),
         "runs": ", ".join(f"{count} {status}" for status, count in sorted(counts.items())),
     }
 
@@ -59,7 +70,7 @@ def print_runs(chosen: selecting.Chosen) -> int:
     total_bytes = 0
     for sweep, runs in chosen.items():
         run_ids = runs["run_id"].tolist()
-        sizes = _housekeeping.checkpoint_sizes(sweep.folder)
+        sizes = _checkpoint_sizes(sweep)
         total_bytes += sum(sizes[run_id] for run_id in run_ids)
         size_texts = {size: decimal(size) for size in set(sizes.values())}
         code_texts = {

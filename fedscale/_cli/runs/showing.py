@@ -40,6 +40,8 @@ def show(
         _print_diff(code.read_files(), _code_of_first(other_runs).read_files())
     for path in {path for source in code.sources.values() for path in source.edited}:
         echo(f"warning: {path} was edited between its import and the run, which used other code")
+    for path in code.ignored_files:
+        echo(f"warning: {path} was not stored, because git ignores it; a rerun needs your own copy")
     if with_source:
         for path, content in code.read_files().items():
             echo(f"\n# ---- {path} ----\n{content.decode(errors='replace')}")

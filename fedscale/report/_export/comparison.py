@@ -25,6 +25,7 @@ from fedscale.report._export._paper_files import render_figure, write_paper_file
 from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.figure import Plot
 from fedscale.report._export.summary import Summary
+from fedscale.report._notes import _merged
 from fedscale.report._table import _latex, typesetting
 
 
@@ -86,6 +87,8 @@ def compare(
     with tables.summary_options(last, target, at):  # This validates them.
         options = tables._options.get()
         loaded = sweeps.load(os.fspath(results), _items(sweep), wanted_values)
+    diverged = _merged.diverged_keys({loaded.folder_of(run) for run in loaded.runs}, loaded.rounds)
+    row_keys = [*row_keys, *(key for key in diverged if key not in (*row_keys, *column_keys))]
     if is_by_client:
         if last > 1 and any(run.is_stored for run in loaded.runs):
             raise ConfigError(

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 
-from fedscale.records import files
+from fedscale.records import _revisions, files
+from fedscale.records._credentials import without_credentials
 
 NAME = "_order.json"
 
@@ -13,7 +14,7 @@ NAME = "_order.json"
 def read(folder: files.Place) -> dict[str, list[str]]:
     """Return the declared values by key. Without a readable file, tables sort them by name."""
     try:
-        stored = json.loads(files.read_bytes(folder, NAME) or "{}")
+        stored = json.loads(_revisions.read(folder, NAME) or "{}")
         return {key: [*map(str, values)] for key, values in stored.items()}
     except (ValueError, TypeError, AttributeError):
         return {}
@@ -27,9 +28,9 @@ def save(folder: files.Place, declared: Mapping[str, Iterable[object]]) -> None:
     stored = read(folder)
     order = dict(stored)
     for key, values in declared.items():
-        names = [value for value in values if isinstance(value, str) and value]
+        names = [without_credentials(value) for value in values if isinstance(value, str) and value]
         earlier = stored.get(key, [])
         if names:
             order[key] = [*dict.fromkeys(names if {*earlier} <= {*names} else earlier + names)]
     if order != stored:
-        files.write_bytes(folder, NAME, json.dumps(order).encode())
+        _revisions.write(folder, NAME, json.dumps(order).encode())

@@ -12,6 +12,7 @@ describes them, and `save` copies them to the sweep's folder.
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -23,13 +24,15 @@ from fedscale.config._custom_methods import custom_method
 from fedscale.config.run import RunConfig, run_id_of
 from fedscale.data.custom.loading import with_current_hashes, with_earlier_hashes
 from fedscale.methods import METHODS
-from fedscale.records import _baselines, files
+from fedscale.records import _baselines, _revisions, files
 from fedscale.records._baselines import Baselines
 from fedscale.records.keys import fill_added_settings
 from fedscale.sweep._boards import board_text
 
 if TYPE_CHECKING:
     from fedscale.sweep.plan import Plan
+
+log = logging.getLogger(__name__)
 
 _OPTION = "--baselines stored"
 _EVALUATION = ("eval_every", "data.eval_size")
@@ -290,5 +293,36 @@ def save(folder: str, stored: Baselines | None) -> None:
     """Copy the baselines into the folder of a sweep, or remove those of an earlier command."""
     if stored:
         _baselines.write(folder, _baselines.NAME, stored)
-    elif files.read_bytes(folder, _baselines.NAME) is not None:
-        files.remove(folder, _baselines.NAME)
+    else:
+        _revisions.remove(folder, _baselines.NAME)
+
+
+def with_earlier(plan: Plan, shown: Baselines | None) -> Baselines | None:
+    """Add the stored baselines that the sweep's folder shows, unless this command replaces them."""
+    try:
+        earlier = _baselines.read(plan.folder)
+    except files.StoreError:  # Repeating a command rebuilds a damaged file.
+        return shown
+    if earlier is None or not earlier.runs:
+        return shown
+    benchmark = earlier.runs[0]["config"].get("scale")
+    changed = _differing_keys(conditions(plan.base), with_current_hashes(earlier.conditions))
+    has_same_name = earlier.runs[0]["config"]["data"]["name"] == plan.base.data.name
+    is_corrected = has_same_name and "data.sha256" in changed and not plan.base.overridden
+    if changed and (shown or (is_corrected and benchmark == plan.base.scale)):
+        log.warning(
+            "the earlier stored baselines of %s leave this sweep's table, because they differ in "
+            "%s; use another --name to show them",
+            benchmark,
+            ", ".join(changed[:3]),
+        )
+        return shown
+    if shown:
+        stored = load(plan.request.benchmark).rows(shown.scores)
+        seeds = [seed for seed in stored.seeds if seed in {*earlier.seeds, *shown.seeds}]
+        runs = [run for run in stored.runs if run["seed"] in seeds]
+        return replace(shown, seeds=seeds, runs=_with_sweep_conditions(plan, runs))
+    kept = earlier.rows(
+        name for name in earlier.scores if changed or name not in plan.sweep.methods
+    )
+    return kept if kept.runs else None

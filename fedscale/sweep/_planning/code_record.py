@@ -6,20 +6,28 @@ import hashlib
 import json
 import re
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
+from contextlib import contextmanager, suppress
 
 from fedscale.config._recording import custom_components, recording
 from fedscale.identity._snapshot import take_snapshot
 from fedscale.part import Part
-from fedscale.records import _versions
+from fedscale.records import _trials, _versions, files
 from fedscale.records._commands import COMMANDS
 from fedscale.records._versions import Version
 from fedscale.sweep.plan import Plan
 
 
-def record(plan: Plan) -> AbstractContextManager[None]:
+@contextmanager
+def record(plan: Plan) -> Iterator[None]:
     """Return the context in which a plan trains. No completed run may have been skipped yet."""
-    return recording(plan.folder, plan.every, lambda: plan.run_ids, _experiment(plan))
+    with recording(plan.folder, plan.every, lambda: plan.run_ids, _experiment(plan)):
+        try:
+            yield
+        finally:
+            with suppress(
+                files.StoreError
+            ):  # The journals stay valid, and the next command retries.
+                _trials.commit_journals(plan.folder)
 
 
 def earlier_run_ids(plan: Plan) -> set[str]:

@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from fedscale.records import files
+from fedscale.records import _revisions
 from fedscale.records._trials import RACE_LOG
 
 NAME = RACE_LOG
@@ -29,10 +29,10 @@ class RaceLog:
     def read(folder: str) -> RaceLog:
         """Return the saved log. A damaged one counts as empty, since the stored runs restore it."""
         try:
-            return RaceLog(**json.loads(files.read_bytes(folder, NAME) or "{}"))
+            return RaceLog(**json.loads(_revisions.read(folder, NAME) or "{}"))
         except (ValueError, TypeError):
             return RaceLog()
 
     def write(self, folder: str) -> None:
         """Replace the saved log."""
-        files.write_bytes(folder, NAME, json.dumps(asdict(self)).encode())
+        _revisions.write_draft(folder, NAME, json.dumps(asdict(self)).encode())

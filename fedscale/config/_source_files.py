@@ -1,0 +1,62 @@
+"""Copy the source of custom components into a sweep's folder, and tell the user about it."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Mapping
+
+from fedscale.identity._snapshot import Snapshot
+from fedscale.records import _commands, _invocation, files
+from fedscale.records._commands import SOURCE_FOLDER, Source
+from fedscale.records._trials import VALIDATION
+
+log = logging.getLogger(__name__)
+
+STORE_SOURCE = "FEDSCALE_STORE_SOURCE"
+"""The environment variable that keeps source files out of the results if it is 0."""
+_named: set[str] = set()
+"""The absolute paths of the ignored files that this process has reported."""
+
+
+def digests(snapshot: Snapshot) -> dict[str, str]:
+    """Return the SHA-256 of each of a component's files, by path."""
+    return {path: _commands.file_digest(content) for path, content in snapshot.files.items()}
+
+
+def store(folder: files.Place, snapshots: Mapping[str, Snapshot]) -> dict[str, Source]:
+    """Store the files that git does not ignore, and return the record of each snapshot."""
+    locations = {path for snapshot in snapshots.values() for path in snapshot.locations.values()}
+    ignored = set(filter(_invocation.is_git_ignored, locations))
+    sources = {}
+    contents = set()
+    for code, snapshot in snapshots.items():
+        omitted = [path for path, location in snapshot.locations.items() if location in ignored]
+        kept = {path: digest for path, digest in digests(snapshot).items() if path not in omitted}
+        roots = sorted(snapshot.import_roots)
+        sources[code] = Source(kept, roots, snapshot.reference, snapshot.edited, omitted)
+        contents |= {snapshot.files[path] for path in kept}
+    if os.environ.get(STORE_SOURCE, "").lower() in ("0", "false", "no", "off"):
+        return sources
+
+    if unnamed := ignored - _named:
+        _named.update(unnamed)
+        names = ", ".join(sorted(map(files.display_path, unnamed)))
+        log.warning("ignored by git, and therefore not stored with the results: %s", names)
+    if contents:
+        _announce(folder, sorted({path for source in sources.values() for path in source.files}))
+        _commands.store_files(folder, contents)
+    return sources
+
+
+def _announce(folder: files.Place, paths: list[str]) -> None:
+    system, path = files.locate(folder)
+    # The folder of a tuned sweep's trials gets the same files as the sweep itself.
+    if files._list_folder(system, f"{path.removesuffix(VALIDATION)}/{SOURCE_FOLDER}"):
+        return
+    log.warning(
+        "%s now contains your source code (%s); set %s=0 to store none",
+        files.display_path(folder),
+        ", ".join(paths),
+        STORE_SOURCE,
+    )

@@ -1,0 +1,172 @@
+"""Group versions by the component or file that they belong to, and say which are outdated."""
+
+from __future__ import annotations
+
+import posixpath
+from collections import defaultdict
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from fedscale.records._ancestry import Ancestry, Event, next_step
+from fedscale.records._versions import Use, Version
+
+_Entry = tuple[str, Use]
+"""The name of a sweep, and one of its uses."""
+
+
+class Lineages:
+    """Groups the versions in one or several sweeps by component, however it was referred to.
+
+    `rule.py:Rule`, `rule:Rule` and `package.rule:Rule` are one component, but `a.py:Rule` and
+    `b.py:Rule` are two. The methods take the versions of the sweep whose uses are `own`.
+    """
+
+    def __init__(
+        self, own: Sequence[Use], others: Mapping[str, Sequence[Use]] | None = None
+    ) -> None:
+        by_sweep = {**(others or {}), "": own}
+        entries = [(sweep, use) for sweep in by_sweep for use in by_sweep[sweep]]
+        entries.sort(key=lambda entry: entry[1].time)
+        self._last_uses = {use.version: use for sweep, use in entries if not sweep}
+        self._parents: dict[Hashable, Hashable] = {}
+        for first, second in [*_code_links(entries), *_input_links(entries)]:
+            self._parents[self._root(first)] = self._root(second)
+
+        # The key of a history is a component's root, or the definition of a class or function.
+        self._uses: dict[Hashable, list[Use]] = defaultdict(list)
+        self._events: dict[Hashable, list[Event]] = defaultdict(list)
+        self._compared: dict[tuple[Hashable, str], set[str]] = defaultdict(set)
+        self._ancestries: dict[Hashable, Ancestry] = {}
+        for sweep, use in entries:
+            root = self._root((sweep, use.version))
+            self._compared[root, use.version.code].update(use.used_with)
+            for definition, code in use.hashes.items():
+                event = Event(sweep, code, use.steps.get(definition), use.is_recorded)
+                self._events[definition or root].append(event)
+                self._uses[definition or root].append(use)
+
+    def _root(self, key: Hashable) -> Hashable:
+        """Return the representative of a key's set, as in the union-find algorithm."""
+        while (parent := self._parents.get(key, key)) != key:
+            self._parents[key] = self._parents.get(parent, parent)  # This keeps the paths short.
+            key = parent
+        return key
+
+    def _ancestry(self, key: Hashable) -> Ancestry:
+        if key not in self._ancestries:
+            self._ancestries[key] = Ancestry(self._events[key])
+        return self._ancestries[key]
+
+    def history(self, version: Version) -> list[Use]:
+        """Return the uses of all versions of the same component, the latest first."""
+        root = self._root(("", version))
+        age = self._ancestry(root).age
+        return sorted(self._uses[root], key=lambda use: -age(use.version.code))[::-1]
+
+    def latest(self, version: Version) -> Version:
+        """Return an up-to-date version of the component, the same one for all of its versions."""
+        return self.history(version)[0].version
+
+    def _other_heads(self, version: Version) -> list[str]:
+        """Return the up-to-date hashes, except those that a command has compared with `version`."""
+        root = self._root(("", version))
+        heads = set(self._ancestry(root).heads) - self._compared[root, version.code]
+        others = heads - {version.code}
+        return sorted(code for code in others if version.code not in self._compared[root, code])
+
+    def age(self, version: Version) -> int:
+        """Return 0 for an up-to-date version, and otherwise the number of later uses."""
+        age = self._ancestry(self._root(("", version))).age(version.code)
+        return age if age and self._other_heads(version) else 0
+
+    def follows(self, new: Version, old: Version) -> bool:
+        """Return whether `new` has replaced `old`, directly or through further versions."""
+        ancestry = self._ancestry(self._root(("", old)))
+        return ancestry.follows(new.code, old.code) and bool(self.age(old))
+
+    def rivals(self, version: Version) -> list[str]:
+        """Return the hashes that are as up to date as `version`, in another copy's history."""
+        return [] if self.age(version) else self._other_heads(version)
+
+    def edited_dependencies(self, version: Version) -> list[str]:
+        """Return the version's classes and functions that a later command used with other code."""
+        use = self._last_uses[version]
+        names = []
+        for definition, code in use.dependencies.items():
+            ancestry = self._ancestry(definition)
+            if not ancestry.age(code):
+                continue
+            uses = reversed(self._uses[definition])
+            last = next(each for each in uses if each.dependencies[definition] in ancestry.heads)
+            # If the files are equal, a program has set a variable. No rerun would clear the mark.
+            shared = use.file_digests.keys() & last.file_digests.keys()
+            is_edit = any(use.file_digests[path] != last.file_digests[path] for path in shared)
+            if is_edit and last.time != use.time:
+                names.append(definition.rpartition(":")[2])
+        return names
+
+    def defaults(self, version: Version) -> Mapping[str, object]:
+        """Return a version's default settings or, if they are unknown, those of the latest one."""
+        return self._last_uses[version].defaults or self.history(version)[0].defaults
+
+    def with_steps(self, new_uses: Sequence[Use]) -> Iterator[Use]:
+        """Yield a command's uses, which are among `own`, as successors of all other versions."""
+        in_command = {code for use in new_uses for code in use.dependencies.values()}
+        for use in new_uses:
+            root = self._root(("", use.version))
+            compared = self._compared[root, use.version.code]
+            steps = {
+                definition: next_step(
+                    self._events[definition or root], code, in_command if definition else compared
+                )
+                for definition, code in use.hashes.items()
+            }
+            yield replace(use, steps=steps)
+
+
+def _input_links(entries: Sequence[_Entry]) -> Iterator[tuple[Hashable, Hashable]]:
+    """Yield pairs of keys that denote the same file."""
+    copies: dict[Hashable, dict[str, set[Hashable]]] = defaultdict(lambda: defaultdict(set))
+    for sweep, use in entries:
+        version = use.version
+        if not version.is_input:
+            continue
+        kind = (version.slot, version.options)
+        path = posixpath.normpath(version.location)
+        yield (sweep, version), (kind, path)
+        if use.definition:
+            yield (sweep, version), (kind, use.definition)
+        copies[kind, posixpath.basename(path), version.code][use.project].add((kind, path))
+    # Co-authors keep one file in different places. Within a project, a copy is a file of its own.
+    for by_project in copies.values():
+        unambiguous = [paths.pop() for paths in by_project.values() if len(paths) == 1]
+        for other in unambiguous[1:]:
+            yield unambiguous[0], other
+
+
+def _code_links(entries: Sequence[_Entry]) -> Iterator[tuple[Hashable, Hashable]]:
+    """Yield pairs of keys that denote the same component."""
+    # A short name, such as "rule:Rule", is linked to a longer one only if it is unambiguous.
+    expansions: dict[Hashable, set[Hashable]] = defaultdict(set)
+    for sweep, use in entries:
+        version = use.version
+        if version.is_input:
+            continue
+        entry = (sweep, version)
+        yield entry, ("name", sweep, version.slot, version.name)
+        yield entry, ("code", sweep, version.slot, version.class_name, version.code)
+        location, _, class_name = (use.definition or version.name).rpartition(":")
+        if not location:
+            continue
+        scope = sweep if use.is_object else None
+        path = location.removesuffix(".py").split(".")
+        definition = ("definition", scope, version.slot, class_name, *path)
+        yield entry, definition
+        for start in range(1, len(path)):
+            suffix = ("definition", scope, version.slot, class_name, *path[start:])
+            expansions[suffix].add(definition)
+        if ":" in version.name:
+            expansions["name", sweep, version.slot, class_name].add(definition)
+    for short_name, definitions in expansions.items():
+        if len(definitions) == 1:
+            yield short_name, definitions.pop()

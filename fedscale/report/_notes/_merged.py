@@ -1,0 +1,48 @@
+"""The caveats and row keys of tables whose results come from merged or renamed copies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+import pandas as pd
+
+from fedscale.records import _conflicts, files
+from fedscale.records._current import COLUMN, StoredSweep
+
+if TYPE_CHECKING:
+    from fedscale.report._notes._evidence import Evidence
+
+
+def conflicts(evidence: Evidence) -> dict[str, str]:
+    """Find the runs whose name also stands for another up-to-date version of code or data."""
+    runs = evidence.runs
+    if COLUMN not in runs:
+        return {}
+    found = _conflicts.namesakes(runs)
+    if _has_hashes(runs):
+        for folder in set(evidence.folders.values()):
+            found |= _conflicts.diverged(StoredSweep(folder))
+    return found
+
+
+def diverged_keys(folders: Iterable[files.Place], rows: pd.DataFrame) -> list[str]:
+    """Return the settings by which a table must keep diverged versions in `rows` apart."""
+    hashes = _hashes(rows)
+    if not (hashes.nunique() > 1).any():
+        return []
+    keys = set()
+    for folder in folders:
+        for version, rivals in StoredSweep(folder).rivals.items():
+            shown = set(hashes.get(version.hash_key, ()))
+            if version.code in shown and shown.intersection(rivals):
+                keys.add(version.hash_key)
+    return sorted(keys)
+
+
+def _hashes(rows: pd.DataFrame) -> pd.DataFrame:
+    return rows.filter(regex=r"\.code$|sha256$").drop_duplicates()
+
+
+def _has_hashes(rows: pd.DataFrame) -> bool:
+    return bool((_hashes(rows).fillna("") != "").to_numpy().any())
