@@ -40,6 +40,7 @@ class Identity:
         homes: modules that define the reachable functions and classes.
         compiled: compiled extension modules.
         strange: descriptions of values that cannot be hashed, by the variable that holds them.
+        packages: installed or missing modules that are imported inside functions.
     """
 
     code: str
@@ -48,6 +49,7 @@ class Identity:
     homes: frozenset[str] = field(compare=False)
     compiled: frozenset[str] = field(compare=False)
     strange: Mapping[str, str] = field(compare=False)
+    packages: frozenset[str] = field(default=frozenset(), compare=False)
 
 
 _cache: dict[type[Part], Identity] | None = None
@@ -75,6 +77,7 @@ def identify(kind: type[Part]) -> Identity:
         homes=frozenset(walk.homes),
         compiled=frozenset(walk.compiled),
         strange=walk.strange,
+        packages=frozenset(walk.packages),
     )
     if _cache is not None:
         _cache[kind] = identity

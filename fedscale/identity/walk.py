@@ -66,6 +66,8 @@ class Walk:
     """The attributes accessed in each user module, where "*" means all."""
     late: dict[str, types.ModuleType] = field(default_factory=dict)
     """The user modules that are imported inside functions."""
+    packages: set[str] = field(default_factory=set, kw_only=True)
+    """The installed or missing modules that are imported inside functions."""
     homes: set[str] = field(default_factory=set)
     """The modules that define the reachable user functions and classes."""
     compiled: set[str] = field(default_factory=set)
@@ -252,6 +254,7 @@ class Walk:
         # it returns just the name.
         module = modules.resolve_import(reference.name, reference.level, namespace)
         if isinstance(module, str):
+            self.packages.add(module)
             return Name(module)
         # If the module is `a.b`, this stores both `a` and `a.b` in the dict `self.late`.
         self._record_import(module, namespace)

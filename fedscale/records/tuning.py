@@ -66,6 +66,8 @@ class Selection:
     """The test seeds of this repeat. Without repeats, it is empty, which stands for all seeds."""
     unvaried: list[str] = field(default_factory=list)
     """The chosen keys that had one value in all trials. Releases before 0.8.0 did not store it."""
+    failed_trials: int = 0
+    """The number of trials in which a run raised an exception. Divergence does not count."""
 
     @property
     def validation_score(self) -> float | None:

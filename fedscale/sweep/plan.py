@@ -30,6 +30,7 @@ from fedscale.records import files, lock, reading, schemas, store, tuning
 from fedscale.records.reuse import rename
 from fedscale.sweep import reuse
 from fedscale.sweep._execution import earlier_results
+from fedscale.sweep._execution.compaction import Compaction
 from fedscale.sweep._execution.requeue import Attempt
 from fedscale.sweep._execution.state import Progress
 from fedscale.sweep._planning.metric_choice import MetricChoice
@@ -108,10 +109,14 @@ class Plan:
         """The runs that are known, reused and started. The plan offers their fields too."""
         return Progress(grid=[])
 
+    def __copy__(self) -> Plan:
+        """Return a shallow copy, whose attributes can be assigned without changing this plan."""
+        return self._replace(progress=copy.copy(self.progress))
+
     def _replace(self, **attributes: object) -> Plan:
         """Return a plan with other `attributes`, which otherwise shares this one's progress."""
-        other = copy.copy(self)
-        vars(other).update(attributes)
+        other = object.__new__(type(self))
+        vars(other).update(vars(self) | attributes)
         return other
 
     def _for_this_attempt(self) -> Plan:
@@ -327,6 +332,10 @@ class Plan:
             request.results, self.sweep.name, fresh=request.fresh, fresh_since=request.fresh_since
         )
 
+    @cached_property
+    def _compaction(self) -> Compaction:
+        return Compaction(self.ledger)
+
     def recorded(self) -> pd.DataFrame:
         """Return a table with one row per saved run of this sweep; it is empty if reading fails."""
         try:
@@ -388,6 +397,7 @@ class Plan:
         # `ledger.ready` finds the checkpoints from which runs can resume, and deletes the results
         # of the other runs. It also lets a run of, say, 100 rounds continue a completed run of 50
         # rounds with the same settings, and returns the number of runs that do so.
+        self._compaction.wait()
         num_extended = self.ledger.ready(runs, self.done)
         earlier_results.report_extended(num_extended, self.ledger.restarts, console)
         self.progress.started |= {run.run_id for run in runs}
@@ -415,6 +425,8 @@ class Plan:
 
         Partial results from an earlier attempt are deleted unless they have a usable checkpoint.
         """
+        for run in runs:
+            self._compaction.release(run.run_id)
         if unprepared := self._unprepared(runs):
             self.ledger.ready(unprepared, self.done)
         self.progress.started |= {run.run_id for run in runs}

@@ -156,7 +156,7 @@ def _report(plan: Plan, tuning: TuningPlan | None, was_interrupted: bool, consol
 
     if tuning and not plan.progress.has_winners:
         if failed_searches and not was_interrupted:
-            return FAILED  # Resuming would not help.
+            return FAILED  # The cause must be removed before resuming helps.
         progress = summary.describe_progress(tuning, "validation runs")
         summary.report_stop(plan, progress, console, resume_command)
         return STOPPED if was_interrupted else FAILED

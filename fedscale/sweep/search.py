@@ -15,7 +15,9 @@ from __future__ import annotations
 import json
 import math
 import random
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -24,6 +26,7 @@ import optuna
 from fedscale.records import files, journal
 from fedscale.records.journal import SearchJournalError
 from fedscale.report import importance
+from fedscale.sweep._counting import counted
 from fedscale.sweep._tuning import saved_searches
 from fedscale.sweep._tuning.saved_searches import DEFAULT_STARTUP
 from fedscale.sweep.suggestions import Point, combinations, points_equal, suggest_value
@@ -101,11 +104,27 @@ class Study:
         # The sampler must draw the hyperparameters in the order in which the journal lists them.
         self.space = {key: space[key] for key in self.about["space"]}
 
-        # Create a study without any trials.
         self.startup: int = self.about.get("startup", DEFAULT_STARTUP)
-        self.study = optuna_study(mode, seed, prune, rounds, self.startup)
-        if first:
-            self.study.enqueue_trial(first)
+        self._new_study = partial(optuna_study, mode, seed, prune, rounds, self.startup)
+        self._first_point = first
+        self._reset()
+
+        # Bring the study to the state in which the saved search stopped.
+        self._replay(saved_events)
+        self.events: list[list[Any]] = saved_events
+        """The log of this search, to which `_write` appends."""
+        self._unconfirmed = deque[list[Any]]()
+        """The rest of the saved log while a failed trial is repeated, from its failure on."""
+        self.waiting = self._unscored_trials()
+        """The numbers of the suggested trials that have no result and are not running."""
+        self.is_exhausted = False
+        """Whether every point of a finite space has been suggested."""
+
+    def _reset(self) -> None:
+        """Begin with a study that has no trials."""
+        self.study = self._new_study()
+        if self._first_point:
+            self.study.enqueue_trial(self._first_point)
         self.trials: list[optuna.Trial] = []
         self.points: list[Point] = []
         """The suggested points, in order. `trials` has Optuna's trial for each of them."""
@@ -118,14 +137,38 @@ class Study:
         self.reported: set[tuple[int, int]] = set()
         """The (trial number, round) of each intermediate score."""
 
-        # Bring the study to the state in which the saved search stopped.
-        self._replay(saved_events)
-        self.events: list[list[Any]] = saved_events
-        """The log of this search, to which `_write` appends."""
-        self.waiting = [number for number in range(len(self.points)) if number not in self.told]
-        """The numbers of the suggested trials that have no result and are not running."""
-        self.is_exhausted = False
-        """Whether every point of a finite space has been suggested."""
+    def _unscored_trials(self) -> list[int]:
+        return [number for number in range(len(self.points)) if number not in self.told]
+
+    def _reopen(self, failed: Collection[int], abandon: Callable[[list[Point]], None]) -> None:
+        """Return to the moment before the first of the `failed` trials ended, to repeat it.
+
+        If it fails again, the saved log still holds up to the next of them. Otherwise, the rest of
+        the log is discarded, because it has depended on the failure. `abandon` then receives the
+        points of the other trials in that rest.
+        """
+        self._reopened = set(failed)
+        self._abandon = abandon
+        self._unconfirmed = deque(self.events)
+        self.events = []
+        self._reset()
+        self._replay_to_next_failure()
+
+    def _replay_to_next_failure(self) -> None:
+        while self._unconfirmed:
+            kind, number, _ = self._unconfirmed[0]
+            if number in self._reopened and kind in ("fail", "tell"):
+                self.waiting = [number]
+                return
+            self.events.append(self._unconfirmed.popleft())
+            self._replay(self.events[-1:])
+        self.waiting = self._unscored_trials()
+
+    def _discard_unconfirmed(self, repeated: int) -> None:
+        self.waiting = [number for number in self._unscored_trials() if number != repeated]
+        later_points = [point for kind, _, point in self._unconfirmed if kind == "ask"]
+        self._unconfirmed.clear()
+        self._abandon([*(self.points[number] for number in self.waiting), *later_points])
 
     def next(self, busy: Collection[int] = ()) -> int | None:
         """Return the index in `self.points` of the next hyperparameter combination to evaluate.
@@ -143,6 +186,8 @@ class Study:
             if self.points[number] not in running:
                 self.waiting.remove(number)
                 return number
+        if self._unconfirmed:
+            return None
         if not self._ask():
             self.is_exhausted = True
             return None
@@ -254,6 +299,11 @@ class Study:
     def _write(self, kind: str, number: int, value: Any) -> None:
         """Append an event to this search's log, and rewrite the journal."""
         self.events.append([kind, number, value])
+        if self._unconfirmed:
+            if self._unconfirmed.popleft() == self.events[-1]:  # The journal has it already.
+                self._replay_to_next_failure()
+                return
+            self._discard_unconfirmed(repeated=number)
         journal.write(self.place, [*self.others, {"about": self.about, "events": self.events}])
 
     def _apply(self, kind: str, number: int, value: Any) -> bool:
@@ -356,7 +406,7 @@ class Study:
 
     def _replay(self, events: Sequence[Any]) -> None:
         """Repeat the saved events, which restores the state of the sampler and the pruner."""
-        for kind, number, value in events:
+        for kind, number, value in counted(events, "resuming the search", "events"):
             if kind == "ask":
                 self._ask_again(saved_point=value)
                 # The redrawn point may differ by rounding, so the saved values replace it.

@@ -32,7 +32,7 @@ from fedscale.config import RunConfig
 from fedscale.data.custom import loading
 from fedscale.lazy import quick_imports
 from fedscale.placement import capacity, local, sessions
-from fedscale.records import files, packs, provenance, store
+from fedscale.records import files, provenance, store
 from fedscale.report.sequential import save_precision
 from fedscale.sweep._counting import counted
 from fedscale.sweep._execution import admission, backlog
@@ -104,7 +104,7 @@ class TuneRunner:
         self._proposers: list[Proposer] = []
         self._started_runs = 0
         self._started_rounds = 0
-        self.unpacked: set[str] = set()
+        self.unpacked = plan._compaction.unpacked
         """IDs of completed runs whose result files have not been compacted yet."""
         request = plan.request
         self.tracking = Tracking(request.track, request.results, plan.sweep.name, console.print)
@@ -139,7 +139,10 @@ class TuneRunner:
                 self.stop.check()  # This raises KeyboardInterrupt after a Ctrl-C.
                 self._delete_replaced_results()
                 self.shared = self._broadcast(problems)
-                yield from self._grid_and_search_stages()
+                try:
+                    yield from self._grid_and_search_stages()
+                finally:
+                    plan._compaction.wait()
         has_search_results = plan.space and plan.study.told
         if has_search_results:
             # The report prints these lines. The study's `findings` name the best values, and the
@@ -422,10 +425,7 @@ class TuneRunner:
 
     def _on_completed(self, run_id: str) -> None:
         """Record that a run has completed, and periodically combine the small result files."""
-        self.unpacked.add(run_id)
-        if len(self.unpacked) >= packs.SIZE:
-            self.plan.ledger.pack(self.console, self.unpacked)
-            self.unpacked.clear()
+        self.plan._compaction.add(run_id, self.console)
 
     def _prepare(self, run: RunConfig) -> None:
         """Make a proposed run ready to start or resume, and correct the display's totals."""

@@ -22,7 +22,7 @@ from rich.console import Console
 from fedscale.compat.decorators import backward_compatible
 from fedscale.records import _selection_updates, tuning
 from fedscale.sweep import downloads
-from fedscale.sweep._execution import unfinished
+from fedscale.sweep._execution import failed_trials, unfinished
 from fedscale.sweep._output import no_effect
 from fedscale.sweep._proposers.base import Proposer
 from fedscale.sweep._proposers.finalists import Finalists
@@ -132,6 +132,8 @@ def _resume_searches(tuning_plan: TuningPlan, console: Console) -> None:
         tuning_plan.restore_search_runs(search.study, search.runs, saved_runs)
     race_ids = {run.run_id for race in tuning_plan._races for run in race.race_runs()}
     tuning_plan.progress.run_ids |= race_ids & set(saved_runs["run_id"])
+    if tuning_plan.request.train:
+        failed_trials.reopen_tuning(tuning_plan, console)
 
 
 def _check_test_data(
@@ -178,6 +180,7 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
 
     The test runs, one per seed, replace the untuned runs in the sweep plan `final`.
     """
+    failed = failed_trials.FailedTrials(plan)
     selections = []
     test_runs = {}  # The keys are run IDs, so that equal runs are planned only once.
     for search in plan.searches:
@@ -189,7 +192,7 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
             )
             continue
         winner, selection = selected  # the best configuration, and the record of its choice
-        selections.append(selection)
+        selections.append(replace(selection, failed_trials=failed.count(search)))
         for seed in search.test_seeds:
             run = winner.replace({"seed": seed})
             # `search.point` is the grid point that was tuned. Its label is the display name of a

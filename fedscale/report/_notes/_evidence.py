@@ -68,6 +68,18 @@ def _unstable_winners(evidence: Evidence) -> dict[str, str]:
     return dict.fromkeys(unstable & tuned, text)
 
 
+def _failed_trials(evidence: Evidence) -> dict[str, str]:
+    """Find the test runs whose values were chosen by a search in which trials have failed."""
+    return {
+        run_id: (
+            f"{selection.failed_trials} of {len(selection.best)} tuning trials failed; repeating "
+            "the command tries them again."
+        )
+        for run_id, selection in evidence.selections.items()
+        if selection.failed_trials
+    }
+
+
 def _stale_code(evidence: Evidence) -> dict[str, str]:
     """Find the runs whose custom code has been edited since, and say how to rerun them."""
     runs = evidence.runs
@@ -82,5 +94,5 @@ def _stale_code(evidence: Evidence) -> dict[str, str]:
     return found
 
 
-CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [_stale_code, _unstable_winners]
+CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [_stale_code, _unstable_winners, _failed_trials]
 """Each function returns a sentence of plain text for every run that it concerns."""

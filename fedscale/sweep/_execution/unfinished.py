@@ -7,6 +7,7 @@ from rich.console import Console
 from fedscale.config import gpu_share
 from fedscale.placement import sessions
 from fedscale.sweep import downloads, duration
+from fedscale.sweep._execution import failed_trials
 from fedscale.sweep.plan import Plan
 
 
@@ -19,6 +20,8 @@ def select(plan: Plan, console: Console) -> None:
     plan.skip_completed(console)
     if not plan.request.train:  # With `--no-train`, the sweep only reports completed runs.
         return
+    if plan.space:
+        failed_trials.reopen_search(plan, console)
     # With GPUs, the duration is estimated later, when it is known how many runs share a GPU.
     uses_gpus = gpu_share(plan.base.gpus_per_worker) and sessions.local_gpus()
     duration_lines = [] if uses_gpus else duration.expected(plan)

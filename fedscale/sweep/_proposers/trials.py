@@ -106,7 +106,10 @@ class _Trials(Proposer):
         scores = [trial.scores[run.seed] for run in trial.runs]
         known = [score for score in scores if score is not None]
         if len(known) == len(scores):
+            num_expected = len(self._study.told) + 1
             self._study.tell(trial.number, sum(known) / len(known))
+            # A repeated trial that fails again confirms the saved trials that followed it.
+            self._num_unopened -= len(self._study.told) - num_expected
 
     def remaining(self) -> Work:
         """Return the work of the waiting runs and of the trials that have not been suggested."""
