@@ -12,6 +12,7 @@ from fedscale.lazy import quick_imports
 from fedscale.machine import describe_out_of_memory
 from fedscale.placement import output
 from fedscale.placement._gpus import UnusableGpuError, require_device
+from fedscale.placement._node_check import enter_folder, working_folder
 from fedscale.placement._unattended import OutputCapture
 
 if TYPE_CHECKING:
@@ -111,8 +112,9 @@ class InlinePool:
 class ClientWorkerActor:
     """A Ray actor that wraps a ClientWorker, so that only the actor's process imports torch."""
 
-    def __init__(self, threads: int, device: str) -> None:
-        """Create a worker with the given thread count and device."""
+    def __init__(self, threads: int, device: str, folder: str = "") -> None:
+        """Create a worker with the given thread count, device and working folder."""
+        enter_folder(folder)
         output.ignore_write_errors()
         worker_class = import_worker()
         self.worker = worker_class(threads, device)
@@ -152,13 +154,14 @@ class RayPool:
         self.gpus = gpus
         self.timeout_s = timeout_s
         self.room_s = room_s
+        self._folder = working_folder()
         self.workers: list[Any] = [self._start_worker() for _ in range(count)]
 
     def _start_worker(self) -> Any:
         import ray
 
         actor = ray.remote(ClientWorkerActor).options(num_cpus=self.cpus, num_gpus=self.gpus)
-        return actor.remote(self.cpus, "cuda" if self.gpus > 0 else "cpu")
+        return actor.remote(self.cpus, "cuda" if self.gpus > 0 else "cpu", self._folder)
 
     def wait(self) -> None:
         """Wait until all workers have started. A worker that died raises on its next call.

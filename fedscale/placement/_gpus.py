@@ -11,13 +11,14 @@ from contextlib import suppress
 
 from fedscale import machine
 from fedscale.part import ConfigError
+from fedscale.placement._node_check import on_node
 
 PROBE_TIMEOUT_S = 120.0
 """The time that a node has to import PyTorch and report its GPUs' memory."""
 
 
 class UnusableGpuError(ConfigError):
-    """A worker has reserved a GPU that PyTorch cannot use. This error stops a whole sweep."""
+    """A worker has reserved a GPU that PyTorch cannot use."""
 
 
 def require_device(device: str) -> None:
@@ -37,16 +38,12 @@ def require_device(device: str) -> None:
 def cluster_gpu_memory() -> int:
     """Return the bytes of memory of the running nodes' smallest GPU, or 0 if it is unknown."""
     import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    # The task reserves nothing, so a busy node answers too. Its process then ends (`max_calls`),
-    # because a worker that reused it could no longer be confined to one GPU.
-    probe = ray.remote(num_cpus=0, max_calls=1)(_gpu_memory)
-    requests = []
-    for node in ray.nodes():
-        if node["Alive"] and node["Resources"].get("GPU"):
-            on_node = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-            requests.append(probe.options(scheduling_strategy=on_node).remote())
+    requests = [
+        on_node(node["NodeID"], _gpu_memory).remote()
+        for node in ray.nodes()
+        if node["Alive"] and node["Resources"].get("GPU")
+    ]
     answers, _ = ray.wait(requests, num_returns=len(requests), timeout=PROBE_TIMEOUT_S)
     sizes: list[int] = []
     for answer in answers:

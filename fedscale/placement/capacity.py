@@ -54,6 +54,9 @@ class Machine:
     gpus: float = 0.0
     memory: float = field(default=0.0, compare=False)
     object_store: float = field(default=0.0, compare=False)
+    _id: str = field(default="", compare=False, repr=False)
+    """Ray's ID of a running node."""
+    _name: str = field(default="", compare=False, repr=False)
 
 
 def _tell(line: str) -> None:
@@ -299,9 +302,18 @@ def live_nodes() -> list[Machine]:
     """Return the CPUs, GPUs and memory of each running node in the connected Ray cluster."""
     import ray
 
-    alive = [node["Resources"] for node in ray.nodes() if node["Alive"]]
-    names = "CPU", "GPU", "memory", "object_store_memory"
-    return [Machine(*(resources.get(name, 0.0) for name in names)) for resources in alive]
+    return [
+        Machine(
+            cpus=node["Resources"].get("CPU", 0.0),
+            gpus=node["Resources"].get("GPU", 0.0),
+            memory=node["Resources"].get("memory", 0.0),
+            object_store=node["Resources"].get("object_store_memory", 0.0),
+            _id=node["NodeID"],
+            _name=f"{node['NodeManagerHostname']} ({node['NodeManagerAddress']})",
+        )
+        for node in ray.nodes()
+        if node["Alive"]
+    ]
 
 
 def autoscaler_nodes(address: str) -> list[Machine]:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 import os
+import socket
 import traceback
 from collections.abc import Mapping
 from contextlib import suppress
@@ -25,15 +26,17 @@ from fedscale.config import RunConfig
 from fedscale.data.custom import loading
 from fedscale.data.custom.loading import UserData
 from fedscale.engine import pools
-from fedscale.engine.errors import ClientFailedError, DivergedError
 from fedscale.engine.orchestrator import RUN_ERRORS, RoundOrchestrator, Sink
 from fedscale.engine.problems import Problem, load_problem, problem_key
 from fedscale.lazy import quick_imports
 from fedscale.methods import METHODS
 from fedscale.placement import capacity, output
 from fedscale.placement._gpus import UnusableGpuError
+from fedscale.placement._node_check import NodeCheck
 from fedscale.placement._unattended import OutputCapture
 from fedscale.records import _logs, files
+from fedscale.sweep._execution import outage
+from fedscale.sweep._execution.outcomes import Outcome, classify
 
 with quick_imports():  # Every trial's actor starts by importing this module.
     from ray import tune
@@ -94,14 +97,48 @@ def resources(config: RunConfig, gpus: float, memory: int = 0) -> tune.Placement
     return tune.PlacementGroupFactory([orchestrator, *workers], strategy="PACK")
 
 
+def _placement(
+    group: tune.PlacementGroupFactory, tune_config: Mapping[str, Any]
+) -> tune.PlacementGroupFactory:
+    """Return the placement group `group`, restricted to the nodes that a trial does not avoid."""
+    avoided = tune_config.get("avoided")
+    if not avoided:
+        return group
+    selectors = [{"ray.io/node-id": f"!in({','.join(avoided)})"} for _ in group.bundles]
+    bundles = [{}, *group.bundles] if group.head_bundle_is_empty else group.bundles
+    return tune.PlacementGroupFactory(bundles, group.strategy, bundle_label_selector=selectors)
+
+
+def _node_ids(with_workers: bool) -> list[str]:
+    """Return the ID of this process's node, followed by those of its workers' other nodes."""
+    import ray
+
+    if not ray.is_initialized():
+        return [""]
+    node_ids = [ray.get_runtime_context().get_node_id()]
+    if with_workers and (group := ray.util.get_current_placement_group()):
+        node_ids += ray.util.placement_group_table(group)["bundles_to_node_id"].values()
+    return list(dict.fromkeys(filter(None, node_ids)))
+
+
 class Trial(tune.Trainable):
     """A Ray Tune trainable that runs one configuration with each of its seeds in turn."""
 
-    def setup(self, config: dict[str, Any], shared: TrialContext | None = None) -> None:
+    def setup(
+        self,
+        config: dict[str, Any],
+        shared: TrialContext | None = None,
+        _check: NodeCheck | None = None,
+    ) -> None:
         """Initialize the Ray actor with the sweep's shared data and its first trial's runs."""
         # Tune's `config` is a dict with the trial's runs, each of which is a `RunConfig`.
         assert shared is not None
+        # A node that has just joined can get a trial before the driver has checked it.
+        if _check and (problem := _check.prepare_process()):
+            raise RuntimeError(f"node {socket.gethostname()} cannot take runs: {problem}")
         output.ignore_write_errors()
+        self._storage_errors = 0
+        """The number of consecutive attempts in this process that have had a storage error."""
         self._use_context(shared)
         self.shared_reference: Any = None
         """Ray's object reference to `self.shared`, or None while that is the one passed here."""
@@ -143,6 +180,7 @@ class Trial(tune.Trainable):
             self._use_context(context)
         self.waiting: list[RunConfig] = list(tune_config["runs"])
         """The trial's unfinished runs. The first is the current one."""
+        self._problem_ref = tune_config.get("problem")
         self.restarted = bool(tune_config.get("restarted"))
         """Whether Tune has restarted this trial after an error."""
         self.scores: list[float] = []
@@ -165,7 +203,7 @@ class Trial(tune.Trainable):
         has_actors = config.uses_ray and needs_actors
         pool = self._pool_for(config, has_actors)
 
-        problem_ref = self.shared.problems.get(problem_key(config))
+        problem_ref = self.shared.problems.get(problem_key(config), self._problem_ref)
         problem: Problem = (
             self._load_problem(config) if problem_ref is None else ray.get(problem_ref)
         )
@@ -194,12 +232,12 @@ class Trial(tune.Trainable):
     def _load_problem(self, config: RunConfig) -> Problem:
         """Load a run's data and weights in this process.
 
-        The driver, which is the process that started the sweep, normally shares them. It cannot do
-        so in advance if a search has chosen the run's data settings.
+        The driver, which is the process that started the sweep, shares them, unless a search on a
+        single machine has chosen the run's data settings.
         """
         import ray
 
-        # The weights file of a warm start may exist only on the driver. Take the weights from any
+        # The weights file of a warm start may have changed meanwhile. Take the weights from any
         # shared problem whose `problem_key` contains their checksum.
         test_client = config.data.client_splits.test_client  # It may select among the saved runs.
         for key, problem_ref in self.shared.problems.items():
@@ -235,6 +273,7 @@ class Trial(tune.Trainable):
         `conclusive` is False after an infrastructure failure, such as a dead worker or a full disk,
         which says nothing about the hyperparameters. Printed output goes to the run's log file.
         """
+        outage.back_off(self._storage_errors)
         config = self.waiting[0]
         self.traceback = ""  # `_advance` sets this if the run fails.
         try:
@@ -256,6 +295,7 @@ class Trial(tune.Trainable):
         rounds_before = 0
         rounds_after = config.total_steps
         fatal_error: Exception | None = None
+        outcome = Outcome.RESULT
         try:
             if self.current is None:
                 self.current = self._start_run(config)
@@ -270,15 +310,16 @@ class Trial(tune.Trainable):
             reason = ""
         except (RayError, pools.WorkerStartError):  # A node was lost; Tune reschedules the trial.
             raise
-        except UnusableGpuError as error:
-            fatal_error = error
-            self.conclusive = False
-            status, reason = "failed", str(error)
-        except Exception as error:  # Retrying would raise it again, so the run ends.
-            status, reason = self._record_error(error)
-            if isinstance(error, SettingsConflictError) and not rounds_before:
+        except Exception as error:  # The driver decides whether to try the run again.
+            outcome = classify(error)
+            status = "diverged" if outcome is Outcome.RESULT else "failed"
+            reason = self._record_error(error, outcome)
+            is_conflict = isinstance(error, SettingsConflictError) and not rounds_before
+            if is_conflict or isinstance(error, UnusableGpuError):
                 fatal_error = error
 
+        self._storage_errors = self._storage_errors + 1 if outcome is Outcome.STORAGE_ERROR else 0
+        self.conclusive &= outcome.is_scored
         self.failed |= status == "failed"
         run_score = self.shared.penalty if status in ("failed", "diverged") else self.latest
         seed_index = len(self.scores)
@@ -297,7 +338,9 @@ class Trial(tune.Trainable):
             "status": status,
             "reason": reason,
             "conclusive": self.conclusive,
-            "fatal": fatal_error,  # An error here stops the whole sweep.
+            "outcome": outcome,
+            "nodes": _node_ids(with_workers=has_ended and len(config.blocks()) > 1),
+            "fatal": fatal_error,  # It stops the whole sweep, unless the run is tried again.
             "rounds_done": rounds_after - rounds_before,
             "reached": rounds_after,
             "seed_index": seed_index,
@@ -305,27 +348,15 @@ class Trial(tune.Trainable):
             "done": fatal_error is not None or not self.waiting,
         }
 
-    def _record_error(self, error: Exception) -> tuple[str, str]:
-        """Set `traceback` and `conclusive` for the error that has ended the current run.
-
-        Return the run's status and the reason to show to the user.
-        """
+    def _record_error(self, error: Exception, outcome: Outcome) -> str:
+        """Keep the traceback of a failed attempt for the log, and return the reason to show."""
         # The run's other pending calls fail too, and nobody reads their results. Ray would print
         # those errors when the garbage collector frees them, possibly into a later run's log.
         os.environ["RAY_IGNORE_UNHANDLED_ERRORS"] = "1"
-        if isinstance(error, DivergedError):
-            return "diverged", str(error)
-        self.traceback = traceback.format_exc()
-        if isinstance(error, ClientFailedError):  # The training code raised an exception.
-            return "failed", str(error)
-        # The other `RUN_ERRORS`, such as a lost worker, also have a complete message for the user.
-        # They say nothing about the hyperparameters, and neither does an `OSError`.
-        if isinstance(error, RUN_ERRORS):
-            self.conclusive = False
-            return "failed", str(error)
-        if isinstance(error, OSError):
-            self.conclusive = False
-        return "failed", files.describe_error(error)
+        if outcome is not Outcome.RESULT:
+            self.traceback = traceback.format_exc()
+        has_complete_message = isinstance(error, (*RUN_ERRORS, UnusableGpuError))
+        return str(error) if has_complete_message else files.describe_error(error)
 
     def _update_latest(self, orchestrator: RoundOrchestrator, metric: str) -> None:
         """Set `latest` to the run's current score, if it has one.

@@ -22,6 +22,7 @@ import math
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
+from functools import partial
 from threading import Thread
 from typing import TYPE_CHECKING, Any
 
@@ -249,13 +250,15 @@ class TuneRunner:
 
     def _fitting_runs(self, nodes: list[capacity.Machine], worker_bytes: int = 0) -> int:
         """Return how many runs fit on `nodes` at once if each worker reserves `worker_bytes`."""
+        # `memory_limit` is set only if it is lower than the number that the CPUs and GPUs allow.
+        return self.memory_limit or max(1, self._count_places(nodes, worker_bytes))
+
+    def _count_places(self, nodes: Sequence[capacity.Machine], worker_bytes: int) -> int:
         run = self.plan.widest  # Every run reserves as much as the one with the most workers.
         fitting_workers = capacity.count_fitting_workers(
             nodes, run.cpus, self.gpus_per_worker, worker_bytes
         )
-        workers_per_run = len(run.blocks())  # Each worker has one block of clients.
-        # `memory_limit` is set only if it is lower than the number that the CPUs and GPUs allow.
-        return self.memory_limit or max(1, fitting_workers // workers_per_run)
+        return fitting_workers // len(run.blocks())  # Each worker has one block of clients.
 
     # The next methods prepare the trials, and build the stages.
 
@@ -315,10 +318,8 @@ class TuneRunner:
         with self.progress:
             self.stop.check()
             if plan.grid:
-                # With a known number of runs, Tune can release idle workers before the last ends.
-                num_runs = -1 if self.adaptive_seeds else len(plan.grid)
-                yield self._stage([grid], num_samples=num_runs)
-            if searches and not self.stop.requested:
+                yield self._stage([grid], keeps_workers=self.adaptive_seeds is not None)
+            if searches and not self.stop.requested and ABORTED not in plan.reasons:
                 yield self._search_stage(searches)
         # The display has collected the reasons why runs failed, which the final report prints.
         plan.progress.reasons |= self.progress.reasons
@@ -383,10 +384,13 @@ class TuneRunner:
         """Return the stage of a search, which limits its number of parallel runs itself."""
         return self._stage(searches, max_concurrent_trials=self.memory_limit)
 
-    def _stage(self, proposers: Sequence[Proposer], num_samples: int = -1, **options: Any) -> Stage:
+    def _stage(
+        self, proposers: Sequence[Proposer], keeps_workers: bool = True, **options: Any
+    ) -> Stage:
         """Return the stage that trains the runs of `proposers`.
 
-        The other arguments go to `tune.TuneConfig`; -1 stands for an unknown number of runs.
+        `keeps_workers` says that results may lead to further runs. The other arguments go to
+        `tune.TuneConfig`.
         """
         from fedscale.sweep._execution.experiment import Stage
         from fedscale.sweep._execution.recovery import Recovery
@@ -398,9 +402,9 @@ class TuneRunner:
         scheduler = Pruning(dispatcher, self._on_pruned) if plan.request.prune else Recovery()
         # While proposers wait for results, this machine keeps its idle workers for the next runs.
         # On a cluster, they would block other jobs or cost money.
-        if num_samples < 0 and plan.address == "local":
+        if keeps_workers and plan.address == "local":
             scheduler.kept_workers = self.parallel_runs()
-        options |= {"scheduler": scheduler, "num_samples": num_samples}
+        options["scheduler"] = scheduler
         # Every trial reserves a Ray placement group that fits the run with the most workers.
         placement_group = resources(plan.widest, self.gpus_per_worker, self.memory_per_worker)
         parallel_trials = self.parallel_runs()
@@ -414,6 +418,10 @@ class TuneRunner:
             resources=placement_group,
             tune_options=options,
             parallel_trials=parallel_trials,
+            address=plan.address,
+            examples=plan.every,
+            fits=lambda nodes: self._count_places(nodes, self.memory_per_worker) > 0,
+            tell=partial(self.console.print, highlight=False),
             on_abort=self._on_abort,
         )
 

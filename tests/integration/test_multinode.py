@@ -143,7 +143,7 @@ def stub(monkeypatch):
     """Replace the worker, which imports torch, with an actor that reports its placement."""
 
     class Where:
-        def __init__(self, threads, device):
+        def __init__(self, threads, device, folder):
             self.arguments = (threads, device)
 
         def ready(self):

@@ -78,7 +78,7 @@ def test_a_failed_finalist_is_counted_in_the_table_and_repeated(started, tmp_pat
     expected = run_sweep(tmp_path / "healthy", "race")
     finalist = next(run_id for run_id in started if "-s1001-" in run_id)
     run_sweep(tmp_path / "faulty", "race", [finalist])
-    table = fs.table(tmp_path / "faulty" / "s")
+    table = fs.compare(str(tmp_path / "faulty"), "s")
     assert "1 of 3 tuning trials failed" in " ".join(str(table).split())
     assert run_sweep(tmp_path / "faulty", "race") == expected
 

@@ -94,5 +94,9 @@ def _stale_code(evidence: Evidence) -> dict[str, str]:
     return found
 
 
-CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [_stale_code, _unstable_winners, _failed_trials]
+CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [
+    _stale_code,
+    _unstable_winners,
+    _failed_trials,
+]
 """Each function returns a sentence of plain text for every run that it concerns."""

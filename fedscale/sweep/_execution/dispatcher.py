@@ -49,6 +49,10 @@ class Dispatcher:
         self._running_ids.add(proposal.run.run_id)
         return proposal.run
 
+    def reassign(self, trial_id: str, new_trial_id: str) -> None:
+        """Hand a run over to the Tune trial of its next attempt."""
+        self._running[new_trial_id] = self._running.pop(trial_id)
+
     def _release_held(self) -> _Proposal | None:
         for index, proposal in enumerate(self._held):
             if proposal.run.run_id not in self._running_ids:

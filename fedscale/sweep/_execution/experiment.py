@@ -13,25 +13,38 @@ single searcher, so `_Relay` acts as that searcher, and switches from one stage 
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Generator
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import ray
 from ray import tune
 from ray.tune.search import Searcher
 
+from fedscale.config import RunConfig
 from fedscale.engine.worker_group import MAX_WORKER_LOSSES
-from fedscale.placement import output
+from fedscale.placement import capacity, output
+from fedscale.placement._node_check import node_check
 from fedscale.records import files
 from fedscale.sweep._execution import backlog
 from fedscale.sweep._execution.dispatcher import Dispatcher
+from fedscale.sweep._execution.nodes import Nodes
+from fedscale.sweep._execution.retries import Retries
+from fedscale.sweep._execution.shared_problems import SearchedProblems
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.progress import ShowProgress, SilentReporter
-from fedscale.sweep.trial import Trial, TrialContext
+from fedscale.sweep.trial import Trial, TrialContext, _placement
 
 if TYPE_CHECKING:
     from ray.tune.experiment import Trial as TuneTrial
+
+NO_NODES_S = capacity.GROWTH_S
+"""A sweep stops after it has had no usable nodes for this long."""
+NO_SPOT_NODES_S = 2 * 3600.0
+"""The limit while an autoscaler waits for spot capacity, and no unusable node costs money."""
 
 
 @dataclass(frozen=True)
@@ -44,6 +57,10 @@ class Stage:
         resources: The placement group of one trial.
         tune_options: Further arguments of `tune.TuneConfig`.
         parallel_trials: The number of trials that fit on the cluster now.
+        address: The cluster's address, or "local".
+        examples: Runs that have all the components of this stage's runs.
+        fits: Returns whether a run fits on the given nodes.
+        tell: Prints a line.
         on_abort: Receives the reason if the experiment fails as a whole.
         is_followed: Whether the next stage may join this one's experiment. It may be set only
             if Ray stays connected after this stage.
@@ -54,6 +71,10 @@ class Stage:
     resources: tune.PlacementGroupFactory
     tune_options: dict[str, Any]
     parallel_trials: int
+    address: str
+    examples: Sequence[RunConfig]
+    fits: Callable[[Sequence[capacity.Machine]], bool]
+    tell: Callable[[str], None]
     on_abort: Callable[[str], None]
     is_followed: bool = False
 
@@ -69,15 +90,21 @@ Stages = Generator[Stage, None, None]
 
 def run_stages(first: Stage, later_stages: Stages, stop: StopHandler) -> None:
     """Run the trials of the stage `first`, and then those of each of the `later_stages`."""
-    stage: Stage | None = first
-    while stage is not None:
-        relay = _Relay(stage, later_stages, stop)
-        if not stop.requested:  # Neither Ctrl-C nor a termination signal has arrived.
-            _run_experiment(relay, stop)  # This runs `stage` and every stage that joins it.
-        if relay.error is not None:
-            raise relay.error
-        # A stage that could not join comes next. Otherwise, the generator prepares another now.
-        stage = relay.postponed_stage or next(later_stages, None)
+    nodes = Nodes(first.fits, first.tell)
+    with ExitStack() as stack:
+        if first.address != "local":
+            folder = files.join(first.context.root, first.context.sweep)
+            nodes.admit(stack.enter_context(node_check(folder, first.examples)))
+        stage: Stage | None = first
+        while stage is not None:
+            relay = _Relay(stage, later_stages, stop, nodes)
+            # `stop.requested` says that Ctrl-C or a termination signal has arrived.
+            while relay.needs_experiment and not stop.requested:
+                _run_experiment(relay, stop)  # This runs `stage` and every stage that joins it.
+            if relay.error is not None:
+                raise relay.error
+            # A stage that could not join comes next. Otherwise, the generator prepares another.
+            stage = relay.postponed_stage or next(later_stages, None)
 
 
 class _Relay(Searcher):
@@ -88,17 +115,30 @@ class _Relay(Searcher):
         postponed_stage: The next stage, if it is prepared but needs an experiment of its own.
         error: What ends the whole sweep: an error in the preparation of the next stage, or one
             that a run has reported as fatal, such as an unusable GPU.
+        needs_experiment: Whether the stage needs its first experiment, or a new one. Tune cannot
+            move a waiting trial, so it is restarted if all trials wait for nodes that are gone.
     """
 
-    def __init__(self, stage: Stage, later_stages: Stages, stop: StopHandler) -> None:
+    def __init__(self, stage: Stage, later_stages: Stages, stop: StopHandler, nodes: Nodes) -> None:
         super().__init__()
-        self.stage = stage
+        self.nodes = nodes
+        self._begin(stage)
+        self.needs_experiment = True
+        self._refreshed_at = time.monotonic()
+        self._without_nodes_since: float | None = None
         self.later_stages = later_stages
         self.stop = stop
         self.postponed_stage: Stage | None = None
         self.error: BaseException | None = None
         self.extra_config: dict[str, Any] = {}
         """The items that are added to each trial's configuration; see `_join_next_stage`."""
+
+    def _begin(self, stage: Stage) -> None:
+        self.stage = stage
+        self.nodes.fits = stage.fits
+        self.retries = Retries(stage.dispatcher, self.nodes)
+        num_nodes = capacity.max_node_count(stage.address)
+        self._problems = SearchedProblems(stage.context.problems, num_nodes)
 
     def __getstate__(self) -> dict[str, Any]:
         """Return an empty state for Ray Tune to pickle; sweeps resume from their saved results."""
@@ -110,13 +150,17 @@ class _Relay(Searcher):
 
     def suggest(self, trial_id: str) -> Any:
         """Return the next trial's configuration, None to wait, or FINISHED."""
-        if self.error is not None:
+        if self.error is not None or self.retries.stop_reason:
             return self.FINISHED
-        dispatcher = self.stage.dispatcher
-        run = dispatcher.start(trial_id)
+        run = self.retries.start(trial_id)
         if run is not None:
-            return {"runs": [run], **self.extra_config}
-        if not dispatcher.is_idle:
+            return {
+                "runs": [run],
+                "avoided": self.retries.place(trial_id),
+                "problem": self._problems.reference(run),
+                **self.extra_config,
+            }
+        if not self.stage.dispatcher.is_idle:
             return None
         if self._join_next_stage():
             return self.suggest(trial_id)
@@ -138,7 +182,7 @@ class _Relay(Searcher):
         if stage is None or not stage.can_join(self.stage):
             self.postponed_stage = stage  # `run_stages` starts an experiment for it, if any.
             return False
-        self.stage = stage
+        self._begin(stage)
         # All trials of the experiment are bound to the context of its first stage. A `Trial`
         # uses this Ray reference instead if it finds one in its configuration.
         self.extra_config = {"shared": ray.put(stage.context)}
@@ -147,10 +191,44 @@ class _Relay(Searcher):
     def on_trial_complete(
         self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False
     ) -> None:
-        """Tell the current dispatcher that a trial has ended."""
-        self.stage.dispatcher.finish(trial_id, None if error else result)
-        if result and self.error is None:
-            self.error = result.get("fatal")
+        """Pass on the end of a trial."""
+        self.retries.finish(trial_id, None if error else result)
+
+    def relocate(self, trial: TuneTrial) -> None:
+        """Keep a trial that Tune restarts off the nodes that are now avoided."""
+        self.nodes.refresh()
+        trial.config["avoided"] = self.retries.place(trial.trial_id)
+        trial.update_resources(_placement(self.stage.resources, trial.config))
+
+    def replaces(self, trial: TuneTrial) -> bool:
+        """Return whether a new trial will take over from one that died before it began."""
+        return self.retries.lose(trial.trial_id)
+
+    def must_stop(self) -> bool:
+        """Look at the cluster every few seconds, and return whether the experiment must end."""
+        is_due = time.monotonic() - self._refreshed_at > backlog.REFRESH_S
+        if is_due:
+            self._refreshed_at = time.monotonic()
+            self._watch_nodes()
+        return self.error is not None or self.needs_experiment or bool(self.retries.stop_reason)
+
+    def _watch_nodes(self) -> None:
+        self.nodes.refresh()
+        if self.nodes.has_room(self.nodes.excluded):
+            self._without_nodes_since = None
+            self.needs_experiment = self.retries.is_stuck
+            return
+        cause = self.nodes.describe_excluded()
+        awaits_capacity = not cause and capacity.autoscaler_nodes(self.stage.address)
+        minutes = (NO_SPOT_NODES_S if awaits_capacity else NO_NODES_S) / 60
+        if self._without_nodes_since is None:
+            self._without_nodes_since = time.monotonic()
+            self.stage.tell(f"too few usable nodes are left; waiting up to {minutes:g} minutes ...")
+        elif time.monotonic() - self._without_nodes_since > 60 * minutes:
+            remedy = cause or "`ray status` on the head node lists the lost ones"
+            self.retries.stop_reason = (
+                f"too few nodes were usable for {minutes:g} minutes; {remedy}"
+            )
 
     def save(self, checkpoint_path: str) -> None:
         """Do nothing when Ray Tune checkpoints; sweeps resume from their saved results."""
@@ -159,24 +237,30 @@ class _Relay(Searcher):
         """Ignore Tune's checkpoint; sweeps resume from their saved results."""
 
 
-class _StopAfterFatalError(ShowProgress):
-    """Also ends the experiment after an error that would make every further run fail."""
+class _Stopper(ShowProgress):
+    """Hides the attempts that will be repeated, and ends an experiment that cannot continue."""
 
-    has_fatal_error = False
+    def __init__(self, relay: _Relay) -> None:
+        self._relay = relay
 
     def __call__(self, trial_id: str, result: dict[str, Any]) -> bool:
-        """Show a result, and note whether it has a fatal error."""
-        self.has_fatal_error |= result.get("fatal") is not None
+        """Show a result and note its fatal error, unless its run will be tried again."""
+        if self._relay.retries.observe(trial_id, result):
+            return False
+        self._relay.error = self._relay.error or result["fatal"]
         return super().__call__(trial_id, result)
 
     def stop_all(self) -> bool:
         """Return whether Ray Tune is to stop all trials."""
-        return self.has_fatal_error
+        return self._relay.must_stop()
 
 
 def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
     """Run one Ray Tune experiment; if it aborts, keep the error for the final report."""
     first = relay.stage  # `relay.stage` changes when a later stage joins.
+    first.tune_options["scheduler"]._supervisor = relay
+    relay.needs_experiment = False
+    relay.retries.requeue()
     with (
         stop.graceful(),  # A signal lets Tune shut its trials down instead of raising at once.
         # Tune may queue enough trials to fill the cluster; by default, it queues only one.
@@ -184,11 +268,12 @@ def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
         # Nothing reads Tune's own files, and only this process writes them.
         tempfile.TemporaryDirectory(prefix="fedscale-tune-") as scratch,
     ):
-        trainable = tune.with_parameters(Trial, shared=first.context)
+        trainable = tune.with_parameters(Trial, shared=first.context, _check=relay.nodes.check)
         tuner = tune.Tuner(
-            tune.with_resources(trainable, first.resources),
+            tune.with_resources(trainable, partial(_placement, first.resources)),
             tune_config=tune.TuneConfig(
                 search_alg=relay,
+                num_samples=-1,  # Retries make the number of trials unknown.
                 reuse_actors=True,
                 trial_dirname_creator=_folder_name,
                 **first.tune_options,
@@ -197,7 +282,7 @@ def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
                 name="sweep",
                 storage_path=scratch,
                 # Tune shows every result to its stopper, which updates the display.
-                stop=_StopAfterFatalError(),
+                stop=_Stopper(relay),
                 # Runs write their own checkpoints to the results folder.
                 checkpoint_config=tune.CheckpointConfig(checkpoint_at_end=False),
                 verbose=0,
@@ -210,6 +295,8 @@ def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
         except (tune.TuneError, files.StoreError, OSError, EOFError) as error:
             reason = files.one_line(error.__cause__ or error) or type(error).__name__
             relay.stage.on_abort(reason)
+    if relay.retries.stop_reason:
+        relay.stage.on_abort(relay.retries.stop_reason)
 
 
 def _folder_name(trial: TuneTrial) -> str:

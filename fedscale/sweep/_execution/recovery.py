@@ -7,7 +7,7 @@ sweep, if there is one.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Protocol
 
 from ray.tune.schedulers import FIFOScheduler, TrialScheduler
 
@@ -15,11 +15,22 @@ from fedscale.placement import ray_internals
 from fedscale.sweep.progress import Display
 
 
+class Supervisor(Protocol):
+    """Decides where and whether a trial continues after its process has died."""
+
+    def relocate(self, trial: Any) -> None:
+        """Keep a trial that Tune restarts off the nodes that are now avoided."""
+
+    def replaces(self, trial: Any) -> bool:
+        """Return whether a new trial will take over from one that died before it began."""
+
+
 class Recovery(FIFOScheduler):
     """Runs trials in order, and tells a restarted trial or the progress display about a crash."""
 
     kept_workers = 0
     """The number of idle processes that Tune must keep for later trials, as a search requests."""
+    _supervisor: Supervisor | None = None
 
     def on_trial_result(self, controller: Any, trial: Any, result: dict[str, Any]) -> str:
         """Reset the trial's failure count and let it continue.
@@ -43,5 +54,10 @@ class Recovery(FIFOScheduler):
         if will_restart:
             # The new process reads this flag when it sets up the trial.
             trial.config["restarted"] = True
-        elif Display.active is not None:
+            if self._supervisor:
+                self._supervisor.relocate(trial)
+            return
+        if trial.should_recover() and self._supervisor and self._supervisor.replaces(trial):
+            return
+        if Display.active is not None:
             Display.active.failed(trial)

@@ -1,0 +1,231 @@
+"""Accidents are retried and bad nodes avoided, on a simulated cluster with a simulated clock."""
+
+import errno
+import os
+from dataclasses import replace
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+import fedscale as fs
+from fedscale.graphs.topology import NotConnectedError
+from fedscale.placement import capacity
+from fedscale.placement._node_check import node_check
+from fedscale.sweep._execution import experiment, nodes, outage, retries
+from fedscale.sweep._execution.dispatcher import Dispatcher
+from fedscale.sweep._execution.outcomes import Outcome, classify
+from fedscale.sweep._proposers.grid import Grid
+
+SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2, "rounds": 2}
+FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    clock.sleep = lambda seconds: setattr(clock, "now", clock.now + seconds)
+    for module in (experiment, nodes, outage, retries):
+        monkeypatch.setattr(module, "time", clock)
+    return clock
+
+
+class Cluster(Grid):
+    """A grid on nodes with one place each, which take a waiting trial every five seconds."""
+
+    def __init__(self, names, num_runs, patch, clock):
+        super().__init__([SimpleNamespace(run_id=n) for n in range(num_runs)], lambda run: 1)
+        self.names, self.clock = list(names), clock
+        self.scores, self.lines, self.attempts = {}, [], []
+        patch.setattr(capacity, "live_nodes", self.live_nodes)
+        patch.setattr(capacity, "max_node_count", lambda address: 1)
+        stage = SimpleNamespace(
+            dispatcher=Dispatcher([self], lambda run: None),
+            context=SimpleNamespace(problems={}),
+            address="local",
+            is_followed=False,
+            fits=bool,
+            tell=self.lines.append,
+        )
+        self.relay = experiment._Relay(stage, None, None, nodes.Nodes(bool, self.lines.append))
+
+    def live_nodes(self):
+        return [capacity.Machine(1, _id=name, _name=name) for name in self.names]
+
+    def finish(self, run, score):
+        assert run.run_id not in self.scores
+        self.scores[run.run_id] = score
+
+    def run(self, outcome_of):
+        relay, trial_ids, waiting = self.relay, count(), {}
+        while not relay.retries.stop_reason:
+            if relay.needs_experiment:
+                relay.needs_experiment, waiting = False, {}
+                relay.retries.requeue()
+            while len(waiting) < 6 and (config := relay.suggest(trial_id := next(trial_ids))):
+                if config == relay.FINISHED:
+                    return
+                waiting[trial_id] = config
+            for name in list(self.names):
+                if allowed := [key for key in waiting if name not in waiting[key]["avoided"]]:
+                    (run,) = waiting.pop(allowed[0])["runs"]
+                    self.end(allowed[0], name, run, outcome_of(name, run.run_id))
+            self.clock.sleep(5)
+            assert self.clock.now < 10_000
+            relay.must_stop()
+
+    def end(self, trial_id, name, run, outcome):
+        self.clock.sleep(0.01)
+        self.attempts.append((name, run.run_id))
+        result = {"outcome": outcome, "nodes": [name], "reason": "cause", "fatal": None}
+        result |= {"done": True, "conclusive": outcome.is_scored}
+        result["score"] = float(outcome is Outcome.RESULT)
+        self.relay.retries.observe(trial_id, result)
+        self.relay.on_trial_complete(trial_id, result)
+
+
+@pytest.fixture
+def cluster(monkeypatch, clock):
+    return lambda names, num_runs=60: Cluster(names, num_runs, monkeypatch, clock)
+
+
+@pytest.mark.parametrize(
+    "error, outcome",
+    [
+        (fs.DivergedError("loss"), Outcome.RESULT),
+        (fs.StoreError("NO_SUCH_UPLOAD"), Outcome.STORAGE_ERROR),
+        (fs.ClientFailedError(f"round 1: OSError: {FULL}"), Outcome.STORAGE_ERROR),
+        (fs.WorkerLostError("died"), Outcome.MACHINE_ERROR),
+        (FileNotFoundError(errno.ENOENT, "No such file"), Outcome.EXCEPTION),
+        (NotConnectedError("too sparse"), Outcome.EXCEPTION),
+    ],
+)
+def test_errors_are_classified(error, outcome):
+    assert classify(error) is outcome
+
+
+@pytest.mark.parametrize("fault", list(Outcome)[1:])
+@pytest.mark.parametrize("bad", ["a", "abc"])
+def test_bad_nodes_fail_no_run_and_are_named_and_avoided(cluster, fault, bad):
+    sweep = cluster("abcd", 100)
+    sweep.run(lambda node, run: fault if node in bad else Outcome.RESULT)
+    assert list(sweep.scores.values()) == [1] * 100
+    assert sweep.relay.nodes.excluded == set(bad)
+    assert sum(node == "a" for node, _ in sweep.attempts) < 15
+    (line,) = (line for line in sweep.lines if line.startswith("node a gets no runs"))
+    assert line.endswith("cause")
+
+
+@pytest.mark.parametrize("names, num_attempts", [("a", 1), ("ab", 2), ("abcde", 3)])
+@pytest.mark.parametrize("fault, score", [(Outcome.EXCEPTION, 0), (Outcome.MACHINE_ERROR, None)])
+def test_a_run_that_fails_everywhere_blames_no_node(cluster, names, num_attempts, fault, score):
+    sweep = cluster(names)
+    sweep.run(lambda node, run: fault if run < 10 else Outcome.RESULT)
+    assert sweep.scores == {run: score if run < 10 else 1 for run in range(60)}
+    assert len(sweep.attempts) == len(set(sweep.attempts)) == 50 + 10 * num_attempts
+    assert not sweep.lines
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_an_outage_fails_no_run_and_blames_no_node(cluster, clock, names):
+    sweep = cluster(names)
+    sweep.run(lambda *_: Outcome.STORAGE_ERROR if 10 < clock.now < 290 else Outcome.RESULT)
+    assert list(sweep.scores.values()) == [1] * 60 and not sweep.relay.nodes.excluded
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_a_sweep_without_a_store_stops_after_five_minutes(cluster, clock, names):
+    sweep = cluster(names)
+    sweep.run(lambda *_: Outcome.STORAGE_ERROR)
+    assert sweep.relay.retries.stop_reason == "no results could be saved for 5 minutes: cause"
+    assert 300 < clock.now < 320 and set(sweep.scores.values()) <= {None}
+
+
+def test_a_run_that_can_never_be_saved_does_not_block_the_others(cluster):
+    sweep = cluster("a")
+    sweep.run(lambda node, run: Outcome.RESULT if run else Outcome.STORAGE_ERROR)
+    assert sweep.scores == {0: None} | dict.fromkeys(range(1, 60), 1)
+
+
+def test_a_sweep_without_nodes_stops_after_twenty_minutes(cluster, clock):
+    sweep = cluster("a")
+    sweep.run(lambda *_: sweep.names.clear() or Outcome.RESULT)
+    assert "too few nodes" in sweep.relay.retries.stop_reason and 1200 < clock.now < 1230
+
+
+def test_a_retry_does_not_wait_for_a_lost_node(cluster, clock):
+    def fail_once_and_lose_the_other_node(node, run):
+        sweep.names[:] = "a"
+        return Outcome.RESULT if sweep.attempts else Outcome.EXCEPTION
+
+    sweep = cluster("ab", 1)
+    sweep.relay._refreshed_at = 5  # The loss is noticed only after the retry has been placed.
+    sweep.run(fail_once_and_lose_the_other_node)
+    assert sweep.scores == {0: 1} and 10 < clock.now < 60
+
+
+def test_the_driver_waits_only_for_an_outage_and_only_once(tmp_path, clock):
+    should_retry = outage.DriverRetries(str(tmp_path), print, lambda: False)
+
+    def num_attempts(message):
+        return next(n for n in count(1) if not should_retry(fs.StoreError(message), n))
+
+    assert num_attempts("Permission denied") == 3 and clock.now == 0
+    assert num_attempts(FULL.strerror) > 20 and 300 < clock.now < 320
+    assert num_attempts(FULL.strerror) == 1
+
+
+@pytest.mark.usefixtures("without_ray")
+def test_a_sweep_resumes_a_run_after_storage_errors(tmp_path, monkeypatch, clock, capsys):
+    from fedscale.engine.checkpointing import Checkpointer
+
+    save = Checkpointer.save
+
+    def save_unless_full(checkpointer, round, *args, **kwargs):
+        if round == 2 and clock.now < 1:
+            raise fs.StoreError(FULL.strerror)
+        return save(checkpointer, round, *args, **kwargs)
+
+    monkeypatch.setattr(Checkpointer, "save", save_unless_full)
+    sweep = fs.Sweep("fedavg", seeds=1, eval_every=1, overrides=SMALL, report=lambda *_: [])
+    sweep.run(results=str(tmp_path))
+    assert sweep.runs["status"].tolist() == ["completed"]
+    assert sweep.rounds["round"].tolist() == [1, 2] and clock.now == 0.5 + 1
+    output = capsys.readouterr().out
+    assert output.count(FULL.strerror) == 1 and "failed" not in output
+
+
+class Importing(fs.Algorithm):
+    def aggregate(self, server, updates):
+        import nowhere_installed  # noqa: F401
+        import scipy.linalg  # noqa: F401
+
+
+def test_the_check_of_a_node_names_what_differs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with node_check(str(tmp_path), [fs.preset("fedavg", algorithm=Importing(), **SMALL)]) as check:
+        os.chdir("/")
+        assert check.prepare_process() == "" and tmp_path.samefile(".")
+        assert check.packages == ("scipy",)
+        differences = {
+            "but the driver has 1.0": {"versions": {"torch": "1.0"}},
+            "it lacks labtools": {"packages": ("labtools",)},
+            "No module named 'labtools'": {"custom_runs": b"clabtools\nMine\n."},
+            "is not the driver's": {"results": str(tmp_path / "own disk")},
+        }
+        for message, changes in differences.items():
+            assert message in replace(check, **changes).prepare_process()
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_cluster_without_a_usable_node_is_refused(cluster, tmp_path, monkeypatch):
+    def poll(probes, node_ids, timeout_s):
+        return dict.fromkeys(node_ids, probes.check.prepare_process())
+
+    monkeypatch.setattr(nodes.Probes, "poll", poll)
+    health = cluster("ab").relay.nodes
+    with node_check(str(tmp_path), []) as check:
+        health.admit(replace(check, packages=("only_for_the_driver",)))
+        assert not health.excluded
+        with pytest.raises(fs.ConfigError, match=r"node a cannot take runs: it has torch .*1 more"):
+            health.admit(replace(check, versions={"torch": "1.0"}))
