@@ -19,6 +19,7 @@ import psutil
 NAMES = ("head", "store", "w1", "w2", "w3")
 ADDRESSES = {name: f"10.77.0.{number}" for number, name in enumerate(NAMES, 1)}
 S3_PORT = 8333
+NAMESPACES = ("--net", "--uts", "--ipc", "--pid", "--mount")
 TOOLS = ("unshare", "nsenter", "ip", "mount", "hostname", "weed")
 ENVIRONMENT = {
     "LANG": "C.UTF-8",
@@ -78,7 +79,7 @@ class Host:
 
     def boot(self):
         root = self.network.root
-        unshare = "unshare --net --uts --ipc --pid --fork --mount-proc --kill-child".split()
+        unshare = ["unshare", *NAMESPACES, "--fork", "--mount-proc", "--kill-child"]
         setup = [f"hostname {self.name}", "ip link set lo up", "mount -t tmpfs shm /dev/shm"]
         setup += [f"mount --bind {file} /etc/{file.name}" for file in (root / "etc").iterdir()]
         setup += [f"mount --bind {self.disk} {root}/home", f"mount -t tmpfs hidden {root}/disks"]
@@ -101,7 +102,7 @@ class Host:
             "PYTHONPATH": f"{Path(__file__).parent}/host_site:{home}/site-packages",
             "HOST_ADDRESS": self.address,
         }
-        enter = f"nsenter --target {self.init.pid} --net --uts --ipc --pid --mount".split()
+        enter = ["nsenter", f"--target={self.init.pid}", *NAMESPACES]
         return subprocess.Popen(
             [*enter, "bash", "-ec", f"cd; {command}"],
             env=ENVIRONMENT | environment,

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 import fedscale as fs
+from fedscale.engine.errors import ClientFailedError
 from fedscale.graphs.topology import NotConnectedError
 from fedscale.placement import capacity
 from fedscale.placement._node_check import node_check
@@ -94,7 +95,7 @@ def cluster(monkeypatch, clock):
     [
         (fs.DivergedError("loss"), Outcome.RESULT),
         (fs.StoreError("NO_SUCH_UPLOAD"), Outcome.STORAGE_ERROR),
-        (fs.ClientFailedError(f"round 1: OSError: {FULL}"), Outcome.STORAGE_ERROR),
+        (ClientFailedError(f"round 1: OSError: {FULL}"), Outcome.STORAGE_ERROR),
         (fs.WorkerLostError("died"), Outcome.MACHINE_ERROR),
         (FileNotFoundError(errno.ENOENT, "No such file"), Outcome.EXCEPTION),
         (NotConnectedError("too sparse"), Outcome.EXCEPTION),
