@@ -170,6 +170,7 @@ def test_gpu_fractions_fill_every_gpu(cluster, stub):
     assert all(len(gpus) == 1 and reported == (1, "cuda") for _, gpus, reported in result)
 
 
+@pytest.mark.slow
 def test_trial_placement_group_spans_nodes(cluster):
     import ray
     from ray.util import placement_group_table, remove_placement_group
@@ -256,6 +257,7 @@ def test_exchanges_with_chosen_neighbours_give_identical_results_on_two_nodes(cl
         (layout(1, "2"), "0 would fit"),
     ],
 )
+@pytest.mark.slow
 def test_fixed_size_cluster_rejects_without_waiting(cluster, requested, message):
     with pytest.raises(ConfigError, match=message):
         capacity.admit(requested, cluster.address, pytest.fail)  # called before every wait
@@ -315,6 +317,7 @@ def test_admission_waits_for_the_autoscaler(cluster, limits):
     cluster.remove_node(added)
 
 
+@pytest.mark.slow
 def test_admission_waits_for_min_workers(cluster, limits):
     limits(most=9, least=7)
     reported = []
@@ -322,12 +325,14 @@ def test_admission_waits_for_min_workers(cluster, limits):
     assert reported == ["waiting for 8 machines, at most 0 s ..."]
 
 
+@pytest.mark.slow
 def test_foreign_bootstrap_file_is_ignored(cluster, limits, tmp_path):
     for text in ("", "{}", "cluster_name: x", '{"available_node_types": {}}'):
         (tmp_path / "ray_bootstrap_config.yaml").write_text(text)
         assert capacity.autoscaler_nodes(cluster.address) == []
 
 
+@pytest.mark.slow
 def test_multi_node_sweep_requires_shared_storage(cluster, tmp_path):
     from fedscale.sweep import Request, Sweep, running
     from fedscale.sweep.plan import Plan

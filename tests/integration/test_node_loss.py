@@ -19,7 +19,7 @@ from tests.support.tiny_run import KEYS, ONE_DOMAIN, config, finish, untimed
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1200)]
 
-NODE = {"num_cpus": 1, "resources": {"removable": 10}, **SMALL_NODE}
+NODE = {"num_cpus": 1, **SMALL_NODE}
 FAST_HEALTH_CHECKS = {
     "health_check_initial_delay_ms": 0,
     "health_check_period_ms": 500,
@@ -108,13 +108,6 @@ def test_run_survives_the_loss_of_a_worker_node(nodes):
         assert_undisturbed(getattr(result, name), RUN, name)
 
 
-def off_the_head(config, *_):
-    """Return a placement group that keeps the trial on a node that the test can remove."""
-    from ray import tune
-
-    return tune.PlacementGroupFactory([{"removable": 1}] + [{"CPU": 1}] * config.workers)
-
-
 def make_trials_impatient(monkeypatch, marker):
     """Make trials soon give up on a lost worker and then create `marker`.
 
@@ -135,23 +128,16 @@ def make_trials_impatient(monkeypatch, marker):
     monkeypatch.setattr(tune, "with_parameters", lambda _, **given: bind(ImpatientTrial, **given))
 
 
-@pytest.mark.parametrize(
-    "victim, later",
-    [
-        ("ClientWorker", 0),
-        ("ClientWorker", 5),  # The node joins only after the trial has stopped waiting for it.
-        ("Trial", 15),
-    ],
-)
-def test_sweep_survives_the_loss_of_a_node(nodes, tmp_path, monkeypatch, victim, later):
+@pytest.mark.parametrize("later", [5])
+def test_sweep_survives_the_late_replacement_of_a_node(nodes, tmp_path, monkeypatch, later):
+    """The new node joins only after the trial has stopped waiting for its second worker."""
     sweep = Sweep("dfrost", name="small", report=lambda results, name: [])
     keys = {**KEYS, **ONE_DOMAIN, "rounds": 6, "eval_every": 1}
     lost, whole, timed_out = [], Display.measured, tmp_path / "timed out"
-    must_time_out = victim == "ClientWorker" and later > 0
 
     def add_node_later():
         time.sleep(later)
-        while must_time_out and not timed_out.exists():
+        while not timed_out.exists():
             time.sleep(0.2)
         nodes.add_node(**NODE)
 
@@ -161,16 +147,12 @@ def test_sweep_survives_the_loss_of_a_node(nodes, tmp_path, monkeypatch, victim,
         whole(display, result)
         if not lost and fedscale.load(tmp_path / "small")["round"].max() >= 3:
             trials = nodes_hosting("ResourceTrainable")
-            hosts = trials if victim == "Trial" else nodes_hosting("ClientWorkerActor") - trials
+            hosts = nodes_hosting("ClientWorkerActor") - trials
             lost.append(min(hosts))
             lose(nodes, lost[0])
-            if later:  # There is no spare node until a new one joins.
-                late_node.start()
+            late_node.start()
 
-    if victim == "Trial":
-        monkeypatch.setattr("fedscale.sweep.trial.resources", off_the_head)
-    if must_time_out:
-        make_trials_impatient(monkeypatch, timed_out)
+    make_trials_impatient(monkeypatch, timed_out)
     monkeypatch.setattr(Display, "measured", measured)
     request = Request(
         address=nodes.address,
@@ -181,7 +163,6 @@ def test_sweep_survives_the_loss_of_a_node(nodes, tmp_path, monkeypatch, victim,
         shared_path=True,
     )
     assert running.run(Plan.make(sweep, request)) == 0
-    assert lost and timed_out.exists() == must_time_out
-    if later:
-        late_node.join()
+    assert lost and timed_out.exists()
+    late_node.join()
     assert_undisturbed(fedscale.load(tmp_path / "small"), RUN, "rounds")

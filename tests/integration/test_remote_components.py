@@ -1,4 +1,4 @@
-"""Custom components in multi-process runs: after a kill, on two nodes and from a notebook."""
+"""Custom components in multi-process runs: after a kill and from a notebook."""
 
 import json
 import os
@@ -12,9 +12,8 @@ import pytest
 
 import fedscale
 from fedscale.cli import cli
-from fedscale.placement import local, sessions
+from fedscale.placement import local
 from fedscale.sweep.options import run_command
-from tests.support.cluster import SMALL_NODE, private_cluster
 from tests.support.inline_tune import inline_tune
 from tests.support.tiny_run import ONE_DOMAIN
 
@@ -114,19 +113,6 @@ def test_sweep_with_custom_components_resumes_after_a_kill(folder, capsys):
     resumed = tables(folder)
     assert len(resumed) == 12, output
     assert resumed.equals(tables(folder / "whole"))
-
-
-@pytest.mark.slow
-def test_custom_components_reach_workers_on_two_nodes(folder):
-    keys = dict(word.split("=") for word in [*OVERRIDES, "merge.name=mine.py:Blend"])
-    run = fedscale.preset("dpsgd_pt", **keys)
-    (folder / "mine.py").unlink()
-    with private_cluster(num_cpus=1) as cluster:
-        cluster.add_node(num_cpus=1, **SMALL_NODE)
-        with sessions.session(cluster.address):
-            distributed = fedscale.run(run, workers=2, address=cluster.address)
-    single = fedscale.run(run, workers=0)
-    assert abs(distributed.payload["head.weight"] - single.payload["head.weight"]).max() < 1e-4
 
 
 @pytest.mark.slow

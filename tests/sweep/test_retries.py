@@ -198,8 +198,10 @@ def test_a_sweep_resumes_a_run_after_storage_errors(tmp_path, monkeypatch, clock
 
 class Importing(fs.Algorithm):
     def aggregate(self, server, updates):
-        import nowhere_installed  # noqa: F401
-        import scipy.linalg  # noqa: F401
+        import nowhere_installed
+        import scipy.linalg
+
+        return nowhere_installed.mean(scipy.linalg.norm(updates))
 
 
 def test_the_check_of_a_node_names_what_differs(tmp_path, monkeypatch):

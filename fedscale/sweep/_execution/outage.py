@@ -33,7 +33,6 @@ class _Request(threading.local):
 
     since = 0.0
     quick_retries = 0
-    is_probe = False
 
 
 class DriverRetries:
@@ -54,10 +53,10 @@ class DriverRetries:
         self._has_given_up = False
         self._request = _Request()
 
-    def __call__(self, error: files.StoreError, num_failures: int) -> bool:
+    def __call__(self, error: Exception, num_failures: int) -> bool:
         """Wait and return True if a request that has failed this often should be repeated."""
         request = self._request
-        if request.is_probe or self._has_given_up or self._is_stopping():
+        if self._has_given_up or self._is_stopping():
             return False
         if num_failures == 1:
             request.since = time.monotonic()
@@ -73,15 +72,12 @@ class DriverRetries:
         back_off(num_failures)
         return True
 
-    def _is_outage(self, error: files.StoreError) -> bool:
+    def _is_outage(self, error: Exception) -> bool:
         # A full disk still accepts the empty file with which the store is probed.
         if any(os.strerror(number) in str(error) for number in (errno.ENOSPC, errno.EDQUOT)):
             return True
-        self._request.is_probe = True
         try:
             files.check_writable(self._folder)
         except files.StoreError:
             return True
-        finally:
-            self._request.is_probe = False
         return False
