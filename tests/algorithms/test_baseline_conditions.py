@@ -33,6 +33,7 @@ VALUES = {
 """Settings, and the numbers that each of two clients uploads and downloads in round 2."""
 
 
+@pytest.mark.slow_except("local_only", "feddistill", "heterofl")
 @pytest.mark.parametrize("method", VALUES)
 def test_bytes_equal_a_count_by_hand_and_momentum_causes_no_warning(method):
     keys, up, down = VALUES[method]
@@ -53,6 +54,7 @@ def test_lg_fedavg_downloads_the_body_once_after_its_fedavg_phase():
     assert expected[-1] < expected[0]
 
 
+@pytest.mark.slow_except("local_only")
 @pytest.mark.parametrize("method", ["local_only", "fedper", "fedproto", "fedavg_ft"])
 def test_clients_that_are_scored_with_untrained_private_weights_cause_a_warning(method):
     result, calls = record(method, clients=8, **{"regime.participation": 0.25})

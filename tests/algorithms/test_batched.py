@@ -150,6 +150,7 @@ def global_state(client, outputs, y):
     return client.loss(outputs, y) / len(CALLS)
 
 
+@pytest.mark.slow_except("smoothed-expected0", "torch_noise-expected6")
 @pytest.mark.parametrize(
     ("loss", "expected"),
     [
@@ -223,7 +224,7 @@ CASES = {
 }
 
 
-@pytest.mark.slow_except("aggregate", "live", "broadcast", "sam", "privacy")
+@pytest.mark.slow_except("aggregate")
 @pytest.mark.parametrize("case", CASES)
 def test_results_and_costs_equal_those_without_fast_paths(case, paths):
     algorithm, keys = CASES[case]
@@ -233,7 +234,7 @@ def test_results_and_costs_equal_those_without_fast_paths(case, paths):
     assert "batched" in paths
 
 
-@pytest.mark.slow_except("server")
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{}, RING, LIVE], ids=["server", "ring", "live"])
 def test_results_survive_a_restart_and_a_second_worker(keys, tmp_path, monkeypatch):
     def loss(client, outputs, y):
@@ -310,6 +311,7 @@ class Uncalibrated(FedLC):
         return {"model": client.model.state_dict()}
 
 
+@pytest.mark.slow_except("Setting")
 @pytest.mark.parametrize("older", [Setting, Helper, OtherArguments, Uncalibrated])
 def test_a_class_from_an_earlier_release_still_trains_with_the_tasks_loss(older):
     run = trained(older())

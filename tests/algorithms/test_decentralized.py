@@ -183,7 +183,7 @@ def sign_flip(before, sent):
 ATTACK = {"attack.name": "sign_flip", "attack.fraction": 0.2, "attack.placement": "last"}
 
 
-@pytest.mark.slow_except("batches-False", "batches-True")
+@pytest.mark.slow_except("batches-False")
 @pytest.mark.parametrize(
     ("setup", "nesterov"), [("batches", False), ("batches", True), ("changing", False)]
 )

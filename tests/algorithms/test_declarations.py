@@ -108,6 +108,7 @@ class ScoringHeads(Scoring, PrivateHead):
     pass
 
 
+@pytest.mark.slow_except("fedavg-Scoring-keys0-1")
 @pytest.mark.parametrize(
     "method, algorithm, keys, calls",
     [

@@ -66,6 +66,7 @@ class Halve(fs.Transform):
         return update / 2
 
 
+@pytest.mark.slow_except("exact")
 @pytest.mark.parametrize("keys", [{}, TOP_K | {"compression.gamma": 0.5}], ids=["exact", "top-k"])
 def test_mixing_before_the_step_equals_a_plain_loop_and_gets_no_warning(keys):
     session = tabular.start(tabular.config("dpsgd", algorithm=MixThenStep(), **KEYS | keys))
@@ -92,6 +93,7 @@ def test_mixing_before_the_step_equals_a_plain_loop_and_gets_no_warning(keys):
     assert column(session, "gradient_steps") == [6] * 4 and not session.warnings
 
 
+@pytest.mark.slow_except("dpsgd-algorithm0-keys0")
 @pytest.mark.parametrize(
     "method, algorithm, keys",
     [
@@ -122,6 +124,7 @@ def test_privacy_refuses_a_gradient_that_would_bypass_its_noise(algorithm):
         run("dpsgd", algorithm=algorithm, **KEYS, **privacy)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "algorithm, attack",
     [

@@ -113,6 +113,7 @@ def test_pfedhn_descends_the_distance_to_the_trained_models():
     assert_close(result.server_state(), expected)
 
 
+@pytest.mark.slow
 def test_pfedhn_personalizes_to_contradictory_labels():
     settings = {"backbone.name": "linear", "local.lr": 1.0, "per_client": 80, "rounds": 15}
     assert fs.run(config("pfedhn", **PLANTED, **settings)).summary["accuracy_mean"] > 0.8

@@ -110,6 +110,7 @@ STYLES += "functions on own batches", "penalty first", "penalty module"
 STYLES += "learned input", "learned input on own batches"
 
 
+@pytest.mark.slow_except("built in", "layers")
 @pytest.mark.parametrize(
     "algorithm",
     [None, Plain(), *(Styled(style=name) for name in STYLES)],
@@ -163,6 +164,7 @@ class OnServer(Plain):
         server.model(torch.ones(7, 6)).sum().backward()
 
 
+@pytest.mark.slow_except("Longer-keys0-80-0-83", "OnServer-keys5-47-0-83")
 @pytest.mark.parametrize(
     "method, keys, samples, finetuning, weights",
     [
@@ -202,6 +204,7 @@ def test_training_on_an_asynchronous_server_is_measured():
     assert on_server == [samples + 7 for samples in plain]
 
 
+@pytest.mark.slow_except("None")
 @pytest.mark.parametrize("algorithm", [None, Plain(), MixFirst()])
 def test_nodes_count_one_batch_per_step(algorithm):
     keys = RING | BATCH | {"data.partition": "iid", "local.steps": 3, "rounds": 1, "workers": 2}
@@ -209,6 +212,7 @@ def test_nodes_count_one_batch_per_step(algorithm):
     assert effort(session) == ([60], 0, 21, "")
 
 
+@pytest.mark.slow_except("keys0-")
 @pytest.mark.parametrize(
     "keys, ignored",
     [
@@ -239,6 +243,7 @@ def test_training_without_the_augmentation_is_recorded(augment):
     assert effort(run(Loading, **keys))[3] == ("" if augment else "local.random_flip")
 
 
+@pytest.mark.slow_except("options0-")
 @pytest.mark.parametrize(
     "options, ignored",
     [
@@ -289,6 +294,7 @@ class Overriding(fs.Algorithm):
         return {"model": client.model.state_dict()}
 
 
+@pytest.mark.slow_except("constant *")
 @pytest.mark.parametrize(
     "change, ignored, warns",
     [
@@ -327,6 +333,7 @@ def test_training_in_initialize_counts_once():
     assert effort(run(Pretraining, **KEYS, workers=2))[0] == [SAMPLES + 7, SAMPLES]
 
 
+@pytest.mark.slow
 def test_the_measurement_survives_resuming(tmp_path):
     class AtFirst(OwnLoop):
         def client_update(self, client, message):
@@ -350,6 +357,7 @@ def test_an_update_that_bypasses_fit_is_not_measured():
     assert session.run_record["ignored_conditions"] is None
 
 
+@pytest.mark.slow_except("given")
 @pytest.mark.parametrize("style", ["given", "halved", "own"])
 def test_a_reloaded_optimizer_follows_the_schedule_or_gets_a_warning(style):
     class Reloading(fs.Algorithm):

@@ -117,7 +117,7 @@ def test_a_copy_of_the_file_on_two_workers_gives_the_same_results(name, tmp_path
     np.testing.assert_allclose(scores(actual)["loss"], scores(expected)["loss"], rtol=tolerance)
 
 
-@pytest.mark.slow_except("server-fedavg_ft", "ring-qg_dsgdm")
+@pytest.mark.slow_except("server-fedavg_ft")
 @every_algorithm
 @pytest.mark.parametrize("setup", [SERVER, RING], ids=["server", "ring"])
 def test_a_resumed_run_equals_an_uninterrupted_one(name, setup, tmp_path):
@@ -135,7 +135,7 @@ def test_a_resumed_run_equals_an_uninterrupted_one(name, setup, tmp_path):
     assert scores(resumed)["loss"].tolist() == scores(whole)["loss"].tolist()
 
 
-@pytest.mark.slow_except("qg_dsgdm")
+@pytest.mark.slow
 @every_algorithm
 def test_tensors_are_on_the_device(name):
     with simulated_gpu():
@@ -173,7 +173,7 @@ class TwoInputs(nn.Module):
         return {"logits": self.out(z), "features": z}
 
 
-@pytest.mark.slow_except("fedavg", "fedper", "qg_dsgdm")
+@pytest.mark.slow_except("fedavg")
 @every_algorithm
 def test_a_model_with_several_inputs_and_frozen_layers_and_unseen_clients(name):
     data = tuple(({"left": x[:, :3], "right": x[:, 3:]}, y) for x, y in tabular.dataset(80))

@@ -179,6 +179,7 @@ def test_an_algorithm_mixes_after_every_batch_as_the_built_in_method_does(algori
     assert not actual.warnings
 
 
+@pytest.mark.slow_except("None")
 @pytest.mark.parametrize("algorithm", [None, Plain(), Mixing()])
 def test_large_models_are_mixed_in_place_with_the_same_result(algorithm, monkeypatch):
     keys = RING | BATCH | {"backbone": network, "backbone.width": 1400, "local.steps": 2}
@@ -267,6 +268,7 @@ def test_a_server_selects_clients_that_keep_the_model_between_exchanges():
     assert not session.warnings and "kept.algorithm.weights" not in session.payload()
 
 
+@pytest.mark.slow_except("keys0")
 @pytest.mark.parametrize("keys", [{"attack.name": "sign_flip"}, {"compression.name": "topk"}])
 def test_transforms_act_on_the_exchange_that_has_a_model(keys):
     class Everyone(ByLoss):
@@ -333,6 +335,7 @@ def test_a_node_that_trains_after_mixing_takes_one_step_per_batch():
     assert not session.warnings
 
 
+@pytest.mark.slow_except("keys0")
 @pytest.mark.parametrize("keys", [{}, {"attack.name": "label_flip"}])
 def test_a_node_that_trains_in_aggregate_keeps_its_momentum(keys):
     class Alone(MixFirst):
@@ -372,6 +375,7 @@ def test_an_attack_that_misses_the_training_in_aggregate_gets_a_warning():
     assert "the attack falsifies only" in "".join(session.warnings)
 
 
+@pytest.mark.slow_except("dac")
 @pytest.mark.parametrize("method", ["dac", "dispfl", "l2c", "decentlam"])
 def test_rho_is_empty_if_a_method_replaces_the_mixing_weights(method):
     session = run(method, rounds=1, **RING, **{"local.steps": 1})
@@ -417,6 +421,7 @@ def test_a_sparse_tensor_costs_as_much_as_the_built_in_top_k():
     assert column(run(TopK, rounds=1), "bytes_sent") == column(built_in, "bytes_sent")
 
 
+@pytest.mark.slow
 def test_all_parties_share_a_step_number_and_its_random_numbers():
     draws = {}
 
@@ -472,7 +477,7 @@ CASES = [
 ]
 
 
-@pytest.mark.slow_except("dpsgd-algorithm2-keys2")
+@pytest.mark.slow
 @pytest.mark.parametrize("method, algorithm, keys", CASES)
 def test_results_depend_neither_on_workers_nor_on_a_restart(method, algorithm, keys, tmp_path):
     keys = {"algorithm": algorithm, "backbone": network, "clients": 6, "rounds": 3} | keys
@@ -530,6 +535,7 @@ def test_unsupported_combinations_are_refused_before_starting(method, algorithm,
         tabular.config(method, algorithm=algorithm, **keys)
 
 
+@pytest.mark.slow_except("dpsgd-algorithm0-*")
 @pytest.mark.parametrize(
     "method, algorithm, keys, reason",
     [

@@ -49,6 +49,7 @@ def test_indices_select_what_they_select_in_a_tensor():
             samples.subset(indices)
 
 
+@pytest.mark.slow_except("True")
 @pytest.mark.parametrize("is_sorted", [True, False])
 def test_only_samples_that_are_sorted_by_class_get_another_order(is_sorted):
     (x, y), test = tabular.dataset(240)
@@ -78,6 +79,7 @@ def test_opacus_can_rebuild_a_loader():
     assert opacus.DPDataLoader.from_data_loader(loader).sample_rate == 0.25
 
 
+@pytest.mark.slow_except("True")
 @pytest.mark.parametrize("own_loop", [True, False])
 def test_parameter_groups_act_as_in_pytorch(own_loop):
     def groups(model):
@@ -112,6 +114,7 @@ class ThreeExchanges(fs.Regime):
             yield fs.Step(round=number, weights=mixing, train=number % 3 == 1)
 
 
+@pytest.mark.slow
 def test_a_custom_aggregate_mixes_in_rounds_without_training():
     keys = {"regime": ThreeExchanges(), "rounds": 4, "eval_every": 1}
     own, default = (run(each(), "dpsgd", **keys).rounds for each in (Delegating, Plain))
@@ -133,6 +136,7 @@ def test_a_layer_that_initialize_freezes_stays_frozen_after_resuming(tmp_path):
     assert not resumed.warnings
 
 
+@pytest.mark.slow
 def test_validating_the_server_model_leaves_it_unchanged():
     class Validating(Plain):
         def aggregate(self, server, updates):
@@ -256,6 +260,7 @@ class Tanh(Plain):
         server.model[2] = nn.Tanh()
 
 
+@pytest.mark.slow_except("OnlyParameters-dict-str", "Projector-dict-str1")
 @pytest.mark.parametrize(
     "algorithm, keys, warning",
     [
@@ -285,6 +290,7 @@ def test_a_misleading_outcome_gets_a_warning_and_others_get_none(algorithm, keys
     assert len(found) == bool(warning) and all(warning in text for text in found)
 
 
+@pytest.mark.slow_except("local_only-False")
 @pytest.mark.parametrize(
     "name, is_scored", [("local_only", False), ("fedper", False), ("fedbabu", True), ("apfl", True)]
 )

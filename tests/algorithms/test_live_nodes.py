@@ -141,7 +141,7 @@ def assert_same_results(actual, expected):
     assert actual.warnings == expected.warnings
 
 
-@pytest.mark.slow_except("plain", "qg_dsgdm", "relaysgd", "aliasing", "partial", "select")
+@pytest.mark.slow_except("plain")
 @pytest.mark.parametrize("name", CASES)
 def test_live_nodes_equal_stored_ones(name, monkeypatch):
     algorithm, keys = CASES[name]
@@ -157,6 +157,7 @@ def test_live_nodes_equal_stored_ones(name, monkeypatch):
     assert_same_results(live, stored)
 
 
+@pytest.mark.slow
 def test_a_state_above_the_budget_is_encoded_with_the_same_result(monkeypatch):
     expected = run("dpsgd", algorithm=Aliasing(), **KEYS, **MOMENTUM)
     monkeypatch.setattr(live_nodes, "MEMORY_BUDGET", 6 * 4 * 83 * live_nodes.MODEL_COPIES)
@@ -165,6 +166,7 @@ def test_a_state_above_the_budget_is_encoded_with_the_same_result(monkeypatch):
     assert_same_results(actual, expected)
 
 
+@pytest.mark.slow
 def test_a_run_continues_exactly_after_an_interruption_within_a_round(tmp_path):
     failures = [KeyboardInterrupt()]
 
@@ -216,6 +218,7 @@ def unchanged():
     return model(run("dpsgd", algorithm=Plain(), **KEYS | {"rounds": 1}))
 
 
+@pytest.mark.slow_except("nothing", "layer")
 @pytest.mark.parametrize("name", CHANGES)
 def test_a_module_is_built_again_only_if_a_call_has_changed_it(name, unchanged, monkeypatch):
     (change, is_rebuilt), built, copy = CHANGES[name], [], Models.copy
@@ -248,6 +251,7 @@ class Counting(nn.Linear):
         return super().forward(x)
 
 
+@pytest.mark.slow_except("list")
 @pytest.mark.parametrize("kind", ["list", "array", "tensor"])
 def test_what_a_layer_keeps_in_an_attribute_does_not_last(kind):
     seen = set()
@@ -288,6 +292,7 @@ class Late(Delegating):
             server.model[0].bias.data = torch.zeros(1)
 
 
+@pytest.mark.slow_except("shape-*")
 @pytest.mark.parametrize(
     "mistake, error, text",
     [
@@ -315,7 +320,7 @@ class Logging(Plain):
         return super().client_update(client, message)
 
 
-@pytest.mark.slow_except("qg_dsgdm")
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["qg_dsgdm", Logging], ids=["qg_dsgdm", "logging"])
 def test_the_waits_for_a_gpu_depend_on_neither_the_nodes_nor_the_tensors(method):
     def waits_per_step(clients, depth):
@@ -332,6 +337,7 @@ def test_the_waits_for_a_gpu_depend_on_neither_the_nodes_nor_the_tensors(method)
     assert waits_per_step(3, 1) == waits_per_step(6, 3) <= 10
 
 
+@pytest.mark.slow
 def test_the_loss_of_training_on_a_gpu_is_a_number():
     class Reading(fs.Algorithm):
         def client_update(self, client, message):

@@ -43,6 +43,7 @@ MISTAKES = {
 }
 
 
+@pytest.mark.slow_except("body4")
 @pytest.mark.parametrize("body", MISTAKES)
 def test_a_mistake_names_the_file_and_line(body, tmp_path):
     head = "import typing, torch, fedscale as fs\nclass Mine(fs.Algorithm):\n"
@@ -107,6 +108,7 @@ class NotPersonal(Plain):
     personalized = True
 
 
+@pytest.mark.slow_except("Once-keys0-*")
 @pytest.mark.parametrize(
     "algorithm, keys, warning",
     [

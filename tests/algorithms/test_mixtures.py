@@ -70,6 +70,7 @@ def test_fedfomo_weights_models_by_their_validation_gain_per_distance():
     assert_close(call.update["weights"], {k: v - v.grad for k, v in model.named_parameters()})
 
 
+@pytest.mark.slow
 def test_fedfomo_learns_to_download_from_its_own_group():
     result, calls = record("fedfomo", **GROUPS, rounds=10, **{"algorithm.downloads": 2})
     groups = final_clients(result)["group"]
@@ -92,6 +93,7 @@ def test_cfl_recovers_planted_groups(participation):
     assert_recovers_groups(result, result.server_state()["node_of"])
 
 
+@pytest.mark.slow
 def test_cfl_compares_the_updates_of_different_rounds():
     """Two updates per round are too few for a split."""
     result = fs.run(config("cfl", **GROUPS, rounds=24, **{"regime.participation": 1 / 3}))
@@ -130,6 +132,7 @@ def test_fedem_takes_the_papers_e_and_m_steps():
     assert_close(call.update["models"], expected)
 
 
+@pytest.mark.slow
 def test_fedem_gives_each_planted_group_its_own_component():
     result = fs.run(config("fedem", **GROUPS, rounds=12, **{"algorithm.components": 2}))
     assert_recovers_groups(result, [int(result.client_state(i)["pi"].argmax()) for i in range(6)])

@@ -30,6 +30,7 @@ def register_layer_again(module):
     module.add_module("1", layer)
 
 
+@pytest.mark.slow_except("prune_weight")
 @pytest.mark.parametrize("reorder", [prune_weight, register_buffer_again, register_layer_again])
 def test_every_call_sees_the_order_of_a_new_module(reorder):
     expected = list(network((1,), 1).state_dict())

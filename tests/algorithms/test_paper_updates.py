@@ -131,6 +131,7 @@ def test_fedavg_prior_adds_the_logarithms_of_the_label_counts():
     assert_equal("ring", "fedavg_prior", {"tau": 0.7}, fedavg, shifted)
 
 
+@pytest.mark.slow_except("server")
 @both
 def test_local_only_trains_alone_and_sends_nothing(setup):
     def update(c, w):
@@ -177,6 +178,7 @@ def test_moon_contrasts_the_global_and_the_previous_features(setup):
     assert_equal(setup, "moon", {"mu": 2, "temperature": 0.2}, update)
 
 
+@pytest.mark.slow_except("server")
 @both
 def test_fedlc_subtracts_a_margin_per_class(setup):
     def update(c, w):
@@ -293,6 +295,7 @@ def test_fedavg_ft_fine_tunes_the_fedavg_model(setup):
     assert_equal(setup, "fedavg_ft", {"finetune_epochs": 3}, fedavg, fine_tuned)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name, mask", [("fedavg_ft", 1), ("fedbabu", BODY)])
 def test_fine_tuning_can_have_its_own_learning_rate(name, mask):
     update, slower = (
@@ -302,7 +305,7 @@ def test_fine_tuning_can_have_its_own_learning_rate(name, mask):
     assert_equal("server", name, {"finetune_epochs": 3, "finetune_lr": LR / 4}, update, slower)
 
 
-@pytest.mark.slow_except("False-server", "True-server")
+@pytest.mark.slow_except("False-server")
 @both
 @pytest.mark.parametrize("second_order", [False, True])
 def test_per_fedavg_follows_the_meta_gradient(setup, second_order):

@@ -42,6 +42,7 @@ def expected_biases(ring, steps):
     return biases
 
 
+@pytest.mark.slow_except("round-1-EveryThird")
 @pytest.mark.parametrize("algorithm", [EveryThird, WithHook])
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize(("keys", "steps"), [({}, 3), (BATCH, 6)], ids=["round", "batch"])
@@ -52,6 +53,7 @@ def test_the_receivers_own_tensor_replaces_an_unsent_one(algorithm, workers, key
     assert advice.UNSENT_TENSORS not in session.warnings
 
 
+@pytest.mark.slow_except("EveryThird-True")
 @pytest.mark.parametrize(("algorithm", "warns"), [(EveryThird, True), (WithHook, False)])
 def test_another_aggregation_rule_warns_if_it_sees_unsent_tensors(algorithm, warns):
     session = run("dpsgd", algorithm=algorithm(), **KEYS | {"merge.name": "median"})

@@ -35,7 +35,7 @@ def assert_equivalent(actual, expected, *columns):
         assert column(actual, name) == pytest.approx(column(expected, name), rel=1e-5), name
 
 
-@pytest.mark.slow_except("fedavg-OwnLoop", "dpsgd-Plain")
+@pytest.mark.slow_except("fedavg-OwnLoop")
 @pytest.mark.parametrize("algorithm", [OwnLoop, Plain, Explicit, Delegating])
 @pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
 def test_fedavg_and_dpsgd_equal_the_built_in_methods(method, algorithm):
@@ -89,14 +89,7 @@ DEFAULT_AGGREGATE = [
 ]
 
 
-@pytest.mark.slow_except(
-    "Plain-fedavg-keys18",
-    "Plain-fedavg-keys20",
-    "Plain-fedavg-keys23",
-    "Plain-dpsgd-keys27",
-    "Plain-dpsgd-keys28",
-    "Plain-sgp-keys30",
-)
+@pytest.mark.slow_except("Plain-fedavg-keys18")
 @pytest.mark.parametrize(
     "algorithm, method, keys",
     [(Delegating, *case) for case in ANY_AGGREGATE]
@@ -119,7 +112,7 @@ def tables(session):
     return [untimed(pd.DataFrame(session.tables[name])) for name in ("rounds", "clients")]
 
 
-@pytest.mark.slow_except("dpsgd-keys1-PrivateHead")
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [Noisy, Plain, examples.PrivateHead, Narrow])
 @pytest.mark.parametrize("method, keys", [("fedavg", SAMPLED), ("dpsgd", {})])
 def test_results_depend_neither_on_workers_nor_on_a_restart(method, keys, algorithm, tmp_path):
@@ -158,6 +151,7 @@ def test_state_and_logs_last_but_evaluation_leaves_no_trace():
     assert result.rounds["visits"].iloc[0] == 1 < result.rounds["visits"].iloc[-1]
 
 
+@pytest.mark.slow
 def test_a_gossip_client_gets_its_own_update_first_and_the_mixing_weights():
     config = tabular.config("dpsgd", algorithm=Narrow(), backbone=network, **{"graph.name": "ring"})
     result = fs.run(config)
@@ -168,6 +162,7 @@ def test_a_gossip_client_gets_its_own_update_first_and_the_mixing_weights():
     assert result.summary["accuracy_averaged"] is None
 
 
+@pytest.mark.slow_except("fedavg")
 @pytest.mark.parametrize("method", ["fedavg", "fedadam", "dpsgd"])
 def test_layers_that_nobody_sends_are_neither_changed_nor_counted(method):
     keys = {"algorithm": examples.PrivateHead(), "backbone": network, "regime.participation": 1}
@@ -179,6 +174,7 @@ def test_layers_that_nobody_sends_are_neither_changed_nor_counted(method):
     assert column(trained, "bytes_sent")[0] == messages * 4 * (6 * 8 + 8)
 
 
+@pytest.mark.slow
 def test_simulated_compute_time_follows_the_model_that_was_trained():
     keys = {"devices.speed": 1e-6, "devices.latency": 0, "devices.bandwidth": 1e12}
     keys |= {"data.partition": "iid", "regime.clients_per_round": 1, "rounds": 6}
@@ -188,6 +184,7 @@ def test_simulated_compute_time_follows_the_model_that_was_trained():
     assert {*np.diff([0, *result.rounds["sim_seconds"]]).round(4)} == expected
 
 
+@pytest.mark.slow
 def test_frozen_weights_are_neither_sent_nor_stored():
     class Keeping(Explicit):
         def client_update(self, client, message):
@@ -203,6 +200,7 @@ def test_frozen_weights_are_neither_sent_nor_stored():
     assert result.payload["kept.algorithm.client"][0].nbytes < 1.2 * batched["bytes_sent"] / 3
 
 
+@pytest.mark.slow
 def test_batch_norm_statistics_are_averaged():
     def normalized(shape, num_classes):
         return nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4), nn.Linear(4, num_classes))
@@ -262,6 +260,7 @@ def test_algorithms_run_on_the_simulated_gpu(algorithm, method):
     assert (summary["device"], summary["status"]) == ("simulated", "completed")
 
 
+@pytest.mark.slow
 def test_a_transform_changes_every_update():
     class Halve(fs.Transform):
         def apply(self, update, rng):

@@ -37,6 +37,7 @@ def test_each_element_is_averaged_over_the_clients_that_hold_it(method):
     assert_close(merged["1.weight"][4:], fs.average(sent[::2], sizes[::2])["1.weight"][4:])
 
 
+@pytest.mark.slow_except("heterofl")
 @pytest.mark.parametrize("method", ["heterofl", "fjord"])
 def test_small_clients_send_and_compute_less(method):
     link = {"devices.name": "uniform", "devices.latency": 0, "devices.bandwidth": 1e12}
@@ -86,6 +87,7 @@ def test_a_model_without_a_width_is_refused(method):
         config(method, **TWO, **{"backbone.name": "linear"})
 
 
+@pytest.mark.slow_except("heterofl")
 @pytest.mark.parametrize("method", ["heterofl", "fjord"])
 def test_few_full_width_clients_with_skewed_labels_cause_a_warning(method):
     def warns(**keys):

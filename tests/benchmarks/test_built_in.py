@@ -55,7 +55,7 @@ def write_miniature(root, name):
         named_datasets.write(root, name)
 
 
-@pytest.mark.slow_except("fmnist-ring", "heart")
+@pytest.mark.slow_except("fmnist-ring")
 @pytest.mark.parametrize("name", NAMES)
 def test_a_round_on_a_miniature(name, cache, tmp_path, monkeypatch):
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path))
@@ -80,6 +80,7 @@ def test_a_leaderboard_has_at_least_eight_methods(name):
     assert len({*_benchmarks.find(name).baselines}) >= 8
 
 
+@pytest.mark.slow
 def test_the_list_and_the_details_need_no_data(capsys, monkeypatch):
     monkeypatch.setattr(fs.RunConfig, "__init__", None)  # A configuration may start a download.
     assert run_command(cli, ["benchmarks"]) == 0

@@ -44,6 +44,7 @@ def accepted(benchmark):
     return runs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("benchmark", "included", "refused"),
     [
@@ -156,6 +157,7 @@ def test_a_custom_method_takes_the_protocol_and_cannot_tune_the_budget(method):
     assert "local.lr" not in TuningSpace.around(run, {"local.lr": 0.1}, {}, benchmark).axes
 
 
+@pytest.mark.slow_except("overrides0-")
 @pytest.mark.parametrize(
     ("overrides", "title"),
     [

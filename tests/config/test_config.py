@@ -34,6 +34,7 @@ from fedscale.records.keys import ALWAYS_CONNECTED, OPTIONAL_SLOTS
 MODULES = ("linear", "mlp", "2nn", "fedavg_cnn", "lenet", "emnist_cnn", "resnet20", "resnet18")
 
 
+@pytest.mark.slow_except("*offline*")
 @pytest.mark.parametrize("scale", ["offline", "paper"])  # test_pretrained.py has the third
 @pytest.mark.parametrize("method", METHODS)
 def test_presets_are_valid_and_survive_json(method, scale):
@@ -88,6 +89,7 @@ def test_run_id_is_the_same_in_every_process():
     assert done.stdout.strip() == preset("dfrost", "offline", seed=3).run_id
 
 
+@pytest.mark.slow
 def test_setting_values_are_typed_and_never_none():
     for method in METHODS:
         for key, value in preset(method).flat().items():
@@ -221,6 +223,7 @@ def configs_using(slot, name):
             continue
 
 
+@pytest.mark.slow_except("merge-ot-*", "local-fedprox-*", "optimizer-sgd-*")
 @pytest.mark.parametrize(
     ("slot", "name", "setting"), SETTINGS, ids=["-".join(each) for each in SETTINGS]
 )
@@ -393,6 +396,7 @@ def test_negative_zero_gives_the_same_run_id():
     assert preset("dfrost", "offline", keys).clients_per_worker == "1000000"
 
 
+@pytest.mark.slow
 def test_run_id_depends_on_the_contents_of_a_weights_file(tmp_path, monkeypatch):
     """The file's path does not matter, but replacing its contents gives a new run."""
     monkeypatch.chdir(tmp_path)

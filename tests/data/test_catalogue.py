@@ -100,6 +100,7 @@ def test_groups_gathers_samples_by_domain():
     assert not list(split.groups(np.array([], int)))
 
 
+@pytest.mark.slow_except("five")
 @pytest.mark.parametrize("name", [name for name in CATALOGUE if name not in SHIPPED])
 def test_every_public_dataset_loads_from_files_in_its_own_format(all_datasets, name):
     size = max(domain.classes for domain in CATALOGUE[name])
@@ -128,12 +129,14 @@ def test_four_is_the_papers_order_with_37_classes(all_datasets):
     assert [d.size(False) for d in CATALOGUE["four"]] == [2_500, 2_500, 2_500, 2_499]
 
 
+@pytest.mark.slow
 def test_dtd_has_47_classes_in_one_size(all_datasets):
     dataset = load("dtd", 94, 47)
     assert dataset.num_classes == 47 and dataset.train.images[0].shape == (94, 224, 224, 3)
     assert (CATALOGUE["dtd"][0].train_size, CATALOGUE["dtd"][0].test_size) == (3_760, 1_880)
 
 
+@pytest.mark.slow_except("mnist-arguments0-*")
 @pytest.mark.parametrize(
     ("name", "arguments", "there", "size"),
     [
@@ -229,6 +232,7 @@ def test_fashion_mnist_in_full():
         assert np.array_equal(actual.images[0][order], expected.images[0])
 
 
+@pytest.mark.slow
 def test_importing_the_catalogue_is_light():
     code = (
         "import sys, fedscale.data.check, fedscale.data.partitioning; "
@@ -240,6 +244,7 @@ def test_importing_the_catalogue_is_light():
     assert catalogue.CATALOGUE
 
 
+@pytest.mark.slow_except("fashion")
 @pytest.mark.parametrize("name", ["fashion", "scenes"])
 def test_validation_split_replaces_the_test_split(name):
     data = load(name, 200, 40)

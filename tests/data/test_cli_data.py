@@ -180,6 +180,7 @@ def test_check_downloads_nothing(fedscale, monkeypatch):
     assert all(": missing: put " in line for line in out)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(FMNIST_FOLDER is None, reason="the full Fashion-MNIST is not installed")
 def test_known_checksums_are_those_of_the_full_fashion_mnist():
     sums = download.checksums("FashionMNIST")

@@ -52,6 +52,7 @@ def accuracy(model, rows):
     return (model(rows).argmax(1).numpy() == rows["label"]).mean()
 
 
+@pytest.mark.slow_except("keys0")
 @pytest.mark.parametrize(
     "keys",
     [
@@ -87,6 +88,7 @@ def test_the_table_has_the_score_of_each_named_model_on_its_own_test_file():
         fs.load_model(run, "oslo")
 
 
+@pytest.mark.slow
 def test_the_table_has_each_models_evaluation_loss():
     run = fs.run(config("local_only").replace({"rounds": 4, "eval_every": 2}), results="results")
     comparison = fs.compare("results", columns="client", values="loss", last=2)
@@ -95,6 +97,7 @@ def test_the_table_has_each_models_evaluation_loss():
     assert "Evaluation loss ↓" in comparison.to_markdown()
 
 
+@pytest.mark.slow
 def test_a_held_out_clients_score_is_not_shown_under_other_names():
     fs.run(config(**{"data.test_client": "client_2"}), results="results")
     for rows in ("method", "data.test_client"):
@@ -102,6 +105,7 @@ def test_a_held_out_clients_score_is_not_shown_under_other_names():
             fs.compare("results", rows=rows, columns="client")
 
 
+@pytest.mark.slow
 def test_the_caption_states_the_attack():
     attack = {"attack.fraction": 0.25, "attack.scale": 3, "attack.first_round": 2}
     fs.run(config(**attack), results="results")
@@ -127,6 +131,7 @@ def test_messages_and_figures_name_the_clients():
     assert [tick.get_text() for tick in summary.figure().axes[0].get_xticklabels()] == [*SIZES]
 
 
+@pytest.mark.slow_except("0")
 @pytest.mark.parametrize("validation", [0, 0.2])
 def test_holding_out_a_client_equals_moving_its_files(validation):
     Path("moved").mkdir()
@@ -171,6 +176,7 @@ def test_numbered_clients_of_arrays_are_held_out(limit, monkeypatch):
     assert np.array_equal(dataset.client_names[dataset.train.clients], train[:, 0])
 
 
+@pytest.mark.slow_except("oslo-*")
 @pytest.mark.parametrize(
     ("names", "keys", "message"),
     [
@@ -189,6 +195,7 @@ def test_a_wrong_test_client_is_refused(names, keys, message):
 PATH = "client_2,client_10\nsaint-malo,client_2\nNew York,saint-malo\n"
 
 
+@pytest.mark.slow
 def test_edges_may_name_the_clients():
     expected = [(0, 3), (1, 2), (2, 3)]
     for text in (PATH, f"\ufeffsource,target\n{PATH.upper()}", "2 1\n3 2\n0 3\n"):
@@ -224,6 +231,7 @@ def test_a_held_out_client_that_breaks_a_directed_ring_is_named():
         fs.preset("sgp", graph=ring, **keys, **{"data.test_client": "client_2"})
 
 
+@pytest.mark.slow_except("0")
 @pytest.mark.parametrize("seed", range(3))
 def test_named_devices_follow_the_clients_that_train(seed):
     rows = "".join(f"{name},{size},1,1,0,1\n" for name, size in SIZES.items())
@@ -265,6 +273,7 @@ def test_a_list_that_is_also_a_name_holds_out_the_listed_clients_and_warns():
         assert any("write A_E" in line for line in summary.lines()) == (text == "A+E")
 
 
+@pytest.mark.slow
 def test_the_report_draws_the_graph_if_a_held_out_name_has_a_plus_sign():
     data = dict(zip(["A", "A+E", "Y", "Z"], (table(n, "train") for n in SIZES), strict=True))
     run = gossip("A,Z\nZ,Y\nY,A+E\n", data=data, **{"data.test_client": "A+E"})

@@ -175,6 +175,7 @@ def test_download_falls_back_to_a_mirror_and_reports_the_size(svhn, tmp_path):
             download(tmp_path / file, [refused, address], "0", messages.append)
 
 
+@pytest.mark.slow_except("cinic10-cinic10-")
 @pytest.mark.parametrize(
     ("name", "write", "top"),
     [

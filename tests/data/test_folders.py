@@ -107,7 +107,7 @@ def test_a_class_folder_that_is_missing_is_named(root):
 # DTD
 
 
-@pytest.mark.slow_except("dtd")
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["dtd", "dtd/dtd"])
 def test_dtd_matches_torchvision(root, folder):
     lists = tiny.dtd(root / "dtd" / "dtd")
@@ -141,6 +141,7 @@ def test_resize_and_crop_match_torchvision(tmp_path):
     assert np.abs(actual.astype(int) - expected).mean() < 1.0  # they round the size before the crop
 
 
+@pytest.mark.slow_except("../../secret.jpg")
 @pytest.mark.parametrize("line", ["../../secret.jpg", "a/b/c.jpg", "nothing", "/x.jpg", "a/.."])
 def test_invalid_path_in_a_dtd_list_is_rejected(root, line):
     tiny.dtd(root / "dtd")

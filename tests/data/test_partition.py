@@ -147,6 +147,7 @@ def test_dirichlet_shares_a_class_in_proportion_to_the_profiles():
     assert np.abs(table - expected).max() < 1
 
 
+@pytest.mark.slow_except("0.05")
 @pytest.mark.parametrize("alpha", [0.05, 0.3, 3.0])
 def test_log_space_sampling_matches_numpy_dirichlet(alpha):
     sizes, clients, draws = np.full(4, 10**6), 3, 1500
@@ -257,6 +258,7 @@ def per_class_reference(sizes, clients, alpha, min_size, rng):
             return table
 
 
+@pytest.mark.slow_except("0.1")
 @pytest.mark.parametrize("alpha", [0.1, 0.5])
 def test_the_per_class_dirichlet_partition_is_distributed_like_its_sources(alpha):
     def statistics(table):

@@ -57,6 +57,7 @@ class MajorityClass(fs.Local):
         return fs.Payload({"head.weight": 0 * me.payload["head.weight"], "head.bias": bias})
 
 
+@pytest.mark.slow
 def test_ot_supports_clients_without_self_weight():
     half = finish(run(config("dfrost", **{"regime.name": "server", "regime.participation": 0.5})))
     prompts = half.payload()["prompts"]
@@ -64,6 +65,7 @@ def test_ot_supports_clients_without_self_weight():
     assert finish(run(config("dfrost", regime=Shifted()))).done
 
 
+@pytest.mark.slow
 def test_a_step_that_only_computes_statistics_keeps_the_carried_optimizer_state():
     def prompts(describes_in_pause, carry):
         keys = {"rounds": 3, "optimizer.name": "adam", "optimizer.carry": carry}
@@ -196,6 +198,7 @@ def test_incompatible_components_are_rejected(method, keys, message):
         config(method, **keys)
 
 
+@pytest.mark.slow
 def test_mixed_optimizers_agree_on_any_number_of_workers():
     c = config("ssdfl", seed=4, diagnostics=True, rounds=1)
     a, b = (finish(run(each)).payload() for each in (c, c.replace({"workers": 3})))

@@ -83,6 +83,7 @@ PARTS = [
 ]
 
 
+@pytest.mark.slow_except("steps: int = 3")
 @pytest.mark.parametrize(
     "text",
     [
@@ -172,6 +173,7 @@ def test_server_breaks_ties_equally_for_all_clients(workdir):
     assert all((value == value[:1]).all() for value in run.payload.values())
 
 
+@pytest.mark.slow
 def test_loss_based_client_sampling_resumes_exactly(workdir, tmp_path):
     keys = {"regime.name": "choice.py:Choice", "regime.part": 2, "rounds": 5, "eval_every": 1}
     c = small("fedavg", **keys)
@@ -262,6 +264,7 @@ class Whole(fs.Local):
 """
 
 
+@pytest.mark.slow
 def test_parts_of_a_model_are_trained_in_turn(workdir):
     (workdir / "steps.py").write_text(STEPS)
     run = fedscale.run(small("fedavg", **{"local.name": "steps.py:Body"}))
@@ -321,6 +324,7 @@ def test_moon_equals_fedavg_only_in_the_first_round(workdir):
         assert np.allclose(plain, moon, rtol=1e-3, atol=1e-5) == alike
 
 
+@pytest.mark.slow
 def test_private_updates_are_clipped_and_all_clients_hold_the_same_noise(workdir):
     def run(**keys):
         keys = {f"local.{key}": value for key, value in keys.items()}
@@ -356,6 +360,7 @@ class Watched(fs.Merge):
 """
 
 
+@pytest.mark.slow
 def test_aggregation_can_evaluate_candidate_models(workdir):
     (workdir / "losses.py").write_text(LOSSES)
     run = fedscale.run(small("dpsgd", **{"merge.name": "losses.py:Watched"}))
@@ -518,6 +523,9 @@ def bad(workdir):
     return workdir
 
 
+@pytest.mark.slow_except(
+    "merge.name=none.py:Trimmed-*", "merge.name=syntax.py:A-*", "merge.name=bad.py:Checks-*"
+)
 @pytest.mark.parametrize("words, message", BEFORE, ids=lambda value: value[:45])
 def test_invalid_components_are_rejected_before_the_run(words, message, bad, capsys):
     status, output = run_cli(["run", "dpsgd_pt", *words.split()], capsys, *SMALL)

@@ -55,7 +55,7 @@ def train(run, root):
         ("fedavg_ft", {"data.local_test": 0.2}),
     ],
 )
-@pytest.mark.slow_except("fedavg-keys0", "dpsgd-keys1", "ditto-keys3")
+@pytest.mark.slow_except("fedavg-keys0")
 def test_the_result_is_that_of_a_plain_run_that_ends_at_the_best_round(method, keys, monkeypatch):
     run = fs.run(stopping := config(method, keys))
     best = run.summary["round"]
@@ -81,6 +81,7 @@ def test_the_result_is_that_of_a_plain_run_that_ends_at_the_best_round(method, k
     assert run.summary["accuracy_mean"] == plain.summary["accuracy_mean"]
 
 
+@pytest.mark.slow_except("fedavg-labels0")
 @pytest.mark.parametrize(("method", "labels"), [("fedavg", Y), ("dpsgd", X[:, 0] + X[::-1, 1])])
 def test_the_test_labels_do_not_affect_the_choice(method, labels):
     first, second = (
@@ -93,6 +94,7 @@ def test_the_test_labels_do_not_affect_the_choice(method, labels):
     assert not first[score].equals(second[score])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fedavg", pytest.param("dpsgd", marks=pytest.mark.slow)])
 def test_a_kill_at_any_checkpoint_write_changes_nothing(method, tmp_path, monkeypatch):
     monkeypatch.setattr(state, "SHARD_BYTES", 1024)  # The best round needs shards of its own.
@@ -169,6 +171,7 @@ def test_tuning_scores_the_best_round_and_longer_runs_keep_it(tmp_path, without_
     np.testing.assert_equal(dict(extended.payload), dict(whole.payload))
 
 
+@pytest.mark.slow_except("accuracy-labels0")
 @pytest.mark.parametrize(
     ("monitor", "labels"), [("accuracy", Y), ("r2", X[:, 0]), ("rmse", X[:, 0])]
 )
@@ -204,6 +207,7 @@ class Explodes(fs.Algorithm):
         return update
 
 
+@pytest.mark.slow
 def test_a_late_divergence_keeps_the_best_model(tmp_path):
     reported = []
     run = fs.run(config(Explodes), results=str(tmp_path), on_measure=reported.append)
@@ -235,7 +239,7 @@ def start(tmp_path_factory):
         ("ditto", {}),
     ],
 )
-@pytest.mark.slow_except("fedavg-keys0")
+@pytest.mark.slow
 def test_the_starting_model_can_be_the_best_round(method, keys, start, tmp_path, monkeypatch):
     run = config(method, keys | start)
     write = checkpoint.write

@@ -24,6 +24,7 @@ ONE_HOLDS_ALL = Greedy(name="fashion", clients=4, train_size=40, test_size=10)
 SAMPLED = ["pfpt", "fedprompt", "fedotp", "fedavg", "fedprox", "scaffold", "feddyn", "ditto"]
 
 
+@pytest.mark.slow_except("pfpt")
 @pytest.mark.parametrize("method", SAMPLED)
 def test_a_round_without_samples_is_idle(method):
     c = config(method, data=ONE_HOLDS_ALL, rounds=6, **{"regime.participation": 0.25})
@@ -43,6 +44,7 @@ EVERY_KIND = ["dfrost_pp", "tthf", "afl", "fedcgs", "fedavg_oneshot", "dense", "
 EVERY_KIND += ["scaffold", "feddyn", "ditto", "dfedavgm", "tracking", "d2", "ntkdfl"]
 
 
+@pytest.mark.slow_except("afl", "feddyn")
 @pytest.mark.parametrize("method", EVERY_KIND)
 def test_clients_without_samples_spread_no_nan(method):
     result = finish(run(config(method, data=ONE_HOLDS_ALL, rounds=1)))

@@ -99,6 +99,7 @@ def test_sampled_evaluation_is_exact_after_resuming_on_any_number_of_workers(
         pd.testing.assert_frame_equal(stored, plain, check_dtype=False, check_exact=True)
 
 
+@pytest.mark.slow_except("0.0")
 @pytest.mark.parametrize("alike", [0.0, 0.5, 1.0])
 def test_interval_has_95_percent_coverage(alike):
     """Cover independent, partly correlated and identical clients."""

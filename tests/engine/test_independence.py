@@ -64,7 +64,7 @@ class Inherited(Scaffold):
             return super().train(me)
 
 
-@pytest.mark.slow_except("first rows-fedavg", "mean-dpsgd", "aligned-fedavg", "clip-dpsgd")
+@pytest.mark.slow_except("first rows-fedavg")
 @pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
 @pytest.mark.parametrize("case", POSITIONAL | ROW_WISE)
 def test_chunks_do_not_change_the_result(case, method, monkeypatch):
@@ -76,6 +76,7 @@ def test_chunks_do_not_change_the_result(case, method, monkeypatch):
     assert_close(checked.payload(), finish(start(run)).payload())
 
 
+@pytest.mark.slow_except("Prox")
 @pytest.mark.parametrize("name", ["Prox", "Rep", "Control", "Moon", "TopK", "Inherited"])
 def test_documented_hooks_train_only_the_sampled_clients(name):
     local = Inherited() if name == "Inherited" else f"{RELEASED / name.lower()}.py:{name}"

@@ -41,7 +41,7 @@ def correct(model, split, rows):
     return predict(model, split, rows).argmax(1).numpy() == split.labels[rows]
 
 
-@pytest.mark.slow_except("ditto-keys1", "dpsgd-keys2")
+@pytest.mark.slow_except("ditto-keys1")
 @pytest.mark.parametrize(
     ("method", "keys"),
     [("fedavg", SHIFT), ("ditto", {}), ("dpsgd", {}), ("fedavg", {"attack.name": "label_flip"})],
@@ -78,6 +78,7 @@ def test_unseen_clients_get_dittos_global_model():
     assert run.summary["accuracy_unseen"] == pytest.approx(correct(model, data.train, rows).mean())
 
 
+@pytest.mark.slow_except("fedavg")
 @pytest.mark.parametrize("method", ["fedavg", "centralized", "dpsgd", "fedbuff"])
 def test_tuning_reads_no_test_sample_and_no_unseen_client_trains(method):
     keys = {"data.validation": 0.2, "data.public": 20, "data.label_noise": 0.2}

@@ -136,6 +136,22 @@ def test_every_method_is_listed():
     assert set(METHOD) == {name for name in METHODS if "algorithm" not in METHODS[name].parts}
 
 
+@pytest.mark.slow_except(
+    "dfrost",
+    "dfrost_pp",
+    "dfedsam_pt",
+    "dfedavgm_pt",
+    "ssdfl",
+    "stc",
+    "fedopal",
+    "fedpft",
+    "dense",
+    "coboosting",
+    "fedavg",
+    "fedbn",
+    "sgp",
+    "centralized",
+)
 @pytest.mark.parametrize("method", METHOD)
 def test_method_completes_and_is_reproducible(method):
     c = config(method)
@@ -167,7 +183,7 @@ STATEFUL = [
 ]
 
 
-@pytest.mark.slow_except("ssdfl", "feddyn")
+@pytest.mark.slow_except("feddyn")
 @pytest.mark.parametrize("method", STATEFUL)
 def test_resumed_run_matches_an_uninterrupted_one(method, tmp_path):
     c = config(method)
@@ -194,6 +210,7 @@ def test_two_workers_match_one(method):
         np.testing.assert_allclose(a[key], b[key], rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_analytic_head_is_independent_of_the_partition():
     """FedOPAL without prompts is AFL: the same head for every partition and number of clients."""
     heads = []
@@ -227,6 +244,7 @@ def test_inactive_clients_keep_their_model_and_optimizer_state():
     assert (before[steps][step.active] < after[steps][step.active]).all()
 
 
+@pytest.mark.slow
 def test_idle_clients_keep_their_prompts_under_pfpt():
     session = run(config("pfpt_dec", **{"regime.participation": 0.5}))
     session.advance()
@@ -261,6 +279,7 @@ def test_diagnostics_are_recorded_and_the_bounds_hold():
     assert plain.tables["rounds"][0]["merge_objective"] is None
 
 
+@pytest.mark.slow_except("ssdfl-more0")
 @pytest.mark.parametrize("method, more", [("ssdfl", {}), ("afl", {"regime.restat": True})])
 def test_runs_whose_steps_are_not_rounds_are_complete(method, more, tmp_path):
     c = config(method, **more)

@@ -47,7 +47,7 @@ def outputs(run):
     ("method", "keys"),
     [("fedavg", {"backbone.batch_norm": True}), ("dpsgd", RING), ("fedsam", {}), ("dfedsam", RING)],
 )
-@pytest.mark.slow_except("fedavg-keys0", "dpsgd-keys1")
+@pytest.mark.slow_except("fedavg-keys0")
 def test_two_runs_in_a_row_equal_one_long_run(method, keys):
     first = save(method, keys)
     second = fs.run(config(method, keys | START))
@@ -81,6 +81,7 @@ def test_an_initialize_that_overwrites_the_saved_weights_is_reported():
         assert ("changes the saved weights" in run.summary["warnings"]) == (factor == 0)
 
 
+@pytest.mark.slow
 def test_the_id_depends_on_the_weights_and_not_on_their_location():
     fs.save_model(save("dpsgd", RING), "model.safetensors")
     started = config(keys=START)
@@ -153,6 +154,7 @@ def test_a_huge_file_is_refused_without_being_read(head, monkeypatch):
         config(keys={"warm_start.path": "huge.safetensors"})
 
 
+@pytest.mark.slow
 def test_a_warm_start_of_an_earlier_release_is_not_reused_silently():
     plain = save().config
     started = save(keys=START).config
@@ -163,6 +165,7 @@ def test_a_warm_start_of_an_earlier_release_is_not_reused_silently():
     assert started.run_id in warning and plain.run_id not in warning
 
 
+@pytest.mark.slow
 def test_load_model_selects_a_run_of_a_sweep():
     runs = [save("dpsgd", RING | {"seed": seed}) for seed in (0, 1)]
     for run, choice in zip(

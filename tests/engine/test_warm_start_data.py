@@ -57,7 +57,7 @@ def assert_same_predictions(run, saved, test):
 
 
 @pytest.mark.parametrize("seed", range(1, 10))
-@pytest.mark.slow_except("1", "3")
+@pytest.mark.slow_except("1")
 def test_a_renamed_reordered_extended_and_converted_dataset(seed):
     rng = np.random.default_rng(seed)
     old = table(0)
@@ -97,6 +97,7 @@ def test_a_renamed_reordered_extended_and_converted_dataset(seed):
     assert ("warm_start" in message) == (leaked > 0)
 
 
+@pytest.mark.slow_except("True")
 @pytest.mark.parametrize("missing", [True, False])
 def test_the_same_columns_get_the_saved_means(missing):
     old, new = (table(seed).drop(columns="visit") for seed in (0, 5))

@@ -34,6 +34,7 @@ def config(method="dpsgd", clients=6, **keys):
     return fs.preset(method, **data, **{"data.clients": clients, "backbone.name": "mlp"}, **keys)
 
 
+@pytest.mark.slow_except("10")
 @pytest.mark.parametrize("nodes", [10, 12, 66])
 def test_generators_match_networkx_and_consume_the_same_random_numbers(nodes):
     for seed in range(20):
@@ -68,6 +69,7 @@ def test_sparse_metropolis_matches_the_reference(nodes, lazy):
     np.testing.assert_allclose(actual.toarray(), expected, rtol=0, atol=1e-15)
 
 
+@pytest.mark.slow
 def test_estimated_mixing_factor_is_a_close_lower_bound():
     n, rng = 600, np.random.default_rng(0)
     graphs = (
@@ -84,6 +86,7 @@ def test_estimated_mixing_factor_is_a_close_lower_bound():
     assert mixing.mixing_factor(mixing.sparse_metropolis(disconnected)) == 1
 
 
+@pytest.mark.slow_except("regular")
 @pytest.mark.parametrize("name", ["regular", "ring", "grid", "erdos_renyi", "watts_strogatz"])
 def test_large_round_needs_no_networkx_graph(name, monkeypatch):
     run = config(clients=30_000, **{"graph.name": name, "graph.link_drop": 0.1})
@@ -100,6 +103,7 @@ def test_too_many_edges_are_rejected(name):
         config(clients=100_000, **{"graph.name": name})
 
 
+@pytest.mark.slow
 def test_cluster_formation_is_limited_but_its_baselines_are_not():
     keys = {"clients": 20_000, "graph.name": "ring"}
     with pytest.raises(fs.ConfigError, match="at most 5,000 clients"):

@@ -52,6 +52,7 @@ def test_dense_regular_graphs_do_not_hang():
         assert {d for _, d in graph.degree} == {degree}
 
 
+@pytest.mark.slow
 def test_regular_draws_every_pair_equally_often():
     counts = sum(nx.to_numpy_array(draw("regular", 8, seed=seed, degree=3)) for seed in range(700))
     # Each pair is an edge with probability 3/7: 300 of 700, standard deviation 13.

@@ -61,6 +61,7 @@ def test_gossip_head_error_decays_at_the_mixing_rate():
     assert mixing.mixing_factor(np.full((3, 3), 1 / 3)) == pytest.approx(0, abs=1e-12)
 
 
+@pytest.mark.slow
 def test_message_size():
     c = config("fedopal")
     result = finish(run(c))
@@ -87,6 +88,7 @@ def test_singular_system_fails_the_run_with_a_remedy():
         finish(run(c))
 
 
+@pytest.mark.slow
 def test_normalisation_changes_the_statistics():
     plain, scaled = (
         finish(run(config("afl", **{"head.normalise": on}))).payload()[GRAM] for on in (False, True)

@@ -176,11 +176,13 @@ def reference_id(tmp_path_factory):
     return run_id_in(write(tmp_path_factory.mktemp("right")))
 
 
+@pytest.mark.slow_except("study.py-limit=3-limit=4", "study.py-values *", "study.py-except *")
 @pytest.mark.parametrize("where, old, new", RELEVANT_EDITS, ids=lambda value: value[:30])
 def test_editing_reachable_code_changes_the_run_id(where, old, new, reference_id, tmp_path):
     assert run_id_in(write(tmp_path, FILES, old, new, where)) != reference_id
 
 
+@pytest.mark.slow_except("study.py-SPARE, *")
 @pytest.mark.parametrize("where, old, new", IRRELEVANT_EDITS, ids=lambda value: value[:30])
 def test_other_edits_keep_the_run_id(where, old, new, reference_id, tmp_path):
     assert run_id_in(write(tmp_path, FILES, old, new, where)) == reference_id

@@ -102,7 +102,7 @@ MODELS = {
 }
 
 
-@pytest.mark.slow_except("cnn", "prompts")
+@pytest.mark.slow_except("cnn")
 @pytest.mark.parametrize("model", MODELS)
 def test_members_follow_the_model(model, small_transformers):
     assert_members_follow_the_model(configure(**MODELS[model]))

@@ -116,6 +116,7 @@ def test_gradients_match_a_plain_loop(model, module):
             assert relative_error(actual[k][i], expected) < 1e-5
 
 
+@pytest.mark.slow_except("momentum")
 @pytest.mark.parametrize("rule", [ADAM, MOMENTUM], ids=["adam", "momentum"])
 def test_training_matches_a_plain_loop_per_client(model, module, rule):
     # With seed 1 a gradient is as small as Adam's ε, so its step depends on rounding.
@@ -155,6 +156,7 @@ def test_training_matches_a_plain_loop_per_client(model, module, rule):
             assert relative_error(fit.params[k][c] - start[k][c], moved) < 1e-3
 
 
+@pytest.mark.slow_except("float32")
 def test_results_do_not_depend_on_the_cohort(any_model):
     """The tolerance allows for kernels whose rounding depends on the number of rows."""
     samples, start = data(any_model), payload()
@@ -174,6 +176,7 @@ def test_results_do_not_depend_on_the_cohort(any_model):
         torch.testing.assert_close(alone.loss, together.loss[clients], rtol=tolerance, atol=0)
 
 
+@pytest.mark.slow_except("3")
 @pytest.mark.parametrize("chunk", [1, 3, 4, 9, 10**6])
 def test_gradients_do_not_depend_on_the_pass_size(model, chunk):
     samples, start = data(model), payload()
@@ -187,6 +190,7 @@ def test_gradients_do_not_depend_on_the_pass_size(model, chunk):
         assert relative_error(actual[k], whole[k]) < 2e-6
 
 
+@pytest.mark.slow_except("float32")
 def test_projected_tokens_give_the_same_result(any_model):
     samples, start = data(any_model), payload()
     wide = cohort.CohortData(any_model.project(samples.inputs), samples.labels, samples.rows)
@@ -338,7 +342,7 @@ def test_correction_arguments_are_aligned_with_clients(model):
         torch.testing.assert_close(value[selected], start[k][selected], rtol=1e-3, atol=1e-3)
 
 
-@pytest.mark.slow_except("float32-5", "bfloat16-None")
+@pytest.mark.slow_except("bfloat16-None")
 @pytest.mark.parametrize("chunk", [None, 1, 5])
 def test_evaluation_matches_a_plain_loop(any_model, module, chunk):
     samples, weights = data(any_model), payload()

@@ -12,6 +12,7 @@ def network():
     return nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3))
 
 
+@pytest.mark.slow_except("2-4-3-False")
 @pytest.mark.parametrize(
     ("ranks", "rounds", "dies"),
     [("2-4", 3, False), ("2-4", 6, True), ("4", 6, False), ("4-4-4-4-4-2", 8, False)],

@@ -119,6 +119,7 @@ def scaffold(r):
     return [x] * clients
 
 
+@pytest.mark.slow_except("0.4")
 @pytest.mark.parametrize("share", [0.4, 1.0])
 def test_scaffold(share):
     assert_follows("scaffold", scaffold, **{"regime.participation": share})
@@ -158,6 +159,7 @@ def feddyn(r, alpha=0.3):
     return [w] * clients
 
 
+@pytest.mark.slow_except("0.4")
 @pytest.mark.parametrize("share", [0.4, 1.0])
 def test_feddyn(share):
     assert_follows("feddyn", feddyn, **{"regime.participation": share, "local.alpha": 0.3})

@@ -81,6 +81,7 @@ def test_partial_sums_add_up_to_the_total(n, d, k, parts, seed):
     np.testing.assert_allclose(C.numpy(), x.T @ one, atol=1e-12)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(keys=partitions, chunk=st.integers(1, 400))
 def test_client_sums_match_pooled_sums_for_every_partition(keys, chunk):

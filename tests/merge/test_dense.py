@@ -354,6 +354,7 @@ def test_empty_clients_are_excluded_from_the_ensemble(method):
     assert all(torch.equal(actual[name], expected[name]) for name in expected)
 
 
+@pytest.mark.slow_except("dense")
 @METHODS
 def test_steps_of_the_student_can_be_limited(method, monkeypatch):
     seen, loss = [], dense.distillation_loss

@@ -92,6 +92,7 @@ def test_sigma_and_lambda_enter_as_in_the_equations(seed, sigma2, lam):
 # ---------------------------------------------------------------- descent and Theorem 1
 
 
+@pytest.mark.slow
 @given(
     st.integers(1, 15),
     st.integers(1, 5),
@@ -151,6 +152,7 @@ def test_result_is_invariant_to_prompt_order_and_equivariant_to_start_order(seed
     assert relative(shuffled.plan, plain.plan[rows][:, columns]) < 1e-8
 
 
+@pytest.mark.slow
 @given(st.integers(1, 70), st.integers(1, 12), st.sampled_from([1e-4, 0.01, 1.0, 1e4]))
 @settings(deadline=None, max_examples=30)
 def test_identical_prompts_shrink_and_nothing_is_nan(N, n, epsilon):
@@ -204,6 +206,7 @@ def test_small_epsilon_and_lambda_give_lloyd_steps(seed):
     assert np.allclose(merged.phi.numpy(), centres, atol=1e-8)
 
 
+@pytest.mark.slow
 @given(SEEDS, st.integers(1, 6))
 @settings(deadline=None, max_examples=30)
 def test_large_epsilon_gives_the_shrunken_mean(seed, n):
@@ -299,6 +302,7 @@ def test_float32_input_is_computed_in_float64():
 # ---------------------------------------------------------------- batches, masks, schedules
 
 
+@pytest.mark.slow
 @given(SEEDS, st.integers(1, 4))
 @settings(deadline=None, max_examples=20)
 def test_leading_axes_are_separate_problems(seed, b):
@@ -315,6 +319,7 @@ def test_leading_axes_are_separate_problems(seed, b):
                 assert torch.allclose(actual, expected, rtol=1e-8, atol=1e-10)
 
 
+@pytest.mark.slow
 @given(
     SEEDS, st.integers(0, 9), st.sampled_from([math.nan, math.inf, 1e30, 0.0]), st.integers(1, 60)
 )
@@ -431,6 +436,7 @@ def neighbourhoods(M=7, n=3, d=6, seed=0, dtype=torch.float64):
     return support, updated, previous
 
 
+@pytest.mark.slow
 @given(SEEDS, st.integers(1, 5), st.sampled_from([4, 10, 10**6]))
 @settings(deadline=None, max_examples=30)
 def test_ragged_neighbourhoods_equal_one_merge_per_client(seed, n, chunk):

@@ -114,6 +114,7 @@ def test_counts_decide_between_equally_likely_candidates():
         assert pfpt.assign(actual).item() == expected
 
 
+@pytest.mark.slow_except("0.02-13-0", "0.1-31-0")
 @pytest.mark.parametrize("loops", [0, 1, 3])
 @pytest.mark.parametrize(("scale", "seed"), [(0.02, 13), (0.02, 14), (0.1, 31), (1.0, 0)])
 def test_aggregation_matches_the_reference(loops, scale, seed):
@@ -122,6 +123,7 @@ def test_aggregation_matches_the_reference(loops, scale, seed):
     torch.testing.assert_close(actual.double(), dense_merge(sets, loops), rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(
     sizes=st.lists(st.integers(1, 5), min_size=2, max_size=4),
@@ -163,7 +165,7 @@ def test_server_aggregates_only_sampled_clients():
         torch.testing.assert_close(each.double(), reference, rtol=0, atol=1e-6)
 
 
-@pytest.mark.slow_except("3-5")
+@pytest.mark.slow
 @pytest.mark.parametrize("neighbours", [2, 5])
 @pytest.mark.parametrize("n", [1, 3, 10])
 def test_identical_prompt_sets_collapse_to_about_one_set(neighbours, n):
@@ -216,6 +218,7 @@ def test_prompt_limit_is_inclusive():
         )
 
 
+@pytest.mark.slow_except("7.0")
 @pytest.mark.parametrize("fill", [7.0, torch.nan, torch.inf])
 def test_padding_is_ignored(fill):
     sets = random_prompts([3, 2, 4])
@@ -229,6 +232,7 @@ def test_padding_is_ignored(fill):
         assert not row[size:].any() and row[:size].abs().amax(1).min() > 0
 
 
+@pytest.mark.slow
 def test_result_depends_only_on_the_seed_and_neighbourhood():
     prompts, counts = padded(random_prompts([3, 2, 4, 5], scale=0.05))
     support = torch.tensor([[1, 1, 0, 1], [1, 1, 1, 0], [0, 1, 1, 1], [1, 0, 1, 1]]).bool()

@@ -60,7 +60,7 @@ def aggregated(monkeypatch):
     return calls
 
 
-@pytest.mark.slow_except("11")
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [100, 11])
 def test_the_server_aggregates_every_version_of_the_selected_prompts(limit, aggregated):
     settings = {"merge.limit": limit, "optimizer.name": "sgd", "local.lr": 0.03}

@@ -56,7 +56,7 @@ class Broken(fs.Attack):
         return torch.full_like(update, float(self.value))
 
 
-@pytest.mark.slow_except("fedavg-nan-median", "dpsgd-3e38-krum", "sdfl-inf-geometric_median")
+@pytest.mark.slow_except("fedavg-nan-median")
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize(
     ("method", "value"), [("fedavg", "nan"), ("dpsgd", "3e38"), ("sdfl", "inf")]
@@ -70,6 +70,7 @@ def test_robust_runs_survive_non_finite_updates_and_score_honest_clients(rule, m
     assert {row["client"] for row in run.tables["clients"]} == {*range(9)}
 
 
+@pytest.mark.slow_except("fedavg-topk")
 @pytest.mark.parametrize("compression", ["topk", "quantize"])
 @pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
 def test_non_finite_updates_are_also_discarded_after_compression(method, compression):

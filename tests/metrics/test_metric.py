@@ -31,7 +31,7 @@ def test_f1_matches_sklearn():
         assert F1().numbers(labels, logits)["f1"] == pytest.approx(expected)
 
 
-@pytest.mark.slow_except("keys0")
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{"merge.head": "local"}, {"data.eval_size": 30}])
 def test_function_is_recorded_per_client(keys, tmp_path):
     c = config(metric=balanced_accuracy_score, **keys)

@@ -25,6 +25,7 @@ def classifier(classes):
     return model, x, y, model.predict_log_proba(x) + rng.normal(size=(200, 1))
 
 
+@pytest.mark.slow_except("regression")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("classes", [0, 2, 4], ids=["regression", "binary", "multiclass"])
 def test_values_and_directions_match_every_sklearn_scorer(classes):

@@ -189,6 +189,7 @@ def test_arrays_of_timms_models_round_trip(small):
     assert same(model, FROZEN_BACKBONES["small"]().module(weights.to_arrays(model)))
 
 
+@pytest.mark.slow_except("vit_b32")
 def test_arrays_of_every_pretrained_backbone_round_trip(shrunk):
     model = weights.build_random(FROZEN_BACKBONES[shrunk]().network, 2)
     arrays = weights.to_arrays(model)
@@ -228,6 +229,7 @@ def test_a_local_timm_checkpoint_with_a_classifier_loads(tmp_path, small):
         )
 
 
+@pytest.mark.slow_except("vit_b32")
 def test_every_backbone_loads_its_pretrained_format(tmp_path, shrunk):
     """Pretrained files include a classifier or CLIP's projection, which is dropped."""
     classes = timm.get_pretrained_cfg(model_of(shrunk)).num_classes
@@ -375,6 +377,7 @@ def test_offline_error_names_the_repository_and_the_setting(monkeypatch, failure
     assert not cached and text.endswith(how)
 
 
+@pytest.mark.slow
 def test_a_cached_download_needs_no_network(tmp_path, monkeypatch, small):
     model = weights.build_random(small, 3)
     save_file(model.state_dict(), tmp_path / "model.safetensors")

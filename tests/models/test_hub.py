@@ -64,6 +64,7 @@ def cache(tmp_path, monkeypatch):
     resolve.resolve_name.cache_clear()
 
 
+@pytest.mark.slow_except("vit")
 @pytest.mark.parametrize("kind", KNOWN)
 def test_features_match_transformers(cache, kind):
     name = cache("tiny/model", KNOWN[kind]["config"], drawn(KNOWN[kind]["shapes"]))

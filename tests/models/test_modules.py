@@ -73,6 +73,7 @@ def test_modules_match_the_learner(case):
     assert_module_matches_learner(configure(backbone, **keys))
 
 
+@pytest.mark.slow_except("cnn")
 @pytest.mark.parametrize("case", ["cnn", "custom", "lora"])
 def test_modules_in_bfloat16_and_on_a_gpu(case):
     backbone, keys = CASES[case]

@@ -13,6 +13,7 @@ CASES = MODELS | {
 }
 
 
+@pytest.mark.slow_except("mlp", "head")
 @pytest.mark.parametrize("case", CASES)
 def test_the_default_algorithm_equals_fedavg(case, small_transformers):
     assert_algorithm_matches_fedavg(configure(**CASES[case]))

@@ -15,6 +15,7 @@ def build(name, shape, classes, **settings):
     return fs.preset("fedavg", overrides=overrides).backbone.build(shape, classes, {})
 
 
+@pytest.mark.slow_except("2nn-*", "lenet-shape4-*")
 @pytest.mark.parametrize(
     ("name", "shape", "classes", "settings", "parameters"),
     [

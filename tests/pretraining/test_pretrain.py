@@ -50,6 +50,7 @@ def test_a_fresh_process_makes_the_same_images():
     assert output.strip() == expected.hexdigest()
 
 
+@pytest.mark.slow
 def test_images_and_labels_are_in_range(geometry):
     images, labels = formula.batch(geometry, 0, 1, 200)
     assert images.shape == (200, 3, 32, 32) and images.dtype == torch.float32
@@ -60,6 +61,7 @@ def test_images_and_labels_are_in_range(geometry):
     assert (flat > 0.01).float().mean() > 0.95, "blank images"
 
 
+@pytest.mark.slow
 def test_easy_images_are_bright_objects_on_black(geometry):
     images, _ = formula.batch(geometry, 0, 1, 100, easy=1.0)
     assert torch.equal(images[:, 0], images[:, 1]) and torch.equal(images[:, 0], images[:, 2])

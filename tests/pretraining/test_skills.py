@@ -36,6 +36,7 @@ def relevant(batch):
     return named
 
 
+@pytest.mark.slow
 def test_exactly_one_object_has_relevant_attributes(batch):
     assert batch.images.shape == (4000, 3, 32, 32)
     assert batch.images.min() >= 0 and batch.images.max() <= 1
@@ -46,6 +47,7 @@ def test_exactly_one_object_has_relevant_attributes(batch):
     assert set(batch.count) == {1, 2, 3, 4}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mark", range(scenes.HUES))
 def test_hue_alone_does_not_reveal_the_target(batch, mark):
     """An object with a unique hue is the target about as often as chance predicts."""
@@ -97,6 +99,7 @@ def test_quadrants_are_means_of_their_patches():
     assert means.flatten().tolist() == [2.5, 4.5, 10.5, 12.5]
 
 
+@pytest.mark.slow
 def test_tokens_cover_every_relevant_attribute(batch):
     student = Student(0)
     tokens = student.tokens(batch, 8, 0.0, stream(0, "pretrain", 2)).detach()

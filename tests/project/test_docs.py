@@ -199,6 +199,7 @@ from net import make
     assert result.returncode == 0, result.stderr[-2000:]
 
 
+@pytest.mark.slow
 def test_the_query_of_the_records_page_runs(reader):
     import duckdb
 

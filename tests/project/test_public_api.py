@@ -43,6 +43,7 @@ def test_the_reference_documents_every_name_hook_and_argument():
     assert "- `correct`: " in page, "an argument of fit"
 
 
+@pytest.mark.slow
 def test_the_reference_uses_the_standard_names():
     page = reference.render_api()
     assert "#### `eval_parameters(clients)`" in page and "#### `sender_indices(place)`" in page
@@ -68,6 +69,7 @@ def test_the_reference_lists_no_earlier_name():
     ]
 
 
+@pytest.mark.slow
 def test_every_hook_in_the_guides_has_an_entry():
     guides = {*reference.DOCS.glob("*.md")} - {reference.DOCS / "api.md"}
     text = "".join(page.read_text(encoding="utf-8") for page in guides)
@@ -88,6 +90,7 @@ def test_the_source_uses_the_names_of_the_guides():
     assert not [file for file in files if earlier.search(file.read_text(encoding="utf-8"))]
 
 
+@pytest.mark.slow
 def test_a_missing_description_is_found(monkeypatch):
     monkeypatch.setattr(fedscale.metropolis, "__doc__", "Return the weights of `graph`.")
     monkeypatch.setattr(fedscale.Payload.only, "__doc__", None)

@@ -47,6 +47,7 @@ def run_ids(cells):
     return {(cell.row, cell.column): cell.run_ids for cell in cells}
 
 
+@pytest.mark.slow_except("compression_bytes", "fedopal_lambda")
 @pytest.mark.parametrize("name", NAMES)
 def test_commands_resolve_to_the_recorded_run_ids(name, request):
     if name.startswith("flamby"):
@@ -124,6 +125,7 @@ def test_methods_are_lines_over_the_setting_in_the_columns():
     assert list(axes.lines[0].get_ydata()) == [3, 7]
 
 
+@pytest.mark.slow
 def test_recording_requires_every_run_and_stores_final_scores(tmp_path, monkeypatch):
     command = "fedscale sweep fedavg rounds=2 --seeds 0,1 --name trial"
     summary = Summary(commands=[command], rows=["method"], metrics=["MB sent", "round"])
@@ -141,6 +143,7 @@ def test_recording_requires_every_run_and_stores_final_scores(tmp_path, monkeypa
     assert cell.metrics["round"] == [rounds["round"].max()] * 2
 
 
+@pytest.mark.slow
 def test_a_recorded_table_marks_unequal_effort(tmp_path):
     command = "fedscale sweep fedavg,ditto backbone.name=linear rounds=1 --seeds 0 --name trial"
     for config, _ in published.resolve_command(command).grid:

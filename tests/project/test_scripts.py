@@ -66,6 +66,7 @@ def test_the_report_has_every_point_of_the_grid(path, tmp_path, monkeypatch):
     assert len(table) == len(plan.grid) and set(table["runs"]) == {1}
 
 
+@pytest.mark.slow_except("dfrost_barycenter")
 @pytest.mark.parametrize(
     "path", [p for p in SCRIPTS if "advice=" in p.read_text()], ids=lambda p: p.stem
 )

@@ -58,11 +58,13 @@ def run_pytest(tmp_path):
     return run
 
 
+@pytest.mark.slow
 def test_only_hardware_tests_may_skip_in_ci(run_pytest):
     assert run_pytest() == "2 passed, 3 skipped, 1 xfailed"
     assert run_pytest(ci="true") == "1 failed, 2 passed, 1 skipped, 1 xfailed, 1 error"
 
 
+@pytest.mark.slow
 def test_a_skipped_module_fails_in_ci(run_pytest, tmp_path):
     (tmp_path / "tests/test_sample.py").write_text("import pytest; pytest.importorskip('absent')")
     assert run_pytest(ci="true") == "1 error"
@@ -75,6 +77,7 @@ def test_every_test_is_in_exactly_one_of_the_two_suites(run_pytest, tmp_path):
     assert run_pytest("tests/test_sample.py::test_cases[ring-2]", "-m", "slow") == "1 passed"
 
 
+@pytest.mark.slow
 def test_a_renamed_case_does_not_leave_the_quick_suite_silently(run_pytest, tmp_path):
     (tmp_path / "tests/test_sample.py").write_text(SELECTION.replace('"ring",', '"gossip",'))
     assert run_pytest() == "1 error"

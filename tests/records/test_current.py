@@ -29,6 +29,7 @@ def statuses(folder, *run_ids):
     return runs.loc[list(run_ids), "version_status"].tolist()
 
 
+@pytest.mark.slow_except("rule.py:Rule")
 @pytest.mark.parametrize("name", ["rule.py:Rule", "rule:Rule", "lab.rule:Rule", "Rule"])
 def test_the_spelling_of_a_class_does_not_matter(tmp_path, name):
     repeated = write(tmp_path, "rule.py:Rule", "old", 1, trim=1)
@@ -64,6 +65,7 @@ def test_a_rerun_supersedes_after_an_edit_of_the_default_settings(tmp_path, defa
     assert statuses(tmp_path / "s", *old) == ["superseded", "stale"]
 
 
+@pytest.mark.slow_except("use1-stale")
 @pytest.mark.parametrize(
     ("use", "expected"),
     [
@@ -98,6 +100,7 @@ def write_preset(root, method, **settings):
     return config
 
 
+@pytest.mark.slow
 def test_pandas_gets_the_runs_that_tuning_has_not_selected(tmp_path):
     folder = tmp_path / "s"
     former, winner = (write_preset(tmp_path, "fedavg", **{"local.lr": lr}) for lr in (0.1, 0.2))
@@ -119,6 +122,7 @@ def test_a_filter_finds_the_runs_with_an_earlier_evaluation_setting(tmp_path):
         assert len(fs.load(tmp_path / "s", "runs", where)) == 1
 
 
+@pytest.mark.slow
 def test_a_results_folder_loads_as_its_sweeps(tmp_path):
     for name in ("main", "main-validation", "runs"):
         records.write(tmp_path, name, records.config(rounds=2))
@@ -137,6 +141,7 @@ def test_a_damaged_record_is_named(tmp_path):
         fs.load(tmp_path / "s")
 
 
+@pytest.mark.slow
 def test_the_warning_names_the_command_that_clears_it(project, capsys):
     write_method(0.01)
     assert sweep("mine.py:Mine local.lr=0.1,0.2 --seeds 1 --fresh") == 0
@@ -257,7 +262,7 @@ def test_cleaning_a_race_keeps_all_seeds_of_its_winner(project):
     assert numbers[list(kept)].tolist() == [winner.trial + 1] * 3
 
 
-@pytest.mark.slow_except("search")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["grid", "search", "tune"])
 def test_an_equal_sweep_reads_the_saved_results_without_running(project, kind):
     options = {

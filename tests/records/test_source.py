@@ -24,7 +24,7 @@ def stored_text():
     return "".join(path.read_text() for path in Path("results/runs").glob("_[csv][oe]*/*"))
 
 
-@pytest.mark.slow_except("file")
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["file", "package"])
 def test_a_restored_cell_has_the_same_digits(project, monkeypatch, kind):
     write_method(0.5, path="lab/mine.py")
@@ -89,6 +89,7 @@ def test_source_can_be_omitted(project, monkeypatch, capsys):
     assert "was omitted" in capsys.readouterr().err and "client_update" not in stored_text()
 
 
+@pytest.mark.slow
 def test_an_edit_without_a_reload_is_reported(project, caplog, capsys):
     write_method(1)
     mine = importlib.import_module("mine")
@@ -100,6 +101,7 @@ def test_an_edit_without_a_reload_is_reported(project, caplog, capsys):
     assert "was edited" not in caplog.text
 
 
+@pytest.mark.slow
 def test_the_commit_is_dirty_unless_it_has_the_source(project):
     def git(*words):
         identity = ["-c", "user.name=test", "-c", "user.email=test@example.invalid"]

@@ -84,6 +84,7 @@ def test_every_mini_batch_costs_one_message_and_one_batch_of_time():
     assert list(table["sim_seconds"]) == list(expected["sim_seconds"])
 
 
+@pytest.mark.slow_except("stc-keys0")
 @pytest.mark.parametrize(
     ("method", "keys"),
     [("stc", {}), ("tthf", {"regime.mix_every": 2}), ("sdfl", {"diagnostics": True})],
@@ -94,6 +95,7 @@ def test_other_protocols_and_the_bounds_treat_each_mini_batch_as_a_step(method, 
     pd.testing.assert_frame_equal(actual, expected)
 
 
+@pytest.mark.slow
 def test_a_resumed_run_is_identical_and_workers_change_only_rounding(tmp_path):
     run = config("stc", workers=2)
     tabular.start(run, tmp_path).advance()

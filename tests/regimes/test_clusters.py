@@ -156,6 +156,7 @@ def test_a_complete_graph_stays_whole(n):
         assert formed(nx.complete_graph(n), accept="cycle").members == [list(range(n))]
 
 
+@pytest.mark.slow
 def test_planted_clusters_are_recovered():
     truth = np.repeat(range(4), 10)
     worst = []

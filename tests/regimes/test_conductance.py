@@ -88,6 +88,7 @@ def test_exact_conductance_matches_brute_force_and_networkx(n, p, seed, lazy):
         assert 2 * conductance(mixing.metropolis(graph, True)) == pytest.approx(actual)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=100)
 @given(n=st.integers(2, 7), seed=SEEDS, scale=st.sampled_from([1e-6, 1.0, 1e6]))
 def test_conductance_of_any_weights_with_self_loops(n, seed, scale):
@@ -158,6 +159,7 @@ def test_one_more_link_can_lower_conductance():
     assert lowered > 0
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=50)
 @given(n=st.integers(2, 22), p=st.floats(0.1, 1), seed=SEEDS)
 def test_prefix_cuts_match_networkx(n, p, seed):
@@ -231,6 +233,7 @@ def projected(A):
     return sorted(range(n), key=lambda i: (vector[i], i)), space.shape[1]
 
 
+@pytest.mark.slow
 def test_the_order_is_the_projection_of_the_index():
     multiple = 0
     for name, graph in zoo():

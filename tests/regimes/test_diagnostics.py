@@ -117,6 +117,7 @@ def test_diagnostics_are_recorded_without_changing_the_run():
     assert plain.tables["rounds"][0]["gap"] is None
 
 
+@pytest.mark.slow_except("stc-keys0")
 @pytest.mark.parametrize(
     "method, keys", [("stc", {}), ("ssdfl", {"graph.link_drop": 0.3}), ("ssdfl", {})]
 )

@@ -85,6 +85,7 @@ def test_participation_samples_a_fraction_of_the_clients(participation, sampled)
         assert step.active.sum() == sampled
 
 
+@pytest.mark.slow
 def test_ten_of_fifty_clients_are_sampled_uniformly():
     sampled = {"regime.participation": 0.2, "rounds": 100, "eval_every": 100}
     rounds = stream({"data.clients": 50, "graph.degree": 5, **sampled})
@@ -108,6 +109,7 @@ def test_static_graph_loses_only_the_links_of_inactive_clients():
         assert np.abs(block.sum(axis=1) - 1).max() < 1e-12
 
 
+@pytest.mark.slow
 def test_link_drop_removes_edges_independently_per_round():
     full, dropped = (stream({"rounds": 150, "graph.link_drop": p}) for p in (0.0, 0.4))
     kept = [len(edges(d)) / len(edges(f)) for f, d in zip(full, dropped, strict=True)]

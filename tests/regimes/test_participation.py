@@ -25,6 +25,7 @@ def sampled_degrees(participation, **keys):
     return run, [((step.weights > 0).sum(1) - 1)[step.active].tolist() for step in rounds]
 
 
+@pytest.mark.slow_except("0.2-neighbours0")
 @pytest.mark.parametrize(
     ("participation", "neighbours"),
     # No regular graph has both an odd size and an odd degree, so the degree grows by one.
@@ -42,7 +43,7 @@ def test_a_ring_stays_one_ring_and_a_random_graph_keeps_its_expected_degree():
     assert abs(means - 5) < 0.4  # standard deviation 0.1
 
 
-@pytest.mark.slow_except("keys0")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys",
     [

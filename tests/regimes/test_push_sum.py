@@ -31,6 +31,7 @@ def test_sgp_equals_the_algorithm_with_numerators_and_weights(graph, workers):
     assert session.last()["bytes_sent"] == 6 * (84 + 4)
 
 
+@pytest.mark.slow_except("graph0-30-0")
 @pytest.mark.parametrize(
     ("graph", "rounds", "drop"), [(UNBALANCED, 30, 0), (UNBALANCED, 50, 0.2), ("exponential", 2, 0)]
 )

@@ -115,6 +115,7 @@ def test_cycle_score_matches_equation_33():
         assert row["score"] == pytest.approx(expected, rel=1e-9)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(
     n=st.integers(2, 10),

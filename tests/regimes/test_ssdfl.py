@@ -155,6 +155,7 @@ def dense(mu, rho, cycles=3, tau_a=4, tau_r=2, eta=0.05, carry=False):
     return np.array(trace)
 
 
+@pytest.mark.slow_except("1-1")
 @pytest.mark.parametrize(("tau_a", "tau_r"), [(1, 1), (4, 2), (3, 0)])
 def test_cycles_match_the_equations(tau_a, tau_r, mixed):
     actual = trajectory(tau_a=tau_a, tau_r=tau_r)
@@ -162,6 +163,7 @@ def test_cycles_match_the_equations(tau_a, tau_r, mixed):
     np.testing.assert_allclose(actual, expected, rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow_except("1-1-False")
 @pytest.mark.parametrize("carry", [False, True])
 @pytest.mark.parametrize(("tau_a", "tau_r"), [(1, 1), (4, 2), (3, 0)])
 def test_momentum_persists_across_cycles_only_with_carry(tau_a, tau_r, carry):
@@ -226,6 +228,7 @@ def test_links_fail_within_clusters_and_across():
         assert not all(same)
 
 
+@pytest.mark.slow_except("stc")
 @pytest.mark.parametrize("method", ["stc", "cstc"])
 def test_half_of_the_links_fail_while_devices_train_and_none_across(method):
     run = fs.preset(method, "offline", rounds=60)
@@ -300,6 +303,7 @@ def test_connect_does_not_change_run_ids_of_connected_families():
     assert run.run_id != run.replace({"graph.connect": "allow"}).run_id
 
 
+@pytest.mark.slow
 def test_disconnected_graph_is_reported():
     small = {"rounds": 1, "data.train_size": 40, "data.test_size": 10, "graph.probability": 0.1}
     actual = fs.run(fs.preset("sdfl", **small, **{"graph.connect": "allow"}))

@@ -27,6 +27,7 @@ def assert_recorded_table(table, release):
     pd.testing.assert_frame_equal(actual, expected, check_dtype=False, atol=1e-6)
 
 
+@pytest.mark.slow_except("326b504d")
 def test_a_baseline_starts_from_its_stored_values_and_repeats_its_score(release):
     expected = pd.DataFrame(release.benchmark).set_index("name").loc["fedavg", "accuracy"]
     configs = [fs.preset("fedavg", benchmark="benchmark.py:SMALL", seed=seed) for seed in (3, 5)]

@@ -45,6 +45,7 @@ def assert_same_rounds(rounds, expected, label):
         np.testing.assert_allclose(rounds[column].to_numpy(float), values, 1e-4, err_msg=label)
 
 
+@pytest.mark.slow_except("ad9028a")
 @pytest.mark.parametrize("release", VERSIONS[2:], indirect=True)
 def test_a_new_run_has_the_recorded_id_and_results(release):
     for label, expected in release.runs.items():
@@ -143,7 +144,7 @@ def test_an_interrupted_command_trains_only_what_remains(release, name, monkeypa
         np.testing.assert_allclose(actual[label]["rounds"], run["rounds"], 1e-4, err_msg=label)
 
 
-@pytest.mark.slow_except("326b504d", "fd0c20b2")
+@pytest.mark.slow_except("fd0c20b2")
 @pytest.mark.parametrize("release", VERSIONS, indirect=True)
 def test_saved_models_and_stored_runs_predict_as_before(release):
     complete = {label: run for label, run in release.runs.items() if "logits" in run}

@@ -60,6 +60,7 @@ SCRIPTS = {
 """Command lines of release a9610d0 → a pattern in their dry-run output."""
 
 
+@pytest.mark.slow_except("own.py --resume")
 @pytest.mark.parametrize("words", SCRIPTS, ids=lambda words: words.rpartition("/")[2])
 def test_a_script_of_the_first_version_runs(words, run):
     assert re.search(SCRIPTS[words], run(["python", *words.split(), *LOCAL, "--dry-run"]))

@@ -61,6 +61,7 @@ def stored(tmp_path_factory):
     return unpacked(tmp_path_factory.mktemp("stored"))
 
 
+@pytest.mark.slow_except("a9610d0-results/stopped-*")
 @pytest.mark.parametrize(("version", "folder", "expected"), EXPECTED, ids=lambda x: str(x)[:20])
 def test_tables_load_completely(version, folder, expected, stored):
     place = stored / version / folder
@@ -216,12 +217,13 @@ def test_a_sweep_in_python_has_its_tables_and_figures(resumed):
     assert last[["accuracy", "accuracy_own"]].mean().notna().all(axis=None)
 
 
+@pytest.mark.slow
 def test_complete_runs_are_reused(resumed):
     assert "4 of 4 runs are complete" in resumed[1]["own"]
     assert "rounds in total" not in resumed[1]["own"], "nothing is left to do"
 
 
-@pytest.mark.slow_except("ff312ef-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "name", "remaining"),
     [(FIRST, "stopped", "1 runs, 84 rounds"), (SECOND, "stopped 2", "1 runs, 26 rounds")],
@@ -240,6 +242,7 @@ def test_an_interrupted_run_resumes_to_the_same_results(version, name, remaining
         assert actual[column].dropna().tolist() == pytest.approx(values, rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["searched", "searched 2"])
 def test_a_search_resumes(name, resumed):
     assert "1 runs, 1 rounds" in resumed[1][name], "two of three points have their results"
@@ -257,6 +260,7 @@ def test_other_readers_see_the_settings_after_a_new_run(tmp_path):
     assert len(store.load(runs, "runs")) == len(after)
 
 
+@pytest.mark.slow
 def test_saved_models_load(stored, monkeypatch):
     monkeypatch.chdir(stored / SECOND)
     run = fedscale.load_run("results/runs", "fedavg-s0-f9b7687fbe0d")

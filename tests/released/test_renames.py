@@ -37,6 +37,7 @@ def test_custom_components_keep_their_run_ids(release, monkeypatch):
     assert len(actual) > {"326b504d": 20, "fd0c20b2": 4}.get(release.version, 50)
 
 
+@pytest.mark.slow_except("24fd958")
 def test_released_definitions_are_importable_and_hashed_under_their_old_names(release):
     removed = {
         name for file in HERE.glob("*/removed_internals.txt") for name in file.read_text().split()

@@ -53,6 +53,7 @@ def messages(run, versions=OLD, warnings="", planned=None):
     return match_older_runs("unused", "s", [planned or run], stored)
 
 
+@pytest.mark.slow_except("fedavg-settings0-causes0")
 @pytest.mark.parametrize(
     ("method", "settings", "causes"),
     [
@@ -79,6 +80,7 @@ class Mine(fs.Algorithm):
         return super().client_update(client, message)
 
 
+@pytest.mark.slow_except("fedavg-settings0-*", "cfl-settings5-*")
 @pytest.mark.parametrize(
     ("method", "settings", "cause"),
     [
@@ -137,6 +139,7 @@ def test_only_runs_that_continued_a_shorter_one_have_a_suspect_evaluation():
     assert "shorter run" not in str(messages(run))
 
 
+@pytest.mark.slow_except("sgp-*")
 @pytest.mark.parametrize(
     ("method", "settings", "cause"),
     [
@@ -161,6 +164,7 @@ def test_custom_hooks_that_can_read_the_clients_data_are_reported():
     assert "clients.features" not in str(messages(fs.preset("scaffold", merge=LocalNorm())))
 
 
+@pytest.mark.slow_except("local_only-*")
 @pytest.mark.parametrize(
     ("method", "shared", "affected", "cause"),
     [

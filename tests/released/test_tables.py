@@ -25,7 +25,7 @@ def comparable(table, columns):
     return table[["name", *settings(table), *columns]].reset_index(drop=True).astype({"name": str})
 
 
-@pytest.mark.slow_except("326b504d-own", "fd0c20b2-own")
+@pytest.mark.slow_except("326b504d-own")
 @pytest.mark.filterwarnings("ignore::FutureWarning")
 @pytest.mark.parametrize("name", TABLES)
 def test_a_stored_sweep_has_the_recorded_rows_settings_and_differences(name, tmp_path):

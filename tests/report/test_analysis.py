@@ -45,6 +45,7 @@ def test_ablation(folder):
     assert table["seeds"].tolist() == [2] * 5 and table["name"][2] == "baseline"
 
 
+@pytest.mark.slow
 def test_sensitivity(folder):
     table = sensitivity(folder)
     assert table["setting"].tolist() == ["merge.epsilon"] * 2 + ["merge.lam"] * 2
@@ -52,11 +53,13 @@ def test_sensitivity(folder):
     np.testing.assert_allclose(table["range"], [0.4, 0.4, 0.1, 0.1])
 
 
+@pytest.mark.slow
 def test_communication_counts_unevaluated_rounds(folder):
     rows = communication(folder).query("name == 'baseline'")
     np.testing.assert_allclose(rows[["megabytes", "mean"]], [[0.008, 0.2], [0.016, 0.4]])
 
 
+@pytest.mark.slow
 def test_client_spread(folder):
     rows = client_spread(folder).query("name == 'baseline' and scope == 'global'")
     expected = [*np.quantile(CLIENT_SCORES + 0.01, [0, 0.1, 0.5, 1]), CLIENT_SCORES.std()]

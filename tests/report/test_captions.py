@@ -20,6 +20,7 @@ def store_run(root, config, **changes):
     store.write_rows(root, "s", config.run_id, "rounds", [records.round_row(1, 0.5)])
 
 
+@pytest.mark.slow_except("fedavg-*")
 @pytest.mark.parametrize(
     ("method", "settings", "expected"),
     [
@@ -43,6 +44,7 @@ def test_the_caption_states_the_experiment(tmp_path, method, settings, expected)
     assert f"*{start}, {expected}, batch size 32. Final" in fs.compare(tmp_path).to_markdown()
 
 
+@pytest.mark.slow
 def test_own_data_under_a_public_name_is_not_cited(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))

@@ -75,6 +75,7 @@ def test_a_sweep_is_judged_by_its_own_runs_and_dataset():
     assert judged(("stc", "ssdfl"), "mnist") == []
 
 
+@pytest.mark.slow_except("weakest_first0-*")
 @pytest.mark.parametrize(
     ("weakest_first", "verdict"),
     [
@@ -106,6 +107,7 @@ def test_only_seeds_that_both_methods_have_are_compared():
     assert row["against_measured"] - row["measured"] == pytest.approx(5)
 
 
+@pytest.mark.slow
 def test_different_settings_get_separate_lines():
     more = rounds(("pfpt_dec", "dfrost")).assign(**{"local.lr": 0.1, "graph.name": "ring"})
     other = more.assign(**{"local.lr": 0.2})

@@ -81,6 +81,7 @@ def write_metrics(root, metrics, primary="accuracy"):
     return store.write_rows(root, "s", run_id, "rounds", [row])
 
 
+@pytest.mark.slow
 def test_custom_metrics_named_like_summary_columns(tmp_path):
     clashing = ["name", "runs", "difference", "failed", "measure", "f1_std"]
     values = {name: float(k) for k, name in enumerate([*clashing, "f1", "accuracy_score", "bytes"])}
@@ -93,7 +94,7 @@ def test_custom_metrics_named_like_summary_columns(tmp_path):
     assert run["rounds"]["bytes"] == [4000]
 
 
-@pytest.mark.slow_except("precision")
+@pytest.mark.slow
 @pytest.mark.parametrize("primary", ["score", "precision"])
 def test_primary_metric_named_like_a_built_in_column(tmp_path, primary):
     write_metrics(tmp_path, {}, primary)

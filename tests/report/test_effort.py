@@ -52,7 +52,7 @@ def notes(root, **options):
     return {name: note for name, note in own.items() if note}
 
 
-@pytest.mark.slow_except("1", "3")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "note"),
     [
@@ -82,6 +82,7 @@ def test_only_the_row_that_differs_is_marked_even_if_it_wins(tmp_path, changes, 
     assert notes(tmp_path) == ({"Mine": note} if note else {})
 
 
+@pytest.mark.slow
 def test_every_format_has_the_mark_and_its_footnote(tmp_path):
     write(tmp_path, "fedavg")
     write(tmp_path, "fedprox")
@@ -104,6 +105,7 @@ def test_every_format_has_the_mark_and_its_footnote(tmp_path):
     assert comparison.to_markdown().endswith(f"\n\nCompared with FedAvg: ᵃ {note}.\n")
 
 
+@pytest.mark.slow
 def test_weight_decay_in_a_run_without_any_is_called_added(tmp_path):
     settings = {"optimizer.weight_decay": 0.0}
     write(tmp_path, "fedavg", settings=settings)
@@ -111,12 +113,14 @@ def test_weight_decay_in_a_run_without_any_is_called_added(tmp_path):
     assert notes(tmp_path) == {"Mine": "adds weight decay; ignores the learning rate schedule"}
 
 
+@pytest.mark.slow
 def test_a_named_baseline_replaces_the_usual_one(tmp_path):
     write(tmp_path, "fedavg")
     write(tmp_path, "fedsam", label="fedsam", gradient_samples=2000)
     assert notes(tmp_path, versus="fedsam") == {"fedavg": "0.50 times the gradient computations"}
 
 
+@pytest.mark.slow
 def test_unmeasured_runs_are_named_and_cause_no_false_marks(tmp_path):
     write(tmp_path, "fedavg", ignored=None, gradient_steps=10, **UNMEASURED)
     write(tmp_path, "Mine", gradient_steps=20)
@@ -128,6 +132,7 @@ def test_unmeasured_runs_are_named_and_cause_no_false_marks(tmp_path):
     assert table["effort.measured"].tolist() == [True, True, False]
 
 
+@pytest.mark.slow
 def test_rows_are_compared_within_their_conditions(tmp_path):
     for clients in (4, 40):
         same = {"settings": {"data.clients": clients}, "bytes_sent": 1000 * clients}
@@ -143,6 +148,7 @@ def test_rows_are_compared_within_their_conditions(tmp_path):
     assert text.endswith("ᵃ 2.0 times the trained weights (clients = 40).\n")
 
 
+@pytest.mark.slow
 def test_unequal_tuning_is_marked(tmp_path):
     selections = []
     for method, trials in (("fedavg", 12), ("fedprox", 2)):

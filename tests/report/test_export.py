@@ -110,6 +110,7 @@ def test_the_frame_has_the_numbers_in_their_units(stored):
     assert comparison.to_frame("std").loc["Mine", ("accuracy", 0.1)] == pytest.approx(2)
 
 
+@pytest.mark.slow
 def test_each_value_has_its_own_direction(stored):
     values = "loss,novelty,novelty:min"
     assert body(fs.compare(stored, values=values, where={"data.alpha": 1})) == [
@@ -155,6 +156,7 @@ def test_bad_input_gets_one_line_and_writes_nothing(stored, words, message, caps
     assert not (stored / "paper").exists() and not (stored / "main" / legends.NAME).exists()
 
 
+@pytest.mark.slow
 def test_sweeps_are_joined_with_benchmarks_as_columns(tmp_path):
     for seed in range(2):
         for name, score in (("mnist", 0.9), ("femnist", 0.8)):
@@ -175,6 +177,7 @@ def test_sweeps_are_joined_with_benchmarks_as_columns(tmp_path):
         fs.compare(tmp_path)
 
 
+@pytest.mark.slow
 def test_other_code_or_conditions_in_another_sweep_do_not_pass_silently(tmp_path):
     write(tmp_path, "a", "Mine", 0, 0.5, changes={"algorithm.name": "M", "algorithm.code": "1"})
     write(tmp_path, "b", "Mine", 1, 0.7, changes={"algorithm.name": "M", "algorithm.code": "2"})
@@ -184,6 +187,7 @@ def test_other_code_or_conditions_in_another_sweep_do_not_pass_silently(tmp_path
     assert "The compared runs differ in rounds." in fs.compare(tmp_path, "a,c").to_markdown()
 
 
+@pytest.mark.slow
 def test_the_caption_names_unequal_sampling_and_evaluation_intervals(tmp_path):
     for method, count in (("fedavg", 1), ("fedprox", 2)):
         changes = {"eval_every": count, "regime.clients_per_round": count}
@@ -220,6 +224,7 @@ def test_last_and_target_summarize_the_curve(tmp_path):
     ]
 
 
+@pytest.mark.slow
 def test_a_server_method_stands_under_every_topology_but_not_under_every_attack(tmp_path):
     write(tmp_path, "s", "fedavg", 0, 0.9)
     for graph in ("ring", "complete"):
@@ -254,6 +259,7 @@ def test_the_appendix_has_the_tuned_values_that_the_cells_omit(tmp_path, monkeyp
     assert "(log) (one value tried) |" in (tmp_path / "paper/t_appendix.md").read_text()
 
 
+@pytest.mark.slow
 def test_stored_baselines_are_marked_and_paired_by_seed(tmp_path):
     for seed, (own, theirs) in enumerate([(0.6, 0.5), (0.9, 0.7), (0.9, 0.6)]):
         write(tmp_path, "s", "Mine", seed, own)
@@ -282,6 +288,7 @@ def test_stored_baselines_are_marked_and_paired_by_seed(tmp_path):
         assert "Stored result of the benchmark." in (tmp_path / "paper" / name).read_text()
 
 
+@pytest.mark.slow
 def test_only_marked_labels_contain_mathematics(results):
     labels = {"Mine": r"math:Mine_2 ($\tau_a$)", "fedavg": r"$\tau$ | 5 %", "scaffold": "=1+1"}
     legends.update_legend(results / "main", labels, {})
@@ -315,6 +322,7 @@ def test_figures_have_the_chosen_panels_and_the_tables_values(stored):
     assert four.get_figwidth() == 6.75 and comparison.figure(width="column").get_figwidth() == 3.25
 
 
+@pytest.mark.slow
 def test_eleven_methods_stay_legible(tmp_path):
     for index, method in enumerate([*citations.METHODS][:11]):
         write(

@@ -116,6 +116,7 @@ def test_stored_text_is_not_executed(tmp_path):
     assert data(result)["sweeps"][0]["common"]["merge.extra"] == text
 
 
+@pytest.mark.slow
 def test_search_with_only_failed_trials(tmp_path):
     records.write(tmp_path, "s", records.config(), status="failed", upto=0)
     search = {"about": {"mode": "min", "space": {}}, "events": [["ask", 0, {}], ["fail", 0, None]]}

@@ -37,6 +37,7 @@ def share_of_stars(lead, searches, count):
     return np.mean([abs(mean) > half_width for mean, half_width in found])
 
 
+@pytest.mark.slow
 def test_a_method_differs_from_itself_in_one_of_twenty_comparisons():
     assert 0.03 < share_of_stars(0, dealt(5, 20), 500) < 0.07
     assert share_of_stars(0, [], 200) > 0.1, "The seeds of one search are not independent."
@@ -105,6 +106,7 @@ def test_the_interval_of_a_mean_over_columns_is_also_taken_over_the_repeats(tmp_
     assert comparison.to_markdown().count(f"(+12.5 ± {50 * (high - low):.1f})") == 3
 
 
+@pytest.mark.slow
 def test_one_search_gets_a_caveat_and_a_star_only_beyond_the_margin(tmp_path):
     methods = ("fedavg", "fedprox")
     tuning.write(tmp_path / "s", [write_search(tmp_path, name, 0.1, range(3)) for name in methods])
@@ -119,6 +121,7 @@ def test_one_search_gets_a_caveat_and_a_star_only_beyond_the_margin(tmp_path):
         assert "for the chosen values only" in str(shown.caption)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tuner", ["tpe", "race"])
 def test_captions_say_how_the_tuner_chose(tmp_path, tuner):
     tuning.write(tmp_path / "s", [write_search(tmp_path, "fedavg", 0.1, [0], tuner=tuner)])

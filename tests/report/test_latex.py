@@ -31,6 +31,7 @@ def test_text_copied_from_a_paper_is_translated(text, source, capsys):
     assert not warning(source, capsys)
 
 
+@pytest.mark.slow_except("Ours *")
 @pytest.mark.parametrize(
     "label",
     ["联邦", "Ours 🚀", "Đą", r"math:$\mathscr{L}$", r"math:$x^\hat{a}$", r"math:$\text{a_b}$"],

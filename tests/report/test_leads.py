@@ -31,6 +31,7 @@ def test_sign_is_relative_to_the_named_method(rounds):
     np.testing.assert_allclose(table["half_width"], widths, rtol=1e-3)
 
 
+@pytest.mark.slow
 def test_figure_shows_difference_and_both_methods(rounds):
     figure = leads.lead_curve(rounds, "local.steps", method="dfrost")
     left, right = figure.axes

@@ -45,7 +45,7 @@ def test_compaction_keeps_undeclared_columns(sweep, tmp_path):
     assert pd.read_parquet(tmp_path / "s" / "clients")["norm"].sum() == 6
 
 
-@pytest.mark.slow_except("drift-points0")
+@pytest.mark.slow
 @pytest.mark.parametrize(("y", "points"), [("drift", [[1, 2.5], [3, 4.5]]), ("norm", [[4, 1.5]])])
 def test_figure_plots_a_logged_column_in_every_round_that_has_it(sweep, y, points):
     logged, score = sweep.figure(y=y).axes

@@ -46,6 +46,7 @@ def test_figure_shows_every_device_coloured_by_cluster(place):
     assert right.lines[2].get_xdata().tolist() == [chosen["S"]]
 
 
+@pytest.mark.slow
 def test_html_report_includes_runs_without_rounds(place):
     runs = html_report.sweep_data(place, "tiny")["runs"]
     assert len(runs) == 5 and all(run["network"]["links"] for run in runs)

@@ -27,6 +27,7 @@ def results(tmp_path_factory):
     return folder, runs
 
 
+@pytest.mark.slow
 def test_the_final_score_is_plotted_beside_the_total_upload(results):
     folder, runs = results
     figure = tradeoffs.score_and_bytes(fs.load(folder / "runs"), "data.alpha")

@@ -126,6 +126,7 @@ def write_regression(root, method, seed, r2):
     store.write_rows(root, "s", records.run_id(config), "clients", clients)
 
 
+@pytest.mark.slow
 def test_regression_reports_r2(tmp_path):
     for seed in range(3):
         write_regression(tmp_path, "fedavg", seed, 0.9 + 0.01 * seed)
@@ -152,6 +153,7 @@ def watched(root):
     return console.export_text()
 
 
+@pytest.mark.slow
 def test_different_tasks_are_not_compared(tmp_path):
     for seed in range(3):
         write_regression(tmp_path, "fedavg", seed, 0.9)
@@ -170,6 +172,7 @@ def test_different_tasks_are_not_compared(tmp_path):
     assert sorted(labels) == ["R² on the test set", "accuracy on the test set (%)"]
 
 
+@pytest.mark.slow
 def test_caption_names_methods_without_shared_seeds(tmp_path):
     for seed in range(3):
         records.write(tmp_path, "s", records.config(seed), accuracy=0.5)
@@ -187,6 +190,7 @@ def test_deterministic_methods_have_no_interval(rounds):
     assert table["difference_ci"].isna().all() and "*0.1" not in shown(table)
 
 
+@pytest.mark.slow
 def test_default_baseline_is_the_best_method(tmp_path):
     means = {("fedopal", "ring"): 0.6, ("afl", "ring"): 0.5, ("local", "ring"): 0.58}
     means |= {("fedopal", "grid"): 0.3, ("afl", "grid"): 0.4}
@@ -212,6 +216,7 @@ def test_default_baseline_is_the_best_method(tmp_path):
     assert "*-8.7 ±" in text and " -0.7 ±" in text  # One is significant, the other is not.
 
 
+@pytest.mark.slow_except("6-1-3-True")
 @pytest.mark.parametrize(
     ("methods", "conditions", "seeds", "reference"),
     [(6, 1, 5, False), (6, 1, 3, True), (3, 4, 10, False), (12, 2, 3, False)],
@@ -253,7 +258,7 @@ def mixed(folder, *sweeps):
     return tables.sweep_table(load(folder / "s"), runs=runs)
 
 
-@pytest.mark.slow_except("one0-other0-data.alpha", "one3-other3-data.sha256")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("one", "other", "column"),
     [
@@ -304,6 +309,7 @@ def test_intervals_match_scipy(tmp_path):
         assert ours["difference_ci"] == pytest.approx((high - low) / 2)
 
 
+@pytest.mark.slow
 def test_custom_component_is_compared_with_baselines(tmp_path):
     for method, merge, mean in (("a", "mean", 0.5), ("b", "mean", 0.6), ("a", "own", 0.4)):
         for seed in (0, 1):
@@ -314,6 +320,7 @@ def test_custom_component_is_compared_with_baselines(tmp_path):
     assert "to the best row, paired" in " ".join(shown(table).split())
 
 
+@pytest.mark.slow
 def test_line_colour_and_style_follow_settings(tmp_path):
     for method in ("a", "b", "c"):
         for graph in ("ring", "grid"):
@@ -324,6 +331,7 @@ def test_line_colour_and_style_follow_settings(tmp_path):
     assert styles == [styles[0], styles[1]] * 3 and styles[0] != styles[1]
 
 
+@pytest.mark.slow
 def test_methods_are_compared_on_the_same_topology(tmp_path):
     """Only one method has ε; both run on the ring and the grid."""
     for graph, mean in (("ring", 0.3), ("grid", 0.6)):
@@ -336,6 +344,7 @@ def test_methods_are_compared_on_the_same_topology(tmp_path):
     assert "to the best row at the same graph.name" in " ".join(shown(table).split())
 
 
+@pytest.mark.slow
 def test_shared_label_includes_the_method(tmp_path):
     for method, mean in (("davg", 0.5), ("dpsgd", 0.7)):
         for seed in (0, 1):
@@ -351,6 +360,7 @@ def test_shared_label_includes_the_method(tmp_path):
     assert len(drawn.axes[0].lines) == 3
 
 
+@pytest.mark.slow
 def test_single_method_is_compared_with_its_best_configuration(tmp_path):
     noise = np.array([[0.0, 0.01, -0.02], [0.01, 0.02, 0.0], [0.06, -0.05, 0.02]])
     for row, (lam, mean) in zip(noise, {0.01: 0.5, 1.0: 0.6, None: 0.3}.items(), strict=True):
@@ -462,6 +472,7 @@ def lacking(tmp_path_factory):
     return root
 
 
+@pytest.mark.slow
 def test_missing_setting_is_shown_as_a_dash(lacking):
     rounds = reading.load(lacking / "l")
     assert tables.varying_keys(rounds) == ["merge.name", "merge.lam"]
@@ -496,6 +507,7 @@ def test_method_without_the_swept_key_is_a_horizontal_line(lacking):
     assert line(over_rounds, "server")[1] == pytest.approx([70.5])
 
 
+@pytest.mark.slow
 def test_key_absent_from_all_runs_is_omitted(lacking, tmp_path, capsys):
     for config in reading.load(lacking / "l", "runs", {"label": "server"})["config"]:
         records.write(tmp_path, "dfrost_lambda", json.loads(config), label="server")
@@ -506,6 +518,7 @@ def test_key_absent_from_all_runs_is_omitted(lacking, tmp_path, capsys):
     )
 
 
+@pytest.mark.slow
 def test_only_the_newest_code_counts(tmp_path):
     """A custom component was edited after a sweep, and the sweep was partly rerun."""
 
@@ -538,6 +551,7 @@ def test_only_the_newest_code_counts(tmp_path):
     assert len(tables.sweep_table(reading.load(tmp_path / "s"))) == 6
 
 
+@pytest.mark.slow
 def test_current_code_takes_priority_over_newer_runs(tmp_path):
     """Reverting a component's code makes its original runs current again."""
     texts = []
@@ -584,6 +598,7 @@ def lengths(tmp_path_factory):
     return load(place / "s").assign(scale="offline")
 
 
+@pytest.mark.slow
 def test_runs_of_different_lengths_are_not_averaged(lengths):
     table = tables.sweep_table(lengths)
     assert table["rounds"].tolist() == [6, 12] * 3 and (table["runs"] == 3).all()
@@ -597,6 +612,7 @@ def test_runs_of_different_lengths_are_not_averaged(lengths):
     assert len(costs.cost_bars(lengths).axes[0].get_xticks()) == 6
 
 
+@pytest.mark.slow
 def test_methods_with_different_components_are_compared_with_the_best_row(tmp_path):
     for method, merge, accuracy in (("fedavg", "mean", 0.5), ("scaffold", "trimmed", 0.7)):
         for seed in (0, 1, 2):
@@ -716,12 +732,14 @@ def test_a_narrow_span_is_linear_and_a_zero_is_shown(grid, rounds):
     assert figures.sweep_curve(grid, "merge.lam").axes[0].get_xscale() == "symlog"
 
 
+@pytest.mark.slow
 def test_a_wide_consensus_error_is_logarithmic(rounds):
     wide = rounds.assign(consensus_error=rounds["consensus_error"] * rounds["merge.epsilon"])
     assert figures.epsilon_curve(wide).axes[1].get_yscale() == "log"
     assert figures.epsilon_curve(rounds).axes[1].get_yscale() == "linear"
 
 
+@pytest.mark.slow
 def test_another_key_gives_another_line(grid):
     axes = figures.sweep_curve(grid, "merge.lam").axes[0]
     np.testing.assert_allclose(line(axes, "dfrost, graph.name=ring")[1], [10.5, 20.5, 30.5])
@@ -729,6 +747,7 @@ def test_another_key_gives_another_line(grid):
     assert line(axes, f"{records.LABEL}, graph.name=ring")[1][0] == pytest.approx(50)
 
 
+@pytest.mark.slow
 def test_categorical_x_axis(grid):
     axes = figures.sweep_curve(grid, "graph.name").axes[0]
     assert [label.get_text() for label in axes.get_xticklabels()] == ["complete", "ring"]
@@ -738,6 +757,7 @@ def test_categorical_x_axis(grid):
     np.testing.assert_allclose(line(axes, records.LABEL)[1], [60, 50])
 
 
+@pytest.mark.slow
 def test_methods_are_plotted_at_their_ticks(tmp_path):
     for method in ("dfrost", "davg_adam_pt"):
         records.write(tmp_path, "m", records.config(method=method))
@@ -748,6 +768,7 @@ def test_methods_are_plotted_at_their_ticks(tmp_path):
         assert line(axes, name)[0].tolist() == [place]
 
 
+@pytest.mark.slow_except("names0-True")
 @pytest.mark.parametrize(
     "names, slanted",
     [
@@ -992,6 +1013,7 @@ def test_display_names_and_colours_apply_everywhere(tmp_path, capsys):
     assert run_command(cli, ["report", str(tmp_path), "--color", "dfrost", "reddish"]) == 2
 
 
+@pytest.mark.slow
 def test_averaging_the_last_evaluations_keeps_running_totals(rounds):
     spent = rounds.assign(privacy_epsilon=rounds["round"] / 2, sim_seconds=rounds["round"])
     with tables.summary_options(last=3):
@@ -1002,6 +1024,7 @@ def test_averaging_the_last_evaluations_keeps_running_totals(rounds):
     assert np.mean(dots) == pytest.approx(line(axes, "dfrost")[1].mean())
 
 
+@pytest.mark.slow
 def test_baseline_bands_do_not_move_a_point_off_its_tick(tmp_path):
     for method, label in ("dfrost", ""), ("fedavg", "a"), ("fedprox", "b"):
         records.write(tmp_path, "s", records.config(method=method), label=label)

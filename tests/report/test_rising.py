@@ -16,7 +16,7 @@ def alarm_rate(curve, evaluations, seeds, noise, correlation=0.0, trials=300):
     return np.mean([is_rising([(x, curve(x) + each) for each in trial]) for trial in errors])
 
 
-@pytest.mark.slow_except("0-30-5", "0.8-30-5", "0.8-6-3")
+@pytest.mark.slow_except("0-30-5")
 @pytest.mark.parametrize(("evaluations", "seeds"), [(6, 1), (6, 3), (30, 5), (300, 1), (300, 3)])
 @pytest.mark.parametrize("correlation", [0, 0.8])
 def test_a_noisy_plateau_raises_no_alarm(evaluations, seeds, correlation):

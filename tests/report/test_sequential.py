@@ -49,6 +49,7 @@ def test_verdicts(differences, within, word):
     assert sequential.judge(differences, within).word == word
 
 
+@pytest.mark.slow_except("correct0-1-False")
 @pytest.mark.parametrize(
     ("correct", "lead", "decided"),
     [((61, 70, 66), 1, False), ((61, 70, 66), 20, True), ((61, 61, 61), 1, True)],
@@ -64,6 +65,7 @@ def test_chance_ties_are_not_significant(tmp_path, correct, lead, decided):
         assert row["difference_ci"] == pytest.approx(sequential.half_width(0.01, 3))
 
 
+@pytest.mark.slow
 def test_configuration_with_a_diverged_seed_is_not_the_baseline(tmp_path):
     for seed, status in enumerate(("completed", "diverged")):
         records.write(tmp_path, "s", records.config(seed, 2, "fragile"), status, accuracy=0.9)
@@ -92,6 +94,7 @@ def test_table_shows_verdicts(tmp_path):
     assert "corrected for adaptive stopping" in shown.caption
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_ray")
 def test_sweep_adds_seeds_until_decided(tmp_path):
     small = {"data.clients": 2, "data.train_size": 200, "data.test_size": 100}
@@ -124,6 +127,7 @@ def test_until_is_rejected_for_a_search():
         fs.Sweep("fedavg", grid={"local.lr": [0.1]}, search=2, until=1).run(dry_run=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_adaptive", [True, False])
 def test_an_export_has_the_intervals_of_the_sweeps_own_table(tmp_path, is_adaptive):
     scores = {"fedavg": [80, 82, 85, 81], "fedprox": [79, 81, 84, 80], "fedadam": [70, 75, 73, 74]}

@@ -64,6 +64,7 @@ def stored_sweep(folder, *datasets):
     return fs.load(folder / "s"), fs.load(folder / "s", "runs")
 
 
+@pytest.mark.slow
 def test_stored_results_give_the_counts_in_every_form(tmp_path, capsys):
     rounds, _ = stored_sweep(tmp_path, FMNIST)
     dispatch.report_all(str(tmp_path), "s")

@@ -107,6 +107,7 @@ def test_a_method_that_skips_a_dataset_has_no_mean(tmp_path):
     assert rows[-2:] == ["| Mean | FedAvg | **50.0** |", "| Mean | FedProx | incomplete |"]
 
 
+@pytest.mark.slow
 def test_methods_compete_and_are_marked_when_they_are_the_columns(results):
     comparison = fs.compare(results, rows="data.name", columns="method", versus="fedavg")
     cifar, mnist = body(comparison)
@@ -116,6 +117,7 @@ def test_methods_compete_and_are_marked_when_they_are_the_columns(results):
     assert "2.0 times the bytes sent" in typesetting.csv(comparison._table)
 
 
+@pytest.mark.slow
 def test_datasets_are_neither_ranked_nor_subtracted(results):
     fedavg = {"method": "fedavg"}
     comparison = fs.compare(results, rows="data.name", where=fedavg, versus="mnist")
@@ -125,6 +127,7 @@ def test_datasets_are_neither_ranked_nor_subtracted(results):
     assert table["difference"].isna().all() and "data.sha256" not in table
 
 
+@pytest.mark.slow
 def test_a_reference_is_the_baseline_only_for_its_own_partition(tmp_path):
     skewed = {"data.partition": "dirichlet", "data.alpha": 0.37}
     test_effort.write(tmp_path, "fedavg", label="plain", settings=skewed)
@@ -136,6 +139,7 @@ def test_a_reference_is_the_baseline_only_for_its_own_partition(tmp_path):
     assert "α = 0.37" in fs.compare(tmp_path, columns="data.partition").to_markdown()
 
 
+@pytest.mark.slow
 def test_other_client_weights_are_marked_and_a_constant_has_no_spread(tmp_path):
     for method, average in (("fedavg", "samples"), ("scaffold", "uniform")):
         test_effort.write(tmp_path, method, seeds=(0, 1), settings={"regime.average": average})

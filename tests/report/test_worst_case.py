@@ -35,6 +35,7 @@ def worst(folder, rows, named=False, diverged=()):
     return summary and summary.rows
 
 
+@pytest.mark.slow_except("False")
 @pytest.mark.parametrize("named", [False, True])
 def test_each_rule_has_its_own_worst_strength(tmp_path, named):
     table = worst(tmp_path, ACCURACY, named).set_index(
@@ -53,6 +54,7 @@ def test_the_html_report_has_the_worst_strengths(tmp_path):
     assert len(rows) == 3 and any("krum" in row and "11.0" in row for row in rows)
 
 
+@pytest.mark.slow
 def test_the_terminal_ranks_the_rules_under_each_attack(tmp_path, capsys):
     worst(tmp_path, ACCURACY)
     written = build._show_worst_cases_and_claims(
@@ -63,15 +65,18 @@ def test_the_terminal_ranks_the_rules_under_each_attack(tmp_path, capsys):
     assert any(path.endswith("s_worst_case.csv") for path in written)
 
 
+@pytest.mark.slow
 def test_divergence_is_the_worst_outcome(tmp_path):
     table = worst(tmp_path, ACCURACY, diverged=[2.0]).query("`attack.name` == 'ipm'")
     assert table["attack.scale"].tolist() == [2, 2] and table["diverged"].tolist() == [1, 1]
 
 
+@pytest.mark.slow
 def test_one_strength_per_attack_gives_no_table(tmp_path):
     assert worst(tmp_path, {key: 0.5 for key in ACCURACY if key[2] > 1}) is None
 
 
+@pytest.mark.slow_except("settings0-True")
 @pytest.mark.parametrize(
     ("settings", "warns"),
     [({}, True), ({"attack.scale": 0.1}, False), ({"merge.name": "mean"}, False)],

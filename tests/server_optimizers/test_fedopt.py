@@ -52,6 +52,7 @@ def test_matches_a_plain_loop(method, mu):
     torch.testing.assert_close(flat(finish(run).payload()), x, atol=5e-6, rtol=0)
 
 
+@pytest.mark.slow_except("fedavg")
 @pytest.mark.parametrize("method", ["fedavg", "scaffold", "feddyn", "ditto"])
 def test_sgd_with_unit_learning_rate_changes_nothing(method):
     with_server = fs.run(config(method, **{"server.name": "sgd"}))

@@ -38,6 +38,7 @@ def test_methods_describes_one_method(capsys):
     assert "did you mean ditto?" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_every_method_can_be_described():
     assert all(".py)" in _method_list.describe(name) for name in METHODS)
 

@@ -38,6 +38,7 @@ def optimize(study, until, value):
     return study
 
 
+@pytest.mark.slow
 def test_only_the_chosen_methods_settings_are_sampled(tmp_path):
     study = plan(tmp_path, Sweep([*KEYS_BY_METHOD], grid=SPACE)).study
     points = [study.points[study.next()] for _ in range(40)]
@@ -114,6 +115,7 @@ def test_invalid_space_is_rejected(tmp_path, grid, message):
             plan(tmp_path, Sweep("dfrost", grid=grid), search="grid")
 
 
+@pytest.mark.slow_except("offline")
 @pytest.mark.parametrize("scale", ["offline", "paper"])
 def test_joint_script_compares_methods_on_the_same_data(tmp_path, scale, capsys):
     spec = importlib.util.spec_from_file_location("joint", JOINT)

@@ -21,6 +21,7 @@ def plan(results, seeds):
     return Plan.make(sweep, Request(results=str(results), overrides=KEYS, seeds=seeds, workers=0))
 
 
+@pytest.mark.slow
 def test_estimate_times_a_few_steps_without_saved_runs(tmp_path, monkeypatch):
     monkeypatch.setattr(duration, "BUDGET", 60.0)
     completed, estimate = duration.preview(plan(tmp_path, (0, 1)))

@@ -52,6 +52,7 @@ def test_interrupted_extension_resumes(tmp_path):
     assert same(finish(run).payload(), finish(orchestrator(long)).payload())
 
 
+@pytest.mark.slow_except("change0")
 @pytest.mark.parametrize(
     "change",
     [

@@ -56,6 +56,7 @@ def planned(words):
     return [config for config, _ in plan.grid]
 
 
+@pytest.mark.slow_except("fedprox-*")
 @pytest.mark.parametrize(
     ("method", "scale", "settings"),
     [
@@ -142,6 +143,7 @@ def test_stored_names_of_code_are_not_loaded():
     assert planned("fedavg algorithm.name=mine.py:Mine")[0].run_id == winner.run_id
 
 
+@pytest.mark.slow_except("scaffold *")
 @pytest.mark.parametrize(
     ("words", "message"),
     [

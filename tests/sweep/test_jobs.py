@@ -154,6 +154,7 @@ def test_collecting_reuses_completed_runs_and_the_latest_checkpoints(trains, mon
         assert all((ours[name] == expected[name]).all() for name in expected)
 
 
+@pytest.mark.slow
 def test_checkpoints_of_other_versions_are_not_copied(trains, monkeypatch):
     trains(2, name="part", seeds=1)
     monkeypatch.setattr(_copying, "versions", lambda: "{}")

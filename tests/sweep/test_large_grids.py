@@ -82,6 +82,7 @@ def test_a_search_suggests_ahead_only_if_the_cluster_can_grow(
     assert dispatcher.start("next") and not dispatcher.start("after")
 
 
+@pytest.mark.slow
 def test_compaction_reads_earlier_packs_once_and_lists_only_its_runs(tmp_path, monkeypatch):
     monkeypatch.setattr(packs, "SIZE", 2)
     names = [records.write(tmp_path, "s", records.config(seed=seed)) for seed in range(7)]

@@ -55,6 +55,7 @@ def test_unknown_direction_is_maximized_with_a_warning(tmp_path):
     assert not make_plan(tmp_path, metric="wobble", mode="min", local=Noting()).notes
 
 
+@pytest.mark.slow
 @both_modes
 def test_sampler_treats_failures_as_the_worst_possible_score(tmp_path, mode, sign):
     """The reference is plain Optuna with a penalty far beyond every real score."""

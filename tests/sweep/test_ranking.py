@@ -44,6 +44,7 @@ def table_of(folder):
     return comparison_table(folder, fs.load(folder), fs.load(folder, "runs"))
 
 
+@pytest.mark.slow_except("accuracy_own-*")
 @pytest.mark.parametrize(
     ("text", "column", "best", "heading"),
     [
@@ -89,6 +90,7 @@ def test_verdicts_figures_and_other_displays_follow_the_objective(folder):
         assert figures.sweep_curve(fs.load(folder), "method").axes[0].get_ylabel() == "drift"
 
 
+@pytest.mark.slow
 def test_reports_can_override_the_stored_objective(folder, capsys):
     _objective.save(folder, "drift:min")
     with _objective.use("accuracy"):

@@ -131,6 +131,7 @@ def test_axis_order_does_not_matter_when_resuming(tmp_path):
     assert results[1].points[:1] == results[0].points[:1] and not results[1].others
 
 
+@pytest.mark.slow
 def test_changed_component_code_starts_a_new_search(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     options = {"search": "optuna", "num_samples": 4, "seeds": (0,), "results": str(tmp_path)}
@@ -169,7 +170,7 @@ def test_journal_from_an_incompatible_optuna_is_rejected(tmp_path):
         study(tmp_path)
 
 
-@pytest.mark.slow_except("flags0")
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [{}, {"fresh": True}])
 def test_repeated_point_keeps_its_saved_results(tmp_path, flags):
     sweep = Sweep("dfrost", name="small", grid={"merge.epsilon": (0.1, 1)})
@@ -234,6 +235,7 @@ def test_finite_space_is_exhausted_without_duplicates(tmp_path, grid, points, pa
     assert f"all {points} points were tried" in plan.study.findings()
 
 
+@pytest.mark.slow
 def test_continuous_space_is_never_exhausted(tmp_path):
     """Method "a" has a single point; the search continues with the range of method "b"."""
 
@@ -317,6 +319,7 @@ def test_median_pruning_survives_a_restart(tmp_path):
     assert not study(tmp_path).points
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", ["halving", "hyperband"])
 def test_resumed_search_prunes_identically(tmp_path, rule):
     """Rung history affects later pruning, and Hyperband's brackets affect the suggestions."""
@@ -378,6 +381,7 @@ def test_search_prunes_runs_and_reports_them(tmp_path, capfd):
     pd.testing.assert_frame_equal(sweep.runs, runs)
 
 
+@pytest.mark.slow
 def test_repeated_pruned_point_keeps_its_saved_results(tmp_path):
     """The second seed never started, so it is prepared when the point is suggested again."""
     sweep = Sweep("dfrost", name="tiny", grid={"merge.epsilon": (0.1, 1)})

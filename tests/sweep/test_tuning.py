@@ -65,6 +65,7 @@ def test_shuffling_the_test_labels_changes_no_chosen_hyperparameter(tmp_path):
     assert test_scores[0] > test_scores[1] + 0.15
 
 
+@pytest.mark.slow_except("halving")
 @pytest.mark.parametrize("prune", ["", "halving"])
 def test_trials_do_not_depend_on_parallelism_or_a_crash(tmp_path, prune):
     def plan(name):
@@ -79,6 +80,7 @@ def test_trials_do_not_depend_on_parallelism_or_a_crash(tmp_path, prune):
     assert search(plan("crashing"), parallel=3) == expected
 
 
+@pytest.mark.slow_except("halving")
 @pytest.mark.parametrize("prune", ["", "halving"])
 def test_trials_do_not_depend_on_earlier_budgets(tmp_path, prune):
     expected = {n: search(plan_of(tmp_path / str(n), tune=n, prune=prune)) for n in (4, 8)}
@@ -88,6 +90,7 @@ def test_trials_do_not_depend_on_earlier_budgets(tmp_path, prune):
         assert search(plan) == expected[budget]
 
 
+@pytest.mark.slow
 def test_every_method_has_a_valid_space_that_starts_at_its_default(tmp_path):
     searches = plan_of(tmp_path, [*METHODS]).searches
     for each in searches:
@@ -176,6 +179,7 @@ def test_minimized_metrics_and_methods_that_always_diverge(tmp_path):
     assert final.untested[0].startswith("scaffold: not tested")
 
 
+@pytest.mark.slow
 def test_the_table_pairs_the_current_winners_at_each_grid_point(tmp_path):
     options = {**SMALL, "data": tabular.dataset(200), "grid": {"data.alpha": [1, 10]}}
     scores = {}
@@ -258,6 +262,7 @@ def test_other_kinds_of_experiments_are_tuned_and_reported(settings, ranges, tmp
     assert len(budget_curve([only.select()[1]]).axes[0].lines) == 1
 
 
+@pytest.mark.slow
 def test_a_range_for_lora_alpha_starts_at_the_rank(tmp_path, cache):
     grid = {"lora.alpha": fs.Axis(low=1, high=32)}
     (only,) = plan_of(tmp_path, grid=grid, **lora(tmp_path), **{"data.clients": 2}).searches
@@ -284,6 +289,7 @@ def test_an_invalid_combination_counts_as_a_failed_trial(tmp_path):
     assert len(valid) < len(points) == 8 and only.select()[0].local.low == max(valid)
 
 
+@pytest.mark.slow
 def test_fresh_deletes_the_old_test_runs_before_the_first_trial(tmp_path):
     options = {**SMALL, "data": tabular.dataset(200)}
     search(plan := plan_of(tmp_path, tune=2, **options))
@@ -332,6 +338,7 @@ def test_last_evaluations_and_costs_to_a_target(tmp_path):
         assert sweep_table(rounds)["target.rounds"].isna().all()
 
 
+@pytest.mark.slow
 def test_the_last_evaluations_are_those_that_the_sweep_asked_for(tmp_path):
     configs = [{**records.config(seed), "eval_every": n} for seed, n in ((0, 1), (0, 2), (1, 2))]
     for config in configs:

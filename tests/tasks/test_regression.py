@@ -41,6 +41,7 @@ def preset(data, method="fedavg", **keys):
     return fs.preset(method, "offline", {**KEYS, "data.name": data, **keys}, spare=[])
 
 
+@pytest.mark.slow_except("fedavg")
 @pytest.mark.parametrize("method", ["fedavg", "scaffold", "dpsgd"])
 def test_fractional_labels_select_regression(write_csv, method):
     run = preset(write_csv([f"{v:.2f}" for v in samples()[1]]), method, **{"graph.degree": 2})

@@ -69,6 +69,7 @@ def reference(masks, predicted, ignored=(255,), background=False):
     return np.mean(dice), iou
 
 
+@pytest.mark.slow_except("255-False")
 @pytest.mark.parametrize(("ignore", "background"), [(255, False), (1, True), (2, False)])
 def test_metrics_match_scikit_learn_and_the_saved_model(ignore, background, tmp_path):
     images, masks = scenes(12, seed=1)
@@ -100,6 +101,7 @@ def test_the_plain_module_matches_the_batched_learner():
     assert_module_matches_learner(config(scenes(), WithAux), head=False)
 
 
+@pytest.mark.slow_except("fedavg-more0")
 @pytest.mark.parametrize(
     ("method", "more"), [("fedavg", {}), ("dpsgd", {}), ("fedavg", {"algorithm": fs.Algorithm()})]
 )
@@ -134,7 +136,7 @@ class PlainLoop(fs.Algorithm):
         return client.model
 
 
-@pytest.mark.slow_except("fedavg")
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
 def test_an_algorithm_equals_the_batched_method(method):
     keys = {"local.batch_size": 64, "local.lr": 1, "rounds": 15}
@@ -224,6 +226,7 @@ def test_mask_files_give_the_same_classes_as_arrays(tmp_path):
     assert fs.load_model(run)(palette / "images").shape == (30, 3, 8, 12)
 
 
+@pytest.mark.slow_except("levels0-png")
 @pytest.mark.parametrize(
     ("levels", "ending"), [((0, 255, 255), "png"), ((0, 255, 255), "jpg"), ((0, 128, 255), "png")]
 )

@@ -32,7 +32,7 @@ class MeanById(fs.Merge):
         return near.mean()
 
 
-@pytest.mark.slow_except("more0")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "more",
     [
@@ -91,7 +91,7 @@ def test_server_equals_a_plain_event_loop(method, keys, weight, workers):
     assert {*session.executor.versions} == {base for _, base, _ in running.values()} - {version}
 
 
-@pytest.mark.slow_except("mean-pair-3", "mean-pull-3")
+@pytest.mark.slow_except("mean-pair-3")
 @pytest.mark.parametrize("workers", [0, 3])
 @pytest.mark.parametrize("exchange", ["pair", "pull"])
 @pytest.mark.parametrize("merge", ["mean", Maximum(), MeanById()], ids=["mean", "max", "dense"])
@@ -130,6 +130,7 @@ def test_prompt_rules_do_not_depend_on_batching(method, monkeypatch):
     assert_close(batched.payload(), finish(test_methods.run(run)).payload(), 1e-3)
 
 
+@pytest.mark.slow_except("fedasync")
 @pytest.mark.parametrize("method", ["fedasync", "adpsgd"])
 def test_repeated_updates_in_a_round_get_new_batches(method, monkeypatch):
     keys = {"regime.updates": 12} if method == "fedasync" else {}
@@ -144,7 +145,7 @@ def test_repeated_updates_in_a_round_get_new_batches(method, monkeypatch):
     assert len(seen) == len({*seen}) >= 24
 
 
-@pytest.mark.slow_except("fedbuff-keys0")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "keys"),
     [

@@ -90,6 +90,7 @@ BY_HAND = {
 }
 
 
+@pytest.mark.slow_except("server", "deadline", "two clusters")
 @pytest.mark.parametrize("case", BY_HAND)
 def test_clock_matches_hand_calculation(case):
     method, overrides, expected = BY_HAND[case]
@@ -166,6 +167,7 @@ def test_late_clients_are_dropped_or_send_partial_work(late, steps):
     assert column(session, "bytes_sent") == [84 * len(steps)] * 2
 
 
+@pytest.mark.slow_except("fedavgm")
 @pytest.mark.parametrize("method", ["fedavgm", "scaffold", "feddyn"])
 def test_round_in_which_everyone_is_late_keeps_the_model(method):
     keys = {"regime.clients_per_round": 1, "devices.deadline": 7, "rounds": 8, "eval_every": 1}
@@ -193,6 +195,7 @@ def test_availability_is_the_share_of_online_periods():
     assert all(fleet.next_online(3, time) == time for time in online)
 
 
+@pytest.mark.slow_except("fedavg")
 @pytest.mark.parametrize("method", ["fedavg", "fedbuff", "dpsgd", "adpsgd"])
 def test_clients_start_only_while_they_are_online(method):
     session = execute(config(method, **{"devices.availability": 0.05, "devices.period": 0.03}))

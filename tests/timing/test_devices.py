@@ -81,6 +81,7 @@ def test_bad_file_gets_one_line(content, message, tmp_path):
         from_file(tmp_path / "devices.csv", content)
 
 
+@pytest.mark.slow_except("speed,bandwidth,p99 *")
 @pytest.mark.parametrize(
     ("content", "message"),
     [
@@ -98,6 +99,7 @@ def test_whatever_is_not_understood_is_stored_as_a_warning(content, message, tmp
     assert message in "; ".join(execute(config(clients=2, **keys)).warnings)
 
 
+@pytest.mark.slow_except("2-names0")
 @pytest.mark.parametrize("names", [["north", "east", "harbour"], [30, 7, 12]])
 @pytest.mark.parametrize("clients", [3, 2])
 def test_natural_clients_get_the_row_with_their_id(names, clients, tmp_path):

@@ -73,6 +73,7 @@ LAYERS = {
 }
 
 
+@pytest.mark.slow_except("conv1d", "lstm")
 @pytest.mark.parametrize("name", LAYERS)
 def test_a_layer_costs_its_multiply_adds(name):
     layer, call, shape, outputs, expected = LAYERS[name]

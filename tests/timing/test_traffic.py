@@ -86,14 +86,7 @@ def assert_agrees(run_with, clients, direction):
     assert sum(column(run)[-1] for run in runs) == pytest.approx(recorded)
 
 
-@pytest.mark.slow_except(
-    "sampled and compressed-upload",
-    "scaffold-download",
-    "algorithm-upload",
-    "compressed gossip-upload",
-    "gradient tracking-upload",
-    "clusters-upload",
-)
+@pytest.mark.slow_except("sampled *")
 @pytest.mark.parametrize("direction", COLUMNS)
 @pytest.mark.parametrize("case", METHODS)
 def test_transfers_take_as_long_as_the_recorded_bytes(case, direction):
@@ -106,6 +99,7 @@ def test_transfers_take_as_long_as_the_recorded_bytes(case, direction):
     assert_agrees(run_with, clients, direction)
 
 
+@pytest.mark.slow_except("adpsgd-pair-2-upload")
 @pytest.mark.parametrize("direction", COLUMNS)
 @pytest.mark.parametrize(
     ("method", "exchange", "clients"),
@@ -118,6 +112,7 @@ def test_asynchronous_gossip_keeps_slow_links_busy(method, exchange, clients, di
     assert clients * column(run)[-1] == pytest.approx(sum(column(run, COLUMNS[direction])))
 
 
+@pytest.mark.slow_except("upload")
 @pytest.mark.parametrize("direction", COLUMNS)
 def test_ntk_dfl_sends_jacobians(direction):
     keys = PATH | {"data": dataset(24), "data.clients": 3, "backbone.width": 4, "rounds": 2}

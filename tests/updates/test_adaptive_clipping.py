@@ -81,7 +81,7 @@ def test_the_first_example_of_the_manual_learns():
     assert run.last()["accuracy_mean"] > 0.6 and not run.warnings
 
 
-@pytest.mark.slow_except("other0")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "other",
     [{"workers": 3}, "dense", {"algorithm": fs.Algorithm()}, {"devices": "uniform"}],

@@ -23,6 +23,7 @@ RING = {"graph.name": "ring", "graph.resample": False}
 BACKDOOR = {"attack.name": "backdoor", "attack.scale": 2}
 
 
+@pytest.mark.slow_except("fedavg-keys0-attack0")
 @pytest.mark.parametrize(
     ("method", "keys", "attack"),
     [

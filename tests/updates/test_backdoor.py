@@ -96,6 +96,7 @@ class Plain(fs.Algorithm):
         return client.model
 
 
+@pytest.mark.slow_except("fedavg-attackers0-*")
 @pytest.mark.parametrize(
     ("method", "attackers", "scale", "more"),
     [
@@ -164,6 +165,7 @@ def test_float_images_get_the_trigger_in_their_own_range():
     assert fs.run(run).rounds[RATE].notna().all()
 
 
+@pytest.mark.slow_except("ditto")
 @pytest.mark.parametrize("method", ["ditto", "fedper", "dpsgd"])
 def test_personal_models_are_measured_on_their_own_held_out_samples(method):
     keys = {"data.local_test": 0.4, "data.partition": "dirichlet", "data.min_size": 5}
@@ -187,6 +189,7 @@ def test_a_sample_of_the_test_set_is_shared_with_the_accuracy():
     assert fs.run(run).rounds[RATE][0] == pytest.approx(float(expected))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_transformers")
 @pytest.mark.parametrize("method", ["afl", "fedcgs"])
 def test_closed_form_heads_are_fitted_to_poisoned_features(method):

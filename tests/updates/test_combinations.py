@@ -86,18 +86,7 @@ def result(method, component=""):
     return tiny_run.finish(start(configure(method, component))).payload()
 
 
-@pytest.mark.slow_except(
-    "fedavg-privacy",
-    "fedavg-compression",
-    "fedavg-robust",
-    "fedavg-alie",
-    "dpsgd-privacy",
-    "dpsgd-compression",
-    "dpsgd-robust",
-    "dpsgd-sign_flip",
-    "cstc-compression",
-    "fedbuff-privacy",
-)
+@pytest.mark.slow_except("fedavg-compression", "dpsgd-compression")
 @pytest.mark.parametrize("component", COMPONENTS)
 @pytest.mark.parametrize("method", REFUSALS)
 def test_a_pair_has_an_effect_or_is_refused(method, component):
@@ -161,7 +150,7 @@ TOGETHER = [
 ]
 
 
-@pytest.mark.slow_except("fedadam-keys0")
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "keys"), TOGETHER)
 def test_resume_is_bit_for_bit(method, keys, tmp_path):
     config = tabular.config(method, workers=2, **keys)
@@ -194,6 +183,7 @@ def test_the_dense_layout_gives_the_same_result(method):
     np.testing.assert_allclose(models(dense), models(train(method, **keys)), atol=1e-5)
 
 
+@pytest.mark.slow
 def test_an_attack_can_be_limited_to_the_prompts():
     on_prompts = configure("dfrost", "sign_flip").replace({"attack.on": "prompts"})
     plain, attacked = (

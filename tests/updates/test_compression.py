@@ -54,7 +54,7 @@ def test_choco_equals_a_plain_loop():
     np.testing.assert_allclose(models(finish(run)), x, atol=1e-6)
 
 
-@pytest.mark.slow_except("TopK*")
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", [TopK(), RandK(ratio=0.3), Quantize(bits=2)], ids=repr)
 def test_choco_reaches_consensus_on_a_ring(compression):
     mean = change("dpsgd", clients=6, **RING).mean(0)
@@ -88,6 +88,7 @@ def test_messages_hold_no_more_than_is_counted():
     assert TopK().compress(torch.ones(100), rng).count_nonzero() == 10
 
 
+@pytest.mark.slow_except("fedavg-keys0-84-84")
 @pytest.mark.parametrize(
     ("method", "keys", "sent", "downloaded"),
     [  # 21 parameters take 84 bytes. Two values with 5-bit indices take 74 bits.

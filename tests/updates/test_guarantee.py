@@ -49,6 +49,7 @@ def test_the_bound_holds_after_a_custom_clip_update(mode):
     assert np.linalg.norm(moved[0]) == pytest.approx(1e-3, rel=1e-3)
 
 
+@pytest.mark.slow_except("nan")
 @pytest.mark.parametrize("value", ["nan", "inf"])
 def test_a_clipped_update_that_is_not_finite_counts_as_zero(value):
     assert np.abs(change(privacy=NotFinite(value=value))).max() < 1e-7
@@ -192,6 +193,7 @@ class AlwaysTraining(Gossip):
         return (step.replace(train=True) for step in super().steps(run, facts, start))
 
 
+@pytest.mark.slow_except("fedavg-keys1-1")
 @pytest.mark.parametrize(
     ("method", "keys", "rate"),
     [
@@ -246,6 +248,7 @@ def test_aggregation_can_read_what_is_public():
     assert math.isfinite(train("dpsgd", merge=Reads(), **NOISE).last()["privacy_epsilon"])
 
 
+@pytest.mark.slow_except("keys0-")
 @pytest.mark.parametrize(
     ("keys", "warning"),
     [
@@ -305,6 +308,7 @@ class Averages(fs.Local):
         return {k: v.mean(0, keepdim=True).expand_as(v) for k, v in me.fit().params.items()}
 
 
+@pytest.mark.slow_except("local0-fedavg")
 @pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
 @pytest.mark.parametrize("local", [Trains(), Averages()])
 def test_custom_training_sees_one_client_at_a_time(method, local):

@@ -42,6 +42,7 @@ def test_the_published_epsilon():
     assert run.privacy.spent(run, 2250) == pytest.approx(7.32911, abs=1e-5)
 
 
+@pytest.mark.slow_except("fedavg-local-1")
 @pytest.mark.parametrize(
     ("method", "mode", "rate"),
     [("fedavg", "auto", 0.5), ("fedavg", "local", 1), ("dpsgd", "auto", 1)],
@@ -57,6 +58,7 @@ def test_a_target_budget_is_spent_but_not_exceeded():
     assert 1.998 <= train(privacy__epsilon=2).last()["privacy_epsilon"] <= 2
 
 
+@pytest.mark.slow_except("privacy.noise-1")
 @pytest.mark.parametrize(("key", "extended"), [("privacy.noise", 1), ("privacy.epsilon", 0)])
 def test_a_longer_run_does_not_reuse_rounds_with_less_noise(key, extended, tmp_path):
     config = tabular.config(**{key: 2, "regime.participation": 1})
@@ -87,6 +89,7 @@ def test_cohorts_are_poisson_samples():
     assert masks.sum(1).var() == pytest.approx(20 * 0.1 * 0.9, rel=0.1)
 
 
+@pytest.mark.slow_except("fedavg-keys0-*")
 @pytest.mark.parametrize(
     ("method", "keys", "factor"),
     [

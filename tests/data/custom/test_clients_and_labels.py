@@ -28,6 +28,7 @@ def write(name, rows):
     return name.partition("/")[0]
 
 
+@pytest.mark.slow_except("ids0-True")
 @pytest.mark.parametrize(
     "ids, corrected",
     [

@@ -59,6 +59,7 @@ def write_scans(name, bits):
     return images[..., :1] if name.startswith("grey") else images, paths
 
 
+@pytest.mark.slow_except("rgb.png-10", "grey-alpha.png-16")
 @pytest.mark.parametrize("bits", [10, 16])
 @pytest.mark.parametrize("name", ENCODERS)
 def test_the_highest_used_bits_are_kept(name, bits):

@@ -92,6 +92,7 @@ def test_equally_large_splits_are_not_samples_and_labels(kind):
     assert sizes(data) == {0: (20, 20), 1: (20, 20)}
 
 
+@pytest.mark.slow_except("arrays")
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_list_or_dictionary_selects_natural_clients(kind):
     parts = [KINDS[kind](n, 20 + n) for n in range(11)]

@@ -102,6 +102,7 @@ def test_volumes_and_multispectral_arrays_are_features(array):
     assert np.allclose(items, array) and facts.in_scale == (array.dtype == np.float64)
 
 
+@pytest.mark.slow
 def test_flattened_pixels_need_image_size_to_be_images(caplog):
     pixels = RNG.integers(0, 256, (40, 784), dtype=np.uint8)
     assert from_python((pixels, LABELS))[0].dtype == np.float32
@@ -186,6 +187,7 @@ def test_unicode_normal_forms_name_the_same_class_or_client():
     assert facts.clients == 1
 
 
+@pytest.mark.slow_except("name.png")
 @pytest.mark.parametrize("form", ["name.png", "name", "folder/name.png"])
 def test_images_labelled_by_a_csv_file(form, caplog):
     Path("set/images/a").mkdir(parents=True)

@@ -96,7 +96,7 @@ def random_form(rng):
     return form + ("/{n}" if has_label else rng.choice(["", "", "/data"])) + extension
 
 
-@pytest.mark.slow_except("0", "1", "2", "3", "4", "5")
+@pytest.mark.slow_except("0")
 @pytest.mark.parametrize("seed", [*range(50), 140, 199])
 def test_random_layouts_are_read_exactly_or_never_silently_wrong(seed, monkeypatch):
     monkeypatch.setattr(labels, "HELD_OUT", 2)  # The wrong readings have tiny classes.

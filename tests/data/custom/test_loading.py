@@ -122,6 +122,7 @@ def test_changed_content_with_equal_size_and_mtime_is_detected(monkeypatch):
     assert names[0] != names[1]
 
 
+@pytest.mark.slow_except("add")
 @pytest.mark.parametrize("change", ["add", "remove", "overwrite all"])
 def test_a_large_folder_that_changes_right_after_its_listing_is_read_again(monkeypatch, change):
     monkeypatch.setattr(time, "monotonic", lambda: 0.0)
@@ -204,6 +205,7 @@ def test_pandas_index_is_not_a_feature(tmp_path):
     assert data.dataset_metadata.shape == (2,)
 
 
+@pytest.mark.slow
 def test_unused_natural_clients_are_reported(capsys):
     images, labels = squares(40)
     np.savez("data.npz", x=images, y=labels, clients=np.arange(40) // 10)
@@ -423,6 +425,7 @@ def test_custom_models_learn_from_features_and_tokens(make, network, lr):
         fs.preset("fedavg", data=make())
 
 
+@pytest.mark.slow
 def test_model_loads_without_its_dataset(tmp_path, monkeypatch):
     write_images(tmp_path / "photos")
     run = fs.run(small_config(**{"data.name": "photos"}), results="results")

@@ -66,6 +66,7 @@ def write(folder, first, second=None, ending="png", sites=True):
     return folder
 
 
+@pytest.mark.slow_except("bits-None-png")
 @pytest.mark.parametrize(
     ("first", "second", "ending"),
     [

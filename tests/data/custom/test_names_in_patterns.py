@@ -24,6 +24,7 @@ def write(names, labelled=True, **options):
     return "d"
 
 
+@pytest.mark.slow_except("new_york_1.csv *")
 @pytest.mark.parametrize(
     ("names", "pattern", "length", "clients"),
     [

@@ -45,6 +45,7 @@ def classes(top="", ending="png", count=5):
 LISTED = "file,label,age\n" + "".join(f"{n}.png,{n % 2},{n}\n" for n in range(10))
 
 
+@pytest.mark.slow_except("files0-*", "files5-*")
 @pytest.mark.parametrize(
     ("files", "extra", "named"),
     [

@@ -105,6 +105,7 @@ def test_unseen_categories_and_invalid_tables(caplog):
             preprocess(samples)
 
 
+@pytest.mark.slow_except("png-255-0")
 @pytest.mark.parametrize("side", [0, 8])
 @pytest.mark.parametrize("extension, limit", [("png", 255), ("jpg", 255), ("png", 4095)])
 def test_images_are_decoded_and_resized_as_in_training(side, extension, limit):

@@ -98,6 +98,7 @@ def uses(keys):
     )
 
 
+@pytest.mark.slow_except("csv")
 @pytest.mark.parametrize("kind", ["csv", "parquet", "npz", "json", "png"])
 def test_stated_splits_have_their_stated_uses(kind):
     keys = write(kind)
@@ -119,6 +120,7 @@ def test_stated_splits_have_their_stated_uses(kind):
     assert f"{len(ids('train val test')) - sum(map(len, held_out))} samples are not" in warning
 
 
+@pytest.mark.slow_except("csv")
 @pytest.mark.parametrize("kind", ["csv", "npz", "json", "png", "memory"])
 def test_all_samples_of_the_other_sites_train_without_a_test_set(kind):
     in_memory = {"data": {site: table(ids("train", [site])) for site in SITES}}
@@ -143,6 +145,7 @@ def test_only_runs_that_use_validation_files_depend_on_them():
     assert config(keys | STOPPING).run_id != stopping.run_id
 
 
+@pytest.mark.slow_except("fedavg")
 @pytest.mark.parametrize("method", ["fedavg", "local_only"])
 def test_validation_files_choose_the_round_and_leave_training_unchanged(method):
     keys = write() | {"data.scale": "standard"}
@@ -192,6 +195,7 @@ def test_early_stopping_does_not_evade_a_pinned_hash():
         config(keys | STOPPING)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("splits", "keys"), CHANGED_SPLITS)
 def test_a_run_with_the_earlier_split_opens_unchanged_and_is_superseded(splits, keys):
     current = config(write(splits=splits) | keys)

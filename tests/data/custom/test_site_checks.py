@@ -35,6 +35,7 @@ def test_sites_that_agree_get_no_warning():
     assert not warnings_of(convert(as_folder(tables)))
 
 
+@pytest.mark.slow_except("columns0-*")
 @pytest.mark.parametrize(
     ("columns", "message"),
     [

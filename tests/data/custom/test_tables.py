@@ -206,6 +206,7 @@ def test_guessed_thousands_separator_is_reported(caplog):
     assert "column a: 1,234 is read as 1234" in caplog.text
 
 
+@pytest.mark.slow
 def test_large_file_with_decimal_commas():
     frame = pd.DataFrame(RNG.integers(0, 999, (20_000, 4)) / 8, columns=list("abcd"))
     frame.assign(label=np.arange(20_000) % 3).to_csv("a.csv", index=False, sep=";", decimal=",")

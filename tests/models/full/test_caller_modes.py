@@ -18,6 +18,7 @@ def train_and_load():
 expected = cache(lambda: train_and_load()(SAMPLES))
 
 
+@pytest.mark.slow_except("inference_mode")
 @pytest.mark.parametrize(
     "mode",
     [

@@ -303,6 +303,7 @@ WARNED = {
 }
 
 
+@pytest.mark.slow_except("softmax", "a state")
 @pytest.mark.parametrize("name", WARNED)
 def test_common_mistakes_give_a_warning(name):
     network, message = WARNED[name]

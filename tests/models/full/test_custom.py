@@ -200,6 +200,7 @@ class Tied(nn.Module):
         return self.out(self.back(h) + self.other(h))
 
 
+@pytest.mark.slow_except("all")
 @pytest.mark.parametrize("train", ["all", "lora"])
 def test_tied_weights_stay_tied(problem, train, tmp_path):
     run = fs.run(fs.preset("fedavg", backbone=Tied, **KEYS, **{"backbone.train": train}))
@@ -252,6 +253,7 @@ class Noisy(Plain):
         return super().forward(x + torch.rand_like(x))
 
 
+@pytest.mark.slow_except("Plain-True")
 @pytest.mark.parametrize(
     ("network", "deep"),
     [(Plain, True), (Doubled, False), (Capped, False), (Named, False), (Noisy, False)],
@@ -355,6 +357,7 @@ def test_instance_weights_set_the_start_and_the_run_id():
     assert torch.allclose(kept, network[1].weight - 1, atol=1e-6)
 
 
+@pytest.mark.slow_except("custom")
 @pytest.mark.parametrize("keys", [{}, {"backbone": small}], ids=["builtin", "custom"])
 def test_training_uses_the_recorded_precision(keys):
     keys = {**KEYS, "regime.participation": 1.0, **keys}

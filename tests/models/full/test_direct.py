@@ -158,6 +158,7 @@ def prepare(make):
     return learner, payload, x, y
 
 
+@pytest.mark.slow_except("mlp-True", "Rows-True")
 @pytest.mark.parametrize(
     ("make", "together"),
     [
@@ -275,6 +276,7 @@ def test_perceptron_gradients_are_identical_to_those_of_autograd(make, chunk):
     torch.testing.assert_close((dict(grads), losses), (dict(expected), expected_losses), **EXACT)
 
 
+@pytest.mark.slow_except("settings0")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -319,7 +321,7 @@ def test_a_step_does_not_depend_on_the_thread_count(make, settings):
     torch.testing.assert_close(*map(dict, results), rtol=0, atol=0)
 
 
-@pytest.mark.slow_except("settings0-with_dropout", "settings1-convolutional")
+@pytest.mark.slow_except("settings0-with_dropout")
 @pytest.mark.parametrize("make", [with_dropout, convolutional])
 @pytest.mark.parametrize(
     "settings",
@@ -339,6 +341,7 @@ def test_runs_equal_those_with_vmap(make, settings, monkeypatch):
         np.testing.assert_allclose(direct.payload[name], value, atol=1e-5)
 
 
+@pytest.mark.slow_except("convolutional-8")
 @pytest.mark.parametrize(
     ("make", "batch_size"), [(convolutional, 8), (mlp, 8), (large_kernels, 40)]
 )

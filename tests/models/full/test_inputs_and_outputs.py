@@ -82,6 +82,7 @@ FORMS = {
 }
 
 
+@pytest.mark.slow_except("arrays-Two")
 @pytest.mark.parametrize(
     ("form", "kind"), [*((form, Two) for form in FORMS), ("arrays", Whole), ("named items", Whole)]
 )
@@ -197,6 +198,7 @@ OUTPUTS = {
 }
 
 
+@pytest.mark.slow_except("features first")
 @pytest.mark.parametrize("form", OUTPUTS)
 def test_the_prediction_is_found_among_the_outputs(form):
     model, x = Structured(OUTPUTS[form]), IMAGE.flatten(1)
@@ -222,6 +224,7 @@ class TwoWithFeatures(Two):
         return image.flatten(1), super().forward(image, tokens)
 
 
+@pytest.mark.slow_except("dictionary-Algorithm")
 @pytest.mark.parametrize("algorithm", [fs.Algorithm, PlainLoop])
 @pytest.mark.parametrize("x", [NAMED, (IMAGE, TOKENS)], ids=["dictionary", "tuple"])
 def test_algorithms_get_several_inputs_and_may_pass_on_all_outputs(algorithm, x):

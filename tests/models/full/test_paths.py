@@ -203,6 +203,7 @@ class TrainsCopy(fs.Algorithm):
         return {"model": model.state_dict()}
 
 
+@pytest.mark.slow_except("default")
 @pytest.mark.parametrize("keys", [{}, {"algorithm": TrainsCopy()}], ids=["default", "algorithm"])
 def test_copies_of_an_instance_keep_their_hooks_and_closures(keys):
     instance = with_closures()

@@ -35,6 +35,7 @@ def cross_entropy(outputs, labels):
     return F.cross_entropy(outputs.logits, labels, reduction="none")
 
 
+@pytest.mark.slow_except("linear-one-task", "mlp-one-task")
 @pytest.mark.parametrize("loss", [None, CustomLoss(cross_entropy, {})], ids=["task", "custom"])
 @pytest.mark.parametrize("sizes", [[8], [8] * 70, [3, 9, 5, 1]], ids=["one", "many", "unequal"])
 @pytest.mark.parametrize("backbone", ["linear", "mlp"])
@@ -134,7 +135,7 @@ def run_random_model(**settings):
     return fs.run(fs.preset("fedavg", backbone=RandomModel, **KEYS, **keys))
 
 
-@pytest.mark.slow_except("builtin-all", "functional-all")
+@pytest.mark.slow_except("builtin-all")
 @pytest.mark.parametrize("train", ["all", "head"])
 @pytest.mark.parametrize("layer", sorted(RANDOM_LAYERS.keys() - {"noise", "numpy"}))
 def test_dropout_is_disabled_during_evaluation(layer, train):

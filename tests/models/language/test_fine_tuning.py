@@ -131,6 +131,7 @@ def test_the_subset_size_is_not_compared_with_the_number_of_sequences(configure,
     assert "test_size" not in str(partition_warnings(config.data, data, np.ones(2)))
 
 
+@pytest.mark.slow
 def test_bytes_count_only_what_is_trained(configure):
     def sent(options):
         config = configure("llama", {"lora.target_modules": "up_proj", **options})

@@ -52,7 +52,7 @@ def encoder_logits(model, folder, inputs):
     return F.linear((hidden * mask).sum(1) / mask.sum(1), **load_file(folder / "head.safetensors"))
 
 
-@pytest.mark.slow_except("llama-options1", "bert-options5")
+@pytest.mark.slow_except("llama-options1")
 @pytest.mark.parametrize(
     ("kind", "options"),
     [
@@ -99,6 +99,7 @@ def test_losses_and_gradients_match_peft(configure, examples, kind, options, tmp
             torch.testing.assert_close(grads[name][client], expected, rtol=1e-3, atol=2e-5)
 
 
+@pytest.mark.slow_except("all-linear")
 @pytest.mark.parametrize(
     "targets",
     [
@@ -112,6 +113,7 @@ def test_target_modules_select_the_same_layers_as_peft(configure, targets):
     assert [*prepare(config)[0].lora.prefixes] == model.targeted_module_names
 
 
+@pytest.mark.slow_except("llama-options0")
 @pytest.mark.parametrize(("kind", "options"), [("llama", {}), ("llama", PROMPTS), ("bert", {})])
 def test_equal_batches_share_a_pass_without_mixing_clients(configure, kind, options):
     learner, payload, tokens, labels = prepare(configure(kind, options))
@@ -209,6 +211,7 @@ def test_dropout_depends_only_on_the_client_even_with_checkpointing(configure):
     assert not torch.allclose(results[0], results[2], atol=1e-3)
 
 
+@pytest.mark.slow_except("False")
 @pytest.mark.parametrize("native", [False, True])
 def test_bfloat16_keeps_rotary_frequencies_and_approximates_the_gradients(
     configure, native, monkeypatch

@@ -71,6 +71,7 @@ VARIANTS = {
 }
 
 
+@pytest.mark.slow_except("small", "CLS at the last block")
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_features_and_gradients_match_timm(variant):
     module, batch, counts = small(**VARIANTS[variant]), images(6), [2, 3, 1]

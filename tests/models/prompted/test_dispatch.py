@@ -48,6 +48,7 @@ FAST_VARIANTS = [
 ]
 
 
+@pytest.mark.slow_except("options0")
 @pytest.mark.parametrize("options", FAST_VARIANTS)
 def test_both_implementations_give_the_same_gradients(options):
     fast = results(with_prompts(make_vit(**options), SPEC, "float32", "cpu"))

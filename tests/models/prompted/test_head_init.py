@@ -18,6 +18,7 @@ def initial(**keys):
     return finish(orchestrator(config("dpsgd_pt", rounds=1, **frozen, **keys))).payload()
 
 
+@pytest.mark.slow
 def test_all_clients_share_a_head_that_is_distributed_like_a_linear_layer():
     keys = {"prompts.init": "per_client", "prompts.start": "patches"}
     zeros = initial(**keys)

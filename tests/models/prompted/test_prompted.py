@@ -86,6 +86,7 @@ def test_unprompted_features_match_timm(module):
     assert_close(model.features(model.tokens(batch)), module.forward_features(pixels(batch))[:, 0])
 
 
+@pytest.mark.slow_except("plain", "tanh gelu")
 def test_prompted_features_and_gradients_match_timm(module):
     batch, counts = images(9), [4, 1, 3, 1]
     model = FastPrompted(module, SPEC)
@@ -300,6 +301,7 @@ def features_and_gradient(function, prompt_values, weights):
     return out.detach(), torch.autograd.grad((out * weights).sum(), prompt_values)[0]
 
 
+@pytest.mark.slow_except("nano")
 def test_every_backbone_matches_timm_without_prompts(family):
     _, module, spec = family
     batch = images(5)
@@ -335,6 +337,7 @@ def test_every_backbone_matches_timm_with_prompts(family, precision, count):
         assert float(gradient.abs().amax(2).min()) > 0
 
 
+@pytest.mark.slow_except("vit_b32")
 def test_empty_and_nan_prompts(family):
     """Zero prompts give the unprompted features, and one client's NaN does not affect others."""
     _, module, spec = family
@@ -376,6 +379,7 @@ def test_tokens_equal_the_first_blocks_input(family):
     assert float((tokens[0, 1:] - tokens[1, 1:]).norm(dim=1).min()) > 0
 
 
+@pytest.mark.slow_except("vit_b32")
 def test_features_are_invariant_to_patch_and_prompt_order(family):
     """Permuting embedded patches or prompts has no effect, but moving CLS does."""
     _, module, spec = family
@@ -397,6 +401,7 @@ def test_features_are_invariant_to_patch_and_prompt_order(family):
     assert float((swapped - out).norm() / out.norm()) > 1e-2
 
 
+@pytest.mark.slow_except("clip_b16")
 @pytest.mark.parametrize("family", sorted({*FROZEN_BACKBONES} - {"nano", "skills"}), indirect=True)
 def test_permuting_patches_with_their_positions_has_no_effect(family):
     """This holds only if patches interact through plain attention, so not for ConViT."""
@@ -423,6 +428,7 @@ def test_permuting_patches_with_their_positions_has_no_effect(family):
         assert_close(together, out)
 
 
+@pytest.mark.slow_except("vit_b32")
 def test_only_clip_normalizes_prompts_before_the_blocks(family):
     """Prompts that pass through LayerNorm first are invariant to scale and shift."""
     name, module, spec = family

@@ -82,6 +82,7 @@ def test_transport_plans_are_optimal():
             np.testing.assert_allclose(plan, best_plan(each, gamma, 0.1), atol=1e-3)
 
 
+@pytest.mark.slow_except("text")
 @pytest.mark.parametrize("part", [Text(count=TOKENS), Aligned(count=TOKENS)], ids=lambda p: p.key)
 def test_gradients_match_plain_loops(part):
     text_learner, counts = learner(part), [2, 1]
@@ -134,7 +135,7 @@ def test_text_prompts_are_the_weights_of_a_linear_head():
     torch.testing.assert_close(result, expected, rtol=1e-3, atol=1e-3)
 
 
-@pytest.mark.slow_except("fedotp-own.prompts")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "private"), [("fedotp", "own.prompts"), ("fedprompt", "head.weight")]
 )

@@ -86,32 +86,7 @@ def assert_matches_the_loop(kind, settings, options):
 
 
 @pytest.mark.slow_except(
-    "logistic_regression-default",
-    "relu_perceptron-default",
-    "wide_perceptron-default",
-    "batch_norm-default",
-    "batch_norm-algorithm",
-    "tied_weights-default",
-    "pooling-default",
-    "convolution_with_batch_norm-default",
-    "group_norm-default",
-    "depthwise_and_dilated-default",
-    "large_network_with_large_kernels-default",
-    "*narrow_projection*",
-    "FunctionalLeNet-default",
-    "ResidualBlock-default",
-    "VisionTransformer-default",
-    "lstm-default",
-    "embedding_with_padding-default",
-    "WeightPenalty-default",
-    "gradient_mask-default",
-    "forward_hook-default",
-    "spectral_norm-default",
-    "UnusedLayer-default",
-    "CentredOnTheBatch-default",
-    "RunningMean-default",
-    "frozen_first_layer-default",
-    "frozen_first_layer-algorithm",
+    "logistic_regression-*", "convolution_with_batch_norm-*", "embedding_with_padding-*"
 )
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("kind", MODELS)
@@ -119,16 +94,7 @@ def test_model_trains_as_in_a_plain_loop(kind, path):
     assert_matches_the_loop(kind, PATHS[path], OPTIMIZERS["sgd"])
 
 
-@pytest.mark.slow_except(
-    "wide_perceptron-default",
-    "convolution_with_batch_norm-default",
-    "convolution_with_batch_norm-algorithm",
-    "large_network_with_large_kernels-default",
-    "lstm-default",
-    "tied_weights-default",
-    "UnusedLayer-default",
-    "frozen_biases-default",
-)
+@pytest.mark.slow_except("wide_perceptron-default")
 @pytest.mark.parametrize("path", PATHS)
 @pytest.mark.parametrize("kind", [kind for kind in MODELS if kind != "sparse_embedding"])
 def test_momentum_and_weight_decay_act_as_in_torch_optim(kind, path):
@@ -136,6 +102,7 @@ def test_momentum_and_weight_decay_act_as_in_torch_optim(kind, path):
     assert_matches_the_loop(kind, PATHS[path], OPTIMIZERS["momentum"])
 
 
+@pytest.mark.slow_except("wide_perceptron-momentum")
 @pytest.mark.parametrize("option", ["momentum", "weight_decay", "max_grad_norm"])
 @pytest.mark.parametrize("kind", ["wide_perceptron", "pooling"])
 def test_no_shortcut_for_plain_sgd_drops_an_option_of_the_optimizer(kind, option):
