@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import pairwise
 from typing import Annotated, Any, Literal, NamedTuple
 
@@ -711,7 +711,8 @@ def check_key(key: str, value: Any = "") -> None:
     raise ConfigError(f"{key}={value}: unknown key; {suggest_keys(key, _known_keys())}")
 
 
-def _known_keys() -> list[str]:
+@cache
+def _known_keys() -> tuple[str, ...]:
     """Return the keys of the run settings and of all built-in components."""
     # `overridden` is maintained automatically, so users cannot set it.
     keys = [key for key in RunConfig.model_fields if key not in (*BASES, "overridden")]
@@ -719,4 +720,4 @@ def _known_keys() -> list[str]:
         # `choices` returns the slot's built-in classes by name.
         names = [name for cls in choices(base).values() for name in cls.model_fields]
         keys += [f"{slot}.{name}" for name in dict.fromkeys([base.selector, *names])]
-    return keys
+    return tuple(keys)

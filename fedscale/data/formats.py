@@ -39,7 +39,7 @@ Reader = Callable[[Path, bool, int], RawSplit]
 
 def rgb(gray: Images) -> Images:
     """Convert grayscale values (...) to three equal channels (..., 3)."""
-    return np.repeat(gray[..., None], 3, axis=-1)
+    return np.stack([gray] * 3, axis=-1)
 
 
 def mnist(folder: Path, train: bool, size: int) -> RawSplit:

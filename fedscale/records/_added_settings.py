@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import numpy as np
 import pyarrow as pa
 
 from fedscale.records.keys import LATER, ONLY_FOR, SOMETIMES_EMPTY_SLOTS, selector_key
 
 if TYPE_CHECKING:
     import pandas as pd
+    from numpy.typing import NDArray
 
 
 def with_defaults(rows: pa.Table) -> pd.DataFrame:
@@ -36,24 +38,24 @@ def with_defaults(rows: pa.Table) -> pd.DataFrame:
         # from 2 to "2", is accepted.
         if default == LATER[key] or isinstance(default, str):
             runs.loc[runs[key].isna() & _applies(runs, key), key] = default
-    added = {}
+    added: dict[str, object] = {}
     for key, default in LATER.items():
         if key not in runs and (applies := _applies(runs, key)).any():
-            added[key] = pd.Series(default, runs.index).where(applies)
+            added[key] = default if applies.all() else pd.Series(default, runs.index).where(applies)
     return pd.concat([runs, pd.DataFrame(added, runs.index)], axis=1) if added else runs
 
 
-def _applies(runs: pd.DataFrame, key: str) -> pd.Series:
+def _applies(runs: pd.DataFrame, key: str) -> NDArray[np.bool_]:
     """Return a mask of the runs to which a setting applies."""
     slot = key.partition(".")[0]  # This is the kind of component, such as "backbone" or "graph".
     # `ONLY_FOR` has the settings that apply only to some components, with the names of those. For
     # example, `backbone.batch_norm` applies only to the backbone "mlp".
     if key in ONLY_FOR:
-        return _chosen_components(runs, slot).isin(ONLY_FOR[key])
+        return _chosen_components(runs, slot).isin(ONLY_FOR[key]).to_numpy()
     # A run may have no component of some kinds. For example, a run with a server has no graph.
     if slot in SOMETIMES_EMPTY_SLOTS:
-        return _chosen_components(runs, slot).notna()
-    return runs["run_id"].notna()
+        return _chosen_components(runs, slot).notna().to_numpy()
+    return np.ones(len(runs), bool)
 
 
 def _chosen_components(runs: pd.DataFrame, slot: str) -> pd.Series:

@@ -32,7 +32,8 @@ def sort_runs(runs: pd.DataFrame) -> pd.DataFrame:
 
 def setting_names(runs: pd.DataFrame) -> list[str]:
     """Return the settings in the `runs` table, which are all columns besides its fixed ones."""
-    return [name for name in runs.columns if name not in SCHEMAS["runs"].names]
+    fixed = set(SCHEMAS["runs"].names)
+    return [name for name in runs.columns.tolist() if name not in fixed]
 
 
 def as_list(value: Any) -> list[Any]:

@@ -29,12 +29,15 @@ def subsets(records: pd.DataFrame) -> list[Subset]:
 
 def _distinct(records: pd.DataFrame) -> list[Subset | None]:
     """Return the distinct subsets of the runs, with None for those that use the whole dataset."""
-    runs = records.drop_duplicates("run_id") if "run_id" in records else records
-    settings = runs.filter([*SETTINGS]).astype(object)  # the settings that determine a subset
+    runs = records.filter(["run_id", "warnings", *SETTINGS])
+    if "run_id" in runs:
+        runs = runs.drop_duplicates("run_id").drop(columns="run_id")
     if "warnings" in runs:
-        settings["warnings"] = _size_warnings(runs["warnings"])
-    rows = settings.where(settings.notna(), None).drop_duplicates().to_dict("records")
-    found = (subset_of({str(key): value for key, value in row.items()}) for row in rows)
+        runs = runs.assign(warnings=_size_warnings(runs["warnings"]))
+    if runs.empty:
+        return []
+    rows = dict.fromkeys(map(tuple, runs.to_numpy(object, na_value=None)))
+    found = (subset_of(dict(zip(runs.columns, row, strict=True))) for row in rows)
     return list(dict.fromkeys(found))
 
 

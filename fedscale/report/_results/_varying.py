@@ -31,6 +31,7 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
     # `TOP_LEVEL_KEYS` are the settings without a dot, such as `rounds`.
     keys = [name for name in runs.columns if "." in name or name in TOP_LEVEL_KEYS]
     keys = [name for name in keys if name != _SPLIT_HASH]
+    keys = _not_constant(runs, keys)
     group_columns = [name for name in ("label", "method", "case") if name in runs.columns]
     varying = _keys_with_several_values(runs, keys, group_columns)
     varying += _keys_that_some_runs_lack(runs, keys, group_columns, found=varying)
@@ -43,6 +44,11 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
     return ["case", *varying] if _has_cases(records) else varying
 
 
+def _not_constant(runs: pd.DataFrame, keys: list[str]) -> list[str]:
+    """Leave out the keys in which all runs agree, which are most, before slower comparisons."""
+    return [name for name in keys if len(runs[name].unique()) > 1]
+
+
 def _keys_with_several_values(
     runs: pd.DataFrame, keys: list[str], group_columns: list[str]
 ) -> list[str]:
@@ -51,6 +57,8 @@ def _keys_with_several_values(
     For example, `local.lr` counts if FedAvg has runs with 0.1 and 0.01. It does not count if FedAvg
     always has 0.1 and SCAFFOLD always has 0.01.
     """
+    if not keys:
+        return []
     value_counts = runs.groupby(group_columns, dropna=False)[keys].nunique()
     # A column such as `merge.code` holds the hash of a custom component's code.
     code_keys = [name for name in keys if name.endswith(".code")]
@@ -129,7 +137,7 @@ def _differing_data_keys(
         return not is_shown, not is_in_all_runs, not is_dataset_name  # False sorts before True.
 
     differing: list[str] = []
-    for name in sorted(data_keys, key=priority):
+    for name in sorted(_not_constant(runs, data_keys), key=priority):
         if _varies_within(runs, [*case_keys, *differing], name):
             differing.append(name)
     return differing
