@@ -9,8 +9,13 @@ PIP_ARGS ?=
 # The environment remembers its PyTorch build, so that later commands need not repeat the variable.
 TORCH_BUILD ?= $(patsubst $(VENV)/torch-%,%,$(wildcard $(VENV)/torch-*))
 TORCH_INDEX ?= https://download.pytorch.org/whl/$(TORCH_BUILD)
+# With "auto", tests/conftest.py chooses the number of processes from the cores and the free memory.
+TEST_PROCESSES ?= auto
+# Huge pages and a heap that grows in large steps shorten the tests' many short processes.
+ALLOCATOR := GLIBC_TUNABLES=glibc.malloc.hugetlb=1:glibc.malloc.top_pad=16777216
 # A crashed worker ends the session, because pytest-xdist can wait forever after replacing one.
-PYTEST := $(BIN)/python -m pytest --numprocesses=2 --dist=loadfile --max-worker-restart=0
+PYTEST := $(ALLOCATOR) $(BIN)/python -m pytest --numprocesses=$(TEST_PROCESSES) --dist=loadfile \
+	--max-worker-restart=0
 # Without cached bytecode, every subprocess of the tests would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -40,7 +45,7 @@ test: $(VENV)/dev-installed
 test-slow: $(VENV)/dev-installed
 	$(PYTEST) -m slow $(ARGS)
 
-# `make test` and `make test-slow` in one session, which keeps both workers busy until the end.
+# `make test` and `make test-slow` in one session, which keeps all processes busy until the end.
 test-all: $(VENV)/dev-installed
 	$(PYTEST) $(ARGS)
 

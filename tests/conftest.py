@@ -3,23 +3,40 @@
 import os
 import sys
 import zlib
-from contextlib import suppress
+from functools import lru_cache
 
 # Set before NumPy and PyTorch load: thread contention makes parallel tests ten times slower.
 os.environ["OMP_NUM_THREADS"] = "1"
 
 import numpy as np
 import pytest
+from hypothesis import settings
+from hypothesis.internal.conjecture import providers
 from safetensors.numpy import save_file
 
+from fedscale import machine
+from fedscale.data import catalogue, scenes
 from fedscale.data.custom import _in_memory, loading
 from fedscale.engine import api
 from fedscale.lazy import quick_imports
 from fedscale.models import registry, weights
 from fedscale.models.registry import VisionModelSpec
 from fedscale.sweep import duration
+from tests.support.cpus import single_cpu
 
 pytest_plugins = ["tests.support.selection"]
+
+MEMORY_PER_PROCESS = 5 * 2**30
+"""The bytes for one test process and for a Ray session that it starts."""
+MAX_PROCESSES = 8
+"""More do not help, because each process collects all tests, and runs whole files."""
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers():
+    """Return the number of test processes, within a container's limits on cores and memory."""
+    fitting = machine.free_memory() // MEMORY_PER_PROCESS
+    return max(1, min(machine.cpu_count(), fitting, MAX_PROCESSES))
 
 
 def pytest_configure(config):
@@ -29,6 +46,17 @@ def pytest_configure(config):
     duration.BUDGET = 0.0
     if hasattr(config, "workerinput"):  # pytest -n
         api.MAX_DEFAULT_CPUS = 1
+    seed_hypothesis()
+    for name in scenes.DOMAINS:  # Every run would otherwise draw these read-only images again.
+        catalogue._BUNDLED_READERS[name] = lru_cache(catalogue._BUNDLED_READERS[name])
+
+
+def seed_hypothesis():
+    """Give each property test the same examples in every session, and no time limit."""
+    settings.load_profile("ci")
+    # Hypothesis also draws literals from the project's imported modules, and has no option against
+    # it. The examples would then change with unrelated edits and with the selection of tests.
+    pytest.MonkeyPatch().setattr(providers, "is_local_module_file", lambda path: False)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -101,16 +129,8 @@ def one_cpu():
 
     A local sweep then starts one trial process instead of one per CPU, each importing PyTorch.
     """
-    if not hasattr(os, "sched_setaffinity"):
+    with single_cpu():
         yield
-        return
-    allowed = sorted(os.sched_getaffinity(0))
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    os.sched_setaffinity(0, {allowed[worker % len(allowed)]})
-    yield
-    for thread in os.listdir("/proc/self/task"):  # New threads have inherited the restriction.
-        with suppress(ProcessLookupError):
-            os.sched_setaffinity(int(thread), allowed)
 
 
 @pytest.fixture

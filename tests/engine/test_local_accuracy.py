@@ -12,6 +12,8 @@ from fedscale.records import reading
 from tests.support import records
 from tests.support.tiny_run import config, finish, orchestrator, problem
 
+pytestmark = pytest.mark.usefixtures("small_transformers")
+
 
 def naive(predicted, labels, local):
     """Mean over a client's training images of the accuracy on test images of the same class."""

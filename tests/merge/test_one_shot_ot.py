@@ -8,7 +8,10 @@ from fedscale.config import ConfigError
 from fedscale.merge.transport import ot_merge
 from tests.support.tiny_run import config, finish, orchestrator
 
+pytestmark = pytest.mark.usefixtures("small_transformers")
+
 KEYS = {
+    "backbone.weights": "random",
     "data.clients": 4,
     "data.train_size": 40,
     "data.test_size": 20,

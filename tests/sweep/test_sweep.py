@@ -21,6 +21,8 @@ from fedscale.sweep import Request, Sweep, tune_runner
 from fedscale.sweep.interrupt import StopHandler, build_resume_command, qualify_commands
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.running import run as run_plan
+from tests.support.cpus import single_cpu
+from tests.support.inline_tune import inline_tune
 from tests.support.tiny_run import ONE_DOMAIN, config, finish, orchestrator, untimed, words
 
 ROOT = Path(__file__).parents[2]
@@ -55,7 +57,8 @@ def run_in_process(monkeypatch, capsys):
 @pytest.fixture(scope="module")
 def grid(tmp_path_factory):
     results = tmp_path_factory.mktemp("a folder with spaces") / "results"
-    return results, run(results)
+    with single_cpu():
+        return results, run(results)
 
 
 def test_grid_produces_table_figure_and_results(grid):
@@ -103,7 +106,6 @@ def test_deterministic_error_fails_the_run_without_retries(tmp_path):
     assert row.status == "failed" and row.reason == result["reason"]
 
 
-@pytest.mark.slow
 def test_complete_runs_are_reused(grid, run_in_process):
     results, _ = grid
     before = fedscale.load(results / "dfrost_eps", "runs")
@@ -265,9 +267,12 @@ def killed_midway(results):
     return bool(list(written("_live/*/rounds-*")))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("one_cpu")
-def test_resume_after_a_kill_equals_an_undisturbed_sweep(grid, tmp_path):
-    undisturbed, _ = grid
+def test_resume_after_a_kill_equals_an_undisturbed_sweep(tmp_path, run_in_process):
+    undisturbed = tmp_path / "undisturbed"
+    with inline_tune():
+        assert run_in_process(command(undisturbed)[1:])[0] == 0
     tries = (tmp_path / str(number) for number in range(5))  # the sweep lasts a few seconds only
     killed = next(results for results in tries if killed_midway(results))
     done = run(killed)
@@ -277,6 +282,7 @@ def test_resume_after_a_kill_equals_an_undisturbed_sweep(grid, tmp_path):
         pd.testing.assert_frame_equal(a, b, check_exact=True)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_ray")
 def test_diverged_runs_do_not_stop_the_sweep(tmp_path, run_in_process):
     keys = [*SMALL, "optimizer.name=sgd", "local.lr=1e30", "local.prompt_lr=1e30", "local.steps=0"]
