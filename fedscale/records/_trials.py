@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedscale.records import _revisions, files, journal
 from fedscale.records._commands import COMMANDS
+from fedscale.records._dominance import non_dominated
 from fedscale.records._nested import leaves
 from fedscale.records._versions import is_code_hash
 from fedscale.records.keys import ALWAYS_CONNECTED, LATER, OPTIONAL_SLOTS, selector_key
@@ -23,7 +24,18 @@ VALIDATION = "-validation"
 """The suffix of the folder that holds a tuned sweep's trials."""
 RACE_LOG = "_race.json"
 """The file beside a journal whose entry "trials" numbers the further runs of a race."""
-_SEARCH_OPTIONS = ("metric", "mode", "seed", "seeds", "space", "startup", "prune", "chosen")
+_SEARCH_OPTIONS = (
+    "metric",
+    "mode",
+    "seed",
+    "seeds",
+    "space",
+    "startup",
+    "prune",
+    "chosen",
+    "objectives",
+    "widens",
+)
 _Settings = Mapping[str, Any]
 
 
@@ -119,14 +131,16 @@ def _searches(folder: files.Place) -> Iterator[_Settings]:
 
 
 def _contenders(search: _Settings) -> set[int]:
-    """Return the unfinished trials and the best one. A race's winner is not in its journal."""
+    """Return the unfinished trials and the best ones. A race's winner is not in its journal."""
     events = search["events"]
     scores = {number: score for kind, number, score in events if kind == "tell"}
     choose = min if search["about"].get("mode") == "min" else max
     asked = {number for kind, number, _ in events if kind == "ask"}
     ended = {number for kind, number, _ in events if kind in ("tell", "prune", "fail")}
     contenders = asked - ended
-    if scores and not search["race_trials"]:
+    if objectives := search["about"].get("objectives"):
+        contenders.update(non_dominated(scores, [mode for _, mode in objectives]))
+    elif scores and not search["race_trials"]:
         contenders.add(choose(sorted(scores), key=scores.__getitem__))
     return contenders
 

@@ -28,7 +28,8 @@ def read(place: files.Place) -> list[dict[str, Any]]:
     Each search has `about`, the settings that determine its results, and `events`, a list of
     `[kind, trial number, value]`. The kinds and their values are "ask" (the suggested settings),
     "tell" (the result), "report" (`[round, value]`), "prune" (the last value) and "fail" (null).
-    Trials are numbered in the order of their "ask" events.
+    Trials are numbered in the order of their "ask" events. If `about` lists two "objectives", each
+    as `[column, mode]`, a result is a list of two values.
 
     Raises:
         SearchJournalError: The journal is damaged.
@@ -70,6 +71,9 @@ def _validate(search: Mapping[str, Any]) -> dict[str, Any]:
             continue
         # A report is [round, value]; the sum checks both numbers at once.
         checked_number = value[1] + int(value[0]) if kind == "report" else value
+        if kind == "tell" and "objectives" in search["about"]:
+            first, second = value
+            checked_number = first + second
         if not math.isfinite(checked_number):
             raise ValueError(
                 f"the {kind!r} event of trial {number} has the non-finite value {value}; "
@@ -96,13 +100,13 @@ def load_study(place: files.Place) -> optuna.Study | None:
     for search in reversed(read(place)):
         if trials := _finished_trials(search):
             optuna.logging.set_verbosity(optuna.logging.ERROR)
-            directions = optuna.study.StudyDirection
-            direction = (
-                directions.MAXIMIZE if search["about"]["mode"] == "max" else directions.MINIMIZE
-            )
+            objectives = dict(search["about"].get("objectives", ()))
+            modes = objectives.values() or [search["about"]["mode"]]
             restored = optuna.create_study(
-                direction=direction, study_name=files.display_path(place)
+                directions=[f"{mode}imize" for mode in modes], study_name=files.display_path(place)
             )
+            if objectives:
+                restored.set_user_attr("objectives", list(objectives))
             restored.add_trials(trials)
             return restored
     return None
@@ -130,5 +134,6 @@ def _finished_trials(search: Mapping[str, Any]) -> list[optuna.trial.FrozenTrial
             trials[number]["state"] = TrialState.FAIL
         else:
             state = TrialState.PRUNED if kind == "prune" else TrialState.COMPLETE
-            trials[number] |= {"state": state, "value": value}
+            values = value if isinstance(value, list) else [value]
+            trials[number] |= {"state": state, "values": values}
     return [create_trial(**trial) for trial in trials if "state" in trial]

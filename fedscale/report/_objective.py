@@ -8,11 +8,14 @@ The task's score is its primary metric, such as the mean accuracy. There are two
 
 `use` puts both into context variables, so that every table and figure can call `current` to get the
 objective.
+
+Either text may list two objectives, separated by a comma. The first then ranks the runs, and `pair`
+returns both for the Pareto front.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import NamedTuple
@@ -22,12 +25,15 @@ import pandas as pd
 from fedscale.config import ConfigError
 from fedscale.records import _revisions, files
 from fedscale.report import scores
+from fedscale.report._results._finals import _CUMULATIVE, COUNTERS, TOTAL
 from fedscale.tasks import measures
 
 NAME = "_objective.txt"
 """The file in a sweep's folder that stores its objective."""
 VALUE = "objective.value"
 """The column with the objective's mean over seeds, in a table with one row per configuration."""
+TOTALS = tuple(TOTAL + name for name in COUNTERS)
+"""The sums over rounds, which can only be the second of two objectives."""
 _TITLES = {
     "own_mean": "local {}",
     "averaged": "{} of the average model",
@@ -52,13 +58,47 @@ class Objective(NamedTuple):
     """The title under which it is shown, and whether it is a percentage."""
 
 
+def split(text: str) -> list[str]:
+    """Return the one or two objectives in `text`, starting with the one that ranks the runs."""
+    parts = [part.strip() for part in str(text).split(",")]
+    if len(parts) > 2 or (len(parts) == 2 and not all(parts)):
+        raise ConfigError(
+            f"objective={text}: a sweep has one or two objectives; give one result column, or two "
+            "as in accuracy,total_bytes_sent"
+        )
+    # A cost comes second, whatever the order in which the user has listed the objectives.
+    return sorted(parts, key=lambda part: bool(cost_mode(part.partition(":")[0])))
+
+
+def cost_mode(column: str) -> str:
+    """Return "min" if a column measures communication, computation or privacy loss, else ""."""
+    return "min" if column in (*COUNTERS, *_CUMULATIVE) else ""
+
+
+def check_distinct(columns: Sequence[str]) -> None:
+    """Raise ConfigError if two objectives have the same column."""
+    first, second = columns
+    if first == second:
+        raise ConfigError(
+            f"objective={first},{second}: both objectives are the same column; replace one by a "
+            "cost, such as total_bytes_sent"
+        )
+
+
+def pair() -> list[str]:
+    """Return the two objectives of the enclosing `use` block, or [] if it has only one."""
+    parts = split(_requested.get() or _saved.get() or "")
+    return parts if len(parts) == 2 else []
+
+
 def parse(text: str, score: str) -> tuple[str, str]:
     """Split "COLUMN", "COLUMN:min" or "COLUMN:max" into the column and the mode, which may be "".
 
     `score` is the name of the task's score. If it is "accuracy", then "accuracy" and "accuracy_own"
-    are short for the columns "accuracy_mean" and "accuracy_own_mean", the means over clients.
+    are short for the columns "accuracy_mean" and "accuracy_own_mean", the means over clients. Of
+    two objectives, the one that ranks the runs is returned.
     """
-    column, _, mode = str(text).partition(":")
+    column, _, mode = split(text)[0].partition(":")
     if mode not in ("", "min", "max") or (mode and not column):
         raise ConfigError(
             f"objective={text}: expected a result column, optionally with :min or :max"
@@ -75,7 +115,11 @@ def save(folder: files.Place, text: str) -> None:
 
 
 def read(folder: files.Place) -> str:
-    """Return a sweep's stored objective; "" stands for the task's score."""
+    """Return the stored objective that ranks a sweep's runs; "" stands for the task's score."""
+    return split(_stored_text(folder))[0]
+
+
+def _stored_text(folder: files.Place) -> str:
     return (_revisions.read(folder, NAME) or b"").decode(errors="replace").strip()
 
 
@@ -88,7 +132,7 @@ def use(text: str = "", folder: files.Place = "", default: str | None = None) ->
     """
     saved = _saved.get()
     if saved is None:  # No outer block has set it.
-        saved = read(folder) if folder else default
+        saved = _stored_text(folder) if folder else default
     requested = _requested.get() or text
     requested_token = _requested.set(requested)
     saved_token = _saved.set(saved)

@@ -39,6 +39,10 @@ def report_of(
             written = write_report(results, name)
             if has_clock(all_runs):  # The runs simulated the speeds of their devices.
                 written = [*written, *time_report(results, name)]
+            if _objective.pair():
+                from fedscale.report._pareto import table  # It imports Matplotlib.
+
+                written = [*written, *table.report(results, name)]
         return written
 
     return run_report

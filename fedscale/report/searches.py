@@ -72,6 +72,8 @@ def figures_of(study: optuna.Study) -> list[Figure]:
         plots.append((draw.plot_contour, {"params": shared[:MAX_CONTOUR_PARAMETERS]}))
     if any(trial.intermediate_values for trial in study.trials):
         plots.append((draw.plot_intermediate_values, {}))
+    if len(study.directions) > 1:  # The other plots need a single objective.
+        plots = [(draw.plot_pareto_front, {"target_names": study.user_attrs.get("objectives")})]
     figures = []
     for plot, options in plots:
         with warnings.catch_warnings():

@@ -254,7 +254,8 @@ def _settings(plan: Plan) -> Iterator[str]:
         yield f"  methods: {', '.join(sweep.methods)}"
     if is_search:
         verb = f"{plan.mode}imize"  # The mode is "max" or "min".
-        yield f"  objective: {verb} {plan.metric}"
+        if not plan.request._has_two_objectives:  # One of the plan's notes names both.
+            yield f"  objective: {verb} {plan.metric}"
     else:  # A case is a named group of overrides. A search ignores the cases.
         for name, overrides in sweep.cases_at(plan.request.scale).items():
             changes = ", ".join(f"{key}={value}" for key, value in overrides.items())

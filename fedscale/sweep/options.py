@@ -136,8 +136,8 @@ SWITCHES = (
         "--objective",
         metavar="COLUMN[:min|:max]",
         help="The result column by which to tune, search, rank and compare, such as "
-        "accuracy_averaged or loss.  [default: the task's score; its local version if a method is "
-        "personalized]",
+        "accuracy_averaged or loss. Two, as in accuracy,total_bytes_sent, give a Pareto front.  "
+        "[default: the task's score; its local version if a method is personalized]",
     ),
     click.option(
         "--until",

@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from rich.console import Console
@@ -232,6 +232,8 @@ class Plan:
     @property
     def ranking(self) -> str:
         """`objective` and `mode` in the form that reports take, such as "loss:min", or else ""."""
+        if objectives := self._metric_choice.two_objectives:
+            return ",".join(f"{column}:{mode}" for column, mode in objectives.items())
         return f"{self.objective}:{self.mode}" if self.objective else ""
 
     @property
@@ -270,6 +272,11 @@ class Plan:
             return []
         if self.base.data.validation or "data.validation" in self.sweep.axes:
             return []
+        if self.request._has_two_objectives:
+            return [
+                "this search selects on the test set, so its Pareto front is optimistic; add "
+                "data.validation=0.2 to select on validation data"
+            ]
         note = (
             "this search selects on the test set, so its best score is optimistic; use --tune N "
             "(in Python: tune=N) to select on validation data"
@@ -457,11 +464,15 @@ class Plan:
         Raises:
             StoreError: The log is damaged or was written by an incompatible Optuna version.
         """
+        from fedscale.sweep._tuning.pareto_study import ParetoStudy
         from fedscale.sweep.search import Study, startup_trials
 
         space = self.space
         assert space is not None
-        study = Study(
+        make_study: Callable[..., Study] = Study
+        if objectives := self._metric_choice.two_objectives:
+            make_study = partial(ParetoStudy, objectives, self.runs)
+        study = make_study(
             place=self.folder,
             space=space.distributions(),
             mode=self.mode,

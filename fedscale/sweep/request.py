@@ -129,6 +129,10 @@ class Request:
     """The winners of a leaderboard that is being stored, which its further races may try."""
 
     @property
+    def _has_two_objectives(self) -> bool:
+        return "," in str(self.objective)
+
+    @property
     def _chosen_tuner(self) -> str:
         return self.tuner or (self.benchmark.tuner if self.benchmark else "tpe")
 

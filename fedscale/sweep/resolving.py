@@ -16,6 +16,7 @@ from typing import NamedTuple
 from fedscale.config import RunConfig
 from fedscale.sweep._counting import counted
 from fedscale.sweep._planning import comparability
+from fedscale.sweep._tuning.equal_training import EqualTrainingSpace
 from fedscale.sweep.axes import Space
 from fedscale.sweep.request import Point, Request
 from fedscale.sweep.spec import SweepSpec
@@ -82,13 +83,17 @@ def _resolve_search(sweep: SweepSpec, request: Request, baselines: Sequence[Poin
     for point in base_points:
         config, _ = _build_config(sweep, request, point)
         base_by_method[point.method] = config
-    space = Space(base_by_method, sweep.axes)
+    # Otherwise, a front of accuracy against cost would mainly show that longer training helps.
+    trains_equally = request._has_two_objectives and "rounds" not in sweep.axes
+    space = (EqualTrainingSpace if trains_equally else Space)(base_by_method, sweep.axes)
     space.check()  # This rejects invalid ranges, and searched settings that no method has.
 
     runs, expansion_notes = _expand(sweep, request, baselines, only_check=base_points)
     base = base_by_method[sweep.methods[0]]
     notes = _ignored_case_notes(sweep, base, _user_keys(sweep, request))
     notes += expansion_notes
+    if trains_equally and "regime.tau_a" in sweep.axes:
+        notes.append("rounds is adjusted to regime.tau_a, so that longer cycles train no longer")
     notes += comparability.replaced_component_notes(runs)
     notes += comparability.data_mismatch_notes(list(base_by_method.values()), sweep.axes)
     notes += _seed_count_hint(request)

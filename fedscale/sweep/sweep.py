@@ -93,7 +93,8 @@ class Sweep:
         paper_grid: Other values for keys of `grid` at the paper scale.
         objective: The result column by which to tune, search, rank and compare, such as
             "accuracy_averaged" or "my_column:min". By default, it is the task's score, or the local
-            score if a method is personalized.
+            score if a method is personalized. Two, as in "accuracy,total_bytes_sent" or a list,
+            give a `pareto_front`.
         metric: Like `objective`, but only for tuning and searches; tables keep the task's score.
         mode: "max" or "min"; by default the metric's own direction.
         penalty: A score to give Optuna for a failed run, instead of ranking its trial last. Such a
@@ -140,7 +141,7 @@ class Sweep:
         pretrained: Mapping[str, Any] | None = None,
         paper_cases: Mapping[str, Mapping[str, Any]] | None = None,
         paper_grid: Mapping[str, Any] | None = None,
-        objective: str = "",
+        objective: str | Sequence[str] = "",
         metric: str = "",
         mode: str = "",
         penalty: float | None = None,
@@ -201,7 +202,7 @@ class Sweep:
         self.paper = paper or {}
         self.pretrained = pretrained or {}
 
-        self.objective = objective
+        self.objective = _objective_text(objective)
         self.metric = metric
         self.mode = mode
         self.penalty = penalty
@@ -348,16 +349,38 @@ class Sweep:
         empty_columns = [name for name in optional_columns if not table[name].any()]
         return table.drop(columns=empty_columns)
 
+    def pareto_front(self, objective: str | Sequence[str] = "") -> pd.DataFrame:
+        """Return the configurations that no other one dominates in two objectives.
+
+        Each row has the method's `name`, the varying settings, the number of `runs`, and each
+        objective's mean over seeds with its standard deviation (`*_std`). Configurations with a
+        failed, diverged or unfinished run are omitted. `figure("pareto")` plots the front.
+
+        Args:
+            objective: Two result columns to use instead of the sweep's objectives.
+        """
+        from fedscale.report import _objective, tuning
+        from fedscale.report._pareto.front import trade_off
+
+        rounds = self.rounds
+        folder = self._plan.folder
+        with _objective.use(_objective_text(objective), default=self._plan.ranking):
+            compared = trade_off(tuning.as_grid(folder, rounds), tuning.as_grid(folder, self.runs))
+        return compared.to_frame()
+
     def figure(self, key: str = "", *, y: str = "") -> Figure:
         """Plot the sweep's scores and consensus errors (disagreement between client models).
 
         Args:
             key: The x-axis: a setting, "round", or "trials" for the tuning budget. The default is
                 the first numeric swept key, otherwise the first swept key, otherwise the method.
+                "pareto" plots the sweep's two objectives against each other.
             y: Any numeric column of `rounds` or `clients` (averaged over clients), such as a value
                 that custom code logged. It is plotted beside the score, by default against rounds.
         """
         from fedscale.report import _objective, legends, tuning
+        from fedscale.report._pareto.figure import pareto_figure
+        from fedscale.report._pareto.front import trade_off
         from fedscale.report.build import axis_of
         from fedscale.report.figures import rounds_curve, sweep_curve
         from fedscale.report.tables import varying_keys
@@ -366,6 +389,8 @@ class Sweep:
         rounds = self._rounds_with(y) if y else self.rounds
         if y and key == "trials":
             raise ConfigError(f"y={y!r}: the tuning curve shows only the score; omit key or y")
+        if y and key == "pareto":
+            raise ConfigError(f"y={y!r}: the Pareto front shows the two objectives; omit key or y")
         assert self._plan is not None
         # In a tuned sweep, `as_grid` keeps the runs with the best hyperparameters. It also resets
         # the columns of the tuned settings, so that they do not appear to be swept.
@@ -384,6 +409,8 @@ class Sweep:
         ):
             if key == "trials" and self.tune:
                 return tuning.budget_curve(read_selections(self._plan.folder))
+            if key == "pareto":
+                return pareto_figure(trade_off(rounds, runs), runs)
             if key == "round":
                 return rounds_curve(rounds, varying_settings, runs=runs, y=y)
             return sweep_curve(rounds, key, runs=runs, y=y)
@@ -619,6 +646,11 @@ class Sweep:
         for case_overrides in self.cases_at(scale).values():
             keys += ["case", *case_overrides]
         return keys
+
+
+def _objective_text(objective: str | Sequence[str]) -> str:
+    """Return one or several objectives as `--objective` takes them."""
+    return ",".join(objective) if isinstance(objective, list | tuple) else str(objective or "")
 
 
 def _named_methods(methods: Any) -> tuple[tuple[str, ...], dict[str, Any]]:

@@ -44,6 +44,7 @@ def check(sweep: SweepSpec, request: Request) -> None:
         raise ConfigError(
             "seeds=(): the sweep has no random seeds; give at least one seed, such as seeds=[0]"
         )
+    _check_two_objectives(sweep, request)
     _check_tuning(sweep, request)
     _check_tuner(request)
     _check_repeats(request)
@@ -58,6 +59,24 @@ def check(sweep: SweepSpec, request: Request) -> None:
             f"mode={sweep.mode!r}: must be 'max' or 'min', to maximize or minimize the metric"
         )
     _check_search_options(sweep, request)
+
+
+def _check_two_objectives(sweep: SweepSpec, request: Request) -> None:
+    """Raise ConfigError if a sweep with two objectives has an option that needs a single one."""
+    if not request._has_two_objectives:
+        return
+    prefix = "--" if request.typed else ""
+    is_used = {
+        f"{prefix}tune": bool(request.tune),
+        f"{prefix}prune": bool(request.prune),
+        f"{prefix}until": request.until is not None,
+        "penalty": sweep.penalty is not None,
+    }
+    for option in filter(is_used.get, is_used):
+        raise ConfigError(
+            f"objective={request.objective}: {option} needs a single objective by which to rank "
+            f"runs; remove {option}, or give one objective"
+        )
 
 
 def _check_tuning(sweep: SweepSpec, request: Request) -> None:

@@ -15,7 +15,7 @@ The plan's `objective` is the column for tables, and `metric` the column for tun
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import NamedTuple, Protocol
 
@@ -134,6 +134,31 @@ class MetricChoice:
         return _Objective(*parse(self._request.objective, score_name))
 
     @cached_property
+    def two_objectives(self) -> dict[str, str]:
+        """The mode of each column if the sweep has two objectives, and otherwise {}."""
+        from fedscale.report import _objective
+
+        if not self._request._has_two_objectives:
+            return {}
+        _, text = _objective.split(self._request.objective)
+        column, mode = _objective.parse(text, self._plan.base.task.main_measure.name)
+        _objective.check_distinct([self._plan.metric, column])
+        runs = self._plan.every
+        if not all(run.total_steps for run in runs):
+            raise ConfigError(
+                f"objective={self._request.objective}: a Pareto front compares trained runs; set "
+                "rounds to at least 1, or give one objective"
+            )
+        self._check_recorded(column, f"objective={column!r}", _objective.TOTALS)
+        components = [component for run in runs for component in run.parts]
+        direction = mode or _objective.cost_mode(column) or measures.direction(column, components)
+        if not direction:
+            raise ConfigError(
+                f"objective={column!r}: its direction is unknown; write {column}:min or :max"
+            )
+        return {self._plan.metric: self.mode, column: direction}
+
+    @cached_property
     def _implied_mode(self) -> str | None:
         """The mode that the metric itself implies, such as "max" for the accuracy.
 
@@ -162,19 +187,27 @@ class MetricChoice:
                 f"{task_settings}: a search cannot compare different tasks, because their metrics "
                 "differ; run a separate sweep for each task"
             )
+        if self._plan.metric:
+            self._check_recorded(self._plan.metric, self._metric_setting)
+
+    def _check_recorded(self, column: str, setting: str, derived: Sequence[str] = ()) -> None:
+        """Raise ConfigError unless every run records `column`, or it is a `derived` one."""
         runs = self._plan.every
-        optional_columns = _optional_columns(runs)
+        optional_columns = [*_optional_columns(runs), *derived]
         # Most runs record the same columns, so each distinct kind of run is checked only once.
         for sources in dict.fromkeys(map(_column_sources, runs)):
             allowed = _recorded_columns(sources, optional_columns)
-            if self._plan.metric and self._plan.metric not in allowed:
+            if column not in allowed:
                 raise ConfigError(
-                    f"{self._metric_setting}: the runs do not record this metric; choose from "
+                    f"{setting}: the runs do not record this metric; choose from "
                     f"{', '.join(allowed)}, or list a value that you log in your class's `columns`"
                 )
 
     def notes(self) -> Iterator[str]:
         """Yield the notes that the user should see about the metric that ranks the runs."""
+        if self.two_objectives:
+            goals = [f"{mode}imize {column}" for column, mode in self.two_objectives.items()]
+            yield f"two objectives: {' and '.join(goals)}"
         is_mode_known = self._requested_objective.mode or self._sweep.mode or self._implied_mode
         if not is_mode_known:
             yield (

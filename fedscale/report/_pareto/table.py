@@ -1,0 +1,64 @@
+"""Print and save the table of a sweep's Pareto front, together with its figure."""
+
+from __future__ import annotations
+
+import math
+
+from fedscale.records import files
+from fedscale.report import build, scores, tables, tuning
+from fedscale.report._notes._evidence import Evidence
+from fedscale.report._pareto.figure import pareto_figure
+from fedscale.report._pareto.front import RUN_IDS, TradeOff, trade_off
+from fedscale.report._table.model import Cell, TextTable
+
+
+def report(results: str, sweep: str) -> list[str]:
+    """Report the front of the enclosing `_objective.use` block, and return the files' paths."""
+    rounds, runs = tuning.load_for_report(results, sweep)
+    if not (runs["status"] == "completed").any():
+        return []
+    compared = trade_off(rounds, runs)
+    evidence = tuning._evidence(files.join(results, sweep), rounds, runs)
+    name = f"{sweep}_pareto"
+    paths = build._show(results, name, _table(compared, evidence, sweep), runs)
+    return paths + build.draw_figure(results, name, lambda: pareto_figure(compared, runs))
+
+
+def _table(compared: TradeOff, evidence: Evidence, sweep: str) -> TextTable:
+    rows = []
+    for number, row in enumerate(compared.front.to_dict("records"), start=1):
+        caveats = evidence.caveats(row[RUN_IDS].split())
+        cells = [Cell(str(number)), Cell(tables.format_value(row["name"]), caveats=caveats)]
+        cells += [Cell(tables.format_cell(row[key])) for key in compared.keys]
+        cells.append(Cell(str(row["runs"])))
+        for objective in compared.objectives:
+            factor, _ = compared.display(objective)
+            mean = factor * row[objective.column]
+            std = factor * row[f"{objective.column}_std"]
+            cells.append(Cell(_mean_text(mean, std, objective.percent)))
+        rows.append(cells)
+
+    caption = (
+        f"No other configuration has a better mean in one objective without a worse one in the "
+        f"other ({scores.split_name(evidence.runs)} data; ± standard deviation over seeds)."
+    )
+    if compared.num_omitted:
+        caption += (
+            f" Omitted because a run is incomplete, has diverged or lacks an objective: "
+            f"{compared.num_omitted} more."
+        )
+    titles = [compared.display(objective)[1] for objective in compared.objectives]
+    return TextTable(
+        stubs=["point", "method", *compared.keys],
+        headings=[(title,) for title in ("runs", *titles)],
+        rows=rows,
+        title=f"{sweep}: Pareto front, {len(rows)} of {len(compared.rows)} configurations",
+        caption=caption,
+        data=compared.to_frame(),
+    ).literal()
+
+
+def _mean_text(mean: float, std: float, is_percent: bool) -> str:
+    number_format = ".2f" if is_percent else ".4g"
+    text = format(mean, number_format)
+    return text if math.isnan(std) or not std else f"{text} ± {std:{number_format}}"
