@@ -1,8 +1,7 @@
-"""Compare the tuners of `--tune`: their speed-up on many CPUs, and the quality of their choices.
+"""Compare the tuners of `--tune` by their speed-up on many CPUs.
 
 python benchmarks/tuners.py simulate         speed-ups of the real proposers with equally long runs
 python benchmarks/tuners.py sleep 12         a real race of a sleeping method on 8 logical CPUs
-python benchmarks/tuners.py regret FOLDER    8 searches per tuner and problem, at 20 runs each
 """
 
 from __future__ import annotations
@@ -13,17 +12,14 @@ import tempfile
 import time
 from itertools import product
 from pathlib import Path
-from statistics import fmean
 from typing import Any
 from unittest import mock
 
 import click
-import numpy as np
 import pandas as pd
 
 import fedscale as fs
 from fedscale import machine
-from fedscale.engine.errors import DivergedError
 from fedscale.records import tuning
 from fedscale.sweep import Request, tuning_stage
 from fedscale.sweep._execution.dispatcher import Dispatcher
@@ -31,19 +27,9 @@ from fedscale.sweep.plan import Plan
 from fedscale.sweep.tuning_plan import TuningPlan
 
 TEST_SEEDS = 5
-SEARCHES = 8
-TRIALS = {"tpe": 20, "race": 12}
-RANGES = {
-    "local.lr": fs.Axis(low=0.01, high=3, log=True),
-    "optimizer.momentum": fs.Axis(low=0, high=0.95),
-}
 SMALL = {"backbone.name": "mlp", "backbone.width": 16, "data.clients": 8, "local.epochs": 1}
 SMALL |= {"local.batch_size": 16, "local.steps": 0, "rounds": 10, "eval_every": 10}
-PROBLEMS: dict[str, dict[str, Any]] = {
-    "fedavg": {"data.name": "synthetic", "data.synthetic_samples": 150, "regime.participation": 1},
-    "dpsgd": {"data.partition": "dirichlet", "data.alpha": 0.3, "graph.name": "ring"},
-}
-"""The settings of each problem, by its method. D-PSGD trains on scikit-learn's digits."""
+SMALL |= {"data.name": "synthetic", "data.synthetic_samples": 150, "regime.participation": 1}
 
 
 @click.group(help=__doc__)
@@ -107,7 +93,7 @@ def sleep(trials: int, cpus: int, seconds: float) -> None:
         mock.patch.object(machine, "_cpu_limits", tuple),
     ):
         log = Path(folder, "starts.txt")
-        settings = {**SMALL, **PROBLEMS["fedavg"], "data.clients": 2, "rounds": 1}
+        settings = {**SMALL, "data.clients": 2, "rounds": 1}
         method = Sleeper(seconds=seconds, log_file=str(log))
         sweep = fs.Sweep(method, tune=trials, tuner="race", seeds=TEST_SEEDS, overrides=settings)
         sweep.run(results=folder, address="local")
@@ -116,58 +102,6 @@ def sleep(trials: int, cpus: int, seconds: float) -> None:
     print("starts:", *(round(start - starts[0]) for start in starts))
     speed_up = len(starts) * seconds / (starts[-1] + seconds - starts[0])
     print(f"{len(starts)} runs, speed-up {speed_up:.2f}, chosen {selection.chosen}")
-
-
-@main.command()
-@click.argument("folder")
-def regret(folder: str) -> None:
-    """Print each tuner's distance from the best search, on test seeds that all searches share."""
-    for method, problem in PROBLEMS.items():
-        settings = {**SMALL, **problem}
-        if method == "dpsgd":
-            settings["data"] = _digits()
-        scores = {}
-        for tuner, trials in TRIALS.items():
-            name = f"{method}-{tuner}"
-            sweep = fs.Sweep(
-                method,
-                name=name,
-                grid=RANGES,
-                tune=trials,
-                tuner=tuner,
-                tune_repeats=SEARCHES,
-                seeds=SEARCHES,
-                overrides=settings,
-            )
-            sweep.run(results=folder)
-            winners = tuning.read(Path(folder, name))
-            scores[tuner] = [_test_score(method, settings | winner.chosen) for winner in winners]
-        best = max(map(max, scores.values()))
-        for tuner, values in scores.items():
-            print(
-                f"regret of {tuner} on {method}: mean {best - fmean(values):.2f}, worst "
-                f"{best - min(values):.2f} points below {best:.2f}"
-            )
-
-
-def _digits() -> tuple[tuple[np.ndarray, np.ndarray], ...]:
-    from sklearn.datasets import load_digits
-
-    pixels, labels = load_digits(return_X_y=True)
-    inputs = pixels.astype(np.float32) / 16
-    return (inputs[::2], labels[::2]), (inputs[1::2], labels[1::2])
-
-
-def _test_score(method: str, settings: dict[str, Any]) -> float:
-    """Return the mean test accuracy in percent. A diverged run counts as 0."""
-    scores = []
-    for seed in range(TEST_SEEDS):
-        try:
-            run = fs.run(fs.preset(method, seed=seed, cpus_per_worker=1, **settings), workers=0)
-            scores.append(100 * run.rounds["accuracy_mean"].iloc[-1])
-        except DivergedError:
-            scores.append(0.0)
-    return fmean(scores)
 
 
 if __name__ == "__main__":

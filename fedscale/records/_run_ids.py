@@ -20,6 +20,13 @@ def hash_settings(content: Mapping[str, object]) -> str:
     return f"{content['method']}-s{content['seed']}-{digest}"
 
 
+def search_id(selection: Selection) -> str:
+    """Identify a search by its fixed settings, which stay the same if it is run again."""
+    tuned_keys = {*selection.chosen, *selection.defaults}
+    fixed = {key: value for key, value in selection.content.items() if key not in tuned_keys}
+    return hash_settings({**fixed, "seed": 0})
+
+
 def selections_by_run_id(
     selections: Sequence[Selection], records: pd.DataFrame
 ) -> dict[str, Selection]:

@@ -30,6 +30,18 @@ class Finalist(TypedDict):
     """Whether all of its runs have completed without a spike in the training loss."""
 
 
+class _BaselineCheck(TypedDict):
+    """How a race's winner compares with its baseline when both have the winner's values."""
+
+    search: str
+    """The `search_id` of the baseline's selection."""
+    keys: list[str]
+    """The settings whose values the baseline has taken from the winner."""
+    difference: float
+    """The winner's mean validation score minus that of the baseline."""
+    mode: str
+
+
 @dataclass(frozen=True)
 class Selection:
     """The best hyperparameters by validation score for one method and one sweep configuration."""
@@ -40,7 +52,7 @@ class Selection:
     """The case and grid values, as text."""
     chosen: dict[str, Any]
     at_edge: list[str]
-    """The chosen keys whose values lie at the edge of their range."""
+    """The chosen keys whose values lie at an edge of their range towards which the scores rise."""
     metric: str
     best: list[float | None]
     """The best validation score after each trial; None until a trial has succeeded."""
@@ -68,6 +80,8 @@ class Selection:
     """The chosen keys that had one value in all trials. Releases before 0.8.0 did not store it."""
     failed_trials: int = 0
     """The number of trials in which a run raised an exception. Divergence does not count."""
+    baseline_check: _BaselineCheck | None = None
+    """None unless a race's baseline has completed runs with other values than its own winner's."""
 
     @property
     def validation_score(self) -> float | None:

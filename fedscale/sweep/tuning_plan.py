@@ -20,8 +20,10 @@ from rich.console import Console
 
 from fedscale.config import ConfigError, RunConfig
 from fedscale.identity import fingerprint
+from fedscale.records import files, reading
+from fedscale.records._trials import VALIDATION
 from fedscale.sweep._tuning import baselines
-from fedscale.sweep._tuning.default_ranges import untuned_value
+from fedscale.sweep._tuning.default_ranges import default_rates, untuned_value
 from fedscale.sweep._tuning.race import Race
 from fedscale.sweep._tuning.race_space import RaceSpace
 from fedscale.sweep._tuning.search import Search, validation_name
@@ -30,6 +32,8 @@ from fedscale.sweep.axes import Axis
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.request import Request
 from fedscale.sweep.tuning_space import TuningSpace
+
+_ADVISED_TRIALS = 12
 
 
 @dataclass
@@ -125,11 +129,12 @@ class TuningPlan(Plan):
     def describe(self) -> Iterator[str]:
         """Yield lines with the tuning budget, validation split, metric and search ranges."""
         seeds = ", ".join(map(str, self.request.seeds))
-        num_runs = self.searched
+        may_need_fewer = any(race._max_check_runs for race in self._races)
+        num_runs = f"up to {self.searched}" if may_need_fewer else str(self.searched)
         data = self.base.data
         source = f"data.validation={data.validation:g}"
         if data._uses_validation_files:
-            source = "the validation files"
+            source = "the validation set"
         yield (
             f"tuning: {self.request.tune} trials per method and grid point, {num_runs} "
             f"validation runs in all ({source}, seed {seeds}),"
@@ -144,6 +149,14 @@ class TuningPlan(Plan):
         if not (self._races or request.tuner or request.baselines):
             option = "--tuner race" if request.typed else "tuner='race'"
             yield f"{option} runs more trials at once, and checks the best ones with further seeds"
+        if any(search._is_unguided for search in self.searches):
+            remedy = f"at least {_ADVISED_TRIALS} trials"
+            if request.tune_batch:
+                remedy += ", and two batches or more"
+            yield (
+                f"warning: tune={request.tune} is too small for scores to guide the sampler, so "
+                f"luck may decide the comparison; use {remedy}"
+            )
         # `tune_overrides` has the settings that apply to the trials but not to the test runs.
         if self.sweep.tune_overrides:
             changes = ", ".join(
@@ -197,8 +210,12 @@ def _plan_searches(final: Plan, user_ranges: Mapping[str, Axis]) -> list[Search]
             # the settings in `overrides`, and adds the `user_ranges`.
             space = TuningSpace.around(validation_run, overrides, user_ranges, request.benchmark)
             if request._chosen_tuner == "race":
-                race_space = RaceSpace(space.bases, space.axes)
-                by_run_id[test_run.run_id] = Race(final, point, test_run, race_space)
+                declared = RaceSpace(space.bases, space.axes)
+                rates = default_rates(validation_run, request.benchmark)
+                opened = declared.with_open_rates(key for key in rates if key not in user_ranges)
+                by_run_id[test_run.run_id] = Race(
+                    final, point, test_run, opened, legacy_space=declared
+                )
             else:
                 by_run_id[test_run.run_id] = Search(final, point, test_run, space)
     _check_tune_overrides(sweep.tune_overrides, unused_keys, num_searches=len(by_run_id))
@@ -207,13 +224,23 @@ def _plan_searches(final: Plan, user_ranges: Mapping[str, Axis]) -> list[Search]
 
 def _with_repeats(searches: Sequence[Search], request: Request) -> list[Search]:
     """Return a copy of the searches for each repeat, with each race linked to its baseline."""
+    sweeps = _validation_sweeps(request.results) if request._chosen_tuner == "race" else []
     repeated = []
     for offset in range(request.tune_repeats):
         copies = [replace(search, repeat=request._first_repeat + offset) for search in searches]
+        copies = [each.as_begun(sweeps) if isinstance(each, Race) else each for each in copies]
         if races := [search for search in copies if isinstance(search, Race)]:
             baselines.link(races, request)
         repeated += copies
     return repeated
+
+
+def _validation_sweeps(results: str) -> list[str]:
+    """Return the names of the sweeps from which a search may copy its trials."""
+    try:
+        return [name for name in reading.sweeps(results) if name.endswith(VALIDATION)]
+    except files.StoreError:
+        return []
 
 
 def _check_tune_overrides(

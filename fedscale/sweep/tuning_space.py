@@ -11,13 +11,15 @@ benchmark, with the user's own.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from fedscale.benchmarks._base import Benchmark
 from fedscale.config import ConfigError, RunConfig
+from fedscale.sweep._tuning import edges
 from fedscale.sweep._tuning.default_ranges import default_axes, untuned_value
-from fedscale.sweep.axes import Axis, Space, has_setting, setting_value
+from fedscale.sweep._tuning.equal_training import EqualTrainingSpace
+from fedscale.sweep.axes import Axis, has_setting, setting_value
 
 EDGE = 0.1
 """A continuous value within this fraction of either end of its range is at the edge."""
@@ -28,7 +30,7 @@ A slot is the role of a component in a run, and is the part of a setting's key b
 """
 
 
-class TuningSpace(Space):
+class TuningSpace(EqualTrainingSpace):
     """The hyperparameter ranges that `--tune` searches for one run configuration."""
 
     @staticmethod
@@ -95,20 +97,7 @@ class TuningSpace(Space):
         # A trial with the untuned values must have the run ID of the untuned run. Assigning those
         # values could change the ID, for example by adding a component, so nothing is assigned.
         is_untuned = all(value == untuned_value(self.base, key) for key, value in point.items())
-        run = super().run({} if is_untuned else point, seed)
-        # `regime.cycles` says whether the run's communication protocol trains in cycles.
-        tunes_cycle_length = "regime.tau_a" in point and run.regime.cycles
-        if not tunes_cycle_length:
-            return run
-        budget = run.rounds * setting_value(self.base, "regime.tau_a")  # in training steps
-        length = point["regime.tau_a"]
-        if length > budget:
-            raise ConfigError(
-                f"regime.tau_a={length}: this number of training steps per cycle exceeds the "
-                f"budget of {budget} steps for the whole run; narrow the search range of "
-                "regime.tau_a or increase rounds"
-            )
-        return run.replace({"rounds": budget // length})
+        return super().run({} if is_untuned else point, seed)
 
     def keys_at_edge(self, point: Mapping[str, Any]) -> list[str]:
         """Return the hyperparameters whose value in `point` is near a bound of the search range.
@@ -116,15 +105,29 @@ class TuningSpace(Space):
         A wider range might give a better result for these. A bound is ignored if values beyond it
         would be invalid.
         """
+        return [key for key, _ in self._near_ends(point)]
+
+    def _keys_rising_at_edge(
+        self, winner: Mapping[str, Any], trials: Sequence[tuple[Mapping[str, Any], float]]
+    ) -> list[str]:
+        """Return the winner's `keys_at_edge` towards whose bound the trials' merits rise."""
         keys = []
-        for key, value in point.items():
+        for key, end in self._near_ends(winner):
+            distances = [(abs(self._position(key, point) - end), merit) for point, merit in trials]
+            if edges.rises_towards_end(distances):
+                keys.append(key)
+        return keys
+
+    def _near_ends(self, point: Mapping[str, Any]) -> Iterator[tuple[str, float]]:
+        """Yield each of the `keys_at_edge` with the position of its bound."""
+        for key in point:
             axis = self.axes[key]
             if not axis.searched:
                 continue
             is_integer = self._is_integer(key)
             low = self._on_scale(key, axis.low)
             high = self._on_scale(key, axis.high)
-            position = self._on_scale(key, value)
+            position = self._position(key, point)
             # `below` and `above` are the nearest values outside the range.
             if is_integer:
                 margin = 0.0  # An integer is at the edge only if it equals a bound.
@@ -135,10 +138,13 @@ class TuningSpace(Space):
                 below = math.nextafter(axis.low, -math.inf)
                 above = math.nextafter(axis.high, math.inf)
             if position - low <= margin and self._is_valid(key, below):
-                keys.append(key)
+                yield key, low
             if high - position <= margin and self._is_valid(key, above):
-                keys.append(key)
-        return keys
+                yield key, high
+
+    def _position(self, key: str, point: Mapping[str, Any]) -> float:
+        """Return where a trial lies on the scale of the setting `key`."""
+        return self._on_scale(key, point[key])
 
     def _on_scale(self, key: str, value: float) -> float:
         """Return a value on the scale on which its setting is sampled uniformly."""

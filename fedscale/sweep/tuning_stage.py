@@ -27,6 +27,7 @@ from fedscale.sweep._output import no_effect
 from fedscale.sweep._proposers.base import Proposer
 from fedscale.sweep._proposers.finalists import Finalists
 from fedscale.sweep._proposers.trials import TuningTrials
+from fedscale.sweep._tuning.race import WIDENED, Race
 from fedscale.sweep._tuning.search import Search
 from fedscale.sweep._tuning.shared_searches import copy_searches
 from fedscale.sweep.interrupt import StopHandler
@@ -219,6 +220,14 @@ def _warnings(search: Search, selection: tuning.Selection) -> Iterator[str]:
             f"warning: {search.title}: the trials tried only one value of {', '.join(unvaried)}; "
             "raise --tune to search the range"
         )
+    if isinstance(search, Race) and search._check.error:
+        yield (
+            f"warning: {search.title}: {selection.inherited_from} could not try the chosen values, "
+            f"so a lead over it may come from tuning ({search._check.error})"
+        )
+    for key, search_range in selection.ranges.items():
+        if WIDENED in search_range:
+            yield f"{search.title}: {key} was searched in {search_range}"
     for key in selection.at_edge:
         search_range = search.space.axes[key].text(search=True)
         if selection.tuner == "race":  # Its range may bound the effective rate.

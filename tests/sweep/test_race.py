@@ -75,13 +75,13 @@ def test_a_spike_is_relative_to_the_runs_own_losses(losses, spikes):
 def test_the_choice_depends_neither_on_the_cluster_nor_on_kills(tmp_path):
     methods = ["fedprox", "fedavg"]
     waves = simulate(serial := plan_of(tmp_path / "serial", methods), ridge)
-    assert len(waves) == serial.searched == 2 * 20
+    assert len(waves) == serial.searched == 2 * 20 + 3  # FedAvg also tries the winner of FedProx.
     simulate(wide := plan_of(tmp_path / "wide", methods), ridge, slots=64)
     ended = 0
     for results in (3, 11, 12, 7, 5, None):  # These fall into both batches and both races.
         killed = plan_of(tmp_path, methods)
         ended += sum(map(len, simulate(killed, ridge, 3, results, in_step=False)))
-    assert selections(serial) == selections(wide) == selections(killed) and ended == 40
+    assert selections(serial) == selections(wide) == selections(killed) and ended == 43
 
 
 def test_the_choice_does_not_depend_on_an_earlier_budget(tmp_path):
@@ -282,7 +282,7 @@ def test_a_real_race_is_reused_copied_and_repeated_afresh(tmp_path, without_ray,
         return tuning.read(tmp_path / name)
 
     chosen = run("a")
-    assert "run 12/12" in capsys.readouterr().out
+    assert "run 12/15" in capsys.readouterr().out  # Equal winners need no check of the baseline.
     finals = fs.load(tmp_path / "a-validation", where={"round": 2, "method": "fedavg"})
     trial_rates = finals["local.lr"] / finals["seed"].map({1000: 1, 1001: 1.25, 1002: 1.25})
     means = finals.groupby(trial_rates.round(9))["accuracy_mean"].mean()

@@ -16,6 +16,7 @@ import pandas as pd
 from fedscale.records import _caveats, _current, _stability, files
 from fedscale.records.tuning import Selection
 from fedscale.report._notes import _effort
+from fedscale.report._notes._lucky_leads import lucky_leads
 
 
 @dataclass(frozen=True, eq=False)
@@ -97,6 +98,7 @@ def _stale_code(evidence: Evidence) -> dict[str, str]:
 CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [
     _stale_code,
     _unstable_winners,
+    lucky_leads,
     _failed_trials,
 ]
 """Each function returns a sentence of plain text for every run that it concerns."""

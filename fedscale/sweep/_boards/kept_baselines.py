@@ -10,13 +10,14 @@ Controls are extra rows, such as the first method with momentum.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 from fedscale.benchmarks._base import Benchmark
 from fedscale.config import ConfigError
 from fedscale.records._baselines import Baselines
-from fedscale.sweep._tuning.race import Race
+from fedscale.sweep._tuning.race import WIDENED, Race
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.tuning_plan import Search, TuningPlan
 
@@ -90,12 +91,18 @@ def _is_stored(search: Search, stored: Baselines) -> bool:
     baseline = search.baseline if isinstance(search, Race) else None
     if isinstance(baseline, Race) and not _is_stored(baseline, stored):
         return False  # The search would try another winner.
+    variants = [search, search.as_legacy()] if isinstance(search, Race) else [search]
+    return any(_begins_like(variant, selection) for variant in variants)
+
+
+def _begins_like(search: Search, selection: Mapping[str, Any]) -> bool:
     # `trial_runs` is a flat list of run IDs, trial by trial, with one ID per validation seed. It
     # therefore starts with the runs of the first trial, which uses the starting values.
     first_run_ids = [run.run_id for run in search.runs(search.space.default_point())]
     has_same_start = first_run_ids == selection["trial_runs"][: len(first_run_ids)]
     # The order of the ranges matters, because the sampler draws values in that order.
-    has_same_ranges = list(selection["ranges"].items()) == list(search.space.ranges.items())
+    initial = [(key, text.partition(WIDENED)[0]) for key, text in selection["ranges"].items()]
+    has_same_ranges = initial == list(search.space.ranges.items())
     return has_same_ranges and has_same_start
 
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 import optuna
 
+from fedscale.sweep._tuning import widening
 from fedscale.sweep._tuning.race_space import RaceSpace
 from fedscale.sweep.search import Study
 from fedscale.sweep.suggestions import Point, suggest_value
@@ -22,18 +23,26 @@ class BatchStudy(Study):
     """A study in which each batch depends only on the seed and on the earlier batches' scores.
 
     A batch has `startup` trials, and the first batch is random. Each batch gets a new Optuna study
-    with the earlier trials in order, so neither the cluster's size nor a crash changes it.
+    with the earlier trials in order, so neither the cluster's size nor a crash changes it. A
+    batch may begin with the probes of `widening`, to which later batches extend their ranges.
 
     Args:
         race_space: Converts between the trials' values and the sampler's coordinates.
         first: The values of the first trial.
+        are_stable: Returns whether each of some finished trials trained without a loss spike.
         **options: The other arguments of `Study`.
     """
 
-    def __init__(self, race_space: RaceSpace, first: Point, **options: Any) -> None:
-        self._race_space = race_space
+    def __init__(
+        self,
+        race_space: RaceSpace,
+        first: Point,
+        are_stable: Callable[[Sequence[Point]], list[bool]] = lambda points: [True] * len(points),
+        **options: Any,
+    ) -> None:
+        self._initial_space = race_space
+        self._are_stable = are_stable
         self._first = first
-        self._distributions = race_space.sampled.distributions()
         self._has_sampler = False
         super().__init__(**options)
 
@@ -58,10 +67,33 @@ class BatchStudy(Study):
         start = self._num_prerequisites(len(self.points))
         if start == len(self.points) or not self._has_sampler:
             self._begin_batch(start)
-        return super()._ask()
+        return self._suggest()
+
+    def _suggest(self) -> bool:
+        """Append the batch's next probe, or else a point of its sampler."""
+        if not self._probes:
+            return super()._ask()
+        self.points.append(self._probes.pop(0))
+        return True
+
+    def _probes_after(self, points: Sequence[Point]) -> list[Point]:
+        space = self._race_space
+        if not (points and space.open_rates):
+            return []
+        sign = 1 if self.about["mode"] == "max" else -1
+        results = []
+        for number, is_stable in enumerate(self._are_stable(points)):
+            score = self.told[number]
+            merit = sign * score if is_stable and math.isfinite(score) else None
+            results.append(widening.Result(space.to_coordinates(points[number]), merit))
+        probes = widening.probes(results, {key: space.axes[key] for key in space.open_rates})
+        return [space.to_values(coordinates) for coordinates in probes]
 
     def _begin_batch(self, start: int) -> None:
         """Create the sampler of the batch that begins with the trial `start`."""
+        self._race_space = self._initial_space.widened_to(self.points[:start])
+        self._distributions = self._race_space.sampled.distributions()
+        self._probes = self._probes_after(self.points[:start])
         (seed,) = np.random.SeedSequence([self.about["seed"], start]).generate_state(1)
         with warnings.catch_warnings():  # Optuna 4 calls `constant_liar` experimental.
             warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
@@ -79,7 +111,7 @@ class BatchStudy(Study):
         saved_points = self.points
         self.points = saved_points[: max(1, start)]
         for _ in saved_points[len(self.points) :]:
-            super()._ask()
+            self._suggest()
         self.points = saved_points
 
     def _finished_trial(self, number: int) -> optuna.trial.FrozenTrial:

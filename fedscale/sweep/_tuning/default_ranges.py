@@ -28,6 +28,8 @@ from fedscale.sweep.axes import (
 )
 
 _MOMENTUM = "optimizer.momentum"
+_LEARNING_RATES = ("local.lr", "local.prompt_lr", "server.lr", "merge.lr")
+"""The settings whose built-in ranges are only a guess around their default value."""
 
 
 def default_axes(
@@ -54,6 +56,27 @@ def default_axes(
     return axes
 
 
+def default_rates(run: RunConfig, benchmark: Benchmark | None) -> list[str]:
+    """Return the learning rates whose range neither a custom class nor the benchmark states."""
+    stated: set[str] = set()
+    if benchmark:
+        stated.update(benchmark._shared_ranges, benchmark._method_ranges.get(run.method, {}))
+    for component in run.parts:
+        classes = type(component).__mro__
+        built_in: Any = next(cls for cls in classes if cls.__module__.startswith("fedscale."))
+        declared = built_in.search_space
+        inherited = declared(component, run) if callable(declared) else declared
+        for name, own_range in _declared_ranges(component, run).items():
+            if not isinstance(own_range, str) or own_range != inherited.get(name):
+                stated.add(_full_key(component, name))
+    return [key for key in _LEARNING_RATES if key not in stated]
+
+
+def _full_key(component: Part, name: str) -> str:
+    """Return the key of a name in `search_space`, which is dotted for another component."""
+    return name if "." in name else f"{component.slot}.{name}"
+
+
 def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:
     """Yield the default tuning ranges from the `search_space` of each of a run's components.
 
@@ -61,9 +84,7 @@ def _declared_axes(run: RunConfig) -> Iterator[tuple[str, Axis]]:
     """
     for component in run.parts:
         for name, declared_range in _declared_ranges(component, run).items():
-            # A plain name, such as "lr", is a setting of the component itself. A dotted name, such
-            # as "optimizer.momentum", refers to a setting of another component.
-            key = name if "." in name else f"{component.slot}.{name}"
+            key = _full_key(component, name)
             is_setting_of_other = "." in name and untuned_value(run, key) is not None
             if not is_setting_of_other:
                 _check_own_setting(component, name)

@@ -2,21 +2,25 @@
 
 A single seed favours values at the edge of stability. The finalists therefore run with two more
 seeds, and those whose loss spikes rank last. A method that extends a baseline spends its last trial
-on that baseline's winner, which is always a finalist.
+on that baseline's winner, which is always a finalist. In return, the baseline runs with the
+values of the method's winner; see `baseline_check`.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
-from fedscale.config import RunConfig
-from fedscale.records import _stability, files, reading
-from fedscale.records.tuning import Finalist, Selection
+from fedscale.config import ConfigError, RunConfig
+from fedscale.records import _stability, files, journal, reading
+from fedscale.records._run_ids import search_id
+from fedscale.records.tuning import Finalist, Selection, _BaselineCheck
+from fedscale.sweep._tuning import baseline_check
 from fedscale.sweep._tuning.race_log import RaceLog
 from fedscale.sweep._tuning.race_space import RaceSpace
 from fedscale.sweep._tuning.search import Search, validation_name
@@ -28,6 +32,10 @@ FINALISTS = 4
 FURTHER_SEEDS = 2
 BATCH_SIZE = 8
 """The default number of trials that are suggested together, unless it is over half the budget."""
+WIDENED = ", widened to "
+"""In the text of a selection's range, this separates the initial range from the final one."""
+_WIDENS = "widens"
+"""The journal entry with a race's open rates, which releases before 0.9 did not write."""
 
 
 class _Entrant(NamedTuple):
@@ -38,6 +46,14 @@ class _Entrant(NamedTuple):
     further_runs: list[RunConfig]
 
 
+class _Check(NamedTuple):
+    """The baseline's runs with the winner's values of `keys`, or the reason why it has none."""
+
+    keys: Sequence[str] = ()
+    runs: Sequence[RunConfig] = ()
+    error: str = ""
+
+
 @dataclass
 class Race(Search):
     """The search of one method at one grid point, with the race of its finalists."""
@@ -46,6 +62,32 @@ class Race(Search):
     baseline: Race | Selection | None = field(default=None, repr=False)
     """The search whose winner this one also tries, or the stored result of that search."""
     _num_further_seeds: ClassVar[int] = FURTHER_SEEDS
+    legacy_space: RaceSpace | None = field(default=None, repr=False)
+    """The space that releases before 0.9 searched, or None if this race follows their protocol."""
+
+    # Races that an earlier release has begun
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether the race keeps its declared ranges and does not check its baseline."""
+        return self.legacy_space is None
+
+    def as_legacy(self) -> Race:
+        """Return this race as releases before 0.9 ran it."""
+        return replace(self, space=self.legacy_space or self.space, legacy_space=None)
+
+    def as_begun(self, other_sweeps: Sequence[str]) -> Race:
+        """Return the race under the protocol with which this sweep, or another, has begun it."""
+        if self.final.request.fresh:
+            return self
+        legacy = self.as_legacy()
+        for sweep_name in dict.fromkeys([validation_name(self.final), *other_sweeps]):
+            with suppress(files.StoreError):  # Resuming reports a damaged journal.
+                folder, _ = self._journal(self.final.metric, sweep_name)
+                for race in (self, legacy) if journal.read(folder) else ():
+                    if race._load_study(sweep_name).events:
+                        return race
+        return self
 
     # The trials
 
@@ -69,7 +111,27 @@ class Race(Search):
     def _load_study(self, sweep_name: str) -> Study:
         from fedscale.sweep._tuning.batch_study import BatchStudy
 
-        return BatchStudy(self.space, startup=self.batch_size, **self._study_options(sweep_name))
+        options = self._study_options(sweep_name)
+        if not self.is_legacy:
+            options["about"][_WIDENS] = self.space.open_rates
+        return BatchStudy(
+            self.space, startup=self.batch_size, are_stable=self._are_stable, **options
+        )
+
+    def _are_stable(self, trials: Sequence[Mapping[str, Any]]) -> list[bool]:
+        runs = [self.runs(values) for values in trials]
+        self._look_for_spikes([run for trial_runs in runs for run in trial_runs])
+        return [not self._count_unstable(trial_runs) for trial_runs in runs]
+
+    @property
+    def _num_random_trials(self) -> int:
+        from fedscale.sweep._tuning.batch_study import MIN_RANDOM_TRIALS
+
+        return self.batch_size * math.ceil(MIN_RANDOM_TRIALS / self.batch_size)
+
+    @property
+    def _searched_space(self) -> RaceSpace:
+        return self.space.widened_to([values for values, _ in self._scored_trials()])
 
     @cached_property
     def _folder(self) -> str:
@@ -84,16 +146,21 @@ class Race(Search):
     def _can_inherit(self) -> bool:
         """Whether this search has a baseline whose own search has ended."""
         if isinstance(self.baseline, Race):
-            return not self.baseline.remaining
+            return self.baseline._is_decided
         return self.baseline is not None
+
+    @cached_property
+    def _baseline_winner(self) -> Selection | None:
+        """The result of the baseline's search, once `_can_inherit`; None if it has no winner."""
+        if not isinstance(self.baseline, Race):
+            return self.baseline
+        selected = self.baseline._winner
+        return selected[1] if selected else None
 
     @cached_property
     def _inherited_values(self) -> dict[str, Any]:
         """The values of the last trial, once `_can_inherit`."""
-        winner = self.baseline
-        if isinstance(winner, Race):
-            selected = winner.select()
-            winner = selected[1] if selected else None
+        winner = self._baseline_winner
         return self.space.nearest_to(winner) if winner else self.space.default_point()
 
     def _scored_trials(self) -> list[tuple[dict[str, Any], float | None]]:
@@ -119,6 +186,8 @@ class Race(Search):
         local = self.space.base.local
         if local is None or local.steps:
             return []
+        if self.space.base.data._uses_validation_files and not self.is_legacy:
+            return []  # The trials already train on the samples of the test runs.
         return [key for key in ("local.lr", "local.prompt_lr") if self.space.has_range(key)]
 
     @property
@@ -138,7 +207,7 @@ class Race(Search):
 
     @property
     def _num_further_runs(self) -> int:
-        return self._num_finalists * FURTHER_SEEDS
+        return self._num_finalists * FURTHER_SEEDS + self._max_check_runs
 
     @property
     def _num_qualifying(self) -> int:
@@ -180,10 +249,77 @@ class Race(Search):
     def _count_unstable(self, runs: Sequence[RunConfig]) -> int:
         return sum(self._log.spikes[run.run_id] for run in runs)
 
+    # The check of the baseline
+
+    @property
+    def _max_check_runs(self) -> int:
+        """The size of the check. Repeated searches need none, as their intervals include luck."""
+        is_repeated = self.final.request.tune_repeats > 1
+        return len(self._all_seeds) if self.baseline and not (self.is_legacy or is_repeated) else 0
+
+    @cached_property
+    def _check(self) -> _Check:
+        """The check, once the race `_is_decided`. It is empty if both winners' values agree."""
+        if not (self._max_check_runs and self._winner and (rival := self._baseline_winner)):
+            return _Check()
+        shared_keys = [key for key in self.space.axes if key in rival.chosen]
+        try:
+            if isinstance(self.baseline, Race):
+                trial = self.baseline._winning_trial
+            else:
+                trial = baseline_check.restored_trial(rival, self)
+            changes = baseline_check.shared_values(self._winning_trial, trial, shared_keys)
+            if not changes:
+                return _Check()
+            trial = trial.replace(changes)
+            rates = {key: trial.flat().get(key) for key in self._raised_rates}
+            raised = {key: rate * self._rate_factor for key, rate in rates.items() if rate}
+            runs = [trial.replace({"seed": seed}) for seed in self.seeds]
+            runs += [trial.replace({**raised, "seed": seed}) for seed in self._further_seeds]
+        except ConfigError as error:
+            return _Check(error=str(error))
+        return _Check(list(changes), runs)
+
+    @property
+    def _winning_trial(self) -> RunConfig:
+        assert self._winner is not None
+        _, selection = self._winner
+        return self.space.run({key: selection.chosen[key] for key in self.space.axes})
+
+    def _check_result(self, winner: Selection) -> _BaselineCheck | None:
+        """Compare the winner with the check's runs, on the seeds that the winner has completed."""
+        if not (self._check.runs and self._baseline_winner):
+            return None
+        entrant = next(each for each in self._entrants if each.number == winner.trial)
+        differences = []
+        for score, run in zip(self._scores(entrant), self._check.runs, strict=True):
+            baseline_score = self._log.scores[run.run_id]
+            if score is None:
+                continue
+            if baseline_score is None:  # The baseline cannot train with these values.
+                return None
+            differences.append(score - baseline_score)
+        return _BaselineCheck(
+            search=search_id(self._baseline_winner),
+            keys=list(self._check.keys),
+            difference=fmean(differences),
+            mode=self.final.mode,
+        )
+
     # The runs that follow the study's trials
 
     def race_runs(self) -> list[RunConfig]:
         """Return the runs besides the study's trials that the results so far have determined."""
+        return [*self._finalist_runs(), *(self._check.runs if self._is_decided else ())]
+
+    @property
+    def _is_decided(self) -> bool:
+        """Whether all trials and finalists have ended."""
+        if self._unfinished_trials or (self.baseline and not self._can_inherit):
+            return False
+        return all(run.run_id in self._log.scores for run in self._finalist_runs())
+
+    def _finalist_runs(self) -> list[RunConfig]:
         runs: list[RunConfig] = []
         if not self._unfinished_trials:
             runs += [run for entrant in self._qualified for run in entrant.further_runs]
@@ -203,7 +339,11 @@ class Race(Search):
             count += self._num_qualifying * FURTHER_SEEDS
         if self.baseline and not self._can_inherit:
             count += len(self._all_seeds)
-        return count
+        return count + self._num_future_check_runs
+
+    @property
+    def _num_future_check_runs(self) -> int:
+        return 0 if self._is_decided else self._max_check_runs
 
     def tell(self, run: RunConfig, score: float | None) -> None:
         """Save the score of one of the `race_runs`; None or NaN stands for a failed run."""
@@ -214,8 +354,8 @@ class Race(Search):
         for number, trial_runs, further_runs in entrants:
             for own_run in (*trial_runs, *further_runs):
                 self._log.trials[own_run.run_id] = number
-        if not self.remaining:  # The choice then no longer depends on the stored runs.
-            self._look_for_spikes(self.race_runs())
+        if self._is_decided:  # The choice then no longer depends on the stored runs.
+            self._look_for_spikes(self._finalist_runs())
         self._log.write(self._folder)
 
     @property
@@ -226,17 +366,21 @@ class Race(Search):
         return min(1, self.num_pending_runs)
 
     def _waves(self) -> list[int]:
-        return [*super()._waves(), self.num_pending_runs]
+        last_wave = self._num_future_check_runs
+        return [*super()._waves(), self.num_pending_runs - last_wave, last_wave]
 
     def _saved_trials(self) -> list[dict[str, Any]]:
         inherited = RaceLog.read(self._folder).inherited
         matching = [values for values in inherited if self.space.contains(values)]
-        return [*super()._saved_trials(), *matching]
+        return [*super()._saved_trials(), *self.as_legacy().study.replaced, *matching]
 
     def _possible_runs(self, values: Mapping[str, Any]) -> list[RunConfig]:
         return [*self.runs(values), *self._further_runs(values)]
 
     def _forget(self) -> None:
+        # The legacy race must go too, or a crash before the first trial would resume it.
+        self.as_legacy().study.forget()
+        self.study.others = self._load_study(validation_name(self.final)).others
         super()._forget()
         RaceLog().write(self._folder)
 
@@ -244,15 +388,32 @@ class Race(Search):
 
     def select(self) -> tuple[RunConfig, Selection] | None:
         """Select the finalist with the fewest unstable runs, and then the best mean score."""
-        self._look_for_spikes(self.race_runs())
+        if self._winner is None:
+            return None
+        run, selection = self._winner
+        return run, replace(selection, baseline_check=self._check_result(selection))
+
+    @property
+    def _entrants(self) -> list[_Entrant]:
+        return [*self._qualified, self._inherited] if self.baseline else self._qualified
+
+    def _scores(self, entrant: _Entrant) -> list[float | None]:
+        """Return a finalist's score for each seed; those of its trial share their mean."""
+        _, trial_score = self._scored_trials()[entrant.number]
+        further_scores = [self._log.scores[run.run_id] for run in entrant.further_runs]
+        return [trial_score] * len(entrant.trial_runs) + further_scores
+
+    @cached_property
+    def _winner(self) -> tuple[RunConfig, Selection] | None:
+        """The result of `select` without the check, once the race `_is_decided`."""
+        self._look_for_spikes(self._finalist_runs())
         trials = self._scored_trials()
-        entrants = [*self._qualified, self._inherited] if self.baseline else self._qualified
         finalists = []
         ranks = {}
-        for number, trial_runs, further_runs in entrants:
+        for entrant in self._entrants:
+            number, trial_runs, further_runs = entrant
             _, trial_score = trials[number]
-            scores = [trial_score] * len(trial_runs)
-            scores += [self._log.scores[run.run_id] for run in further_runs]
+            scores = self._scores(entrant)
             completed = [score for score in scores if score is not None]
             num_failed = len(scores) - len(completed)
             num_spikes = self._count_unstable([*trial_runs, *further_runs])
@@ -267,10 +428,15 @@ class Race(Search):
         if selected is None:
             return None
         winner, selection = selected
-        run_ids = [*selection.trial_runs, *(run.run_id for run in self.race_runs())]
+        run_ids = [*selection.trial_runs, *(run.run_id for run in self._finalist_runs())]
+        ranges = dict(selection.ranges)
+        for key, axis in self._searched_space.axes.items():
+            if axis != self.space.axes[key]:
+                ranges[key] += f"{WIDENED}{axis.low:.3g} … {axis.high:.3g}"
         return winner, replace(
             selection,
             tuner="race",
+            ranges=ranges,
             finalists=finalists,
             inherited_from=self.baseline.name if self.baseline else "",
             trial_runs=list(dict.fromkeys(run_ids)),
@@ -286,6 +452,12 @@ class Race(Search):
         text += f"; {self._num_finalists} finalists run with {FURTHER_SEEDS} more seeds"
         if self._raised_rates:
             text += f", at {self._rate_factor:.3g} times their learning rate"
+        if self.space.open_rates:
+            text += f"; the range of {' and '.join(self.space.open_rates)} widens if needed"
+        if self.baseline and self._max_check_runs:
+            text += f"; {self.baseline.name} then tries the winner's values"
+        if self.is_legacy:
+            text += "; an earlier release began this race, so its ranges stay fixed until --fresh"
         return text
 
 

@@ -190,10 +190,9 @@ class Search:
 
     def _load_study(self, sweep_name: str) -> Study:
         """Return this search's study as the sweep with the given name has stored it."""
-        from fedscale.sweep.search import Study, startup_trials
+        from fedscale.sweep.search import Study
 
-        startup = startup_trials(self.final.request.tune)  # the number of initial random trials
-        return Study(startup=startup, **self._study_options(sweep_name))
+        return Study(startup=self._num_random_trials, **self._study_options(sweep_name))
 
     def _study_options(self, sweep_name: str) -> dict[str, Any]:
         plan = self.final
@@ -250,6 +249,24 @@ class Search:
         scores = {number: self._sign * score for number, (_, score) in trials if score is not None}
         return self._selection(max(scores, key=scores.__getitem__)) if scores else None
 
+    @property
+    def _searched_space(self) -> TuningSpace:
+        """The ranges at the end of the search."""
+        return self.space
+
+    @property
+    def _num_random_trials(self) -> int:
+        """The number of trials that precede the first one that earlier scores guide."""
+        from fedscale.sweep.search import startup_trials
+
+        return startup_trials(self.final.request.tune)
+
+    @property
+    def _is_unguided(self) -> bool:
+        """Whether the budget suffices neither for a guided trial nor for every point."""
+        has_untried_points = self.space.size(self.trials + 1) > self.trials
+        return self._num_suggested <= self._num_random_trials and has_untried_points
+
     def _unvaried_keys(self) -> list[str]:
         """Return the tuned settings that had the same value in every trial."""
         first, *others = (values for values, _ in self._scored_trials())
@@ -267,11 +284,14 @@ class Search:
         # keep the total number of steps. The new `rounds` is then reported as a chosen value too.
         if "rounds" in defaults:
             chosen["rounds"] = tuned_run.rounds
+        merits = [
+            (values, -math.inf if score is None else self._sign * score) for values, score in trials
+        ]
         return tuned_run, Selection(
             name=self.name,
             condition=self.condition,
             chosen=chosen,
-            at_edge=self.space.keys_at_edge(winning_values),  # the keys near a bound of their range
+            at_edge=self._searched_space._keys_rising_at_edge(winning_values, merits),
             metric=self.final.metric,
             best=self._best_so_far([score for _, score in trials]),
             defaults=defaults,

@@ -40,8 +40,8 @@ def hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
     if data._uses_validation_files and data.dataset_metadata:
         if data.dataset_metadata._validation < MIN_VALIDATION_SAMPLES:
             raise ConfigError(
-                f"data.name={data.name}: the validation files have fewer than "
-                f"{MIN_VALIDATION_SAMPLES} samples, too few for tuning; add samples to them"
+                f"data.name={data.name}: the validation set has fewer than "
+                f"{MIN_VALIDATION_SAMPLES} samples, too few for tuning; add samples to it"
             )
         return run
     # A run may combine several source datasets, called domains. The split leaves at least one
