@@ -123,7 +123,7 @@ nav:
           - Evaluation: reference/evaluation.md
           - Personalization: reference/personalization.md
           - Analysing results: reference/records.md
-          - Code versions and housekeeping: reference/history.md
+          - Versions, merging and housekeeping: reference/history.md
           - Tables and figures for a paper: reference/papers.md
           - Gallery: reference/gallery.md
           - Reproducing the papers: reference/reproduce.md

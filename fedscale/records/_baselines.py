@@ -238,11 +238,14 @@ def _decode(columns: Mapping[str, Any]) -> pd.DataFrame:
     """Rebuild one run's table from columns in any of the three forms that `_encode` returns."""
     import pandas as pd
 
-    with_gaps = {name: values for name, values in columns.items() if isinstance(values, dict)}
-    # JSON has turned the positions into strings, and `rename(int)` converts them back.
-    by_position = {name: pd.Series(values).rename(int) for name, values in with_gaps.items()}
     length = len(columns.get("round", ()))
-    # pandas repeats a single value in every row, and fills the gaps with NaN.
+    positions = list(map(str, range(length)))  # JSON has turned them into strings.
+    by_position = {
+        name: [values.get(position, math.nan) for position in positions]
+        for name, values in columns.items()
+        if isinstance(values, dict)
+    }
+    # pandas repeats a single value in every row.
     return pd.DataFrame({**columns, **by_position}, index=range(length))
 
 

@@ -174,7 +174,12 @@ class StoredSweep:
         stale = self.runs[may_be_stale & self.runs["run_id"].isin(list(run_ids))]
         if stale.empty:
             return []
-        stale = stale[~stale["method"].isin(self._removed_methods())]
+        is_obsolete = stale["method"].isin(self._removed_methods())
+        notes = [
+            f"The trials of {method} in '{self.name}' are stale, and no table uses them."
+            for method in stale.loc[is_obsolete, "method"].unique()
+        ]
+        stale = stale[~is_obsolete]
         log = CommandLog(self.folder)
         lines: dict[_Change, list[str]] = defaultdict(list)
         old_hashes: dict[_Change, set[str]] = defaultdict(set)
@@ -184,7 +189,6 @@ class StoredSweep:
                 if change := self._changes.get(version):
                     lines[change].append(commands[-1].line if commands else "")
                     old_hashes[change].add(version.code[:SHORT_HASH])
-        notes = []
         for change, of_runs in lines.items():
             count = "1 run" if len(of_runs) == 1 else f"{len(of_runs)} runs"
             hashes = f"{', '.join(sorted(old_hashes[change]))}, {change.description}"
@@ -214,15 +218,26 @@ class StoredSweep:
         )
         if source is None:
             return []
-        uses = [use for use in self.uses if use.version == version]
-        groups = {tuple(use.sources) for use in uses if use.sources}
-        if not groups:  # Releases before 0.9 did not record them.
-            groups = {self._likely_sources(source, version)}
+        groups = self._recorded_sources(version)
+        if not groups:  # The latest run of each seed is the most likely one.
+            runs = self._candidate_sources(source, version).sort_values("start")
+            keys = list(runs.filter(["seed", "data.test_client"]))
+            groups = {tuple(runs.drop_duplicates(keys, keep="last")["run_id"])}
         stored = ([each for each in group if each in source.versions] for group in sorted(groups))
         return [(source, run_ids) for run_ids in stored if run_ids]
 
-    def _likely_sources(self, source: StoredSweep, version: Version) -> tuple[str, ...]:
-        """Return the latest matching run of each seed that precedes a warm start's first run."""
+    def possible_sources(self, version: Version) -> set[str]:
+        """Return the IDs of all runs, in any sweep, whose weights a warm start may have read."""
+        if groups := self._recorded_sources(version):
+            return set[str]().union(*groups)
+        source = self._source_sweep(version.location)
+        return set(self._candidate_sources(source, version)["run_id"]) if source else set()
+
+    def _recorded_sources(self, version: Version) -> set[tuple[str, ...]]:
+        return {tuple(use.sources) for use in self.uses if use.version == version and use.sources}
+
+    def _candidate_sources(self, source: StoredSweep, version: Version) -> pd.DataFrame:
+        """Return the matching runs that precede a warm start of a release before 0.9."""
         own = self._stored.runs[[version in each for each in self.dependencies.values()]]
         runs = source._stored.runs
         is_earlier = runs["start"].fillna("") <= own["start"].fillna("").min()
@@ -231,8 +246,7 @@ class StoredSweep:
         ]
         if selected := version.options.partition("=")[2]:
             runs = runs[(runs["run_id"] == selected) | (runs["method"] == selected)]
-        keys = list(runs.filter(["seed", "data.test_client"]))
-        return tuple(runs.sort_values("start").drop_duplicates(keys, keep="last")["run_id"])
+        return runs
 
     def _source_sweep(self, location: str) -> StoredSweep | None:
         """Open the sweep of that name in this results folder, which may have moved since."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from fedscale.records import _revisions, files, reading, tuning
 from fedscale.records._run_ids import selections_by_run_id
-from fedscale.records.tuning import Selection
+from fedscale.records.tuning import Selection, _replaces
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -70,28 +70,3 @@ def former_winners(
 
 def _are_repeats(first: Selection, second: Selection) -> bool:
     return bool(first.seeds and second.seeds) and set(first.seeds).isdisjoint(second.seeds)
-
-
-_IGNORED_KEYS = {"seed", "eval_every", "data.eval_size", "data.split_sha256"}
-
-
-def _replaces(new: Selection, old: Selection) -> bool:
-    """Return whether two searches tuned the same method under the same fixed settings.
-
-    An edit of a custom component changes its hash and may add or remove settings, so neither tells
-    two searches apart.
-    """
-    if new.content["method"] != old.content["method"]:
-        return False
-    if new.name != old.name:  # A reference may have been given another label.
-        return new.content == old.content
-    shared_keys = new.content.keys() & old.content.keys()
-    tuned_keys = {*new.chosen, *new.defaults, *old.chosen, *old.defaults}
-    for key in (new.content.keys() | old.content.keys()) - tuned_keys - _IGNORED_KEYS:
-        code_key = f"{key.partition('.')[0]}.code"
-        was_edited = code_key in shared_keys and new.content[code_key] != old.content[code_key]
-        if was_edited and (key == code_key or key not in shared_keys):
-            continue
-        if new.content.get(key) != old.content.get(key):
-            return False
-    return True

@@ -11,9 +11,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, TypedDict
 
-from fedscale.records import files
+from fedscale.records import _revisions, files
+from fedscale.records._credentials import without_credentials
 
 NAME = "_tuning.json"
+_IGNORED_KEYS = {"seed", "eval_every", "data.eval_size", "data.split_sha256"}
 
 
 class _DamagedSelectionsError(files.StoreError):
@@ -111,7 +113,8 @@ def unimproved_note(names: Iterable[str]) -> list[str]:
 
 def write(folder: files.Place, selections: Sequence[Selection]) -> None:
     """Save the hyperparameters that tuning selected for a sweep, replacing earlier ones."""
-    files.write_bytes(folder, NAME, json.dumps(list(map(asdict, selections))).encode())
+    text = without_credentials(json.dumps(list(map(asdict, selections))))
+    _revisions.write(folder, NAME, text.encode())
 
 
 def read(folder: files.Place) -> list[Selection]:
@@ -121,11 +124,41 @@ def read(folder: files.Place) -> list[Selection]:
         StoreError: The file is damaged.
     """
     try:
-        return [
-            Selection(**fields) for fields in json.loads(files.read_bytes(folder, NAME) or "[]")
-        ]
+        content = _revisions.read(folder, NAME, _prevails)
+        return [Selection(**fields) for fields in json.loads(content or "[]")]
     except (ValueError, TypeError) as error:
         raise _DamagedSelectionsError(
             f"{files.display_path(folder)}/{NAME}: the file of tuned hyperparameters is damaged "
             f"({files.one_line(error)}); repeat the sweep's command to rebuild it"
         ) from None
+
+
+def _prevails(first_fields: dict[str, Any], second_fields: dict[str, Any]) -> bool:
+    """Of two copies' searches with the same code, prefer the one with more trials."""
+    first = Selection(**first_fields)
+    second = Selection(**second_fields)
+    code_keys = [key for key in first.content if key.endswith(".code")]
+    has_same_code = all(first.content[key] == second.content.get(key) for key in code_keys)
+    return has_same_code and _replaces(first, second) and len(first.best) >= len(second.best)
+
+
+def _replaces(new: Selection, old: Selection) -> bool:
+    """Return whether two searches tuned the same method under the same fixed settings.
+
+    An edit of a custom component changes its hash and may add or remove settings, so neither tells
+    two searches apart.
+    """
+    if new.content["method"] != old.content["method"]:
+        return False
+    if new.name != old.name:  # A reference may have been given another label.
+        return new.content == old.content
+    shared_keys = new.content.keys() & old.content.keys()
+    tuned_keys = {*new.chosen, *new.defaults, *old.chosen, *old.defaults}
+    for key in (new.content.keys() | old.content.keys()) - tuned_keys - _IGNORED_KEYS:
+        code_key = f"{key.partition('.')[0]}.code"
+        was_edited = code_key in shared_keys and new.content[code_key] != old.content[code_key]
+        if was_edited and (key == code_key or key not in shared_keys):
+            continue
+        if new.content.get(key) != old.content.get(key):
+            return False
+    return True

@@ -104,7 +104,7 @@ def _train(
             # baselines, and the values that the methods have inherited from earlier tuning.
             _objective.save(plan.folder, plan.ranking)
             _order.save(plan.folder, _declared_values(plan))
-            stored_baselines.save(plan.folder, baselines)
+            stored_baselines.save(plan.folder, stored_baselines.with_earlier(plan, baselines))
             row_names = {*plan.sweep.methods, *plan.sweep.references}
             _inherited.update(plan.folder, row_names, list(starting_values.inherited(plan)))
             plan.attempt.begin()  # A requeued job will see that this attempt has started.

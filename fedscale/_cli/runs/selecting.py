@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import os
 from collections.abc import Sequence
 
 import pandas as pd
@@ -21,7 +22,11 @@ def open_sweeps(folder: str) -> list[StoredSweep]:
     """Return the sweep in `folder`, or all sweeps if it is a results folder."""
     folder = files.absolute_path(folder)
     names = [] if reading.is_sweep(folder) else reading.sweeps(folder)
-    return [StoredSweep(files.join(folder, name)) for name in names] or [StoredSweep(folder)]
+    # A link such as results/latest may lead to another of these sweeps.
+    by_target: dict[str, str] = {}
+    for place in sorted((files.join(folder, name) for name in names), key=os.path.islink):
+        by_target.setdefault(os.path.realpath(place), place)
+    return [StoredSweep(place) for place in by_target.values() or [folder]]
 
 
 def table_of(sweep: StoredSweep) -> pd.DataFrame:

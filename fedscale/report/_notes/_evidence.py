@@ -15,7 +15,7 @@ import pandas as pd
 
 from fedscale.records import _caveats, _current, _stability, files
 from fedscale.records.tuning import Selection
-from fedscale.report._notes import _effort
+from fedscale.report._notes import _effort, _merged
 from fedscale.report._notes._lucky_leads import lucky_leads
 
 
@@ -82,7 +82,7 @@ def _failed_trials(evidence: Evidence) -> dict[str, str]:
 
 
 def _stale_code(evidence: Evidence) -> dict[str, str]:
-    """Find the runs whose custom code has been edited since, and say how to rerun them."""
+    """Find the runs whose code or data has been edited since, and say how to rerun them."""
     runs = evidence.runs
     if _current.COLUMN not in runs:
         return {}
@@ -97,6 +97,7 @@ def _stale_code(evidence: Evidence) -> dict[str, str]:
 
 CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [
     _stale_code,
+    _merged.conflicts,
     _unstable_winners,
     lucky_leads,
     _failed_trials,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import pandas as pd
 
-from fedscale.records import _conflicts, files
+from fedscale.records import _conflicts, _inputs, _versions, files
 from fedscale.records._current import COLUMN, StoredSweep
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ def conflicts(evidence: Evidence) -> dict[str, str]:
     if COLUMN not in runs:
         return {}
     found = _conflicts.namesakes(runs)
-    if _has_hashes(runs):
+    if any(_versions.of_runs(runs)) or any(_inputs.of_runs(runs)):
         for folder in set(evidence.folders.values()):
             found |= _conflicts.diverged(StoredSweep(folder))
     return found
@@ -28,7 +28,7 @@ def conflicts(evidence: Evidence) -> dict[str, str]:
 
 def diverged_keys(folders: Iterable[files.Place], rows: pd.DataFrame) -> list[str]:
     """Return the settings by which a table must keep diverged versions in `rows` apart."""
-    hashes = _hashes(rows)
+    hashes = rows.filter(regex=r"\.code$|sha256$").drop_duplicates()
     if not (hashes.nunique() > 1).any():
         return []
     keys = set()
@@ -38,11 +38,3 @@ def diverged_keys(folders: Iterable[files.Place], rows: pd.DataFrame) -> list[st
             if version.code in shown and shown.intersection(rivals):
                 keys.add(version.hash_key)
     return sorted(keys)
-
-
-def _hashes(rows: pd.DataFrame) -> pd.DataFrame:
-    return rows.filter(regex=r"\.code$|sha256$").drop_duplicates()
-
-
-def _has_hashes(rows: pd.DataFrame) -> bool:
-    return bool((_hashes(rows).fillna("") != "").to_numpy().any())

@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from fedscale.config._recording import custom_components
-from fedscale.records import _inherited
+from fedscale.records import _inherited, _inputs
+from fedscale.records._current import describe
 from fedscale.records.tuning import Selection
+from fedscale.sweep._planning.winners import Winner
 from fedscale.sweep.plan import Plan
 
 
@@ -24,12 +26,20 @@ def notes(plan: Plan) -> tuple[str, ...]:
     components = custom_components(plan.every).values()
     for winner in winners.winners:
         condition = f" for {winner.selection.condition}" if winner.selection.condition else ""
-        for name in winner.edited_classes(components):
+        classes = [f"the code of {name}" for name in winner.edited_classes(components)]
+        for name in [*classes, *_edited_files(winner, plan)]:
             lines.append(
                 f"warning: {winners.option}: the values{condition} were tuned with an earlier "
-                f"version of the code of {name}; repeat that sweep's command to tune them again"
+                f"version of {name}; repeat that sweep's command to tune them again"
             )
     return tuple(dict.fromkeys(lines))
+
+
+def _edited_files(winner: Winner, plan: Plan) -> list[str]:
+    """Name the files of a winner that the sweep reads with another content."""
+    now = {(each.slot, each.name): each for each in _inputs.of_settings(plan.base.flat())}
+    tuned = _inputs.of_settings(winner.settings)
+    return [describe(each) for each in tuned if now.get((each.slot, each.name), each) != each]
 
 
 def inherited(plan: Plan) -> Iterator[_inherited.Inherited]:
@@ -61,6 +71,8 @@ def inherited(plan: Plan) -> Iterator[_inherited.Inherited]:
                 source = f"the sweep {winners.name}"
                 if winner.edited_classes(components):
                     source += " (tuned with earlier code)"
+                elif _edited_files(winner, plan):
+                    source += " (tuned with earlier data)"
                 yield _inherited.Inherited(row_name, source, winner.selection)
         elif baselines and method in baselines.selections:
             selection = Selection(**baselines.selections[method])
