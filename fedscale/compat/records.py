@@ -27,7 +27,7 @@ from fedscale.compat._old_columns import translate_columns
 from fedscale.compat.calls import upgrade_configuration
 from fedscale.compat.older_runs import match_older_runs
 from fedscale.part import ConfigError
-from fedscale.records import checkpoint, files, journal, packs
+from fedscale.records import _folders, checkpoint, files, journal, packs
 from fedscale.records.listing import (
     ALL_COLUMNS,
     LIVE,
@@ -64,15 +64,12 @@ def write_columns(
     table_folder = f"{folder}/{table}"
     # The schema file is named `ALL_COLUMNS`. If it does not exist yet, the columns are collected
     # from the first release's files, which are in the subfolders TABLE/run_id=ID/.
-    # A missing folder is not listed, because that fails if another run creates it meanwhile.
-    folder_info, schema_info = system.get_file_info([table_folder, f"{table_folder}/{ALL_COLUMNS}"])
-    if folder_info.type == fs.FileType.Directory and schema_info.type == fs.FileType.NotFound:
-        selector = fs.FileSelector(table_folder, recursive=True, allow_not_found=True)
-        paths = [info.path for info in system.get_file_info(selector)]
+    with files.as_store_error(table_folder):
+        paths = [file.path for file in _folders.entries(system, table_folder, recursive=True)]
         old_paths = [path for path in paths if "/run_id=" in path and path.endswith(".parquet")]
-        columns = unify_schemas(
-            [columns, *(pq.read_schema(path, filesystem=system) for path in old_paths)]
-        )
+        if old_paths and f"{table_folder}/{ALL_COLUMNS}" not in paths:
+            old_columns = [pq.read_schema(path, filesystem=system) for path in old_paths]
+            columns = unify_schemas([columns, *old_columns])
     original(system, folder, table, columns)
 
 

@@ -10,19 +10,23 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import glob
 import os
 import re
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import BinaryIO, TypeAlias
-from urllib.parse import parse_qs, quote
+from typing import BinaryIO, TypeAlias, TypeVar
+from urllib.parse import parse_qs, quote, unquote
 
 import pyarrow as pa
 from pyarrow import fs
 
+from fedscale.records import _folders, _retries
+from fedscale.records._credentials import without_credentials
+
 Place: TypeAlias = "str | os.PathLike[str]"
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
 
 ATTEMPTS = 6
 """Attempts per S3 request: about 25 s for an unresponsive server, instead of pyarrow's 100 s."""
@@ -32,7 +36,11 @@ TEMP_SUFFIX = ".tmp"
 """Suffix of the temporary files used for atomic writes."""
 GCS_RETRY_SECONDS = 20
 """Retry time limit for Google Cloud Storage, in seconds. Its default is 15 minutes."""
-_LISTING_RETRIES = 5
+_TEMPORARY_NAME = re.compile(rf"\..+\.[0-9a-f]{{32}}{re.escape(TEMP_SUFFIX)}")
+_BUCKET_URI = re.compile(r"((?:s3|gs|gcs)://(?:[^/?]*@)?([^/?@:]+))(/[^?]*)?(\?.*)?")
+"""The groups are the URI up to its bucket, the bucket, the path and the query."""
+_CLIENT_VARIABLES = ("AWS_", "GOOGLE_", "CLOUD_STORAGE_")
+_clients: dict[tuple[object, ...], fs.FileSystem] = {}
 
 
 class StoreError(RuntimeError):
@@ -110,9 +118,7 @@ def locate(place: Place) -> tuple[fs.FileSystem, str]:
     if uri.startswith(("gs://", "gcs://")) and "retry_limit_seconds=" not in uri:
         uri += f"{'&' if '?' in uri else '?'}retry_limit_seconds={GCS_RETRY_SECONDS}"
     try:
-        files, path = fs.FileSystem.from_uri(uri)
-        if files.type_name == "s3":
-            files = _limit_retries(files, location)
+        files, path = _open_uri(uri, location)
     except (pa.ArrowException, OSError, ImportError, ValueError) as error:
         raise StoreError(
             f"{display_path(location)}: this URI cannot be opened ({one_line(error)}); use a local "
@@ -126,8 +132,29 @@ def locate(place: Place) -> tuple[fs.FileSystem, str]:
     return files, path.rstrip("/")
 
 
-def _limit_retries(files: fs.FileSystem, text: str) -> fs.FileSystem:
-    """Rebuild an S3 filesystem with fewer retries.
+def _open_uri(uri: str, location: str) -> tuple[fs.FileSystem, str]:
+    """Return a URI's filesystem and path. A bucket's client is kept, with its open connections."""
+    match = _BUCKET_URI.fullmatch(uri)
+    if match is None:
+        return _connect(uri, location)
+    address, bucket, path, query = match.groups("")
+    variables = [item for item in os.environ.items() if item[0].startswith(_CLIENT_VARIABLES)]
+    # A forked process must not use its parent's connections.
+    key = (address, query, ATTEMPTS, os.getpid(), *variables)
+    if key not in _clients:
+        _clients[key] = _connect(uri, location)[0]
+    return _clients[key], unquote(bucket + path)
+
+
+def _connect(uri: str, location: str) -> tuple[fs.FileSystem, str]:
+    files, path = fs.FileSystem.from_uri(uri)
+    if files.type_name == "s3":
+        files = _configure_s3(files, location)
+    return files, path
+
+
+def _configure_s3(files: fs.FileSystem, text: str) -> fs.FileSystem:
+    """Rebuild an S3 filesystem with fewer retries, and with one request to write a small file.
 
     A URI cannot specify a retry strategy, so the filesystem is rebuilt from its serialized options.
     Serialization drops some URI options, which Ray workers would lose as well.
@@ -143,7 +170,7 @@ def _limit_retries(files: fs.FileSystem, text: str) -> fs.FileSystem:
             "processes; remove it (for a self-signed certificate, use tls_ca_file_path=FILE)"
         )
     retries = fs.AwsStandardS3RetryStrategy(max_attempts=ATTEMPTS)
-    return rebuild({**options, "retry_strategy": retries})
+    return rebuild({**options, "retry_strategy": retries, "allow_delayed_open": True})
 
 
 def _check_utf8(text: str) -> None:
@@ -165,30 +192,58 @@ def display_path(place: Place) -> str:
     if os.path.isabs(text):
         relative = os.path.relpath(text)
         return text if relative.startswith("..") else relative
-    return re.sub(r"://[^/?#]*@", "://", text)
+    return re.sub(r"://[^/?#]*@", "://", without_credentials(text))
+
+
+def _request(path: str, operation: Callable[[], _Result]) -> _Result:
+    """Run an idempotent operation on `path`, and repeat it as long as `_retries` allows."""
+    failures = 0
+    while True:
+        try:
+            with as_store_error(path):
+                return operation()
+        except MissingResultError:
+            raise
+        except StoreError as error:
+            failures += 1
+            if not _retries.should_retry(error, failures):
+                raise
+
+
+def _map(
+    files: fs.FileSystem, operation: Callable[[_Item], _Result], items: Iterable[_Item]
+) -> list[_Result]:
+    """Apply an operation to all items, in threads if they can hide an object store's latency."""
+    if files.type_name == "local":
+        return [operation(item) for item in items]
+    with ThreadPoolExecutor(16) as pool:
+        return list(pool.map(operation, items))
 
 
 def put(files: fs.FileSystem, path: str, data: bytes) -> None:
     """Write a file atomically and durably, creating parent folders. Raise StoreError on failure."""
-    with as_store_error(path):
-        if files.type_name != "local":
-            # Upload in a thread: Ctrl-C would close the stream and commit a truncated file.
-            with ThreadPoolExecutor(1) as writer:
-                writer.submit(_upload, files, path, data).result()
-            return
-        folder, name = os.path.split(path)
-        partial = os.path.join(folder, f".{name}.{uuid.uuid4().hex}{TEMP_SUFFIX}")
-        try:
-            with _create_file(partial) as file:
-                file.write(data)
-                file.flush()
-                _sync(file.fileno())
-            os.replace(partial, path)
-        except BaseException:
-            with contextlib.suppress(OSError):
-                os.unlink(partial)
-            raise
-        _sync_folder(folder)
+    if files.type_name == "local":
+        _request(path, lambda: _write_to_disk(path, data))
+        return
+    # Upload in a thread: Ctrl-C would close the stream and commit a truncated file.
+    with ThreadPoolExecutor(1) as writer:
+        _request(path, lambda: writer.submit(_upload, files, path, data).result())
+
+
+def _write_to_disk(path: str, data: bytes) -> None:
+    folder, name = os.path.split(path)
+    partial = os.path.join(folder, f".{name}.{uuid.uuid4().hex}{TEMP_SUFFIX}")
+    try:
+        with _create_file(partial) as file:
+            file.write(data)
+            file.flush()
+            _sync(file.fileno())
+        os.replace(partial, path)
+    except BaseException:
+        with contextlib.suppress(OSError):
+            os.unlink(partial)
+        raise
+    _sync_folder(folder)
 
 
 def _create_file(path: str) -> BinaryIO:
@@ -202,10 +257,12 @@ def _create_file(path: str) -> BinaryIO:
 
 def remove_partial(files: fs.FileSystem, folder: str) -> None:
     """Delete temporary files left by killed processes. The caller must be the only writer."""
-    if files.type_name == "local":
-        for path in glob.glob(f"{glob.escape(folder)}/**/.*{TEMP_SUFFIX}", recursive=True):
+    if files.type_name != "local":
+        return
+    for parent, _, names in os.walk(folder):  # It skips links and folders that it cannot read.
+        for name in filter(_TEMPORARY_NAME.fullmatch, names):
             with contextlib.suppress(OSError):
-                os.unlink(path)
+                os.unlink(os.path.join(parent, name))
 
 
 def _upload(files: fs.FileSystem, path: str, data: bytes) -> None:
@@ -228,39 +285,60 @@ def read_bytes(root: Place, name: str) -> bytes | None:
 
 def get(files: fs.FileSystem, path: str) -> bytes | None:
     """Return a file's content, or None if it does not exist. Raise StoreError on other failures."""
-    try:
-        with as_store_error(path), files.open_input_file(path) as source:
+
+    def download() -> bytes:
+        with files.open_input_file(path) as source:
             return bytes(source.read())
+
+    try:
+        return _request(path, download)
     except MissingResultError:
         return None
+
+
+def _is_file(files: fs.FileSystem, path: str) -> bool:
+    """Return whether a file exists. On S3, `get_file_info` needs three requests to say no."""
+    try:
+        _request(path, lambda: files.open_input_file(path).close())
+    except MissingResultError:
+        return False
+    return True
 
 
 def remove(root: Place, name: str) -> None:
     """Delete the file `name` under `root` if it exists."""
     files, folder = locate(root)
-    path = f"{folder}/{name}"
-    with as_store_error(path):
-        if files.get_file_info(path).is_file:
+    _delete(files, f"{folder}/{name}")
+
+
+def _delete(files: fs.FileSystem, path: str) -> None:
+    def delete() -> None:
+        try:
             files.delete_file(path)
+        except FileNotFoundError:
+            pass
+        except OSError:  # Not every filesystem reports a missing file as such.
+            if files.get_file_info(path).is_file:
+                raise
+
+    _request(path, delete)
 
 
-def _list_folder(files: fs.FileSystem, folder: str, recursive: bool = False) -> list[fs.FileInfo]:
-    """Return a folder's entries; none if it does not exist."""
-    selector = fs.FileSelector(folder, recursive=recursive, allow_not_found=True)
-    with as_store_error(folder):
-        # pyarrow raises if another process creates a folder just after pyarrow failed to open it.
-        # That may be a subfolder, so the error does not mean that there are no entries.
-        for _ in range(_LISTING_RETRIES):
-            with contextlib.suppress(FileNotFoundError):
-                return list(files.get_file_info(selector))
-        return list(files.get_file_info(selector))
+def _list_folder(files: fs.FileSystem, folder: str, **options: bool) -> list[fs.FileInfo]:
+    """Return a folder's entries; none if it does not exist. `_folders.entries` has the options."""
+    return _request(folder, lambda: _folders.entries(files, folder, **options))
 
 
 def remove_folder(files: fs.FileSystem, path: str) -> None:
-    """Delete a folder and its contents if it exists."""
-    with as_store_error(path):
-        if files.get_file_info(path).type == fs.FileType.Directory:
-            files.delete_dir(path)
+    """Delete a folder and its contents if it exists, but nothing behind a symbolic link."""
+    with contextlib.suppress(MissingResultError):
+        if files.type_name == "gcs":  # pyarrow deletes only a folder that has a marker object.
+            for file in _list_folder(files, path, recursive=True):
+                _delete(files, file.path)
+        elif files.type_name == "local" and os.path.islink(path):
+            _request(path, lambda: os.unlink(path))
+        else:
+            _request(path, lambda: files.delete_dir(path))
 
 
 @contextlib.contextmanager
@@ -302,8 +380,7 @@ def check_writable(root: Place) -> None:
         ancestor = os.path.dirname(ancestor)
     try:
         put(files, probe, b"")
-        with as_store_error(probe):
-            files.delete_file(probe)
+        _delete(files, probe)
     except StoreError as error:
         reason = str(error).removeprefix(f"{probe}: ")
         raise StoreError(
@@ -324,12 +401,13 @@ def as_store_error(path: str) -> Iterator[None]:
     except (OSError, pa.ArrowException) as error:
         number = getattr(error, "errno", None)
         error_class = MissingResultError if isinstance(error, FileNotFoundError) else StoreError
-        raise error_class(f"{path}: {os.strerror(number) if number else one_line(error)}") from None
+        cause = os.strerror(number) if number else one_line(error)
+        raise error_class(f"{without_credentials(path)}: {cause}") from None
 
 
 def one_line(error: BaseException) -> str:
     """Return an exception's message as one line of at most 300 characters."""
-    return " ".join(str(error).split())[:300]
+    return " ".join(without_credentials(str(error)).split())[:300]
 
 
 def describe_error(error: BaseException) -> str:

@@ -26,7 +26,7 @@ from typing import Literal
 
 from pyarrow import fs
 
-from fedscale.records import files
+from fedscale.records import _retries, files
 
 RENEW_SECONDS = 10.0
 """Lease renewal interval in seconds."""
@@ -190,8 +190,7 @@ def _hold_lease(
                 f"killed, its lock expires after {LEASE_SECONDS:.0f} s"
             )
         for expired in rival_ages:  # None of them is active.
-            with contextlib.suppress(files.MissingResultError), files.as_store_error(expired):
-                system.delete_file(expired)
+            files._delete(system, expired)
         with _keep_renewing(system, lease, give_way):
             yield
     finally:
@@ -201,7 +200,7 @@ def _hold_lease(
 
 def _lease_times(system: fs.FileSystem, folder: str) -> dict[str, datetime]:
     """Return when each writer last renewed its lease, by path."""
-    infos = files._list_folder(system, folder)
+    infos = files._list_folder(system, folder, files_only=True)
     return {info.path: info.mtime for info in infos if info.base_name.startswith("_writer-")}
 
 
@@ -241,6 +240,7 @@ def _keep_renewing(
     stopped = threading.Event()
     folder = lease.rpartition("/")[0]
 
+    @_retries.disabled()  # A delayed renewal could revive a lease that a rival has deleted.
     def renew() -> None:
         # The other writers' unexpired leases at each of the latest renewals.
         recent_rivals: list[set[str]] = []

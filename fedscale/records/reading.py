@@ -271,18 +271,18 @@ def has_rounds(root: Place, sweep: str, run_id: str, last: int) -> bool:
 def sweeps(root: Place) -> list[str]:
     """Return the sorted names of the sweeps under `root`. Raise StoreError if it is missing."""
     system, folder = files.locate(root)
-    with files.as_store_error(folder):
-        entries = system.get_file_info(fs.FileSelector(folder))
-        names = sorted(info.base_name for info in entries if info.type == fs.FileType.Directory)
+    entries = files._list_folder(system, folder)
+    if not entries:  # Only pyarrow's own listing tells a missing folder from an empty one.
+        with files.as_store_error(folder):
+            system.get_file_info(fs.FileSelector(folder))
+    names = sorted(info.base_name for info in entries if not info.is_file)
     return [name for name in names if name[0] not in "._" and is_sweep(join(root, name))]
 
 
 def tables(folder: Place) -> list[str]:
     """Return the names of the result tables, such as "rounds", that exist in a sweep's folder."""
     system, path = files.locate(folder)
-    with files.as_store_error(path):
-        infos = system.get_file_info([f"{path}/{name}" for name in SCHEMAS])
-    return [n for n, info in zip(SCHEMAS, infos, strict=True) if info.type == fs.FileType.Directory]
+    return [name for name in SCHEMAS if files._list_folder(system, f"{path}/{name}")]
 
 
 def is_sweep(folder: Place) -> bool:

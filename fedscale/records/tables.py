@@ -24,6 +24,8 @@ from fedscale.records.schemas import SCHEMAS, all_columns, unify_schemas
 
 READERS = {"local": 4}
 """The number of concurrent reads by filesystem type. Other types use 16 to hide their latency."""
+_WHOLE_FILE_BYTES = 2**20
+"""A file up to this size is fetched in one piece, even if only some of its columns are needed."""
 
 
 def read(
@@ -39,7 +41,7 @@ def read(
 
     Raises:
         DamagedFileError: A file is corrupt.
-        StoreError: A file belongs to another table or run.
+        StoreError: A file cannot be read, or belongs to another table or run.
     """
     with ThreadPoolExecutor(min(READERS.get(system.type_name, 16), len(paths) or 1)) as pool:
         return list(pool.map(lambda file: read_file(system, table, file, columns), paths))
@@ -56,15 +58,10 @@ def read_file(
     if columns:
         schema = pa.schema([schema.field(name) for name in columns])
     try:
-        with system.open_input_file(file.path) as source:
-            parquet = pq.ParquetFile(source, page_checksum_verification=True)
-            stored_names = set(parquet.schema_arrow.names)
-            names_to_read = None  # pyarrow then reads all columns.
-            if columns:
-                names_to_read = [name for name in columns if name in stored_names]
-            # Threads slow down the many files that hold only a few rounds.
-            data = parquet.read(names_to_read, use_threads=parquet.metadata.num_rows > 10_000)
-
+        data = files._request(file.path, lambda: _read_parquet(system, file.path, columns))
+        if isinstance(data, Exception):
+            raise data
+        stored_names = set(data.column_names)
         required_names = {column.name for column in schema if not column.nullable}
         lacks_columns = not required_names <= stored_names
         if lacks_columns or _holds_other_runs(file, data):
@@ -87,6 +84,33 @@ def read_file(
             "it from a backup, or delete it and rerun the sweep"
         ) from None
     return pa.table(arrays)
+
+
+def _read_parquet(system: fs.FileSystem, path: str, columns: Sequence[str]) -> pa.Table | Exception:
+    """Return a file's columns, or the error from parsing it. Raise the errors of the store.
+
+    pyarrow raises OSError for both, so only a file that is in memory can be called damaged.
+    """
+    with system.open_input_file(path) as source:
+        if columns and source.size() > _WHOLE_FILE_BYTES:
+            with suppress(pa.ArrowException, OSError):
+                return _parse(source, columns)
+            source.seek(0)
+        content = source.read_buffer()
+    try:
+        return _parse(pa.BufferReader(content), columns)
+    except (pa.ArrowException, OSError) as error:
+        return error
+
+
+def _parse(source: pa.NativeFile, columns: Sequence[str]) -> pa.Table:
+    parquet = pq.ParquetFile(source, page_checksum_verification=True)
+    names_to_read = None  # pyarrow then reads all columns.
+    if columns:
+        stored_names = set(parquet.schema_arrow.names)
+        names_to_read = [name for name in columns if name in stored_names]
+    # Threads slow down the many files that hold only a few rounds.
+    return parquet.read(names_to_read, use_threads=parquet.metadata.num_rows > 10_000)
 
 
 def _holds_other_runs(file: RunFile, data: pa.Table) -> bool:

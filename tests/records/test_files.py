@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from fedscale.records import files
+from fedscale.records import _retries, files
 from fedscale.records.files import StoreError
 
 MEMORY = "fsspec+memory://bucket/some/results"
@@ -218,18 +218,53 @@ def test_options_that_workers_would_not_get_are_refused(option):
     assert "tls_ca_file_path=FILE" in str(error.value) and "secret" not in str(error.value)
 
 
-def test_a_folder_can_be_listed_while_another_process_creates_it(tmp_path):
-    local, folder = files.locate(tmp_path / "new")
+@pytest.fixture
+def linked(tmp_path):
+    """A sweep's folder with a dangling link, cyclic links and a link to a user's folder."""
+    for name in ("sweep/own/a", "sweep/.draft.tmp", "paper/b", f"paper/.c.{'0' * 32}.tmp"):
+        files.write_bytes(tmp_path, name, b"1")
+    for name, target in dict(paper="../paper", gone="nowhere", loop="loop", up="..").items():
+        (tmp_path / "sweep" / name).symlink_to(target)
+    (tmp_path / "paper" / "back").symlink_to("../sweep")
+    return files.locate(tmp_path / "sweep")
 
-    def get_file_info(selector):
-        if os.path.exists(folder):
-            return local.get_file_info(selector)
-        files.write_bytes(folder, "first", b"")
-        # This is pyarrow's error if the folder appears between its two system calls.
-        raise FileNotFoundError(errno.ENOENT, "Cannot list directory")
 
-    entries = files._list_folder(Mock(get_file_info=get_file_info), folder)
-    assert [entry.base_name for entry in entries] == ["first"]
+def test_a_listing_skips_dangling_and_cyclic_links(linked):
+    def names(**options):
+        entries = files._list_folder(*linked, **options)
+        return sorted(entry.base_name for entry in entries if entry.extension != "tmp")
+
+    assert names() == ["own", "paper"]
+    assert names(recursive=True) == ["a", "b"]
+    assert names(recursive=True, follow_links=False) == ["a"]
+
+
+def test_nothing_is_deleted_behind_a_link(linked, tmp_path):
+    system, folder = linked
+    files.remove_partial(system, folder)
+    assert (tmp_path / "sweep" / ".draft.tmp").exists()
+    files.remove_folder(system, f"{folder}/paper")
+    files.remove_folder(system, folder)
+    assert os.listdir(tmp_path) == ["paper"] and len(os.listdir(tmp_path / "paper")) == 3
+
+
+def test_a_policy_repeats_failed_requests_but_not_its_own(tmp_path):
+    obstacle = tmp_path / "folder"
+    obstacle.touch()
+    seen = []
+
+    def policy(error, failures):
+        seen.append(failures)
+        with pytest.raises(StoreError):
+            files.write_bytes(obstacle, "probe", b"")
+        if failures == 2:
+            obstacle.unlink()
+        return True
+
+    with _retries.retrying(policy):
+        files.write_bytes(obstacle, "x", b"1")
+        assert files.read_bytes(obstacle, "missing") is None
+    assert seen == [1, 2] and (obstacle / "x").read_bytes() == b"1"
 
 
 def test_a_listing_that_keeps_failing_is_not_taken_for_an_empty_folder():

@@ -592,7 +592,7 @@ def test_failed_rerun_keeps_the_completed_run(tmp_path):
 def test_temporary_files_are_cleaned_up(tmp_path):
     records.write(tmp_path, "s", records.config())
     packs.pack(tmp_path, "s")
-    left = [tmp_path / "s" / name for name in (".a.1.tmp", "rounds/.b.2.tmp", "_state/.c.3.tmp")]
+    left = [tmp_path / "s" / f"{name}.{'0' * 32}.tmp" for name in (".a", "rounds/.b", "_state/.c")]
     for path in left:
         path.parent.mkdir(exist_ok=True)
         path.write_bytes(b"half")
