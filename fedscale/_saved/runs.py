@@ -18,7 +18,7 @@ from fedscale.data import _stored_runs
 from fedscale.engine.api import Run
 from fedscale.models._saved_weights import completed_runs
 from fedscale.part import CORRECTION_PREFIX
-from fedscale.records import checkpoint, files, provenance, reading, schemas
+from fedscale.records import _verified_checkpoint, checkpoint, files, provenance, reading, schemas
 from fedscale.records.state import PopulationPayload
 
 if TYPE_CHECKING:
@@ -38,7 +38,8 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
     Raises:
         ConfigError: the run has no checkpoint, a custom component is missing, or the model's code
             has changed.
-        StoreError: the results cannot be read.
+        StoreError: the results cannot be read, or a completed run's checkpoint is not from its
+            last round.
 
     Examples:
         >>> import fedscale as fs
@@ -47,7 +48,9 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
         >>> fs.load_run("results/runs", run.config.run_id).summary["round"]
         2
     """
-    saved = checkpoint.read(folder, run_id)  # Read it first: the tables are written before it.
+    saved = None
+    if reading.is_sweep(folder):  # The checkpoint is read first, because it is written last.
+        saved = _verified_checkpoint.of_results(folder, run_id)
     tables = {name: reading.load(folder, name, {"run_id": run_id}) for name in schemas.SCHEMAS}
     if not saved or not saved.samples or saved.round not in {*tables["rounds"]["round"]}:
         raise ConfigError(
@@ -75,7 +78,7 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
     return Run(
         **frames,
         payload=PopulationPayload.of(result.payload).load(),
-        summary={name: record[name] for name in run_columns} | final_round,
+        summary={name: record[name] for name in run_columns if name in record} | final_round,
         config=config,
         client_stats=saved.facts,
         samples=dict(saved.samples),

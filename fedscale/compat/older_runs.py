@@ -36,8 +36,9 @@ from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH
 from fedscale.lazy import nx
 from fedscale.part import CORRECTION_PREFIX
 from fedscale.records import checkpoint, files, packs
+from fedscale.records._index import RunIndex
 from fedscale.records.keys import LATER as NEUTRAL_VALUES
-from fedscale.records.listing import LIVE, folder_of, list_results, without_overlaps
+from fedscale.records.listing import LIVE, folder_of, list_results
 from fedscale.records.schemas import update_run_row
 from fedscale.records.tables import concatenate_tables, read_file, select_runs
 
@@ -253,15 +254,13 @@ def _read_tables(system: Any, folder: str, run_id: str) -> dict[str, Any]:
     """Return the Arrow tables that contain a run's rows, by name. They may hold other runs too."""
     listing = list_results(system, folder)
     # The run's rows are either in a pack, whose files hold several runs, or in files of its own.
-    pack = next((name for name, ids in packs.members(listing).items() if run_id in ids), None)
-    if pack:
-        return packs.read_pack(listing, pack)
-    tables = {}
-    for table_name in packs.ORDER:  # "runs" comes last.
-        if run_files := without_overlaps(listing.run_files[table_name], [run_id]):
-            file_tables = [read_file(system, table_name, file) for file in run_files]
-            tables[table_name] = concatenate_tables(file_tables)
-    return tables
+    copy = RunIndex.read(listing).chosen[run_id]
+    if copy.pack:
+        return packs.read_pack(listing, copy.pack)
+    index = RunIndex(listing, {copy.file: read_file(system, "runs", copy.file)})
+    results = index.read_own_files(copy)
+    # "runs" comes last.
+    return {name: concatenate_tables(results[name]) for name in packs.ORDER if results[name]}
 
 
 def _why_not_reused(older: _OlderId) -> str:

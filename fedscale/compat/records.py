@@ -42,16 +42,17 @@ from fedscale.records.tables import concatenate_tables, read_file
 
 if TYPE_CHECKING:
     from fedscale.config import RunConfig
+    from fedscale.records._index import RunIndex
 
 
-def runs(original: Any, *args: Any) -> tuple[pa.Table, set[str]]:
+def runs(original: Any, *args: Any) -> tuple[pa.Table, RunIndex]:
     """Read the table of stored runs, updating column and method names written by older releases."""
     # `original` is `records.reading._runs`. Its second result is passed on unchanged.
-    rows, packed_run_ids = original(*args)
+    rows, index = original(*args)
     rows = translate_columns(rows)
     # SSD-FL's settings `regime.rule` and `regime.accept` have become `regime.clustering`.
     # `clusters.columns` returns the table with these columns translated.
-    return clusters.columns(rows), packed_run_ids
+    return clusters.columns(rows), index
 
 
 def write_columns(

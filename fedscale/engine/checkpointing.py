@@ -14,7 +14,8 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from fedscale.records import checkpoint, files
+from fedscale.records import _verified_checkpoint, checkpoint, files
+from fedscale.records._checkpoint_files import CheckpointFiles
 from fedscale.records.checkpoint import Checkpoint, Shards
 from fedscale.records.state import (
     Block,
@@ -74,16 +75,23 @@ class Checkpointer:
     """Saves the models and client state on a run's workers to a checkpoint, and restores them."""
 
     def __init__(
-        self, pool: Workers, layout: Sequence[range], location: tuple[str, str, str]
+        self,
+        pool: Workers,
+        layout: Sequence[range],
+        location: tuple[str, str, str],
+        attempt: str = "",
     ) -> None:
         """Set up checkpointing for the workers in `pool`.
 
         `layout` gives each worker's range of client IDs, and `location` is the tuple (results root,
-        sweep name, run ID).
+        sweep name, run ID). Only the files of the given `attempt` are read and written.
         """
         self.pool = pool
         self.layout = layout
         self.location = location
+        root, sweep, run_id = location
+        self._files = CheckpointFiles(files.join(root, sweep), run_id, attempt)
+        self._has_interim = False
         self.shards = Shards()  # the names and sizes of the latest checkpoint's shard files
 
     def _call_all(self, method: str, *args: Any) -> list[Any]:
@@ -126,6 +134,7 @@ class Checkpointer:
         client_stats: Block,
         simulation: Block | None = None,
         is_best: bool = False,
+        is_final: bool = False,
     ) -> None:
         """Save a checkpoint of the run after the given round, and keep it if it `is_best`.
 
@@ -143,10 +152,18 @@ class Checkpointer:
             client_stats,  # every client's numbers of samples and labels
             simulation=simulation or {},  # the simulated clock and the stale models still in use
             is_best=is_best,
+            attempt=self._files.attempt,
+            is_final=is_final,
         )
         # `Shards.rows` lists the files with the clients' rows. A rewrite keeps none of them.
         kept_shards = self.shards if appends else replace(self.shards, rows={})
         self.shards = checkpoint.write(*self.location, saved, kept_shards)
+        self._has_interim |= not is_final
+
+    def _finalize(self) -> None:
+        """Leave the latest checkpoint as the final one, when the run completes."""
+        if self._has_interim:
+            self._files.finalize()
 
     def _can_append(self, inventories: Sequence[Inventory]) -> bool:
         """Return whether to append the changed clients instead of rewriting the checkpoint."""
@@ -165,11 +182,9 @@ class Checkpointer:
         return stored_bytes > 0 and bytes_after_appending < 2 * current_bytes
 
     def latest(self) -> Checkpoint | None:
-        """Read the run's checkpoint, if it has one."""
-        root, sweep, run_id = self.location
-        if not root:  # The run has no results folder.
-            return None
-        return checkpoint.read(files.join(root, sweep), run_id)
+        """Read the attempt's checkpoint, if it has one."""
+        has_folder = bool(self.location[0])
+        return _verified_checkpoint.of_attempt(self._files) if has_folder else None
 
     def restore(self, saved: Checkpoint | None) -> None:
         """Reset the workers to a checkpoint, or to the initial state if `saved` is None."""
@@ -177,6 +192,7 @@ class Checkpointer:
         if saved is None:
             self._call_all("reset", None)
             return
+        self._has_interim |= not saved.is_final
         # Every client first gets the shared values, and then its own rows, one shard at a time.
         payload = PopulationPayload.of(saved.payload)  # This also accepts a plain dict of arrays.
         self._call_all("reset", payload.shared)

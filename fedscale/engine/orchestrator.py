@@ -11,12 +11,12 @@ trains up to an evaluation (`_advance`) and saves its results (`_commit`). If a 
 from __future__ import annotations
 
 import math
+import socket
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -55,8 +55,8 @@ from fedscale.records import (
     provenance,
     reading,
     schemas,
-    store,
 )
+from fedscale.records._attempt import Attempt
 from fedscale.records.answers import write_answers
 from fedscale.records.files import StoreError
 from fedscale.records.keys import RUNS
@@ -153,21 +153,26 @@ class RoundOrchestrator:
         self.warnings: list[str] = []
         self.client_names: list[str] = []  # This stays empty if the clients have only numbers.
         self.location = (sink.root or sink.scratch, sink.sweep, run.run_id)
-        self.checkpoints = Checkpointer(pool, self.layout, self.location)
+        self.machines: list[dict[str, Any]] = []
+        self._begin_attempt(resume)
 
         with self._record_failure():
             self._partition(dataset)  # This sets the attributes that describe the clients.
             self._set_up_workers(problem)  # This sets `self.workers`.
             # `_start` sets `self.executor`, which runs rounds on the workers, and `self.steps`,
             # which yields the plan of each round.
-            start = partial(self._start, resume)
-            self._with_recovery(start, retry=start)
+            self._with_recovery(self._start, retry=self._start)
         self._count_seconds()
         self._record("running")  # This writes the run's status to the `runs` table.
-        if sink.root and self.tables["clusters"]:  # `_start` has clustered the clients.
-            store.write_rows(*self.location, "clusters", self.tables["clusters"])
+        if self.tables["clusters"]:  # `_start` has clustered the clients.
+            self._attempt.write_rows("clusters", self.tables["clusters"])
         if self.done:  # The run has no rounds, or has resumed after its last one.
             self._complete()
+
+    def _begin_attempt(self, resume: bool) -> None:
+        """Start writing to files of its own, which no earlier orchestrator of the run can alter."""
+        self._attempt = Attempt(self.sink.root, self.sink.sweep, self.config.run_id, resume)
+        self.checkpoints = Checkpointer(self.pool, self.layout, self.location, self._attempt.id)
 
     @property
     def _history(self) -> dict[str, Any]:
@@ -281,11 +286,11 @@ class RoundOrchestrator:
             self._history["dense"] = str(error)
         return self.workers.guarded(retry)
 
-    def _start(self, resume: bool) -> None:
+    def _start(self) -> None:
         """Give the workers their initial state, or that of the checkpoint if the run resumes."""
-        saved = None
-        if resume:
-            saved = checkpoint.resumable(self.sink.root, self.sink.sweep, self.config.run_id)
+        saved = self.checkpoints.latest() if self._attempt.resumes else None
+        if self._attempt.resumes and saved is None:  # The checkpoint has just been deleted.
+            self._begin_attempt(resume=False)
         if saved and saved.past.get("dense"):
             self._history["dense"] = saved.past["dense"]
         self._create_executor()
@@ -336,7 +341,7 @@ class RoundOrchestrator:
     def _accept_checkpoint(self, saved: checkpoint.Checkpoint) -> checkpoint.Checkpoint | None:
         """Restore the run's history from a compatible checkpoint and return the checkpoint.
 
-        If the checkpoint has a different precision or model shapes, delete the partial results and
+        If the checkpoint has a different precision or model shapes, begin another attempt and
         return None. This can happen under the same run ID when an installed package or a file that
         custom code reads has changed.
         """
@@ -348,7 +353,7 @@ class RoundOrchestrator:
             self.machine["precision"] = saved.past["precision"]
         elif conflict := self._checkpoint_conflict(saved.past["precision"], payload):
             self._warn(conflict)
-            store.delete_live_run(*self.location)
+            self._begin_attempt(resume=False)
             return None
 
         self.committed = saved.round
@@ -480,6 +485,8 @@ class RoundOrchestrator:
     def _complete(self) -> None:
         if "best" in self._history:
             self._warn(*_stopping.choice_warnings(self.config, self._best))
+        with self._record_failure():
+            self.checkpoints._finalize()
         self._record("completed")
 
     def _restore_and_advance(self) -> dict[str, Any]:
@@ -579,8 +586,8 @@ class RoundOrchestrator:
                 new_tables[table] = start_rows + new_tables[table]
         if self.sink.root:
             for table, new_rows in new_tables.items():
-                store.write_rows(*self.location, table, new_rows)
-            write_answers(*self.location, reports)  # the text that a language model has generated
+                self._attempt.write_rows(table, new_rows)
+            write_answers(*self.location, reports, self._attempt.id)  # a language model's text
         if self.sink.root or self.sink.scratch:
             self._save_checkpoint(step.round, history_update, is_best=best_round == step.round)
 
@@ -623,6 +630,7 @@ class RoundOrchestrator:
             client_stats=self._sample_counts,
             simulation=simulation,
             is_best=is_best,
+            is_final=round == history_update.get("last_round", self.config.total_steps),
         )
 
     def _validate(self, last_row: dict[str, Any]) -> dict[str, Any]:
@@ -717,6 +725,7 @@ class RoundOrchestrator:
 
     def _record(self, status: str, reason: str = "") -> None:
         """Record the run's status, by updating its row of the `runs` table."""
+        hosts = dict.fromkeys(machine["host"] for machine in self.machines)
         self.run_record = {
             "run_id": self.config.run_id,
             "method": self.config.method,
@@ -732,10 +741,10 @@ class RoundOrchestrator:
             "versions": provenance.versions(),
             "revision": provenance.revision(),
             "device": self.machine["device"],
+            "host": ",".join(hosts) or socket.gethostname(),
             "threads": self.machine["threads"],
             "precision": self.machine["precision"],
             "start": self._history["start"],
             "seconds": self._history["seconds"],
         }
-        if self.sink.root:
-            store.write_run(self.sink.root, self.sink.sweep, self.run_record)
+        self._attempt.write_record(self.run_record)

@@ -15,11 +15,18 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from pyarrow import fs
 from safetensors import SafetensorError
 
 from fedscale.models._entries import is_model_entry
-from fedscale.records import _current, _safetensors, _trained_samples, checkpoint, files
+from fedscale.records import (
+    _current,
+    _folders,
+    _safetensors,
+    _trained_samples,
+    _verified_checkpoint,
+    checkpoint,
+    files,
+)
 from fedscale.records._nested import leaves
 from fedscale.records.files import StoreError
 from fedscale.records.keys import fill_added_settings
@@ -134,7 +141,7 @@ def for_test_client(saved: tuple[SavedWeights, ...], test_client: str) -> tuple[
 
 def _read_run(folder: str, run_id: str, config: str, hashes: dict[str, np.ndarray]) -> SavedWeights:
     """Read the checkpoint of a sweep's run, whose settings `config` holds as JSON."""
-    saved = checkpoint.read(folder, run_id)
+    saved = _verified_checkpoint.of_results(folder, run_id)
     if saved is None:
         raise StoreError(
             f"the checkpoint of {run_id} was deleted or is damaged; repeat its sweep with --fresh"
@@ -216,8 +223,8 @@ def current_digest(path: str, selected: str) -> str:
     filesystem, location = files.locate(path)
     with files.as_store_error(location):
         infos = [filesystem.get_file_info(location)]
-        if infos[0].type == fs.FileType.Directory:
-            infos = filesystem.get_file_info(fs.FileSelector(location, recursive=True))
+        if not infos[0].is_file:
+            infos = _folders.entries(filesystem, location, recursive=True)
     stamps = frozenset((info.path, info.size, info.mtime_ns) for info in infos)
     return _cached_digest(path, selected, stamps)
 

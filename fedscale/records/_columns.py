@@ -56,6 +56,8 @@ COLUMNS: dict[str, list[Column]] = {
         Column("start", TEXT),
         Column("ignored_conditions", TEXT, optional=True),
         Column("data_layout", TEXT, optional=True),
+        Column("host", TEXT, optional=True, reserved=False),
+        Column("attempt_id", TEXT, optional=True, reserved=False),
         Column("threads", INT),
         Column("steps", INT),
         Column("seconds", FLOAT),

@@ -17,19 +17,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fedscale.records import checkpoint, files, packs
+from fedscale.records._index import ATTEMPT, RunIndex
 from fedscale.records.files import Place, StoreError
 from fedscale.records.keys import fill_added_settings
-from fedscale.records.listing import (
-    LIVE,
-    Listing,
-    RunFile,
-    folder_of,
-    list_results,
-    without_overlaps,
-)
+from fedscale.records.listing import LIVE, folder_of, list_results
 from fedscale.records.provenance import OTHER_VERSIONS, versions
 from fedscale.records.schemas import SCHEMAS, STATUSES, update_run_row
-from fedscale.records.tables import concatenate_tables, read, read_file, select_runs
+from fedscale.records.tables import concatenate_tables, read_file, select_runs
 
 _RunResults = packs.Rows
 """One run's results, as a dict from a table's name to a list of Arrow tables with the run's rows.
@@ -92,7 +86,7 @@ def copy_checkpoints(
 
     def copy_if_later(source: str, run_id: str, results: _RunResults) -> None:
         saved = checkpoint.read(files.join(root, source), run_id)
-        if not saved:
+        if not saved or saved.attempt != (results["runs"][0][ATTEMPT][0].as_py() or ""):
             return
         is_later = saved.round > copied_round.get(run_id, 0)
         has_results = saved.round <= _num_rounds(results)
@@ -172,19 +166,18 @@ def matching_runs(
 
     with suppress(StoreError):
         listing = list_results(*folder_of(root, source))
-        ids_by_pack = packs.members(listing)
-        for pack_name, run_ids in ids_by_pack.items():
-            if not run_ids & wanted:
-                continue
+        index = RunIndex.read_undamaged(listing)
+        for pack_name, run_ids in index.by_pack(wanted).items():
             with suppress(StoreError):
                 # A pack has one file per table. Its small `runs` file shows whether the others are
                 # worth reading.
                 runs = read_file(listing.system, "runs", listing.packs["runs"][pack_name])
-                if found := matching_ids(runs):
+                if found := matching_ids(select_runs(runs, run_ids)):
                     pack = packs.read_pack(listing, pack_name)
                     yield {run_id: _results_in_pack(pack, run_id) for run_id in found}
-        packed_ids: set[str] = set().union(*ids_by_pack.values())
-        yield from _unpacked_runs(listing, wanted - packed_ids, matching_ids)
+        unpacked_ids = {copy.run_id for copy in index.unpacked(wanted)}
+        live = RunIndex.read_undamaged(packs._live_part(listing, unpacked_ids), columns=())
+        yield from _unpacked_runs(live, matching_ids)
 
 
 def _results_in_pack(pack: Mapping[str, pa.Table], run_id: str) -> _RunResults:
@@ -193,62 +186,24 @@ def _results_in_pack(pack: Mapping[str, pa.Table], run_id: str) -> _RunResults:
 
 
 def _unpacked_runs(
-    listing: Listing, wanted_ids: Set[str], matching_ids: Callable[[pa.Table], list[str]]
+    index: RunIndex, matching_ids: Callable[[pa.Table], list[str]]
 ) -> Iterator[dict[str, _RunResults]]:
     """Yield batches of the wanted runs that a killed or running sweep has in per-run files.
 
     `matching_ids` returns the IDs of those rows of a `runs` table that may be copied.
     """
     batch: dict[str, _RunResults] = {}
-    for run_id, files_by_table in _live_files(listing, wanted_ids).items():
+    for copy in index.unpacked(index.chosen):
         with suppress(StoreError):
-            if results := _read_if_matching(listing, run_id, files_by_table, matching_ids):
-                batch[run_id] = results
+            # A run may complete after its files were listed, so that the last ones are missing.
+            lacks_rounds = copy.status == "completed" and not index.is_completed(copy)
+            if not lacks_rounds and matching_ids(index.records[copy.file]):
+                batch[copy.run_id] = index.read_own_files(copy)
         if len(batch) == packs.SIZE:  # The batch has as many runs as a full pack.
             yield batch
             batch = {}
     if batch:
         yield batch
-
-
-def _read_if_matching(
-    listing: Listing,
-    run_id: str,
-    files_by_table: Mapping[str, list[RunFile]],
-    matching_ids: Callable[[pa.Table], list[str]],
-) -> _RunResults | None:
-    """Return the results in an unpacked run's files, or None if they must not be copied."""
-    run_tables = (read_file(listing.system, "runs", file) for file in files_by_table["runs"])
-    if not any(map(matching_ids, run_tables)):
-        return None
-    # `without_overlaps` leaves out each file whose rounds are also in another file.
-    results = {
-        table: read(listing.system, table, without_overlaps(table_files, [run_id]))
-        for table, table_files in files_by_table.items()
-    }
-    (run_row,) = results["runs"][0].to_pylist()
-    # The column "steps" holds the run's total number of rounds.
-    if run_row["status"] == "completed" and not _has_all_rounds(results, run_row["steps"]):
-        return None  # The run completed after its files were listed, so the last ones are missing.
-    return results
-
-
-def _live_files(listing: Listing, wanted_ids: Set[str]) -> dict[str, dict[str, list[RunFile]]]:
-    """Return the files under `LIVE` of the wanted runs, by run ID and then by table."""
-    by_run: dict[str, dict[str, list[RunFile]]] = {}
-    for table, run_files in listing.run_files.items():
-        for file in run_files:
-            if file.run_id in wanted_ids and f"/{LIVE}/" in file.path:
-                by_run.setdefault(file.run_id, {name: [] for name in SCHEMAS})[table].append(file)
-    return by_run
-
-
-def _has_all_rounds(results: _RunResults, total_rounds: int) -> bool:
-    """Return whether all rounds of a run are stored, with an evaluation of the last."""
-    # The `clients` table has rows only for the rounds that were evaluated.
-    last_round_by_file = [max(part["round"].to_pylist()) for part in results["clients"]]
-    last_evaluated = max(last_round_by_file, default=0)
-    return _num_rounds(results) == total_rounds and last_evaluated == total_rounds
 
 
 def _is_same_run(run_row: Mapping[str, Any], config: str) -> bool:

@@ -11,15 +11,16 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import isnan
-from typing import Any, NamedTuple
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fedscale.records import files
+from fedscale.records import files, packs, reading
+from fedscale.records._index import COLUMNS, Copy, RunIndex
 from fedscale.records._nested import leaves
 from fedscale.records.listing import (
-    LIVE,
+    Listing,
     RunFile,
     folder_of,
     is_pack,
@@ -27,7 +28,7 @@ from fedscale.records.listing import (
     list_results,
     without_overlaps,
 )
-from fedscale.records.tables import read_file, select_runs
+from fedscale.records.tables import read, read_file, select_runs
 
 Evaluations = dict[int, dict[str, float]]
 """The metrics of each evaluated round, in the order of the rounds."""
@@ -46,50 +47,25 @@ class StoredRun:
     seconds: float
 
 
-class _KnownPack(NamedTuple):
-    """The runs of a pack, and the (size, modification time) of its file when they were listed."""
-
-    stamp: tuple[int, int]
-    run_ids: list[str]
-
-
 class History:
     """Reads runs by ID, from their own files or from their packs.
 
     A caller first asks `stored` which runs have results, and then calls `read` for each of them.
-    `read` calls `_read_once`, and repeats that if the run was packed meanwhile. All rows come
-    through `_read_parts`, which chooses between `_read_pack` and `_read_own_files`.
     """
 
     def __init__(self, root: str, sweep: str) -> None:
         self.system, self.folder = folder_of(root, sweep)  # `system` is a PyArrow file system.
-
-        # `_index_packs` maintains these two, so that a read needs to open only one pack.
-        self._known_packs: dict[str, _KnownPack] = {}
-        """The packs whose runs have been listed, by file name."""
-        self._pack_of_run: dict[str, str] = {}
-        """The file name of the pack that holds each run, by run ID."""
-
-        self._cached_tables: dict[str, pa.Table] = {}
-        """The tables of the pack that was read last, by path."""
-        self._first_release_files: dict[tuple[str, str], list[RunFile]] = {}
-        """The files of runs that the first release wrote, by (table, run ID); `stored` finds them.
-
-        That release had no packs, and kept each run's own files outside the folder `LIVE`.
-        """
+        self._index = RunIndex(Listing(self.system, self.folder), {})
+        self._cached_tables: dict[RunFile, pa.Table] = {}
+        """The tables of the pack that was read last."""
 
     def stored(self, run_ids: Iterable[str]) -> list[str]:
         """Return those of `run_ids` that have results, in the order that is fastest to read."""
-        listing = list_results(self.system, self.folder)
-        # For each table, `listing.run_files` lists the files that belong to a single run.
-        self._first_release_files = _files_outside_live(listing.run_files)
-        unpacked_ids = {file.run_id for file in listing.run_files["runs"]}
-        self._index_packs()
-        found = (
-            run_id for run_id in run_ids if run_id in unpacked_ids or run_id in self._pack_of_run
-        )
+        reading._retry_read(self._update_index)
+        chosen = self._index.chosen
+        found = (run_id for run_id in run_ids if run_id in chosen)
         # Sorting by pack lets consecutive reads reuse the pack that is in `_cached_tables`.
-        return sorted(found, key=lambda run_id: self._pack_of_run.get(run_id, ""))
+        return sorted(found, key=lambda run_id: chosen[run_id].pack)
 
     def read(self, run_id: str, after: int = -1) -> StoredRun:
         """Return a stored run with its evaluations of the rounds later than `after` (−1: all).
@@ -97,57 +73,31 @@ class History:
         Raises:
             StoreError: The run is not stored, or a file cannot be read.
         """
-        if run_id in self._pack_of_run:
+
+        def read_again() -> StoredRun:
+            self._update_index()
             return self._read_once(run_id, after)
 
-        # The run has its own files, but another process may pack it during this read. That process
-        # writes the pack first, and then deletes the files.
         try:
-            from_own_files = self._read_once(run_id, after)
-        except files.StoreError:
-            self._index_packs()
-            if run_id not in self._pack_of_run:
-                raise
-            # A file was deleted before it could be read, so the pack is read instead.
             return self._read_once(run_id, after)
-        self._index_packs()
-        if run_id in self._pack_of_run:
-            # Files that were deleted before they could be listed cause no error, but their rows are
-            # missing. The pack has all of them.
-            return self._read_once(run_id, after)
-        return from_own_files
+        except files.MissingResultError:  # The run's files have changed since they were listed.
+            return reading._retry_read(read_again)
 
-    def _index_packs(self) -> None:
-        """Bring `_pack_of_run` up to date, reading only the packs that have changed."""
-        infos = files._list_folder(self.system, f"{self.folder}/runs")
-        stamps = {
-            info.base_name: (info.size, info.mtime_ns) for info in infos if is_pack(info.base_name)
-        }
-
-        # Forget the packs that have changed or disappeared.
-        outdated = [
-            name for name, pack in self._known_packs.items() if stamps.get(name) != pack.stamp
-        ]
-        for name in outdated:
-            outdated_pack = self._known_packs.pop(name)
-            for run_id in outdated_pack.run_ids:
-                self._pack_of_run.pop(run_id, None)
-
-        # List the runs of the packs that are new or have changed.
-        for name in stamps.keys() - self._known_packs.keys():
-            file = RunFile(f"{self.folder}/runs/{name}")
-            run_ids = read_file(self.system, "runs", file, ["run_id"])["run_id"].to_pylist()
-            self._pack_of_run.update(dict.fromkeys(run_ids, name))
-            self._known_packs[name] = _KnownPack(stamps[name], run_ids)
-            self._cached_tables = {}  # It may hold an older version of this pack.
+    def _update_index(self) -> None:
+        """List the sweep's files again, and read the records that have changed."""
+        listing = list_results(self.system, self.folder)
+        listed = [*listing.packs["runs"].values(), *listing.run_files["runs"]]
+        known = self._index.records
+        changed = [file for file in listed if file not in known]
+        records = {file: known[file] for file in listed if file in known}
+        records.update(zip(changed, read(self.system, "runs", changed, COLUMNS), strict=True))
+        self._index = RunIndex(listing, records)
 
     def _read_once(self, run_id: str, after: int) -> StoredRun:
-        """Read a run from its pack if one is known, and otherwise from its own files."""
-        # The status is read first: once it says that the run has ended, all its rounds are stored.
-        run_rows = self._rows("runs", run_id)
-        if not run_rows:
+        if run_id not in self._index.chosen:
             raise files.MissingResultError(f"{self.folder}: the run {run_id} is not stored")
-        run_row = run_rows[0]
+        # The status is read first: once it says that the run has ended, all its rounds are stored.
+        run_row = self._rows("runs", run_id)[0]
         if run_row["steps"] == 0:  # A run without rounds only groups its clients into clusters.
             evaluations = self._clustering_evaluations(run_id, after)
         else:
@@ -187,49 +137,41 @@ class History:
 
         Files that hold no round later than `after` may be skipped. The default skips none.
         """
-        pack_name = self._pack_of_run.get(run_id)
-        if not pack_name:
-            return self._read_own_files(table, run_id, after)
-        rows_of_all_runs = self._read_pack(table, pack_name)
-        if rows_of_all_runs is None:
-            return []
-        return [select_runs(rows_of_all_runs, [run_id])]
-
-    def _read_own_files(self, table: str, run_id: str, after: int) -> list[pa.Table]:
-        """Read an unpacked run's files of one table, skipping those that end by round `after`."""
-        own_files = self._first_release_files.get((table, run_id))
-        if not own_files:
-            own_files = list_live_files(self.system, f"{self.folder}/{LIVE}/{run_id}", table)
-        # `without_overlaps` drops each file whose rounds are all contained in another file.
-        distinct_files = without_overlaps(own_files, [run_id])
+        copy = self._index.chosen[run_id]
+        if copy.pack:
+            return self._read_pack(table, copy)
+        if table == "runs":
+            return [read_file(self.system, table, copy.file)]
         # `file.last` is the last round in a file, and is never negative.
-        return [read_file(self.system, table, file) for file in distinct_files if file.last > after]
+        own_files = [file for file in self._own_files(table, copy) if file.last > after]
+        return read(self.system, table, own_files)
 
-    def _read_pack(self, table: str, pack_name: str) -> pa.Table | None:
-        """Return one table of a pack, or None if the pack has no file for that table."""
-        path = f"{self.folder}/{table}/{pack_name}"
-        if path not in self._cached_tables:
-            with files.as_store_error(path):
-                if not self.system.get_file_info(path).is_file:
-                    return None
+    def _own_files(self, table: str, copy: Copy) -> list[RunFile]:
+        """Return an unpacked copy's files of one table, including those written since `stored`."""
+        if not packs._is_live(copy.file):  # The first release wrote it.
+            return self._index.own_files(copy, table)
+        listed = list_live_files(self.system, copy.file.path.rpartition("/")[0], table)
+        # Packing writes a pack and then deletes the run's files, which the listing may thus lack.
+        entries = files._list_folder(self.system, f"{self.folder}/runs")
+        names = {entry.base_name for entry in entries if is_pack(entry.base_name)}
+        if new_packs := names - self._index.listing.packs["runs"].keys():
+            raise files.MissingResultError(f"{self.folder}: {max(new_packs)} is new; read again")
+        own_files = (file for file in listed if file.attempt == copy.attempt)
+        return without_overlaps(own_files, [copy.run_id])
+
+    def _read_pack(self, table: str, copy: Copy) -> list[pa.Table]:
+        """Return a packed copy's rows of one table; none if its pack has no file for that table."""
+        file = self._index.listing.packs[table].get(copy.pack)
+        if file is None:
+            return []
+        if file not in self._cached_tables:
             # The cache holds one pack at a time, so the tables of any other pack are evicted.
+            cached = self._cached_tables.items()
             self._cached_tables = {
-                key: rows for key, rows in self._cached_tables.items() if key.endswith(pack_name)
+                key: rows for key, rows in cached if key.path.endswith(copy.pack)
             }
-            self._cached_tables[path] = read_file(self.system, table, RunFile(path))
-        return self._cached_tables[path]
-
-
-def _files_outside_live(
-    files_by_table: Mapping[str, Iterable[RunFile]],
-) -> dict[tuple[str, str], list[RunFile]]:
-    """Group the files that are not in the folder `LIVE` by (table, run ID)."""
-    grouped: dict[tuple[str, str], list[RunFile]] = {}
-    for table, run_files in files_by_table.items():
-        for file in run_files:
-            if f"/{LIVE}/" not in file.path:
-                grouped.setdefault((table, file.run_id), []).append(file)
-    return grouped
+            self._cached_tables[file] = read_file(self.system, table, file)
+        return [select_runs(self._cached_tables[file], [copy.run_id])]
 
 
 def _numbers(row: Mapping[str, Any]) -> dict[str, float]:

@@ -13,13 +13,13 @@ from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 
 from fedscale.records import (
+    _checkpoint_files,
     _logs,
     _revisions,
     _safetensors,
     _selection_updates,
     _trained_samples,
     _trials,
-    checkpoint,
     files,
     lock,
     packs,
@@ -54,7 +54,7 @@ def checkpoint_sizes(folder: files.Place) -> Counter[str]:
     for entry in files._list_folder(system, path, recursive=True):
         if size := entry.size:
             name = entry.path.removeprefix(f"{path}/").partition("/")[0]
-            sizes[name.rpartition(".")[0]] += size
+            sizes[_checkpoint_files.owner(name)[0]] += size
     return sizes
 
 
@@ -62,8 +62,14 @@ def possibly_active(sweep: StoredSweep) -> set[str]:
     """Return the runs that may be training without a lock: single runs that have not ended."""
     if sweep.name != RUNS:
         return set()
-    listing = list_results(*files.locate(sweep.folder))
-    return {file.run_id for file in listing.run_files["runs"] if packs._is_live(file)}
+    index = reading._read_index(sweep.folder)
+    packed = {copy.run_id: copy.attempt for copy in index.chosen.values() if copy.pack}
+    # A merge may bring back the files of an attempt that has since been packed or replaced.
+    return {
+        file.run_id
+        for file in filter(packs._is_live, index.listing.run_files["runs"])
+        if file.run_id not in packed or file.attempt > packed[file.run_id]
+    }
 
 
 def unneeded_checkpoints(sweep: StoredSweep) -> set[str]:
@@ -188,6 +194,7 @@ def remove_leftovers(sweep: StoredSweep) -> None:
 
 
 def _checkpoint_histories(sweep: StoredSweep) -> Iterator[dict[str, object]]:
-    for run_id in checkpoint.saved_runs(sweep.root, sweep.name) & sweep.versions.keys():
-        path = files.join(sweep.folder, checkpoint._main_file_name(run_id))
-        yield json.loads(_safetensors.metadata_texts(path).get("past", "{}"))
+    for name in _checkpoint_files.main_files(*files.locate(sweep.folder)):
+        if _checkpoint_files.owner(name)[0] in sweep.versions:
+            path = files.join(sweep.folder, _checkpoint_files.FOLDER, name)
+            yield json.loads(_safetensors.metadata_texts(path).get("past", "{}"))

@@ -7,6 +7,7 @@ import re
 from typing import IO
 
 from fedscale.records import files
+from fedscale.records._credentials import without_credentials
 
 FOLDER = "_logs"
 MAX_BYTES = 2**22
@@ -31,7 +32,8 @@ def truncate(file: IO[bytes]) -> bytes:
 
 def append(folder: files.Place, run_id: str, text: str) -> None:
     """Append text without its colour codes to a run's log. Raise StoreError on failure."""
-    new = re.sub(r"\x1b\[[0-9;]*m", "", text).encode(errors="replace")
+    plain = re.sub(r"\x1b\[[0-9;]*m", "", text)
+    new = without_credentials(plain).encode(errors="replace")
     old = files.read_bytes(folder, name(run_id)) or b""
     files.write_bytes(folder, name(run_id), truncate(io.BytesIO(old + new)))
 

@@ -6,8 +6,9 @@ A checkpoint has three kinds of arrays, which its files and the fields below nam
 - "rows": the clients' private state, with one row per client.
 - "facts": the clients' sample and label counts.
 
-The main file, `_state/RUN_ID.safetensors`, holds the shared tensors, and for a small run also the
-other two kinds. A large run stores those in additional files (shards) in `_state/RUN_ID.shards/`.
+The main file holds the shared tensors, and for a small run also the other two kinds. A large run
+stores those in additional files (shards). Each attempt of a run has its own checkpoint, whose files
+`_checkpoint_files` names.
 
 The main file lists the shards and is replaced last and atomically, so a crash always leaves a
 complete checkpoint.
@@ -20,7 +21,7 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -28,12 +29,21 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
-from fedscale.records import _safetensors, _trained_samples, files, reading, state
+from fedscale.records import (
+    _checkpoint_files,
+    _safetensors,
+    _trained_samples,
+    files,
+    reading,
+    state,
+)
+from fedscale.records._checkpoint_files import CheckpointFiles
+from fedscale.records.listing import folder_of
 from fedscale.records.provenance import OTHER_VERSIONS
 from fedscale.records.state import PopulationPayload, Rows
 
 State = dict[str, np.ndarray]
-EXTENSION = ".safetensors"
+EXTENSION = _checkpoint_files.EXTENSION
 FACTS = "facts."
 """The prefix of the arrays with the clients' sample and label counts."""
 SIMULATION = "simulation."
@@ -68,6 +78,8 @@ class Checkpoint:
         simulation: in runs with simulated time, the clock and the stale models still in use.
         is_best: whether `write` keeps this round as the best one.
         read_best: in a stored checkpoint with early stopping, reads the best round's checkpoint.
+        attempt: the ID of the attempt that saved it; "" for earlier releases.
+        is_final: whether that attempt saves no later round.
     """
 
     round: int
@@ -79,6 +91,8 @@ class Checkpoint:
     simulation: State = field(default_factory=dict)
     is_best: bool = False
     read_best: Callable[[], Checkpoint] | None = None
+    attempt: str = ""
+    is_final: bool = False
 
     def result(self) -> Checkpoint:
         """Return the best round's checkpoint under early stopping, and otherwise this one."""
@@ -88,7 +102,7 @@ class Checkpoint:
 def write(
     root: str, sweep: str, run_id: str, saved: Checkpoint, base: Shards | None = None
 ) -> Shards:
-    """Save a run's checkpoint atomically, replacing the previous one.
+    """Save a run's checkpoint atomically, replacing its attempt's previous one.
 
     Return the names and sizes of its shards, the additional files that hold large per-client state.
 
@@ -102,15 +116,20 @@ def write(
         StoreError: a file cannot be written.
     """
     folder = files.join(root, sweep)
+    target = CheckpointFiles(folder, run_id, saved.attempt)
+    if base is None:  # The checkpoint is a copy, whose attempt this folder may not know.
+        target.register()
     base = base or Shards()
-    shard_folder = _shard_folder(folder, run_id)
+    shard_folder = target.shard_folder
     main_file = _offload_to_shards(shard_folder, saved, base)
     best_shards = _write_best_round(shard_folder, saved, main_file, base)
     if best_shards:
         main_file.metadata["best"] = best_shards
     content = _encode(main_file.arrays, main_file.metadata)
-    files.write_bytes(folder, _main_file_name(run_id), content)
-    _remove_shards(shard_folder, keep=main_file.shards.rows | main_file.shards.facts | best_shards)
+    files.write_bytes(folder, target.final if saved.is_final else target.interim, content)
+    needed_shards = main_file.shards.rows | main_file.shards.facts | best_shards
+    if needed_shards or "://" not in root:  # This saves a request for each small checkpoint.
+        _remove_shards(shard_folder, keep=needed_shards)
     return replace(main_file.shards, best=best_shards)
 
 
@@ -122,7 +141,18 @@ def read(folder: files.Place, run_id: str) -> Checkpoint | None:
     Raises:
         StoreError: the storage cannot be read at the moment.
     """
-    return _read_main_file(folder, _main_file_name(run_id), _shard_folder(folder, run_id))
+    source = _find(folder, run_id, _checkpoint_files.attempts(*files.locate(folder), run_id))
+    return _read(source) if source else None
+
+
+def _find(folder: files.Place, run_id: str, attempts: Sequence[str]) -> CheckpointFiles | None:
+    """Return a run's only checkpoint, or else that of the attempt that counts, or the latest."""
+    candidates = (CheckpointFiles(folder, run_id, attempt) for attempt in attempts)
+    stored = {candidate.attempt: candidate for candidate in candidates if candidate.exists()}
+    if len(stored) < 2:
+        return next(iter(stored.values()), None)
+    copy = reading._read_index(folder).chosen.get(run_id)
+    return stored[copy.attempt if copy and copy.attempt in stored else max(stored)]
 
 
 def resumable(root: str, sweep: str, run_id: str) -> Checkpoint | None:
@@ -135,8 +165,12 @@ def resumable(root: str, sweep: str, run_id: str) -> Checkpoint | None:
     """
     if not root:  # The run does not save its results.
         return None
-    saved = read(files.join(root, sweep), run_id)
-    return saved if saved and reading.has_rounds(root, sweep, run_id, saved.round) else None
+    folder = files.join(root, sweep)
+    saved = read(folder, run_id)
+    if saved is None:
+        return None
+    source = CheckpointFiles(folder, run_id, saved.attempt)
+    return saved if reading._copy_with_rounds(source, saved.round) else None
 
 
 def branch(root: str, sweep: str, run_id: str, new: str) -> None:
@@ -150,7 +184,7 @@ def branch(root: str, sweep: str, run_id: str, new: str) -> None:
         # The notes are the run's warnings. Only those about changed package versions carry over.
         notes = [note for note in saved.past.get("notes", ()) if note.startswith(OTHER_VERSIONS)]
         notes.append(f"rounds 1 to {saved.round} are those of {run_id}")
-        write(root, sweep, new, replace(saved, past={**saved.past, "notes": notes}))
+        write(root, sweep, new, replace(saved, past={**saved.past, "notes": notes}, is_final=False))
 
 
 def copy(root: str, source: str, sweep: str, run_id: str) -> None:
@@ -165,6 +199,7 @@ def copy(root: str, source: str, sweep: str, run_id: str) -> None:
         samples = _trained_samples.read(files.join(root, source), saved.past, {})
         _trained_samples.write(files.join(root, sweep), samples)
         write(root, sweep, run_id, saved)
+        _checkpoint_files.keep_only(*folder_of(root, sweep), run_id, saved.attempt)
     else:
         remove(root, sweep, run_id)
 
@@ -175,9 +210,8 @@ def saved_runs(root: str, sweep: str) -> set[str]:
     Raises:
         StoreError: the folder cannot be listed.
     """
-    names = _file_sizes(files.join(root, f"{sweep}/_state"))
-    # Names that start with "." are the temporary files of atomic writes.
-    return {name.removesuffix(EXTENSION) for name in names if name[0] != "."}
+    names = _checkpoint_files.main_files(*folder_of(root, sweep))
+    return {_checkpoint_files.owner(name)[0] for name in names}
 
 
 def remove(root: str, sweep: str, run_id: str) -> None:
@@ -186,16 +220,7 @@ def remove(root: str, sweep: str, run_id: str) -> None:
     Raises:
         StoreError: a file cannot be removed.
     """
-    files.remove(files.join(root, sweep), _main_file_name(run_id))
-    _remove_shards(_shard_folder(files.join(root, sweep), run_id))
-
-
-def _main_file_name(run_id: str) -> str:
-    return f"_state/{run_id}{EXTENSION}"
-
-
-def _shard_folder(folder: files.Place, run_id: str) -> str:
-    return files.join(folder, f"_state/{run_id}.shards")
+    _checkpoint_files.remove_all(*folder_of(root, sweep), run_id)
 
 
 # The next helpers write a checkpoint.
@@ -310,7 +335,7 @@ def _encode(arrays: State, metadata: Mapping[str, Any]) -> bytes:
     return save(contiguous, {key: json.dumps(value) for key, value in metadata.items()})
 
 
-def _remove_shards(shard_folder: str, keep: Iterable[str] = ()) -> None:
+def _remove_shards(shard_folder: str, keep: Iterable[str]) -> None:
     for name in _file_sizes(shard_folder).keys() - keep:
         files.remove(shard_folder, name)
 
@@ -323,8 +348,13 @@ def _file_sizes(place: str) -> dict[str, int]:
 # The remaining helpers read a checkpoint.
 
 
-def _read_main_file(folder: files.Place, name: str, shard_folder: str) -> Checkpoint | None:
-    content = files.read_bytes(folder, name)
+def _read(source: CheckpointFiles) -> Checkpoint | None:
+    content, is_final = source.read_main_file()
+    saved = _parse(content, source.shard_folder)
+    return replace(saved, attempt=source.attempt, is_final=is_final) if saved else None
+
+
+def _parse(content: bytes | None, shard_folder: str) -> Checkpoint | None:
     if content is None:
         return None
     try:
@@ -405,7 +435,7 @@ def _read_shard(shard_folder: str, name: str) -> State:
 
 def _read_best(shard_folder: str, name: str) -> Checkpoint:
     """Return the best round's checkpoint, whose main file `name` lies among the shards."""
-    best = _read_main_file(folder=shard_folder, name=name, shard_folder=shard_folder)
+    best = _parse(files.read_bytes(shard_folder, name), shard_folder)
     if best is None:
         raise _damaged_shard(shard_folder)
     return best

@@ -55,6 +55,9 @@ class StoreError(RuntimeError):
         no results
     """
 
+    def __init__(self, *args: object) -> None:
+        super().__init__(*map(without_credentials, args))
+
 
 class MissingResultError(StoreError):
     """A file in the results folder does not exist."""
@@ -402,7 +405,7 @@ def as_store_error(path: str) -> Iterator[None]:
         number = getattr(error, "errno", None)
         error_class = MissingResultError if isinstance(error, FileNotFoundError) else StoreError
         cause = os.strerror(number) if number else one_line(error)
-        raise error_class(f"{without_credentials(path)}: {cause}") from None
+        raise error_class(f"{path}: {cause}") from None
 
 
 def one_line(error: BaseException) -> str:

@@ -1,15 +1,15 @@
 """List a sweep's Parquet result files, both per-run files and multi-run files ("packs").
 
 A sweep has the result tables named in `SCHEMAS`: `runs`, `rounds`, `clients` and `clusters`. A run
-first writes its own files, such as `_live/RUN_ID/rounds-00001-00005.parquet`. After it ends, its
-rows are moved into a pack in each table's folder, such as `rounds/pack-00001.parquet`.
+first writes its own files, such as `_live/RUN/rounds-00001-00005~ATTEMPT.parquet`. After it ends,
+its rows are moved into a pack in each table's folder, such as `rounds/pack-00001-HASH.parquet`.
+Releases before 0.9 wrote these names without the attempt's ID and the hash.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -26,13 +26,15 @@ LIVE = "_live"
 
 _TABLES = {"run" if table == "runs" else table: table for table in SCHEMAS}
 """The table for each prefix of a per-run file's name. Only "run" differs from its table's name."""
-# A pack is `pack-00001.parquet`, or `run-RUN_ID.parquet` if it belongs to a standalone run.
-_PACK = re.compile(r"(pack-\d{5}|run-[^/]+)\.parquet")
+# A pack is `pack-00001-HASH.parquet`, or `run-RUN~HASH.parquet` if it holds a standalone run.
+_PACK = re.compile(r"(pack-(\d{5,})(-[0-9a-f]+)?|run-[^/]+)\.parquet")
+_ATTEMPT_ID = "[0-9a-f]{20}"
 # This matches `RUN_ID/rounds-00001-00005.parquet` or `RUN_ID/run.parquet`. Releases without packs
 # named the run's folder `run_id=RUN_ID`. The groups are the run ID, the table's prefix, and the
-# optional first and last rounds.
+# optional first round, last round and attempt.
 _RUN_FILE = re.compile(
-    rf"(?:run_id=)?([^/]+)/({'|'.join(_TABLES)})(?:-(\d{{5,}})-(\d{{5,}}))?\.parquet"
+    rf"(?:run_id=)?([^/]+)/({'|'.join(_TABLES)})(?:-(\d{{5,}})-(\d{{5,}}))?"
+    rf"(?:~({_ATTEMPT_ID}))?\.parquet"
 )
 
 
@@ -40,13 +42,16 @@ class RunFile(NamedTuple):
     """The path of a Parquet result file, with the run and the range of rounds that it covers.
 
     `run_id` is "" if the file holds several runs. The round numbers `first` and `last` are 0 if the
-    file is not specific to a range of rounds.
+    file is not specific to a range of rounds. `attempt` is the ID of the attempt that wrote a
+    per-run file. `stamp` has the size and modification time at which the file was listed.
     """
 
     path: str
     run_id: str = ""
     first: int = 0
     last: int = 0
+    attempt: str = ""
+    stamp: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True)
@@ -75,8 +80,17 @@ def file_name(table: str, first: int = 0, last: int = 0) -> str:
 
     `first` and `last` are the rounds that the file covers; omit them for a table without rounds.
     """
+    return _file_name(table, "", first, last)
+
+
+def _file_name(table: str, attempt: str, first: int = 0, last: int = 0) -> str:
     prefix = next(prefix for prefix, known in _TABLES.items() if known == table)
-    return f"{prefix}-{first:05d}-{last:05d}.parquet" if last else f"{prefix}.parquet"
+    stem = f"{prefix}-{first:05d}-{last:05d}" if last else prefix
+    return f"{_with_attempt(stem, attempt)}.parquet"
+
+
+def _with_attempt(stem: str, attempt: str) -> str:
+    return f"{stem}~{attempt}" if attempt else stem
 
 
 def is_pack(name: str) -> bool:
@@ -94,8 +108,8 @@ def list_results(system: fs.FileSystem, folder: str) -> Listing:
         StoreError: The folder cannot be listed or contains an unrecognized file.
     """
     listing = Listing(system, folder)
-    for path in _paths(system, f"{folder}/{LIVE}"):
-        table, file = _run_file(path, f"{folder}/{LIVE}")
+    for entry in _paths(system, f"{folder}/{LIVE}"):
+        table, file = _run_file(entry, f"{folder}/{LIVE}")
         listing.run_files[table].append(file)
     for table in SCHEMAS:
         _add_table_folder(listing, table)
@@ -105,12 +119,13 @@ def list_results(system: fs.FileSystem, folder: str) -> Listing:
 def _add_table_folder(listing: Listing, table: str) -> None:
     """Add the files in a table's folder: packs, and per-run files from releases without packs."""
     folder = f"{listing.folder}/{table}"
-    for path in _paths(listing.system, folder):
+    for entry in _paths(listing.system, folder):
+        path = entry.path
         relative = path.removeprefix(f"{folder}/")
         if is_pack(relative):
-            listing.packs[table][relative] = RunFile(path)
+            listing.packs[table][relative] = entry
         elif relative != ALL_COLUMNS:
-            table_of_file, file = _run_file(path, folder)
+            table_of_file, file = _run_file(entry, folder)
             if table_of_file != table:
                 raise StoreError(
                     f"{path}: this is not a file of the {table} table; move it elsewhere, since "
@@ -123,11 +138,9 @@ def list_live_runs(system: fs.FileSystem, folder: str, run_ids: Collection[str])
     """List the files of the given unpacked runs, at a cost that other runs do not affect."""
     listing = Listing(system, folder)
     live = f"{folder}/{LIVE}"
-    # Threads hide an object store's latency.
-    with ThreadPoolExecutor(1 if system.type_name == "local" else 16) as pool:
-        for paths in pool.map(lambda run_id: _paths(system, f"{live}/{run_id}"), run_ids):
-            for table, file in (_run_file(path, live) for path in paths):
-                listing.run_files[table].append(file)
+    for entries in files._map(system, lambda run_id: _paths(system, f"{live}/{run_id}"), run_ids):
+        for table, file in (_run_file(entry, live) for entry in entries):
+            listing.run_files[table].append(file)
     return listing
 
 
@@ -137,7 +150,7 @@ def list_live_files(system: fs.FileSystem, folder: str, table: str) -> list[RunF
     A run's results stay in that folder until they are compacted into multi-run files.
     """
     parent = folder.rpartition("/")[0]
-    entries = [_run_file(path, parent) for path in _paths(system, folder)]
+    entries = [_run_file(entry, parent) for entry in _paths(system, folder)]
     return [file for table_of_file, file in entries if table_of_file == table]
 
 
@@ -173,26 +186,26 @@ def without_overlaps(run_files: Iterable[RunFile], run_ids: Collection[str]) -> 
     return kept
 
 
-def _paths(system: fs.FileSystem, folder: str) -> list[str]:
+def _paths(system: fs.FileSystem, folder: str) -> list[RunFile]:
     """List the files under a folder recursively, skipping names that start with "." or "_".
 
     The paths are sorted. A missing folder gives an empty list.
     """
     return sorted(
-        info.path
+        RunFile(info.path, stamp=(info.size, info.mtime_ns))
         for info in files._list_folder(system, folder, recursive=True)
-        if info.type == fs.FileType.File
-        and not any(
+        if not any(
             name.startswith((".", "_")) for name in info.path.removeprefix(folder).split("/")
         )
     )
 
 
-def _run_file(path: str, folder: str) -> tuple[str, RunFile]:
+def _run_file(entry: RunFile, folder: str) -> tuple[str, RunFile]:
     """Parse the path of a per-run file, and return the name of its table and its description.
 
     `folder` contains the runs' folders. It is either `_live` or the folder of a table.
     """
+    path = entry.path
     match = _RUN_FILE.fullmatch(path.removeprefix(f"{folder}/"))
     if match is None:
         folder_name = folder.rpartition("/")[2]
@@ -201,5 +214,6 @@ def _run_file(path: str, folder: str) -> tuple[str, RunFile]:
             f"{path}: this is not a file of the {expected_content}; move it elsewhere, since this "
             "folder may contain only result files written by fedscale"
         )
-    run_id, prefix, first, last = match.groups()
-    return _TABLES[prefix], RunFile(path, run_id, int(first or 0), int(last or 0))
+    run_id, prefix, first, last, attempt = match.groups("")
+    file = RunFile(path, run_id, int(first or 0), int(last or 0), attempt, entry.stamp)
+    return _TABLES[prefix], file

@@ -2,43 +2,48 @@
 
 A sweep's results are the tables `runs`, `rounds`, `clients` and `clusters`. A run in progress
 writes its rows to small files in the folder `_live/RUN_ID`. After it ends, `pack` moves them to
-`runs/pack-00001.parquet`, `rounds/pack-00001.parquet` and so on. Callers must hold the sweep's
-lock.
+`runs/pack-00001-HASH.parquet`, `rounds/pack-00001-HASH.parquet` and so on. Callers must hold the
+sweep's lock; the threads of one process may call concurrently.
 
-Each file is written atomically and `runs` is written last, so a run is packed exactly when a pack
-of `runs` lists it. Until then its per-run files are authoritative, which makes a crash at any point
-safe. `clean_up` removes the leftovers.
+A pack never changes, and its name has a hash of its content, so the packs of two folders can be
+put together. To remove runs from a pack, the others are written to a new one.
 
-`pack` appends runs to numbered packs through a `Packer`, or gives each run a pack of its own
-through `_pack_alone`. Both read the runs with `_read_finished` and store them with `write_pack`.
-They find files in a `Listing`: `listing.run_files[table]` lists a table's per-run files, and
-`listing.packs[table]` maps file names to its packs. `system` is always an Arrow filesystem.
+Each file is written atomically. `runs` is written last and deleted first, so a pack exists exactly
+when its file of `runs` does. Rows are deleted only after their new copy exists, and `RunIndex`
+counts one copy per run, which makes a crash at any point safe. `clean_up` removes the leftovers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from concurrent.futures import ThreadPoolExecutor
+import hashlib
+import re
+import threading
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 
 import pyarrow as pa
 import pyarrow.compute as pc
+import pyarrow.parquet as pq
 from pyarrow import fs
 
-from fedscale.records import files
+from fedscale.records import _checkpoint_files, files
+from fedscale.records._index import ATTEMPT, Copy, RunIndex
 from fedscale.records.files import Place
 from fedscale.records.listing import (
+    _PACK,
     LIVE,
     DamagedFileError,
     Listing,
     RunFile,
-    file_name,
+    _file_name,
     folder_of,
     list_live_runs,
     list_results,
-    without_overlaps,
 )
-from fedscale.records.schemas import ROW_KEYS, SCHEMAS
+from fedscale.records.schemas import ROW_KEYS, SCHEMAS, unify_schemas
 from fedscale.records.tables import (
+    _encode,
     concatenate_tables,
     read,
     read_file,
@@ -49,7 +54,7 @@ from fedscale.records.tables import (
 )
 
 SIZE = 128
-"""A pack with at least this many runs is not appended to."""
+"""The largest number of runs in a new pack."""
 ORDER = tuple(reversed(SCHEMAS))
 """The names of the tables, in the order in which they are packed.
 
@@ -58,14 +63,27 @@ ORDER = tuple(reversed(SCHEMAS))
 
 Rows = dict[str, list[pa.Table]]
 """One run's results: table name → the Arrow tables with its rows, one for each file."""
+_HASH_DIGITS = 16
+_APPENDABLE_PACK = re.compile(r"pack-\d+\.parquet")
+"""The name of a pack that a release before 0.9 extended in place."""
+_lock = threading.RLock()
 
 
+@contextmanager
+def _exclusive() -> Iterator[None]:
+    """Keep this process's other threads from changing packs."""
+    with _lock:
+        yield
+
+
+@_exclusive()
 def pack(
     root: Place, sweep: str, run_ids: Collection[str] | None = None, alone: bool = False
 ) -> int:
     """Compact finished runs into packs, and return the number of runs.
 
-    A run with a damaged file is left unpacked, and `load` reports that file.
+    A run with a damaged file is left unpacked, and `load` reports that file. The copies of
+    the runs that do not count are deleted.
 
     Args:
         root: The results folder or URI.
@@ -79,16 +97,16 @@ def pack(
     """
     system, folder = folder_of(root, sweep)
     listing = list_results(system, folder)
-    unpacked_ids = {file.run_id for file in listing.run_files["runs"] if _is_live(file)}
+    unpacked_ids = set(_live_files(listing))
     if run_ids is not None:
         unpacked_ids &= set(run_ids)
     if alone:
-        for run_id in unpacked_ids:
-            _pack_alone(system, folder, listing, run_id)
-        return len(unpacked_ids)
-    if not unpacked_ids:
-        return 0
-    return Packer(listing).add(listing, unpacked_ids)
+        return sum(_pack_alone(listing, run_id) for run_id in unpacked_ids)
+    packer = Packer(listing)
+    count = packer.add(listing, unpacked_ids)
+    if run_ids is None and packer._duplicated_ids:
+        _discard_replaced(packer._read_index(), packer._duplicated_ids)
+    return count
 
 
 def _is_live(file: RunFile) -> bool:
@@ -99,37 +117,26 @@ def _is_live(file: RunFile) -> bool:
     return f"/{LIVE}/" in file.path
 
 
-def _pack_alone(system: fs.FileSystem, folder: str, listing: Listing, run_id: str) -> None:
-    """Move a finished run into a pack of its own, which replaces that of any earlier attempt.
-
-    If the earlier attempt completed and the new one did not, the new results are discarded instead.
-    """
-    pack_name = f"run-{run_id}.parquet"
-    results_by_run = _read_finished(listing, [run_id])
-    if not results_by_run:  # The run is still in progress, or one of its files is damaged.
-        return
-    earlier_has_completed = _holds_completed_run(system, listing, pack_name)
-    run_rows = results_by_run[run_id]["runs"]  # A run has a single file of the `runs` table.
-    if earlier_has_completed and _status(*run_rows) != "completed":
-        _remove(system, [f"{folder}/{LIVE}/{run_id}"])  # This discards the new attempt.
-        return
-    kept_ids: set[str] = set()  # The new pack keeps none of the earlier attempt's rows.
-    write_pack(system, folder, pack_name, kept_ids, results_by_run)
+def _live_files(listing: Listing) -> dict[str, list[RunFile]]:
+    """Return the files under `_live` by run ID, with those of the `runs` table last."""
+    by_run = defaultdict(list)
+    for table in ORDER:
+        for file in filter(_is_live, listing.run_files[table]):
+            by_run[file.run_id].append(file)
+    return dict(by_run)
 
 
-def _holds_completed_run(system: fs.FileSystem, listing: Listing, pack_name: str) -> bool:
-    """Return whether a single run's pack exists, is readable, and has the status "completed"."""
-    if pack_name not in listing.packs["runs"]:
-        return False
-    try:
-        run_row = read_file(system, "runs", listing.packs["runs"][pack_name])
-    except DamagedFileError:
-        return False
-    return _status(run_row) == "completed"
+def _live_part(listing: Listing, run_ids: Collection[str]) -> Listing:
+    """Return a listing of only the given runs' files under `_live`."""
+    run_files = {
+        table: [file for file in listed if file.run_id in run_ids and _is_live(file)]
+        for table, listed in listing.run_files.items()
+    }
+    return Listing(listing.system, listing.folder, run_files=run_files)
 
 
 class Packer:
-    """Appends runs to a sweep's packs. It remembers their runs, so it reads the packs only once.
+    """Adds packs to a sweep. It remembers the packed runs, so it reads the packs only once.
 
     It is valid until the packs are changed in another way, or one of its methods raises an error.
     """
@@ -137,136 +144,143 @@ class Packer:
     def __init__(self, listing: Listing) -> None:
         self.system = listing.system
         self.folder = listing.folder
-        ids_by_pack_name = members(listing)
-        self.packed = set[str]().union(*ids_by_pack_name.values())
+        self.packed = set[str]()
         """The IDs of the runs in all packs."""
-        self.number = last_number(ids_by_pack_name)
-        """The number of the last pack, to which runs are appended."""
-        self.last = ids_by_pack_name.get(_numbered_pack(self.number), set())
-        """The IDs of the runs in that pack."""
+        self._duplicated_ids = set[str]()
+        for run_ids in members(listing).values():
+            self._duplicated_ids |= self.packed & run_ids
+            self.packed |= run_ids
+        self.number = last_number(listing.packs["runs"])
+        """The highest number of a pack."""
 
+    def _read_index(self) -> RunIndex:
+        return RunIndex.read_undamaged(list_results(self.system, self.folder))
+
+    def _next_prefix(self) -> str:
+        self.number += 1
+        return _numbered_prefix(self.number)
+
+    @_exclusive()
     def add_live(self, run_ids: Collection[str]) -> int:
         """Pack the finished runs among `run_ids` without listing the files of any other run."""
         return self.add(list_live_runs(self.system, self.folder, run_ids), set(run_ids))
 
+    @_exclusive()
     def add(self, listing: Listing, run_ids: set[str]) -> int:
         """Pack the finished runs among `run_ids`, given their files; return their number."""
-        # A killed process may have packed these runs without deleting their per-run files.
-        _remove(self.system, (f"{self.folder}/{LIVE}/{run_id}" for run_id in run_ids & self.packed))
-        results_by_run = _read_finished(listing, sorted(run_ids - self.packed))
+        live_ids = run_ids & _live_files(listing).keys()
+        new_ids = live_ids - self.packed
+        # The files of a packed run are leftovers, or belong to an attempt that replaces the pack's.
+        if repeated_ids := live_ids & self.packed:
+            new_ids |= {copy.run_id for copy in self._read_index().unpacked(repeated_ids)}
+        ordered_ids = sorted(new_ids)
+        batches = (set(ordered_ids[first : first + SIZE]) for first in range(0, len(new_ids), SIZE))
+        count = sum(self._add_pack(_live_part(listing, batch)) for batch in batches)
+        if repeated_ids:
+            _discard_replaced(self._read_index(), repeated_ids)
+        return count
+
+    def _add_pack(self, listing: Listing) -> int:
+        """Move the listed runs that have finished into one pack, and return their number."""
+        index = RunIndex.read_undamaged(listing, columns=())
+        results_by_run = _read_finished(index)
         if not results_by_run:
             return 0
-        has_numbered_pack = bool(self.last)
-        last_pack_is_full = len(self.last) >= SIZE
-        if not has_numbered_pack or last_pack_is_full:
-            self.number += 1
-            self.last = set()
-        pack_name = _numbered_pack(self.number)
-        kept_ids = self.last
-        write_pack(self.system, self.folder, pack_name, kept_ids, results_by_run)
-        self.last.update(results_by_run.keys())
-        self.packed.update(results_by_run.keys())
-        return len(results_by_run)
+        for run_id, run_files in _live_files(listing).items():
+            was_repeated = len({file.attempt for file in run_files}) > 1
+            if was_repeated and run_id in results_by_run and run_id not in self.packed:
+                attempt = index.chosen[run_id].attempt
+                _checkpoint_files.keep_only(self.system, self.folder, run_id, attempt)
+        self.packed.update(results_by_run)
+        return write_pack(self.system, self.folder, self._next_prefix(), results_by_run)
 
 
-def _numbered_pack(number: int) -> str:
-    return f"pack-{number:05d}.parquet"
+class _SingleRunPacker(Packer):
+    """Gives one run a pack of its own. It touches no other run's files, so it needs no lock."""
+
+    def __init__(self, listing: Listing, run_id: str) -> None:
+        self.run_id = run_id
+        super().__init__(self._own_part(listing))
+
+    def _own_part(self, listing: Listing) -> Listing:
+        own = _live_part(listing, {self.run_id})
+        prefixes = (self._next_prefix(), f"run-{self.run_id}.parquet")
+        for table, packs in listing.packs.items():
+            own.packs[table] = {name: packs[name] for name in packs if name.startswith(prefixes)}
+        for name, file in list(own.packs["runs"].items()):
+            try:
+                read_file(own.system, "runs", file, ["run_id"])
+            except DamagedFileError:  # The new results replace it.
+                _delete_pack(own, name)
+                del own.packs["runs"][name]
+        return own
+
+    def _read_index(self) -> RunIndex:
+        return RunIndex.read_undamaged(self._own_part(list_results(self.system, self.folder)))
+
+    def _next_prefix(self) -> str:
+        return f"run-{self.run_id}~"
 
 
-def write_pack(
-    system: fs.FileSystem, folder: str, name: str, there: set[str], ended: dict[str, Rows]
-) -> int:
-    """Move the results of finished runs into a new or existing pack; return the number of runs.
+def _pack_alone(listing: Listing, run_id: str) -> int:
+    """Move a run into a pack of its own, unless its latest attempt may still be training."""
+    copies = RunIndex.read_undamaged(_live_part(listing, {run_id})).copies.get(run_id)
+    if not copies or max(copies, key=lambda copy: copy.attempt).status == "running":
+        return 0
+    return _SingleRunPacker(listing, run_id).add(listing, {run_id})
+
+
+def _numbered_prefix(number: int) -> str:
+    return f"pack-{number:05d}-"
+
+
+@_exclusive()
+def write_pack(system: fs.FileSystem, folder: str, prefix: str, ended: dict[str, Rows]) -> int:
+    """Move the results of finished runs into a new pack, and return the number of runs.
 
     Args:
         system, folder: The sweep's filesystem and folder.
-        name: The pack's file name, which is the same in each table's folder.
-        there: The IDs of the runs that are already in the pack and are to stay. Its other rows are
-            dropped, such as those that an interrupted write has left.
-        ended: The results of the finished runs to add, by run ID.
+        prefix: The start of the pack's file name, which a hash of its content completes.
+        ended: The results of the finished runs, by run ID.
     """
-    kept_ids = there
-    results_by_run = ended
-    if not results_by_run:
-        return 0
+    tables = {}
     for table in ORDER:
-        new_rows = [part for results in results_by_run.values() for part in results[table]]
-        _write_pack_file(system, folder, table, name, kept_ids, new_rows)
-    _remove(system, (f"{folder}/{LIVE}/{run_id}" for run_id in results_by_run))
-    return len(results_by_run)
+        if parts := [part for results in ended.values() for part in results[table]]:
+            tables[table] = concatenate_tables(parts)
+    _write_tables(system, folder, prefix, tables)
+    _remove(system, (f"{folder}/{LIVE}/{run_id}" for run_id in ended))
+    return len(ended)
 
 
-def _write_pack_file(
-    system: fs.FileSystem,
-    folder: str,
-    table: str,
-    pack_name: str,
-    kept_ids: set[str],
-    new_rows: list[pa.Table],
+def _write_tables(
+    system: fs.FileSystem, folder: str, prefix: str, tables: Mapping[str, pa.Table]
 ) -> None:
-    """Write one table of a pack: keep the rows of the runs `kept_ids`, and append `new_rows`."""
-    path = f"{folder}/{table}/{pack_name}"
-    with files.as_store_error(path):
-        exists = system.get_file_info(path).type == fs.FileType.File
-    parts = []
-    if exists and kept_ids:  # A Parquet file cannot grow, so its rows are written again.
-        parts.append(select_runs(read_file(system, table, RunFile(path)), kept_ids))
-    parts += new_rows
-
-    row_count = sum(len(part) for part in parts)
-    if row_count > 0:
-        combined = concatenate_tables(parts)
+    """Write a pack's file for each table that has rows."""
+    contents = {table: _encode(tables[table]) for table in ORDER if len(tables.get(table, ()))}
+    digest = hashlib.sha256(b"".join(contents.values())).hexdigest()[:_HASH_DIGITS]
+    for table, content in contents.items():
         # `write_columns` records any new columns in the sweep's schema, for external programs.
-        write_columns(system, folder, table, combined.schema)
-        write(system, path, combined)
-    elif exists:
-        system.delete_file(path)
+        write_columns(system, folder, table, tables[table].schema)
+        files.put(system, f"{folder}/{table}/{prefix}{digest}.parquet", content)
 
 
-def _read_finished(listing: Listing, run_ids: Collection[str]) -> dict[str, Rows]:
-    """Read the result tables of the given runs, skipping runs that are in progress or damaged."""
-    files_by_run: dict[str, dict[str, list[RunFile]]] = {
-        run_id: {table: [] for table in ORDER} for run_id in run_ids
-    }
-    for table in ORDER:
-        for file in listing.run_files[table]:
-            if file.run_id in files_by_run and _is_live(file):
-                files_by_run[file.run_id][table].append(file)
+def _read_finished(index: RunIndex) -> dict[str, Rows]:
+    """Read the results of the unpacked runs, skipping those that are in progress or damaged."""
 
-    def read_run(run_id: str) -> Rows:
-        return _read_if_finished(listing.system, run_id, files_by_run[run_id])
+    def read_run(copy: Copy) -> Rows:
+        try:
+            return index.read_own_files(copy)
+        except (DamagedFileError, files.MissingResultError):
+            return {}
 
-    with ThreadPoolExecutor(8) as pool:
-        ids_and_results = zip(run_ids, pool.map(read_run, run_ids), strict=True)
-        return {run_id: results for run_id, results in ids_and_results if results}
-
-
-def _read_if_finished(
-    system: fs.FileSystem, run_id: str, files_by_table: dict[str, list[RunFile]]
-) -> Rows:
-    """Return a run's results, or {} if it is in progress or one of its files is damaged."""
-    results: Rows = {}
-    try:
-        for table, run_files in files_by_table.items():
-            # A file is left out if another file also contains its rounds.
-            distinct_files = without_overlaps(run_files, [run_id])
-            results[table] = [read_file(system, table, file) for file in distinct_files]
-    except (DamagedFileError, files.MissingResultError):
-        return {}
-    # A run has at most one file of the `runs` table.
-    has_ended = results["runs"] and _status(*results["runs"]) != "running"
-    return results if has_ended else {}
-
-
-def _status(run_row: pa.Table) -> str:
-    """Return a run's status, such as "completed", given its single row of the `runs` table."""
-    return str(run_row["status"][0].as_py())
+    ended = [copy for copy in index.unpacked(index.chosen) if copy.status != "running"]
+    pairs = zip(ended, files._map(index.listing.system, read_run, ended), strict=True)
+    return {copy.run_id: results for copy, results in pairs if results}
 
 
 def last_number(packs: Collection[str]) -> int:
-    """Return the highest N among file names of the form `pack-N.parquet`, or 0 if there is none."""
-    # The slice takes the five digits after "pack-".
-    return max((int(name[5:10]) for name in packs if name.startswith("pack-")), default=0)
+    """Return the highest N among file names of the form `pack-N…`, or 0 if there is none."""
+    return max((int(match[2] or 0) for match in map(_PACK.fullmatch, packs) if match), default=0)
 
 
 def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
@@ -282,25 +296,78 @@ def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
 # The remaining functions take runs out of packs, after a crash or before they restart or resume.
 
 
+@_exclusive()
 def clean_up(root: Place, sweep: str) -> set[str]:
-    """Delete incomplete writes from a sweep's folder and return the IDs of all stored runs.
+    """Delete the files of a sweep that do not count, and return the IDs of all stored runs.
 
-    A killed process can leave temporary files, or results that it had only partly packed.
+    A killed process can leave temporary files or incomplete packs. Retries and merged folders leave
+    several copies of a run.
     """
     system, folder = folder_of(root, sweep)
     files.remove_partial(system, folder)
     listing = list_results(system, folder)
-    committed_ids_by_pack = members(listing)
-    # An interrupted `write_pack` may have written a run's rows to the other tables, but not yet to
-    # `runs`. These orphaned rows are dropped; the run still has its per-run files.
-    tables_except_runs = ORDER[:-1]
-    for table in tables_except_runs:
-        for pack_name, run_ids in members(listing, table).items():
-            if orphaned_ids := run_ids - committed_ids_by_pack.get(pack_name, set()):
-                file = listing.packs[table][pack_name]
-                _drop_runs(system, file.path, read_file(system, table, file), orphaned_ids)
+    index = RunIndex.read_undamaged(listing)
+    _drop_uncommitted_rows(index)
+    _restore_columns(listing)
+    _discard_replaced(index, index.chosen)
     unpacked_ids = {file.run_id for run_files in listing.run_files.values() for file in run_files}
-    return unpacked_ids.union(*committed_ids_by_pack.values())
+    return unpacked_ids | index.chosen.keys()
+
+
+def _drop_uncommitted_rows(index: RunIndex) -> None:
+    """Delete the packed rows whose runs are missing from their pack's file of `runs`."""
+    listing = index.listing
+    for table in ORDER[:-1]:
+        for name, file in listing.packs[table].items():
+            if name not in listing.packs["runs"]:
+                files._delete(listing.system, file.path)
+            elif _APPENDABLE_PACK.fullmatch(name):
+                run_ids = index.records[listing.packs["runs"][name]]["run_id"].to_pylist()
+                stored_ids = read_file(listing.system, table, file, ["run_id"])
+                if len(select_runs(stored_ids, run_ids)) < len(stored_ids):
+                    rows = select_runs(read_file(listing.system, table, file), run_ids)
+                    write(listing.system, file.path, rows)
+
+
+def _restore_columns(listing: Listing) -> None:
+    """Record the columns of all packs again, because a merge keeps only one side's record."""
+
+    def read_schema(file: RunFile) -> pa.Schema:
+        with suppress(pa.ArrowException, OSError):  # Loading the sweep reports the file.
+            return pq.read_schema(file.path, filesystem=listing.system)
+        return pa.schema([])
+
+    for table, packs in listing.packs.items():
+        if len(packs) > 1:
+            schemas = files._map(listing.system, read_schema, packs.values())
+            distinct = {schema.serialize().to_pybytes(): schema for schema in schemas}
+            write_columns(listing.system, listing.folder, table, unify_schemas(distinct.values()))
+
+
+def _discard_replaced(index: RunIndex, run_ids: Iterable[str]) -> None:
+    """Delete the rows and checkpoints of the copies of `run_ids` that do not count."""
+    system = index.listing.system
+    folder = index.listing.folder
+    live_files = _live_files(index.listing)
+    main_files = _checkpoint_files.main_files(system, folder)
+    checkpoint_counts = Counter(_checkpoint_files.owner(name)[0] for name in main_files)
+    packed_copies: list[Copy] = []
+    for run_id in index.chosen.keys() & run_ids:
+        chosen = index.chosen[run_id]
+        in_packs = [copy for copy in index.copies[run_id] if copy.pack and copy != chosen]
+        if in_packs and not chosen.pack:  # Only packing shows that the chosen files are intact.
+            continue
+        run_files = live_files.get(run_id, [])
+        leftovers = [file for file in run_files if chosen.pack or file.attempt != chosen.attempt]
+        if checkpoint_counts[run_id] > 1:
+            _checkpoint_files.keep_only(system, folder, run_id, chosen.attempt)
+        packed_copies += in_packs
+        if leftovers and chosen.pack:
+            _remove(system, [f"{folder}/{LIVE}/{run_id}"])
+        else:
+            for file in leftovers:
+                files._delete(system, file.path)
+    _drop_from_packs(index, packed_copies)
 
 
 def remove_or_unpack(
@@ -311,24 +378,24 @@ def remove_or_unpack(
     The results of the run IDs in `delete` are deleted. Those of the run IDs in `reopen` are moved
     from their packs back to per-run files, so that further rounds can be added.
     """
-    deleted_ids = set(delete)
-    reopened_ids = set(reopen)
-    if not (dropped_ids := deleted_ids | reopened_ids):
-        return
-    system, folder = folder_of(root, sweep)
+    if delete or reopen:  # Otherwise, the caller should not wait for a thread that is packing.
+        _remove_or_unpack(*folder_of(root, sweep), set(delete), set(reopen))
+
+
+@_exclusive()
+def _remove_or_unpack(
+    system: fs.FileSystem, folder: str, deleted_ids: set[str], reopened_ids: set[str]
+) -> None:
     listing = list_results(system, folder)
-    for pack_name, run_ids in members(listing).items():
-        if not run_ids & dropped_ids:
-            continue
+    index = RunIndex.read_undamaged(listing)
+    for pack_name, run_ids in index.by_pack(reopened_ids).items():
         pack_tables = read_pack(listing, pack_name)
-        for run_id in sorted(run_ids & reopened_ids):
+        for run_id in sorted(run_ids):
+            _remove(system, [f"{folder}/{LIVE}/{run_id}"])
             unpack_run(system, f"{folder}/{LIVE}/{run_id}", run_id, pack_tables)
-        # In the reversed order, the `runs` table is rewritten first. After a crash, the runs thus
-        # count as unpacked, and `clean_up` drops their rows from the other tables.
-        for table in reversed(ORDER):
-            if table in pack_tables:
-                path = listing.packs[table][pack_name].path
-                _drop_runs(system, path, pack_tables[table], dropped_ids)
+    dropped_ids = (deleted_ids | reopened_ids) & index.copies.keys()
+    copies = (copy for run_id in dropped_ids for copy in index.copies[run_id])
+    _drop_from_packs(index, [copy for copy in copies if copy.pack])
     # A deleted run that was not packed has a folder of per-run files, which is removed.
     unpacked_files = (file for run_files in listing.run_files.values() for file in run_files)
     run_folders = (
@@ -340,7 +407,7 @@ def remove_or_unpack(
 def read_pack(listing: Listing, name: str) -> dict[str, pa.Table]:
     """Read the pack called `name` from every result table's folder.
 
-    Return {table name: Arrow table}. An example of `name` is `pack-00001.parquet`.
+    Return {table name: Arrow table}.
     """
     return {
         table: read_file(listing.system, table, listing.packs[table][name])
@@ -354,6 +421,8 @@ def unpack_run(
 ) -> None:
     """Extract one run's results from a pack, and write them as per-run files.
 
+    The files belong to the attempt that the run's row of the `runs` table names.
+
     Args:
         system: The sweep's filesystem.
         folder: The folder for this run's files, such as `SWEEP/_live/RUN_ID`.
@@ -363,6 +432,10 @@ def unpack_run(
     """
     pack_tables = rows
     new_id = name
+    attempt = ""
+    if "runs" in pack_tables:
+        (record,) = select_runs(pack_tables["runs"], [run_id]).to_pylist()
+        attempt = record.get(ATTEMPT) or ""
     for table, packed_rows in pack_tables.items():
         run_rows = select_runs(packed_rows, [run_id])
         if not len(run_rows):
@@ -370,31 +443,46 @@ def unpack_run(
         if new_id:
             id_column = pa.array([new_id] * len(run_rows)).cast(run_rows["run_id"].type)
             run_rows = with_run_id(run_rows, id_column)
-        write(system, f"{folder}/{_run_file_name(table, run_rows)}", run_rows)
+        write(system, f"{folder}/{_run_file_name(table, attempt, run_rows)}", run_rows)
 
 
-def _run_file_name(table: str, run_rows: pa.Table) -> str:
+def _run_file_name(table: str, attempt: str, run_rows: pa.Table) -> str:
     """Return the name of the per-run file that holds all of a run's rows of a table.
 
     If the table has rounds, the name states their range, as in `rounds-00001-00005.parquet`.
     """
     if "round" not in ROW_KEYS[table]:  # `ROW_KEYS` lists the columns that identify a row.
-        return file_name(table)
-    last_round = pc.max(run_rows["round"]).as_py()
-    return file_name(table, first=1, last=last_round)
+        return _file_name(table, attempt)
+    rounds = pc.min_max(run_rows["round"]).as_py()
+    return _file_name(table, attempt, first=min(1, rounds["min"]), last=rounds["max"])
 
 
-def _drop_runs(system: fs.FileSystem, path: str, rows: pa.Table, run_ids: Collection[str]) -> None:
-    """Rewrite a Parquet file without the runs in `run_ids`, deleting it if it becomes empty."""
-    kept_ids = {run_id for run_id in rows["run_id"].to_pylist() if run_id not in run_ids}
-    rest = select_runs(rows, kept_ids)
-    if len(rest):
-        write(system, path, rest)
-    else:
-        with files.as_store_error(path):
-            system.delete_file(path)
+def _drop_from_packs(index: RunIndex, copies: Iterable[Copy]) -> None:
+    """Replace the packs that hold any of `copies` by packs without them."""
+    listing = index.listing
+    dropped_by_pack = defaultdict(set)
+    for copy in copies:
+        dropped_by_pack[copy.pack].add(copy.run_id)
+    for name, dropped_ids in dropped_by_pack.items():
+        stored_ids = index.records[listing.packs["runs"][name]]["run_id"].to_pylist()
+        kept_ids = set(stored_ids) - dropped_ids
+        tables = read_pack(listing, name) if kept_ids else {}
+        kept = {table: select_runs(rows, kept_ids) for table, rows in tables.items()}
+        _replace_pack(listing, name, kept)
+
+
+def _replace_pack(listing: Listing, name: str, tables: Mapping[str, pa.Table]) -> None:
+    """Write a pack's successor, whose higher number lets it count first, and delete the pack."""
+    prefix = _numbered_prefix(last_number(listing.packs["runs"]) + 1)
+    _write_tables(listing.system, listing.folder, prefix, tables)
+    _delete_pack(listing, name)
+
+
+def _delete_pack(listing: Listing, name: str) -> None:
+    for table in reversed(ORDER):
+        if name in listing.packs[table]:
+            files._delete(listing.system, listing.packs[table][name].path)
 
 
 def _remove(system: fs.FileSystem, folders: Iterable[str]) -> None:
-    for folder in dict.fromkeys(folders):
-        files.remove_folder(system, folder)
+    files._map(system, lambda folder: files.remove_folder(system, folder), dict.fromkeys(folders))

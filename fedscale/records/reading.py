@@ -3,6 +3,7 @@
 The `runs` table has one row per run and one column per setting. The tables `rounds`, `clients` and
 `clusters` are joined with it by `run_id`. A run is packed once its rows have moved from its own
 files in the folder `_live` (`LIVE`) into a pack, which is a Parquet file that holds many runs.
+A `RunIndex` chooses one copy of a run that is stored several times.
 
 `_runs` reads the `runs` table from both places, and `_rows` reads any other table. `load` joins
 their results in pandas. `completed_run_ids` and `has_rounds` check that no rows are missing, and
@@ -15,12 +16,13 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import pyarrow as pa
-import pyarrow.compute as pc
 from pyarrow import fs
 
 from fedscale.compat.decorators import backward_compatible
 from fedscale.records import _frames, files
 from fedscale.records._added_settings import with_defaults
+from fedscale.records._checkpoint_files import CheckpointFiles
+from fedscale.records._index import ATTEMPT, Copy, RunIndex
 from fedscale.records.files import Place, StoreError, join
 from fedscale.records.keys import RUNS
 from fedscale.records.listing import (
@@ -29,9 +31,8 @@ from fedscale.records.listing import (
     DamagedFileError,
     Listing,
     folder_of,
-    list_live_files,
+    list_live_runs,
     list_results,
-    without_overlaps,
 )
 from fedscale.records.schemas import ROW_KEYS, SCHEMAS
 from fedscale.records.tables import concatenate_tables, decode_run_ids, read, select_runs
@@ -83,23 +84,31 @@ def _retry_read(attempt: Callable[[], Answer]) -> Answer:
 class _StoredRuns(NamedTuple):
     """A sweep's `runs` table, and what is needed to read the other tables consistently with it."""
 
-    listing: Listing
+    run_index: RunIndex
     runs: pd.DataFrame
-    packed_ids: set[str]
+
+    @property
+    def listing(self) -> Listing:
+        return self.run_index.listing
 
 
 def _open_runs(place: Place) -> _StoredRuns:
-    listing, stored_runs, packed_ids = _open_sweep(place)
-    return _StoredRuns(listing, _frames.sort_runs(with_defaults(stored_runs)), packed_ids)
+    stored_runs, index = _open_sweep(place)
+    return _StoredRuns(index, _frames.sort_runs(with_defaults(stored_runs)))
+
+
+def _read_index(place: Place) -> RunIndex:
+    return _retry_read(lambda: RunIndex.read_undamaged(list_results(*files.locate(place))))
 
 
 def _select(stored: _StoredRuns, table: str, where: Mapping[str, Any] | None) -> pd.DataFrame:
     """Filter the `runs` table, and join the matching rows of `table` with it."""
-    listing, runs, packed_ids = stored
+    index, runs = stored
     if table != "runs":  # Another table gets only these columns of `runs`.
         runs = runs[["run_id", *_RUN_COLUMNS, *_frames.setting_names(runs)]]
     # `SCHEMAS` has the fixed columns of each table. In the result, those of `runs` follow them.
-    columns = list(dict.fromkeys([*SCHEMAS[table].names, *runs.columns]))
+    fixed_columns = [name for name in SCHEMAS[table].names if name != ATTEMPT]
+    columns = list(dict.fromkeys([*fixed_columns, *runs.columns]))
 
     # A filter such as {"seed": 0, "round": 5} may name columns of both tables, so it is applied to
     # each table in turn.
@@ -107,7 +116,7 @@ def _select(stored: _StoredRuns, table: str, where: Mapping[str, Any] | None) ->
     matching_runs = _frames.filter_rows(runs, values_by_column).reset_index(drop=True)
     if table == "runs":
         return matching_runs
-    frame = _read_table(listing, table, packed_ids, matching_runs)
+    frame = _read_table(index, table, matching_runs)
     frame = _frames.with_run_positions(frame, matching_runs)
     frame = _frames.filter_rows(frame, values_by_column)
 
@@ -117,17 +126,14 @@ def _select(stored: _StoredRuns, table: str, where: Mapping[str, Any] | None) ->
     return _frames.join_runs(frame, matching_runs, columns)
 
 
-def _open_sweep(place: Place) -> tuple[Listing, pa.Table, set[str]]:
-    """Return the listing of a sweep's files, its `runs` table and the IDs of its packed runs.
-
-    For each table, the listing has the `packs` by file name, and the `run_files` of single runs.
+def _open_sweep(place: Place) -> tuple[pa.Table, RunIndex]:
+    """Return a sweep's `runs` table, and the index that locates the runs' other rows.
 
     Raises:
         StoreError: `place` is not the folder of a sweep, or cannot be read.
     """
     try:
-        listing = list_results(*files.locate(place))
-        stored_runs, packed_ids = _runs(listing)
+        stored_runs, index = _runs(list_results(*files.locate(place)))
     except StoreError:
         # The user may have passed results/ instead of results/SWEEP_NAME. Runs outside any sweep
         # are stored in a sweep of their own, whose name `RUNS` is also "runs". The sweep
@@ -137,7 +143,7 @@ def _open_sweep(place: Place) -> tuple[Listing, pa.Table, set[str]]:
         raise
     if not len(stored_runs):
         raise _not_a_sweep(place)
-    return listing, stored_runs, packed_ids
+    return stored_runs, index
 
 
 def _not_a_sweep(place: Place) -> StoreError:
@@ -151,27 +157,18 @@ def _not_a_sweep(place: Place) -> StoreError:
 
 # The decorator updates the names of columns and methods that older releases have stored.
 @backward_compatible("records.runs")
-def _runs(listing: Listing, columns: Sequence[str] = ()) -> tuple[pa.Table, set[str]]:
-    """Return the `runs` table and the IDs of the packed runs."""
-    pack_tables = read(listing.system, "runs", list(listing.packs["runs"].values()), columns)
-    packed_ids = {
-        run_id for pack_table in pack_tables for run_id in pack_table["run_id"].to_pylist()
-    }
-    run_files = listing.run_files["runs"]
-    # A packed run may still have leftover files of its own. `without_overlaps` selects the files of
-    # the given runs, and leaves out each file whose rounds another one also contains.
-    unpacked_files = without_overlaps(run_files, {file.run_id for file in run_files} - packed_ids)
-    parts = [*pack_tables, *read(listing.system, "runs", unpacked_files, columns)]
+def _runs(listing: Listing) -> tuple[pa.Table, RunIndex]:
+    """Return the `runs` table with one row per run, and its index."""
+    index = RunIndex.read(listing, columns=())
+    parts = index.chosen_records() or [SCHEMAS["runs"].empty_table()]
     # `decode_run_ids` converts the dictionary-encoded column `run_id` to plain strings.
-    return concatenate_tables(decode_run_ids(parts or [SCHEMAS["runs"].empty_table()])), packed_ids
+    return concatenate_tables(decode_run_ids(parts)).drop_columns(ATTEMPT), index
 
 
-def _read_table(
-    listing: Listing, table: str, packed_ids: set[str], runs: pd.DataFrame
-) -> pd.DataFrame:
+def _read_table(index: RunIndex, table: str, runs: pd.DataFrame) -> pd.DataFrame:
     """Read the rows of `table` that belong to `runs`, and prepare them for the join with `runs`."""
-    _check_runs_are_known(listing, table, packed_ids)
-    parts = _rows(listing, table, packed_ids, set(runs["run_id"]))
+    _check_runs_are_known(index, table)
+    parts = _rows(index, table, runs["run_id"].tolist())
     frame = concatenate_tables(parts or [SCHEMAS[table].empty_table()]).to_pandas()
     # A custom metric may have the name of a column of `runs`. For example, the metric `precision`
     # becomes `precision_metric`, because `precision` is the run's floating-point precision.
@@ -181,11 +178,11 @@ def _read_table(
     return frame
 
 
-def _check_runs_are_known(listing: Listing, table: str, packed_ids: set[str]) -> None:
+def _check_runs_are_known(index: RunIndex, table: str) -> None:
     """Raise a DamagedFileError if a file of `table` belongs to a run that `runs` lacks."""
-    known_ids = packed_ids | {file.run_id for file in listing.run_files["runs"]}
-    for file in listing.run_files[table]:
-        if file.run_id not in known_ids:
+    for file in index.listing.run_files[table]:
+        # An attempt that was replaced may go on writing after its run has been deleted.
+        if file.run_id not in index.chosen and not file.attempt:
             run_folder = file.path.rpartition("/")[0]
             raise DamagedFileError(
                 f"{file.path}: these results belong to a run that is missing from the runs table; "
@@ -194,25 +191,18 @@ def _check_runs_are_known(listing: Listing, table: str, packed_ids: set[str]) ->
 
 
 def _rows(
-    listing: Listing,
-    table: str,
-    packed_ids: Collection[str],
-    run_ids: Collection[str],
-    columns: Sequence[str] = (),
+    index: RunIndex, table: str, run_ids: Collection[str], columns: Sequence[str] = ()
 ) -> list[pa.Table]:
-    """Read a result table's rows for the given runs.
-
-    The runs in `packed_ids` are read from packs, and the others from their own files.
-    """
-    wanted_packed_ids = set(packed_ids) & set(run_ids)
-    pack_files = list(listing.packs[table].values()) if wanted_packed_ids else []
-    pack_tables = read(listing.system, table, pack_files, columns)
-    packed_rows = []
-    if pack_tables:  # Filter once after concatenating; filtering each pack takes quadratic time.
-        rows_of_all_packs = concatenate_tables(decode_run_ids(pack_tables))
-        packed_rows.append(select_runs(rows_of_all_packs, wanted_packed_ids))
-    unpacked_files = without_overlaps(listing.run_files[table], set(run_ids) - set(packed_ids))
-    return packed_rows + decode_run_ids(read(listing.system, table, unpacked_files, columns))
+    """Read a result table's rows for the chosen copies of the given runs."""
+    system = index.listing.system
+    packs = index.listing.packs[table]
+    ids_by_pack = {
+        packs[name]: ids for name, ids in index.by_pack(run_ids).items() if name in packs
+    }
+    pack_tables = decode_run_ids(read(system, table, list(ids_by_pack), columns))
+    packed_rows = map(select_runs, pack_tables, ids_by_pack.values())
+    own_files = [file for copy in index.unpacked(run_ids) for file in index.own_files(copy, table)]
+    return [*packed_rows, *decode_run_ids(read(system, table, own_files, columns))]
 
 
 def completed_run_ids(root: Place, sweep: str) -> frozenset[str]:
@@ -221,15 +211,13 @@ def completed_run_ids(root: Place, sweep: str) -> frozenset[str]:
 
 
 def _completed(listing: Listing) -> frozenset[str]:
-    runs, packed_ids = _runs(listing, ["run_id", "status", "steps"])
-    completed_runs = runs.filter(pc.equal(runs["status"], "completed"))
-    total_rounds = dict(
-        zip(completed_runs["run_id"].to_pylist(), completed_runs["steps"].to_pylist(), strict=True)
-    )
+    index = RunIndex.read(listing)
+    completed = (copy for copy in index.chosen.values() if copy.status == "completed")
+    total_rounds = {copy.run_id: copy.steps for copy in completed}
 
     def aggregate_rounds(table: str, function: str, run_ids: set[str]) -> dict[str, int]:
         """Apply an Arrow aggregate function to each run's `round` column, if the run has rows."""
-        parts = _rows(listing, table, packed_ids, run_ids, ["run_id", "round"])
+        parts = _rows(index, table, run_ids, ["run_id", "round"])
         if not parts:
             return {}
         by_run = concatenate_tables(parts).group_by("run_id").aggregate([("round", function)])
@@ -255,17 +243,27 @@ def has_rounds(root: Place, sweep: str, run_id: str, last: int) -> bool:
 
     The `rounds` table must have rounds 1 to `last`, and the `clients` table must have round `last`.
     """
-    system, folder = folder_of(root, sweep)
-    run_folder = f"{folder}/{LIVE}/{run_id}"
-    if not list_live_files(system, run_folder, "runs"):  # The run may have been packed.
+    index = RunIndex.read(list_live_runs(*folder_of(root, sweep), [run_id]))
+    if run_id not in index.chosen:  # The run may have been packed.
         return run_id in completed_run_ids(root, sweep)
-    # Each file holds the rounds `file.first` to `file.last`, and the files come in that order.
-    covered = 0  # Rounds 1 to `covered` are stored without a gap.
-    for file in without_overlaps(list_live_files(system, run_folder, "rounds"), [run_id]):
-        if max(file.first, 1) == covered + 1:  # A warm start may have a round 0.
-            covered = file.last
-    client_files = list_live_files(system, run_folder, "clients")
-    return covered >= last and any(file.first <= last <= file.last for file in client_files)
+    return index.reaches(index.chosen[run_id], last)
+
+
+def _copy_with_rounds(saved: CheckpointFiles, last: int) -> tuple[RunIndex, Copy] | None:
+    """Find the rows that accompany an attempt's checkpoint of the round `last`, if all exist.
+
+    They are either unpacked, or those of a run that completed in that round.
+    """
+    listing = list_live_runs(*files.locate(saved.folder), [saved.run_id])
+    index = RunIndex.read_undamaged(listing, columns=())
+    for copy in index.copies.get(saved.run_id, ()):
+        if copy.attempt == saved.attempt and index.reaches(copy, last):
+            return index, copy
+    index = _read_index(saved.folder)
+    for copy in index.copies.get(saved.run_id, ()):
+        if (copy.attempt, copy.steps) == (saved.attempt, last) and index.is_completed(copy):
+            return index, copy
+    return None
 
 
 def sweeps(root: Place) -> list[str]:

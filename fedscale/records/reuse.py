@@ -14,12 +14,14 @@ from collections.abc import Iterable, Mapping
 
 from fedscale.records import packs
 from fedscale.records._copying import adopt, matching_runs
+from fedscale.records._index import RunIndex
 from fedscale.records.files import Place
-from fedscale.records.listing import LIVE, file_name, folder_of, list_results
+from fedscale.records.listing import LIVE, folder_of, list_results
 from fedscale.records.schemas import update_run_row
-from fedscale.records.tables import concatenate_tables, read_file, select_runs, write, write_columns
+from fedscale.records.tables import concatenate_tables, read_file, select_runs, write
 
 
+@packs._exclusive()
 def rename(root: Place, sweep: str, names: Mapping[str, tuple[str, str]]) -> None:
     """Change the names under which stored runs appear in tables and figures.
 
@@ -46,9 +48,11 @@ def rename(root: Place, sweep: str, names: Mapping[str, tuple[str, str]]) -> Non
             updated_rows.append(update_run_row(row, label=label, config=config_json))
         unchanged = select_runs(stored, stored_ids - renamed_ids)
         combined = concatenate_tables([unchanged, *updated_rows])
-        # The sweep also keeps a list of all its columns, for external Parquet readers.
-        write_columns(system, folder, "runs", combined.schema)
-        write(system, file.path, combined)
+        if file.run_id:
+            write(system, file.path, combined)
+        else:
+            name = file.path.rpartition("/")[2]
+            packs._replace_pack(listing, name, packs.read_pack(listing, name) | {"runs": combined})
 
 
 def copy(
@@ -82,13 +86,13 @@ def copy(
                 # `adopt` returns the run's row with this sweep's name, configuration and label.
                 results["runs"] = [adopt(results, sweep, configs[run_id], labels.get(run_id, ""))]
             pack_number += 1
-            kept_ids: set[str] = set()  # The pack is new, so it has no earlier runs to keep.
-            packs.write_pack(system, folder, f"pack-{pack_number:05d}.parquet", kept_ids, batch)
+            packs.write_pack(system, folder, packs._numbered_prefix(pack_number), batch)
             copied_from |= dict.fromkeys(batch, source)
             missing_ids -= batch.keys()
     return copied_from
 
 
+@packs._exclusive()
 def branch(
     root: Place, sweep: str, starts: Mapping[str, str], configs: Mapping[str, str]
 ) -> set[str]:
@@ -105,17 +109,16 @@ def branch(
     system, folder = folder_of(root, sweep)
     listing = list_results(system, folder)
     branched = set[str]()
-    for pack_name, run_ids in packs.members(listing).items():
+    for pack_name, run_ids in RunIndex.read_undamaged(listing).by_pack(starts.values()).items():
         branches = {new_id: old_id for new_id, old_id in starts.items() if old_id in run_ids}
-        tables = packs.read_pack(listing, pack_name) if branches else {}
+        tables = packs.read_pack(listing, pack_name)
         for new_id, old_id in branches.items():
             # The new run is stored as a run in progress, in a folder of its own under `LIVE`.
             run_folder = f"{folder}/{LIVE}/{new_id}"
             (row,) = select_runs(tables["runs"], [old_id]).to_pylist()
-            updated = update_run_row(row, run_id=new_id, config=configs[new_id], status="running")
-            write(system, f"{run_folder}/{file_name('runs')}", updated)
-            # From the other tables, `unpack_run` copies the old run's rows under the new ID.
-            other_tables = {name: table for name, table in tables.items() if name != "runs"}
-            packs.unpack_run(system, run_folder, old_id, other_tables, new_id)
+            updated = update_run_row(row, config=configs[new_id], status="running")
+            # The record comes first, because rows without one would make the sweep unreadable.
+            renamed = {"runs": updated} | {name: tables[name] for name in tables if name != "runs"}
+            packs.unpack_run(system, run_folder, old_id, renamed, new_id)
             branched.add(new_id)
     return branched

@@ -15,6 +15,7 @@ import numpy as np
 import pyarrow as pa
 
 from fedscale.records._columns import COLUMNS, FLOAT, INT, LONG, TEXT
+from fedscale.records._credentials import without_credentials
 from fedscale.records._nested import leaves
 from fedscale.records.files import one_line
 
@@ -121,6 +122,8 @@ def run_table(record: Mapping[str, Any]) -> pa.Table:
     Raises:
         ValueError: A field or the status is invalid, or a setting is not a bool, int, float or str.
     """
+    messages = record.keys() & {"reason", "warnings"}
+    record = {**record, **{name: without_credentials(record[name]) for name in messages}}
     without_settings = to_table("runs", [record])
     if record["status"] not in STATUSES:
         raise ValueError(

@@ -1,23 +1,23 @@
 """Write the results of running experiments as plain Parquet files.
 
-    <root>/<sweep>/runs/pack-00001.parquet       one row per run: configuration and status
-    <root>/<sweep>/rounds/pack-00001.parquet     one row per round
-    <root>/<sweep>/clients/pack-00001.parquet    one row per evaluated client and round
-    <root>/<sweep>/clusters/pack-00001.parquet   candidate clusterings of SSD-FL runs
-    <root>/<sweep>/all-columns.parquet           no rows; the columns of all tables
-    <root>/<sweep>/_live/RUN/rounds-00001-00005.parquet   a file of an unfinished run
+    <root>/<sweep>/runs/PACK.parquet       one row per run: configuration and status
+    <root>/<sweep>/rounds/PACK.parquet     one row per round
+    <root>/<sweep>/clients/PACK.parquet    one row per evaluated client and round
+    <root>/<sweep>/clusters/PACK.parquet   candidate clusterings of SSD-FL runs
+    <root>/<sweep>/all-columns.parquet     no rows; the columns of all tables
+    <root>/<sweep>/_live/RUN/rounds-00001-00005~ATTEMPT.parquet   a file of an unfinished run
 
 `root` is a folder or any URI that pyarrow supports, and RUN is a run ID. This module writes only
 the small files under `_live`. Later, `fedscale.records.packs` merges the files of finished runs
 into the larger "pack" files. A run outside a sweep gets packs of its own, such as
-`runs/run-RUN.parquet`.
+`runs/run-RUN~HASH.parquet`.
 
 Each table's folder is a Parquet dataset with fixed column types that pandas reads directly. Reading
 the whole sweep folder as one dataset stacks the tables, using the schema of `all-columns.parquet`.
 Parquet readers skip names that start with "." or "_".
 
-Writes are atomic. File names are determined by run and rounds, so replaying rounds after a resume
-overwrites their files.
+Writes are atomic. Training writes through an `_attempt.Attempt`, whose files no other writer
+touches. `write_rows` stores rows that belong to no attempt, under names without `~ATTEMPT`.
 """
 
 from __future__ import annotations
@@ -25,11 +25,20 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import pyarrow as pa
 from pyarrow import fs
 
 from fedscale.records import files
+from fedscale.records._index import ATTEMPT, RunIndex
 from fedscale.records.files import Place, StoreError, display_path, join
-from fedscale.records.listing import LIVE, file_name, folder_of, list_live_files
+from fedscale.records.listing import (
+    LIVE,
+    _file_name,
+    file_name,
+    folder_of,
+    list_live_files,
+    list_live_runs,
+)
 from fedscale.records.reading import is_sweep, load, sweeps
 from fedscale.records.schemas import (
     ROW_KEYS,
@@ -38,7 +47,7 @@ from fedscale.records.schemas import (
     to_table,
     update_run_row,
 )
-from fedscale.records.tables import read_file, write
+from fedscale.records.tables import write
 
 __all__ = [
     "StoreError",
@@ -69,7 +78,8 @@ def write_run(root: Place, sweep: str, record: Mapping[str, Any]) -> str:
     row = run_table({**record, "sweep": sweep})  # a validated Arrow table with one row
     check_names(sweep, record["run_id"])  # Both must be safe as folder names.
     system, folder = folder_of(root, sweep)  # the pyarrow filesystem, and the sweep's path in it
-    path = f"{folder}/{LIVE}/{record['run_id']}/{file_name('runs')}"
+    name = _file_name("runs", record.get(ATTEMPT) or "")
+    path = f"{folder}/{LIVE}/{record['run_id']}/{name}"
     write(system, path, row)
     return path
 
@@ -97,17 +107,17 @@ def write_rows(
             write fails.
     """
     check_names(sweep, run_id)
-    arrow_rows = to_table(table, [{"run_id": run_id, **row} for row in rows])
-    _reject_duplicates(table, rows)
-    first, last = _round_range(table, rows)
-    system, folder = _run_folder(root, sweep, run_id)
+    arrow_rows, first, last = _checked_rows(run_id, table, rows)
+    system, sweep_folder = folder_of(root, sweep)
+    folder = f"{sweep_folder}/{LIVE}/{run_id}"
+    _require_record(system, folder, attempt="")
     path = f"{folder}/{file_name(table, first, last)}"
 
     superseded_paths = []
     # Each existing file of the table holds the rounds from its `first` to its `last`.
     for stored_file in list_live_files(system, folder, table):
         is_disjoint = stored_file.last < first or last < stored_file.first
-        if is_disjoint or stored_file.path == path:  # `path` is overwritten below.
+        if is_disjoint or stored_file.attempt or stored_file.path == path:  # `path` is replaced.
             continue
         covers_new_range = stored_file.first <= first and last <= stored_file.last
         if covers_new_range:
@@ -123,9 +133,17 @@ def write_rows(
     # The new file is written before the old ones are deleted, so that a crash loses no rounds.
     write(system, path, arrow_rows)
     for other_path in superseded_paths:
-        with files.as_store_error(other_path):
-            system.delete_file(other_path)
+        files._delete(system, other_path)
     return path
+
+
+def _checked_rows(
+    run_id: str, table: str, rows: Sequence[Mapping[str, Any]]
+) -> tuple[pa.Table, int, int]:
+    """Validate a run's new rows; return them as an Arrow table, with their first and last round."""
+    arrow_rows = to_table(table, [{"run_id": run_id, **row} for row in rows])
+    _reject_duplicates(table, rows)
+    return arrow_rows, *_round_range(table, rows)
 
 
 def _reject_duplicates(table: str, rows: Sequence[Mapping[str, Any]]) -> None:
@@ -163,28 +181,27 @@ def set_status(root: Place, sweep: str, run_id: str, status: str, reason: str) -
 
     Call this before `packs.pack` merges the run's result files with those of other runs.
     """
-    system, folder = _run_folder(root, sweep, run_id)
-    # An unfinished run has exactly one file of the table "runs", which has one row.
-    (file,) = list_live_files(system, folder, "runs")
-    (row,) = read_file(system, "runs", file).to_pylist()
+    system, folder = folder_of(root, sweep)
+    index = RunIndex.read(list_live_runs(system, folder, [run_id]), columns=())
+    if run_id not in index.chosen:
+        raise _no_record(f"{folder}/{LIVE}/{run_id}")
+    file = index.chosen[run_id].file
+    (row,) = index.records[file].to_pylist()
     write(system, file.path, update_run_row(row, status=status, reason=reason))
 
 
-def _run_folder(root: Place, sweep: str, run_id: str) -> tuple[fs.FileSystem, str]:
-    """Return the filesystem and the folder to which a run in progress writes its results.
+def _require_record(system: fs.FileSystem, run_folder: str, attempt: str) -> None:
+    """Raise StoreError if an attempt's file of the `runs` table is missing."""
+    path = f"{run_folder}/{_file_name('runs', attempt)}"
+    if not files._is_file(system, path):
+        raise _no_record(path)
 
-    Raise StoreError if the run's metadata file is missing from that folder.
-    """
-    system, folder = folder_of(root, sweep)
-    run_folder = f"{folder}/{LIVE}/{run_id}"
-    record_path = f"{run_folder}/{file_name('runs')}"
-    with files.as_store_error(record_path):
-        if system.get_file_info(record_path).type != fs.FileType.File:
-            raise StoreError(
-                f"{record_path}: results cannot be saved because there is no record of this run "
-                "(was the results folder removed during training?); start the run again"
-            )
-    return system, run_folder
+
+def _no_record(path: str) -> StoreError:
+    return StoreError(
+        f"{path}: results cannot be saved because there is no record of this run "
+        "(was the results folder removed during training?); start the run again"
+    )
 
 
 def delete_live_run(root: Place, sweep: str, run_id: str) -> None:

@@ -43,7 +43,9 @@ def read(
         DamagedFileError: A file is corrupt.
         StoreError: A file cannot be read, or belongs to another table or run.
     """
-    with ThreadPoolExecutor(min(READERS.get(system.type_name, 16), len(paths) or 1)) as pool:
+    if len(paths) <= (8 if system.type_name == "local" else 1):  # Threads would only add time.
+        return [read_file(system, table, file, columns) for file in paths]
+    with ThreadPoolExecutor(min(READERS.get(system.type_name, 16), len(paths))) as pool:
         return list(pool.map(lambda file: read_file(system, table, file, columns), paths))
 
 
@@ -165,9 +167,13 @@ def decode_run_ids(tables: Iterable[pa.Table]) -> list[pa.Table]:
 
 def write(system: fs.FileSystem, path: str, rows: pa.Table) -> None:
     """Write a Parquet file atomically. Raise StoreError on failure."""
+    files.put(system, path, _encode(rows))
+
+
+def _encode(rows: pa.Table) -> bytes:
     sink = pa.BufferOutputStream()
     pq.write_table(rows.combine_chunks(), sink, compression="zstd", write_page_checksum=True)
-    files.put(system, path, sink.getvalue().to_pybytes())
+    return bytes(sink.getvalue().to_pybytes())
 
 
 # The decorator adds the columns of runs that are still stored in the format of an older release.
@@ -182,18 +188,19 @@ def write_columns(system: fs.FileSystem, folder: str, table: str, columns: pa.Sc
     # The lock is needed because separately started runs may write to the same folder at once.
     with files.file_lock(system, f"{folder}/_columns"):
         if columns.names != SCHEMAS[table].names:
-            _add_columns(system, f"{folder}/{table}/{ALL_COLUMNS}", columns)
+            columns = _add_columns(system, f"{folder}/{table}/{ALL_COLUMNS}", columns)
         # `all_columns` adds the built-in columns of the result tables other than "runs".
         _add_columns(system, f"{folder}/{ALL_COLUMNS}", all_columns(columns))
 
 
-def _add_columns(system: fs.FileSystem, path: str, columns: pa.Schema) -> None:
-    """Create or extend the file without rows at `path`, so that its schema includes `columns`."""
+def _add_columns(system: fs.FileSystem, path: str, columns: pa.Schema) -> pa.Schema:
+    """Create or extend the file without rows at `path` to include `columns`; return its schema."""
     columns = pa.schema([field.with_nullable(nullable=True) for field in columns])
     if (stored := files.get(system, path)) is not None:
         with suppress(pa.ArrowException, OSError):  # A damaged file is overwritten.
             known = pq.read_schema(pa.BufferReader(stored))
             columns = unify_schemas([known, columns])
             if columns.equals(known):
-                return
+                return columns
     write(system, path, columns.empty_table())
+    return columns

@@ -228,7 +228,7 @@ def test_checkpoints_append_changed_clients_and_stay_compact(monkeypatch, tmp_pa
         config("scaffold", 40, rounds=24, eval_every=1, **COHORT, **{"backbone.name": "mlp"}),
         tmp_path,
     )
-    folder = tmp_path / f"tiny/_state/{run.config.run_id}.shards"
+    folder = tmp_path / f"tiny/_state/{run.config.run_id}~{run._attempt.id}.shards"
     written, before = [], set()
     while not run.done:
         run.advance()

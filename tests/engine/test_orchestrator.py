@@ -191,7 +191,7 @@ def test_resumed_run_keeps_its_start_time_and_duration(tmp_path):
     saved = checkpoint.read(tmp_path / "tiny", c.run_id)
     assert saved is not None and saved.past["seconds"] > 0
     past = {**saved.past, "start": "2026-01-01T00:00:00+00:00", "seconds": 1000.0}
-    again = checkpoint.Checkpoint(saved.round, saved.payload, past)
+    again = checkpoint.Checkpoint(saved.round, saved.payload, past, attempt=saved.attempt)
     checkpoint.write(str(tmp_path), "tiny", c.run_id, again)
     finish(orchestrator(c, str(tmp_path), resume=True))
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]
@@ -215,7 +215,7 @@ def test_changed_precision_restarts_the_run(tmp_path, monkeypatch):
 def test_damaged_checkpoint_restarts_the_run(tmp_path):
     c = config(rounds=2, eval_every=1)
     orchestrator(c, str(tmp_path)).advance()
-    path = tmp_path / "tiny" / "_state" / f"{c.run_id}.safetensors"
+    (path,) = tmp_path.glob("tiny/_state/*.safetensors")
     path.write_bytes(path.read_bytes()[:100])
     assert checkpoint.read(tmp_path / "tiny", c.run_id) is None
     again = orchestrator(c, str(tmp_path), resume=True)
@@ -227,7 +227,7 @@ def test_damaged_checkpoint_restarts_the_run(tmp_path):
 @pytest.mark.slow
 def test_the_record_of_a_run_is_written_at_its_start_and_its_end(tmp_path):
     run = orchestrator(config(eval_every=1), str(tmp_path))
-    record = tmp_path / "tiny" / "_live" / run.config.run_id / "run.parquet"
+    (record,) = tmp_path.glob("tiny/_live/*/run~*.parquet")
     begun = record.stat().st_mtime_ns
     prepared = reading.load(tmp_path / "tiny", "runs")["seconds"].iloc[0]
     assert prepared > 0, "setup time counts"
@@ -246,7 +246,7 @@ def test_checkpoint_without_results_restarts_the_run(tmp_path, table):
     whole = finish(orchestrator(c, root))
     gone = {"rounds": 1, "clients": 3}[table]
     folder = tmp_path / "tiny" / "_live" / c.run_id
-    (folder / f"{table}-{gone:05d}-{gone:05d}.parquet").unlink()
+    next(folder.glob(f"{table}-{gone:05d}-*")).unlink()
     again = orchestrator(c, root, resume=True)
     assert again.committed == 0
     assert same(finish(again).payload(), whole.payload())

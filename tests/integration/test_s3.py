@@ -364,5 +364,5 @@ def test_unresponsive_server_times_out():
 def test_unreachable_checkpoint_is_not_treated_as_missing(root, monkeypatch):
     """Otherwise a brief outage would make a run discard its results and restart."""
     monkeypatch.setattr(files, "ATTEMPTS", 1)
-    with pytest.raises(StoreError, match=r"_state/run\.safetensors: .*connect"):
+    with pytest.raises(StoreError, match=r"_attempts/run: .*connect"):
         checkpoint.read(files.join(place(free_port()), "s"), "run")

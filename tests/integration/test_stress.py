@@ -136,7 +136,7 @@ def test_run_resumes_after_any_failed_write(tmp_path, baseline):
         with pytest.raises(StoreError, match="No space left on device"):
             run_until_disk_is_full(baseline.config, root, capacity)
         assert temporary_files(root) == []
-        if list(root.rglob("run.parquet")):
+        if list(root.rglob("run~*.parquet")):
             assert list(reading.load(root / "tiny", "runs")["run_id"]) == [baseline.config.run_id]
             rounds = list(reading.load(root / "tiny")["round"])
             assert rounds == list(range(1, len(rounds) + 1))

@@ -239,7 +239,7 @@ def test_tuned_sweeps_add_up_and_know_their_code(project, capsys, monkeypatch):
     assert set(fs.load("results/ablation")["version_status"]) == {"current"}
 
     assert fedscale("runs clean results/main --yes") == 0
-    kept = [path.stem for path in project.glob("results/main-validation/_state/*.safetensors")]
+    kept = list(checkpoint.saved_runs("results", "main-validation"))
     winners = fs.load("results/main", "runs")
     assert sorted(trials.set_index("run_id").loc[kept, "local.lr"]) == sorted(winners["local.lr"])
 

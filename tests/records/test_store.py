@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 
@@ -166,7 +167,8 @@ def test_columns_survive_a_failed_read(tmp_path, monkeypatch):
 
 def test_files_are_zstd_and_have_fixed_names(results):
     paths = sorted((results / "eps").rglob("*.*"))
-    packed = [f"{table}/pack-00001.parquet" for table in TABLES]
+    (pack,) = results.glob("eps/runs/pack-00001-*.parquet")
+    packed = [f"{table}/{pack.name}" for table in TABLES]
     columns = [f"{table}all-columns.parquet" for table in ("", "runs/")]
     assert sorted(str(p.relative_to(results / "eps")) for p in paths) == sorted(packed + columns)
     for path in paths:
@@ -422,7 +424,7 @@ def test_packing_is_crash_safe(tmp_path, early, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("goes", ["delete", "reopen"])
 def test_unpacking_is_crash_safe(tmp_path, goes, monkeypatch):
-    """Kill the rewrite of a pack at each write in turn, then clean up and pack again."""
+    """Kill the rewrite of a pack at each write or deletion, then clean up and pack again."""
     live = tmp_path / "live"
     records.write_sweep(live, epsilons=(0.1,), seeds=(0, 1))
     name, *others = sorted(reading.load(live / "eps", "runs")["run_id"])
@@ -443,6 +445,7 @@ def test_unpacking_is_crash_safe(tmp_path, goes, monkeypatch):
 
         with monkeypatch.context() as patch:
             patch.setattr(files, "put", killed)
+            patch.setattr(files, "_delete", partial(killed, act=files._delete))
             with contextlib.suppress(Killed):
                 packs.remove_or_unpack(root, "eps", **{goes: [name]})
         packs.clean_up(root, "eps")
@@ -458,6 +461,16 @@ def test_unpacking_is_crash_safe(tmp_path, goes, monkeypatch):
         if left[0] > 0:
             break
     assert number > 4
+
+
+def test_rows_that_an_earlier_release_had_only_half_appended_are_dropped(results):
+    for path in list(results.glob("eps/*/pack-*")):
+        path.rename(path.with_name("pack-00001.parquet"))
+    runs = results / "eps/runs/pack-00001.parquet"
+    pq.write_table(pq.ParquetFile(runs).read().slice(1), runs)
+    assert len(reading.load(results / "eps")) == 14 * 6
+    packs.clean_up(results, "eps")
+    assert len(pd.read_parquet(results / "eps/rounds")) == 14 * 6
 
 
 def unpacked_files(root, copy, name):
@@ -498,7 +511,7 @@ def test_folders_of_runs_without_a_record_mean_nothing_is_completed(tmp_path):
 def test_temporary_files_are_ignored(results):
     before = reading.load(results / "eps")
     folder = results / "eps" / "rounds"
-    whole = (folder / "pack-00001.parquet").read_bytes()
+    whole = next(folder.glob("pack-*")).read_bytes()
     (folder / ".pack-00002.parquet.0123.tmp").write_bytes(whole[:100])
     (folder / ".pack-00002.parquet").write_bytes(whole)
     (folder / "_notes").write_text("hello")
@@ -530,9 +543,9 @@ def test_a_damaged_file_is_named_in_one_line(live, table, how):
         with pytest.raises(StoreError) as caught:
             reading.load(live / "eps", table)
         assert str(path) in str(caught.value) and one_line(caught)
-        if path.name != "pack-00001.parquet":
+        if not path.name.startswith("pack-"):
             path.write_bytes(kept)
-            path = live / "eps" / table / "pack-00001.parquet"
+            path = next(live.glob(f"eps/{table}/pack-*"))
             path.write_bytes(damage(path.read_bytes(), how))
 
 

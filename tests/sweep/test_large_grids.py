@@ -96,7 +96,7 @@ def test_compaction_reads_earlier_packs_once_and_lists_only_its_runs(tmp_path, m
             ledger.pack(Console(), batch)
     assert {os.path.basename(path) for path in listed} == {*names[1:6]}
     stored = packs.members(listing.list_results(*listing.folder_of(tmp_path, "s")))
-    assert [*stored.values()] == [{*names[:3]}, {*names[3:6]}]
+    assert [*stored.values()] == [{names[0]}, {*names[1:3]}, {names[3]}, {*names[4:6]}]
     assert reading.load(tmp_path / "s").equals(before)
 
 

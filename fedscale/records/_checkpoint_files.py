@@ -1,0 +1,142 @@
+"""Name, find and delete the checkpoint files of a run's attempts.
+
+    _state/RUN~ATTEMPT.safetensors           the main file after the last round
+    _state/RUN~ATTEMPT.interim.safetensors   the main file before then, replaced at each evaluation
+    _state/RUN~ATTEMPT.shards/               the files that the main file lists
+    _attempts/RUN/ATTEMPT                    an empty marker
+
+The final checkpoint has a name of its own, so an older copy of the folder cannot overwrite it. The
+markers find a run's attempts without listing all checkpoints. Releases before 0.9 had one attempt
+per run, whose ID is "", with the files `_state/RUN.safetensors` and `_state/RUN.shards/`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from pyarrow import fs
+
+from fedscale.records import files
+from fedscale.records.listing import _ATTEMPT_ID, _with_attempt
+
+EXTENSION = ".safetensors"
+FOLDER = "_state"
+_MARKERS = "_attempts"
+
+
+class CheckpointFiles(NamedTuple):
+    """The checkpoint files of one attempt. Their names are relative to the sweep's `folder`."""
+
+    folder: files.Place
+    run_id: str
+    attempt: str
+
+    @property
+    def _stem(self) -> str:
+        return f"{FOLDER}/{_with_attempt(self.run_id, self.attempt)}"
+
+    @property
+    def final(self) -> str:
+        """The name of the main file after the last round."""
+        return self._stem + EXTENSION
+
+    @property
+    def interim(self) -> str:
+        """The name of the main file before the last round."""
+        return f"{self._stem}.interim{EXTENSION}" if self.attempt else self.final
+
+    @property
+    def shard_folder(self) -> str:
+        """The path or URI of the folder with the shards."""
+        return files.join(self.folder, f"{self._stem}.shards")
+
+    def _has(self, name: str) -> bool:
+        return files._is_file(*files.locate(files.join(self.folder, name)))
+
+    def exists(self) -> bool:
+        """Return whether the attempt has saved a checkpoint."""
+        return any(map(self._has, dict.fromkeys([self.interim, self.final])))
+
+    def read_main_file(self) -> tuple[bytes | None, bool]:
+        """Return the content of the latest main file, if there is one, and whether it is final."""
+        # The attempt may finish between the first two requests.
+        for name in (self.final, self.interim, self.final) if self.attempt else (self.final,):
+            if (content := files.read_bytes(self.folder, name)) is not None:
+                return content, name != self.interim
+        return None, False
+
+    def register(self) -> None:
+        """Write the attempt's marker, which must precede its other files."""
+        if self.attempt:
+            self._put(f"{_MARKERS}/{self.run_id}/{self.attempt}", b"")
+
+    def take_over(self, source: CheckpointFiles, main_file: bytes, shards: Iterable[str]) -> None:
+        """Make a copy of another attempt's checkpoint this attempt's interim checkpoint."""
+        for name in shards:
+            self._put(f"{self._stem}.shards/{name}", source._get(f"{source._stem}.shards/{name}"))
+        self._put(self.interim, main_file)
+
+    def finalize(self) -> None:
+        """Delete the interim checkpoint, which becomes the final one if there is none."""
+        if not self.attempt:
+            return
+        if not self._has(self.final):
+            self._put(self.final, self._get(self.interim))
+        files.remove(self.folder, self.interim)
+
+    def _get(self, name: str) -> bytes:
+        content = files.read_bytes(self.folder, name)
+        if content is None:
+            path = files.display_path(files.join(self.folder, name))
+            raise files.MissingResultError(f"{path}: this checkpoint file was deleted; try again")
+        return content
+
+    def _put(self, name: str, content: bytes) -> None:
+        files.put(*files.locate(files.join(self.folder, name)), content)
+
+
+def attempts(system: fs.FileSystem, folder: str, run_id: str) -> list[str]:
+    """Return the IDs of a run's attempts in ascending order. The first is always ""."""
+    markers = files._list_folder(system, f"{folder}/{_MARKERS}/{run_id}")
+    names = (marker.base_name for marker in markers)
+    return ["", *sorted(name for name in names if re.fullmatch(_ATTEMPT_ID, name))]
+
+
+def remove_all(system: fs.FileSystem, folder: str, run_id: str) -> None:
+    """Delete the checkpoints and markers of all attempts of a run."""
+    for attempt in attempts(system, folder, run_id):
+        _remove(system, CheckpointFiles(folder, run_id, attempt))
+    files.remove_folder(system, f"{folder}/{_MARKERS}/{run_id}")
+
+
+def keep_only(system: fs.FileSystem, folder: str, run_id: str, kept_attempt: str) -> None:
+    """Delete all checkpoints of a run but the latest of one attempt, if that attempt has one."""
+    kept = CheckpointFiles(folder, run_id, kept_attempt)
+    if kept_attempt and files._is_file(system, f"{folder}/{kept.final}"):
+        files._delete(system, f"{folder}/{kept.interim}")
+    elif not files._is_file(system, f"{folder}/{kept.interim}"):
+        return
+    for attempt in attempts(system, folder, run_id):
+        if attempt != kept_attempt:
+            _remove(system, kept._replace(attempt=attempt))
+
+
+def _remove(system: fs.FileSystem, checkpoint: CheckpointFiles) -> None:
+    for name in dict.fromkeys([checkpoint.interim, checkpoint.final]):
+        files._delete(system, f"{checkpoint.folder}/{name}")
+    files.remove_folder(system, checkpoint.shard_folder)
+
+
+def owner(name: str) -> tuple[str, str]:
+    """Return the IDs of the run and the attempt to which a file or folder in `_state` belongs."""
+    run_id, _, attempt = name.rpartition(".")[0].partition("~")
+    return run_id, attempt.removesuffix(".interim")
+
+
+def main_files(system: fs.FileSystem, folder: str) -> list[str]:
+    """Return the names of the main files in a sweep's folder `_state`."""
+    entries = files._list_folder(system, f"{folder}/{FOLDER}", files_only=True)
+    names = (entry.base_name for entry in entries)
+    return [name for name in names if name.endswith(EXTENSION) and not name.startswith(".")]
