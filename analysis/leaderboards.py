@@ -10,7 +10,6 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from pathlib import Path
 
 from matplotlib.figure import Figure
@@ -19,19 +18,12 @@ from fedscale.benchmarks._base import Benchmark
 from fedscale.config import _benchmarks
 from fedscale.records import _baselines
 from fedscale.records._baselines import Baselines
-from fedscale.records.tuning import Selection
 from fedscale.report._export.citations import method_title
-from fedscale.report._results._intervals import tuning_caveats
-from fedscale.report._table import markup
-from fedscale.report._table.cells import Sample, Style, format_column
-from fedscale.report._table.typesetting import Cell, TextTable, markdown
+from fedscale.report._table.cells import Style, format_column
+from fedscale.report._table.samples import Sample
+from fedscale.report._table.typesetting import TextTable, markdown
 from fedscale.report.canvas import COLORS
-from fedscale.sweep._boards.board_text import (
-    measure_of,
-    names_and_notes,
-    second_gains,
-    tuned_values,
-)
+from fedscale.sweep._boards import board_table, board_text
 
 PAGE = Path(__file__).parents[1] / "docs/results/leaderboards.md"
 FIGURE = "leaderboards.png"
@@ -48,22 +40,6 @@ def load(benchmarks: Iterable[Benchmark] = ()) -> Leaderboards:
     return {each: stored for each in benchmarks if (stored := each._stored(with_runs=True))}
 
 
-def _score_title(stored: Baselines) -> str:
-    measure = measure_of(stored)
-    return f"Test {measure.title}{' (%)' * measure.percent}"
-
-
-def _scores(stored: Baselines) -> dict[str, Sample]:
-    factor = measure_of(stored).factor
-    return {
-        method: Sample(
-            {seed: factor * v for seed, v in zip(stored.seeds, row, strict=True) if v is not None},
-            "diverged" * (None in row),
-        )
-        for method, row in stored.scores.items()
-    }
-
-
 def _totals(stored: Baselines, column: str) -> dict[str, Sample]:
     """Return each method's sum of a column over all rounds, averaged over its completed runs."""
     totals: dict[str, dict[int, float]] = {method: {} for method in stored.scores}
@@ -76,37 +52,13 @@ def _totals(stored: Baselines, column: str) -> dict[str, Sample]:
     }
 
 
-def table(stored: Baselines, names: Mapping[str, str]) -> TextTable:
-    """Return each method's score, paired difference from the first one, costs and tuned values."""
-    first, count, seeds = next(iter(stored.scores)), len(stored.scores) - 1, len(stored.seeds)
-    style = Style(stored.mode, 2 if measure_of(stored).percent else 3)
-    samples = _scores(stored)
-    # A control that changes the experiment is no rival, so it is never the best row.
-    rivals = {name: samples[name] for name in samples if stored.controls.get(name, True)}
-    scores = format_column(samples, replace(style, best=None), seeds, first, count)
-    scores |= format_column(rivals, style, seeds, first, count)
-    columns = {_score_title(stored): scores}
-    for column, (heading, unit) in COSTS.items():
-        columns[heading] = format_column(_totals(stored, column), Style(unit=unit), 1)
-    if gains := second_gains(stored):
-        columns["Second search"] = {name: Cell(text) for name, text in gains.items()}
-    if tuned := tuned_values(stored):
-        columns["Tuned values"] = {name: Cell(markup.plain(text)) for name, text in tuned.items()}
-    rows = [
-        [Cell(names[method]), *(cells.get(method, Cell("–")) for cells in columns.values())]
-        for method in stored.scores
-    ]
-    caption = f"{seeds} seed{'s' * (seeds > 1)}."
-    caveats = []
-    if count and seeds > 2:
-        caveats = tuning_caveats(Selection(**fields) for fields in stored.selections.values())
-        caption += f" In parentheses: difference from {method_title(first)}"
-        caption += f", corrected for {count} comparisons" * (count > 1) + "."
-    if any(None in row for row in stored.scores.values()):
-        caption += " n: the number of seeds that did not diverge."
-    return TextTable(
-        ["Method"], [(heading,) for heading in columns], rows, caption, caveats=caveats
-    )
+def table(stored: Baselines) -> TextTable:
+    """Return a leaderboard's table, with each method's costs."""
+    costs = {
+        heading: format_column(_totals(stored, column), Style(unit=unit), 1)
+        for column, (heading, unit) in COSTS.items()
+    }
+    return board_table.table(stored, costs)
 
 
 def render(leaderboards: Leaderboards) -> str:
@@ -114,10 +66,10 @@ def render(leaderboards: Leaderboards) -> str:
     parts = [f"![Each method's final test score]({FIGURE})\n"] * bool(leaderboards)
     for benchmark, stored in leaderboards.items():
         about = f"{benchmark.about or benchmark.name}; {stored.conditions['rounds']} rounds."
-        names, notes = names_and_notes(benchmark, stored, method_title)
+        notes = board_text.notes(benchmark, stored, method_title)
         checks = "".join(f"- {line}\n" for line in notes)
         parts += [f"## {benchmark.name}\n", f"{about}\n", f"    {stored.command}\n"]
-        parts += [markdown(table(stored, names)), *filter(None, [checks])]
+        parts += [markdown(table(stored)), *filter(None, [checks])]
     return "\n".join(["", *parts, ""])
 
 
@@ -133,7 +85,7 @@ def plot(leaderboards: Leaderboards) -> Figure:
     figure = Figure(figsize=(3.6 * len(leaderboards), 1.0 + 0.28 * rows), layout="constrained")
     panels = figure.subplots(1, len(leaderboards), squeeze=False)[0]
     for axes, (benchmark, stored) in zip(panels, leaderboards.items(), strict=True):
-        samples = _scores(stored)
+        samples = board_table.scores(stored)
         for y, sample in enumerate(samples.values()):
             seeds = [*sample.by_seed.values()]
             axes.plot(seeds, [y + 0.25] * len(seeds), ".", color=COLORS[0], alpha=0.4)
@@ -143,7 +95,11 @@ def plot(leaderboards: Leaderboards) -> Figure:
                 spread = sample.std if len(seeds) > 1 else None
                 axes.errorbar(sample.mean, y, xerr=spread, fmt="o", color=COLORS[0], capsize=2)
         axes.set_yticks(range(len(samples)), [*map(method_title, samples)])
-        axes.set(title=benchmark.name, xlabel=_score_title(stored), ylim=(len(samples) - 0.4, -0.6))
+        axes.set(
+            title=benchmark.name,
+            xlabel=board_table.score_title(stored),
+            ylim=(len(samples) - 0.4, -0.6),
+        )
         axes.grid(axis="x", color="#e5e5e5")
         axes.spines[["top", "right"]].set_visible(False)
     return figure

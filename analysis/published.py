@@ -33,7 +33,8 @@ from fedscale.config import ConfigError, RunConfig
 from fedscale.records import tuning
 from fedscale.report._export import citations
 from fedscale.report._notes import _effort, _footnotes
-from fedscale.report._table.cells import Sample, Style, format_column
+from fedscale.report._table.cells import Style, format_column
+from fedscale.report._table.samples import Sample
 from fedscale.report._table.typesetting import Cell as Text
 from fedscale.report._table.typesetting import TextTable, markdown
 from fedscale.report.scores import is_percent
@@ -212,8 +213,9 @@ def _marked_names(summary: Summary, cells: list[Cell]) -> tuple[dict[str, str], 
     for cell in cells:
         notes.setdefault(cell.row, {})[_name(summary.columns, cell.column)] = cell.effort
     titles = [_name(summary.rows, row) for row in notes]
-    marks, footnotes = _footnotes.write([*map(_footnotes.across_columns, notes.values())], titles)
-    return dict(zip(notes, map(_footnotes.marked, titles, marks), strict=True)), footnotes
+    by_row = [*map(_footnotes.across_columns, notes.values())]
+    names, footnotes = _footnotes.marked_names(by_row, titles)
+    return dict(zip(notes, names, strict=True)), footnotes
 
 
 def _worst_cells(cells: list[Cell]) -> dict[tuple[str, str], Cell]:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -172,9 +173,18 @@ def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
 def _annotated_table(evidence: Evidence) -> TextTable:
     """Return the table of times to the default targets, with its rows' notes and caveats."""
     table = time_to_target(evidence.rounds, runs=evidence.runs)
-    by_run, keys = compared_runs(evidence.rounds, (), evidence.runs)
-    is_measured = _note_columns.add_columns(table, by_run, keys, evidence)
-    return _text_table(table, evidence.runs, is_measured)
+    keys = [*table.columns[: [*table.columns].index("target")]]
+    rounds = evidence.rounds.dropna(subset="devices.name")
+    runs = evidence.runs.dropna(subset="devices.name")
+    summary = _note_columns.annotated_summary(replace(evidence, rounds=rounds, runs=runs))
+    # The summary clears a reference's fixed settings, so each row is identified by one of its runs.
+    run_ids = [cell.runs[0].run_id for cell in summary.cells]
+    identities = runs.assign(name=run_names(runs)).set_index("run_id").loc[run_ids, keys]
+    notes = summary.rows.filter(regex=r"^(effort|caveats)\.")
+    by_row = identities.reset_index(drop=True).astype(object).join(notes).drop_duplicates(keys)
+    by_target = table[keys].astype(object).merge(by_row, how="left", on=keys)
+    table = table.join(by_target[notes.columns])
+    return _text_table(table, evidence.runs, summary.is_effort_measured)
 
 
 def _text_table(table: pd.DataFrame, runs: pd.DataFrame, is_measured: bool = True) -> TextTable:

@@ -9,7 +9,7 @@ The main function is `sweep_table`, which works in three steps:
 
 1. `summarize_runs` reduces each run to its final metrics.
 2. `compared_runs` adds the settings that vary, and each run's difference from the baseline.
-3. `_statistics` averages over the seeds.
+3. `_summarize` averages over the seeds, and takes the intervals from the rows' cells.
 
 The file ends with helpers for other reports, which select rounds, name runs and format values.
 """
@@ -30,8 +30,10 @@ from fedscale.records.files import StoreError
 from fedscale.records.schemas import SCHEMAS, STATUSES
 from fedscale.report import _objective, legends, scores
 from fedscale.report._notes import _experiment, _subsets
+from fedscale.report._notes._evidence import Evidence
 from fedscale.report._results import _finals, _problems
 from fedscale.report._results._varying import differing_conditions, varying_keys
+from fedscale.report._summary import _cells
 from fedscale.report._summary._column_names import (
     COSTS,
     TO_TARGET,
@@ -43,11 +45,9 @@ from fedscale.report._summary._column_names import (
 )
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report.differences import (
-    comparisons,
     count_comparisons,
     describe_baseline,
     differences,
-    half_width,
     unpaired,
 )
 from fedscale.report.sequential import WORST_CLIENT, verdicts_by_run
@@ -103,8 +103,8 @@ def sweep_table(
         version (`accuracy_own`), `consensus_error`, `prompt_spread` and any extra metrics have
         their final mean and, in `*_std`, their sample standard deviation. `difference` is the
         paired difference from the baseline named in `attrs["compared"]`. `difference_ci` is the
-        half-width of its t-interval, null with fewer than 3 seeds or identical differences. The
-        intervals hold simultaneously with 95 % confidence, over `attrs["comparisons"]` comparisons.
+        half-width of its t-interval, null with fewer than 3 seeds or identical nonzero differences.
+        The `attrs["comparisons"]` intervals hold simultaneously with 95 % confidence.
         `merge_seconds` is per round and summed over workers, `bytes_sent` is per client and round,
         and one column per status counts the runs that did not complete. If the sweep has an
         objective, it is in `objective.value`, and determines the baseline and `difference`.
@@ -125,6 +125,7 @@ def _summarize(
     *,
     order: Sequence[Any] = (),
     until: float | None = None,
+    evidence: Evidence | None = None,
 ) -> SweepSummary:
     """Average the result of `compared_runs` over seeds; see `sweep_table`."""
     options = _options.get()
@@ -132,7 +133,6 @@ def _summarize(
     objective = _objective.current(rounds)  # It is None if the runs are ranked by their score.
     primary_metrics = scores.primary_metrics(runs)
     if until is not None:
-        # Add the columns `verdict`, such as "better", and `half_width`, from the sequential test.
         # `until` is in percentage points, whereas the scores are fractions.
         by_run = by_run.join(verdicts_by_run(by_run, keys_without_method, within=until / 100))
     # The more comparisons the table makes, the wider each interval must be for all to hold at once.
@@ -144,12 +144,18 @@ def _summarize(
     # `_objective.VALUE` is the name of the column that holds the objective.
     added_metrics = [*extra_columns, _objective.VALUE] if objective else extra_columns
     added_metrics = [*added_metrics, *(f"at.{number}" for number in options.at)]
-    table = _statistics(by_run, keys, [*standard_metrics, *added_metrics], num_comparisons)
-    if objective:
-        # `compared_runs` has negated an objective that is minimized, for which `sign` is −1. The
-        # table shows the original direction, so a loss of 0.3 against 0.5 has the difference −0.2.
-        table["difference"] *= objective.sign
-    table = _sort_rows(table, keys, order)
+    configurations = by_run.groupby(["reference", "name", *keys], dropna=False).ngroup()
+    by_run = by_run.assign(**{_cells.ROW: configurations})
+    table = _sort_rows(_statistics(by_run, keys, [*standard_metrics, *added_metrics]), keys, order)
+    by_run[_cells.ROW] = pd.Index(table[_cells.ROW]).get_indexer(pd.Index(configurations))
+    groups = _cells.groups(by_run, keys_without_method)
+    cells = _cells.scores(by_run, groups, evidence, num_comparisons, is_adaptive=until is not None)
+    # The cells negate an objective that is minimized. The table shows the original direction, so a
+    # loss of 0.3 against 0.5 has the difference −0.2.
+    sign = objective.sign if objective else 1
+    table["difference"] = [sign * cell.difference.mean or 0.0 for cell in cells]
+    table["difference_ci"] = [cell.difference.half_width for cell in cells]
+    lacks_baseline = any(group.baseline is None for group in groups)
     optional_columns = [*table.filter(["verdict"]), *_target_columns(table)]
     column_order = [
         "name",
@@ -162,12 +168,14 @@ def _summarize(
     return SweepSummary(
         rows=table[column_order].reset_index(drop=True),
         scores=[score.name for score in primary_metrics],
+        cells=cells,
+        groups=groups,
         extra_metrics=extra_columns,
         objective=objective,
         baseline=describe_baseline(by_run, keys_without_method),
         comparisons=num_comparisons,
         unpaired=unpaired(by_run, keys_without_method),
-        lacks_reference=_lacks_reference(by_run, keys_without_method),
+        lacks_reference=lacks_baseline and bool(by_run["reference"].any()),
         last=options.last,
         target=options.target,
         at=options.at,
@@ -177,12 +185,6 @@ def _summarize(
         subset=_subsets.caption(runs),
         experiment=_experiment.phrases(runs),
     )
-
-
-def _lacks_reference(by_run: pd.DataFrame, keys: Sequence[str]) -> bool:
-    if not by_run["reference"].any():
-        return False
-    return any(baseline.empty for _, baseline in comparisons(by_run, keys))
 
 
 def _target_columns(table: pd.DataFrame) -> list[str]:
@@ -435,26 +437,16 @@ def _with_objective_as_score(
     return joined
 
 
-def _statistics(
-    by_run: pd.DataFrame, keys: Sequence[str], metrics: list[str], num_comparisons: int
-) -> pd.DataFrame:
-    """Return each configuration's means, standard deviations and confidence interval.
-
-    `by_run` comes from `compared_runs`, and `metrics` names its metric columns.
-    """
+def _statistics(by_run: pd.DataFrame, keys: Sequence[str], metrics: list[str]) -> pd.DataFrame:
+    """Return each row's settings, run counts, and the means and deviations of its `metrics`."""
     grouped = by_run.groupby(["reference", "name", *keys], dropna=False)
-    table = grouped[[*metrics, *COSTS, "difference"]].mean()
+    table = grouped[[*metrics, *COSTS]].mean()
     spread = grouped[metrics].std(ddof=1)
-    # pandas calls `half_width(differences, num_comparisons)`, which computes a t-interval.
-    table["difference_ci"] = grouped["difference"].agg(half_width, num_comparisons).astype(float)
     for name in _target_columns(by_run):
         # A run that misses the target has NaN in these columns, which `mean` and `count` skip.
         table[name] = grouped[name].agg("count" if name.startswith("target.reached") else "mean")
-    if "verdict" in by_run:  # With `until`, sequential intervals replace the t-intervals.
-        # All runs of a configuration have the same verdict and half-width.
-        table["verdict"] = grouped["verdict"].first()
-        widths = grouped["half_width"].first()
-        table["difference_ci"] = widths.where((widths > 0) & (widths < np.inf))
+    for name in by_run.filter([_cells.ROW, "verdict"]):  # A row's runs agree in these.
+        table[name] = grouped[name].first()
     for name in metrics:
         table[f"{name}_std"] = spread[name]
     status_counts = grouped[list(STATUSES)].sum()

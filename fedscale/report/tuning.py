@@ -14,7 +14,7 @@ the module `fedscale.records.tuning`, whose function `read` loads a sweep's sele
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -27,14 +27,13 @@ from fedscale.records._run_ids import selections_by_run_id
 from fedscale.records.keys import fill_added_settings
 from fedscale.records.tuning import Selection
 from fedscale.report import _objective, scores, sequential
-from fedscale.report._notes import _rising, _subsets
+from fedscale.report._notes import _subsets
 from fedscale.report._notes._evidence import Evidence
 from fedscale.report._plots._budget_curve import budget_curve
 from fedscale.report._results import _intervals
 from fedscale.report._summary import _note_columns, _personalization, _tuned
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report.canvas import save
-from fedscale.report.tables import _summarize, compared_runs
 from fedscale.report.titles import TUNED_KEYS
 
 
@@ -147,28 +146,35 @@ def _full_summary(
     evidence = _evidence(folder, rounds, runs)
     until = sequential.load_precision(folder)
     with _objective.use(folder=folder):
-        by_run, keys = compared_runs(rounds, keys, runs)
-        summary = _summarize(rounds, runs, by_run, keys, order=order, until=until)
-        rising = _rising.rising_rows(rounds, by_run, keys)
-    is_measured = _note_columns.add_columns(summary.rows, by_run, keys, evidence)
-    _personalization.add_columns(summary.rows, folder, rounds, by_run, keys)
+        summary = _note_columns.annotated_summary(evidence, keys, order, until)
+    _personalization.add_columns(summary, folder, rounds)
     summary = replace(
         summary,
         rows=_subsets.with_counts(summary.rows, runs),
-        rising=rising,
-        is_effort_measured=is_measured,
         interval_caveats=_intervals.tuning_caveats(evidence.selections.values()),
     )
     if stored := _baselines.read(folder, with_runs=False):
         summary = _with_stored_baselines(summary, stored, runs)
     if selections := selections_by_run_id(all_selections(folder), runs):
-        summary = _tuned.with_tuning(summary, by_run, keys, selections)
+        summary = _tuned.with_tuning(summary, selections)
     return summary
 
 
 def _evidence(folder: files.Place, rounds: pd.DataFrame, runs: pd.DataFrame) -> Evidence:
-    selections = {run_id: selection for run_id, (selection, _) in origins(folder, runs).items()}
+    selections = _whole_selections(folder, origins(folder, runs))
     return Evidence(rounds, runs, selections, dict.fromkeys(runs["run_id"], folder))
+
+
+def _whole_selections(
+    folder: files.Place, origin_by_run: Mapping[str, tuple[Selection, str]]
+) -> dict[str, Selection]:
+    """Drop the runs that changed some inherited values, since no search chose their combination."""
+    winners = [(entry.selection.name, entry.selection.chosen) for entry in _inherited.read(folder)]
+    return {
+        run_id: selection
+        for run_id, (selection, source) in origin_by_run.items()
+        if not source or (selection.name, selection.chosen) in winners
+    }
 
 
 def _with_stored_baselines(
@@ -196,9 +202,9 @@ def all_selections(folder: files.Place) -> list[Selection]:
 
 def trial_counts(folder: files.Place, runs: pd.DataFrame) -> dict[str, int]:
     """Return the number of trials behind each tuned run, by run ID."""
-    by_run_id = origins(folder, runs)
+    by_run_id = _whole_selections(folder, origins(folder, runs))
     # A selection's `best` has one entry per trial: the best validation score up to that trial.
-    return {run_id: len(selection.best) for run_id, (selection, _) in by_run_id.items()}
+    return {run_id: len(selection.best) for run_id, selection in by_run_id.items()}
 
 
 def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selection, str]]:

@@ -10,9 +10,8 @@ import pytest
 import fedscale as fs
 from analysis import leaderboards
 from fedscale.config import _benchmarks
-from fedscale.report._notes import _footnotes
 from fedscale.sweep import tuning_stage
-from fedscale.sweep._boards import board_text, control_rows, leaderboard, second_search
+from fedscale.sweep._boards import board_table, board_text, control_rows, leaderboard, second_search
 from fedscale.sweep.request import Request
 from fedscale.sweep.tuning_space import TuningSpace
 from tests.benchmarks.test_stored import command, score, store
@@ -149,7 +148,7 @@ def test_a_second_search_is_reported_from_half_a_point():
 
 def test_a_row_whose_loss_exploded_is_named():
     stable = _benchmarks.find("fmnist-server-v2")._stored(with_runs=True).rows(["fedadam"])
-    assert "unstable" not in " ".join(_footnotes.of_baselines(stable, str)[1])
+    assert "unstable" not in " ".join(board_table.table(stable).printed().notes)
     _, output = command("benchmarks fmnist-personal-v2")
     assert "spiked or diverged in 5 of 5 test runs" in " ".join(output.split())
 

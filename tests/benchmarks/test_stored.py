@@ -110,7 +110,7 @@ def test_the_stored_scores_are_those_of_single_runs_with_the_tuned_values(lab):
     assert score(fs.run(config.replace({"rounds": 6}))) == pytest.approx(stored.doubled[best][1])
     status, output = command("benchmarks lab.py:OURS")
     assert status == 0 and f"{100 * np.mean(stored.scores[best]):.2f} ±" in output
-    assert "With twice the rounds, local_only" in output and "edge of their range" in output
+    assert "With twice the rounds, Local only" in output and "edge of their range" in output
 
 
 def test_the_last_rounds_score_is_stored_even_if_an_earlier_one_is_better(tmp_path):
@@ -334,8 +334,8 @@ def test_a_board_marks_the_methods_that_train_longer(name):
 def test_a_board_states_its_budget_and_how_its_baselines_were_tuned():
     _, output = command("benchmarks fmnist-server")
     assert "The budget is 200 rounds." in output and "converged" not in output
-    assert "fedavg then overtakes feddyn" in output
-    assert "No trial beat the starting values of fedavgm" in output
+    assert "FedAvg then overtakes FedDyn" in output
+    assert "No trial beat the starting values of FedAvgM" in output
     assert "had extra tuning trials after test scores were seen" in output
     assert "overtakes" not in command("benchmarks fmnist-ring")[1]
 

@@ -48,8 +48,10 @@ def describe_experiment(grid: Arrangement) -> str:
     # formats a name in them without knowing its setting, so it passes "" as the key.
     setup += _experiment.phrases(settings, lambda name: grid.titles.of_value("", name))
     text = ", ".join(setup)
-    if benchmark := _common_benchmark(runs):
-        return f"Benchmark {markup.plain(benchmark)}: {text}"
+    # Only a run on a benchmark has the setting "overridden". The others have a scale in its place.
+    if all("overridden" in run.settings for run in runs):
+        names = dict.fromkeys(markup.plain(run.settings["benchmark"]) for run in runs)
+        return f"{'Benchmarks' if len(names) > 1 else 'Benchmark'} {' and '.join(names)}: {text}"
     return text
 
 
@@ -58,17 +60,6 @@ def _stated_values(grid: Arrangement, key: str) -> list[object]:
     values = dict.fromkeys(run.settings.get(key) for run in grid.runs)
     is_hidden = key in _PARTITION_PARAMETERS and key not in (*grid.row_keys, *grid.column_keys)
     return [value for value in values if value] if is_hidden or len(values) == 1 else []
-
-
-def _common_benchmark(runs: Sequence[Run]) -> str:
-    """Return the name of the benchmark to which all runs belong, or "" if there is none."""
-    # Only a run on a benchmark has the setting "overridden", which is "" if it has changed nothing.
-    # The key "benchmark" cannot tell, because other runs store their preset size under it.
-    are_all_on_benchmarks = all("overridden" in run.settings for run in runs)
-    if not are_all_on_benchmarks:
-        return ""
-    names = {run.settings["benchmark"] for run in runs}
-    return names.pop() if len(names) == 1 else ""
 
 
 def about_evaluation(
@@ -112,11 +103,11 @@ def about_evaluation(
 def about_settings(grid: Arrangement) -> Iterator[str]:
     """Yield the sentences on settings that were tuned, were changed, or differ between runs."""
     runs = grid.runs
-    is_tuned = [run.selection is not None for run in runs]
+    is_tuned = [run.is_tuned for run in runs]
     if any(is_tuned):
         subject = "Hyperparameters" if all(is_tuned) else "Some rows' hyperparameters"
         yield f"{subject} were tuned on validation data."
-        yield from inheritance_note(runs)  # It names the source of values tuned elsewhere.
+    yield from inheritance_note(runs)  # It names the source of values tuned elsewhere.
     if changed_keys := _overridden_keys(runs, [*grid.row_keys, *grid.column_keys]):
         yield markup.plain(f"Changed from the benchmark: {', '.join(changed_keys)}.")
     # These are settings of the experiment, such as `rounds`, that differ without being shown.

@@ -1,21 +1,18 @@
-"""Find the rows or columns of a paper's table whose effort differs from the baseline's.
-
-A run's effort is its gradient computations, traffic and tuning trials. A note on it reads like
-"2.0 times the gradient computations", and becomes a footnote of the table.
-"""
+"""Find the rows or columns of a paper's table whose effort differs from the baseline's."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 
 from fedscale.report._export import _rivals
-from fedscale.report._export.arrangement import Arrangement, Place, Position
+from fedscale.report._export._samples import Samples
+from fedscale.report._export.arrangement import Arrangement, Position
 from fedscale.report._notes import _footnotes
+from fedscale.report._table.samples import with_effort
 
 
 def effort_notes(
-    grid: Arrangement, baseline: _rivals.Baseline, *, of_columns: bool
+    grid: Arrangement, cells: Samples, baseline: _rivals.Baseline, *, of_columns: bool
 ) -> dict[Position, _footnotes.Note]:
     """Return a note for each row, or each column, that competes with others.
 
@@ -26,26 +23,13 @@ def effort_notes(
         return {}
     crossing_keys = grid.row_keys if of_columns else grid.column_keys
     cell_notes: dict[Position, dict[str, _footnotes.Note]] = {}
+    title = partial(grid.title_at, keys=keys)
+    shown = [*grid.row_keys, *grid.column_keys]
     for group in _rivals.groups(grid, grid.cells, keys):
-        for place, note in _compare(grid, group, keys, baseline).items():
-            row, column = place
+        rivals = {place: cells[place] for place in group if cells[place].efforts}
+        named = grid.moved(group[0], baseline) if baseline.keys() >= {*keys} else None
+        for (row, column), cell in with_effort(rivals, named, title, shown).items():
             notes = cell_notes.setdefault(column if of_columns else row, {})
-            notes[grid.title_at(place, crossing_keys)] = note
+            notes[grid.title_at((row, column), crossing_keys)] = cell.effort
     positions = grid.columns if of_columns else grid.rows
     return {each: _footnotes.across_columns(cell_notes.get(each, {})) for each in positions}
-
-
-def _compare(
-    grid: Arrangement, group: Sequence[Place], keys: Sequence[str], baseline: _rivals.Baseline
-) -> dict[Place, _footnotes.Note]:
-    efforts = {
-        place: [grid.evidence.efforts[run.id] for run in grid.cells[place] if run.is_completed]
-        for place in group
-    }
-    is_named = baseline.keys() >= {*keys}
-    return _footnotes.compare(
-        efforts,
-        baseline=grid.moved(group[0], baseline) if is_named else None,
-        title=partial(grid.title_at, keys=keys),
-        shown=[*grid.row_keys, *grid.column_keys],
-    )

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from statistics import fmean
 
 from fedscale.report._export._samples import Samples
 from fedscale.report._export._titles import MEAN
 from fedscale.report._export.arrangement import Arrangement, Place
-from fedscale.report._table.cells import Sample
+from fedscale.report._table.samples import Sample
 
 
 def parts(grid: Arrangement, key: str) -> dict[Place, list[Place]]:
@@ -34,7 +35,9 @@ def samples(grid: Arrangement, key: str, cells: Samples) -> Samples:
         if present:
             # Otherwise, a method would gain from skipping the hardest dataset.
             is_complete = len(present) == num_values
-            means[mean_place] = _mean(present) if is_complete else Sample({}, "incomplete")
+            mean = _mean(present) if is_complete else Sample({}, "incomplete")
+            runs = [run for place in places for run in grid.cells[place]]
+            means[mean_place] = replace(mean, caveats=grid.caveats(runs))
     return means
 
 

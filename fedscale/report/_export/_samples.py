@@ -7,20 +7,19 @@ results. A cell's result is a `Sample` in the statistical sense, with one number
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Sequence
-from typing import NamedTuple
+from collections.abc import Hashable
+from dataclasses import replace
 
 import pandas as pd
 
 from fedscale.report import scores
 from fedscale.report._export import values
 from fedscale.report._export.arrangement import Arrangement, Position
-from fedscale.report._export.sweeps import Run, Sweeps
+from fedscale.report._export.sweeps import Sweeps
 from fedscale.report._export.values import Value
 from fedscale.report._notes import _rising
 from fedscale.report._results import _finals
-from fedscale.report._results._intervals import searches_of
-from fedscale.report._table.cells import Sample
+from fedscale.report._table.samples import RunValue, Sample, collect
 
 Samples = dict[tuple[Position, Position], Sample]
 """One quantity's values by (row, column). A `Sample` holds the values of one cell, by seed.
@@ -32,29 +31,34 @@ A `Position` identifies a row or column of the grid by its settings' values, as 
 def cell_samples(grid: Arrangement, quantity: Value, last: int) -> Samples:
     """Return each cell's values of a quantity by seed, averaged over the `last` evaluations."""
     samples: Samples = {}
+    worst = _worst_client_scores(grid.sweeps, quantity, last)
     # In a table of per-client scores, a run appears once per client, and `run.client` names that
     # client. In any other table, `run.client` is None.
     for client in dict.fromkeys(run.client for run in grid.sweeps.runs):
         # If a client is given, the quantity's column holds that client's own results.
         rounds = grid.sweeps.rounds_of(client, quantity.column)
-        results = _RunResults(
-            finals=values.final_values(quantity, rounds, grid.evidence.runs, last).to_dict(),
-            curves=_learning_curves(quantity, rounds),
-            worst_client_scores=_worst_client_scores(grid.sweeps, quantity, last),
-        )
+        finals = values.final_values(quantity, rounds, grid.evidence.runs, last).to_dict()
+        curves = _learning_curves(quantity, rounds)
         for cell, runs in grid.cells.items():
-            if runs[0].client == client:  # All runs of a cell belong to the same client.
-                samples[cell] = _sample(quantity, runs, results)
+            if runs[0].client != client:  # All runs of a cell belong to the same client.
+                continue
+            run_values = [
+                RunValue(
+                    run.id,
+                    run.row["seed"],
+                    run.row["status"],
+                    finals.get(run.id, math.nan),
+                    worst.get(run.id, math.nan),
+                    curves.get(run.id),
+                )
+                for run in runs
+            ]
+            sample = collect(run_values, grid.evidence)
+            is_unscored = not sample.by_seed and any(run.is_completed for run in runs)
+            if is_unscored and quantity.column in values.TO_TARGET:
+                sample = replace(sample, missing=sample.missing or "not reached")
+            samples[cell] = sample
     return {cell: samples[cell] for cell in grid.cells}
-
-
-class _RunResults(NamedTuple):
-    """What each run contributes to its cell, by run ID."""
-
-    finals: dict[Hashable, float]
-    """The quantity's final value, such as the accuracy in percent."""
-    curves: dict[str, _rising.Curve]
-    worst_client_scores: dict[Hashable, float]
 
 
 def _learning_curves(quantity: Value, rounds: pd.DataFrame) -> dict[str, _rising.Curve]:
@@ -65,16 +69,7 @@ def _learning_curves(quantity: Value, rounds: pd.DataFrame) -> dict[str, _rising
 
 
 def _worst_client_scores(sweeps: Sweeps, quantity: Value, last: int) -> dict[Hashable, float]:
-    """Return each run's lowest client score by run ID, or {} if these are not needed.
-
-    `format_column` needs them for the confidence intervals of a sweep that used `--until`. A
-    few seeds may give equal differences by chance, so it assumes a standard deviation of at
-    least one test sample's worth of accuracy, which is 1/N for N test samples.
-
-    N is not stored, and is inferred from the scores: 0.815 = 163/200 and 0.812 = 203/250 give
-    their common denominator, N = 1000. That needs the scores of single clients instead of their
-    mean, and the lowest score is one that the results record.
-    """
+    """Return each run's lowest client score by run ID, which only `--until` needs."""
     if not sweeps.is_adaptive:
         return {}
     rounds = sweeps.rounds
@@ -86,46 +81,3 @@ def _worst_client_scores(sweeps: Sweeps, quantity: Value, last: int) -> dict[Has
             final_by_run = _finals.final_values(rounds, [min_column], last)
             return final_by_run[min_column].to_dict()
     return {}
-
-
-def _sample(quantity: Value, runs: Sequence[Run], results: _RunResults) -> Sample:
-    """Return the sample of the cell that has the given runs."""
-    finals, curves, worst_client_scores = results
-    run_id_by_seed = {run.row["seed"]: run.id for run in runs if run.is_completed}
-    by_seed = {
-        seed: finals[run_id]
-        for seed, run_id in run_id_by_seed.items()
-        if math.isfinite(finals.get(run_id, math.nan))
-    }
-    seed_curves = [curves[run_id] for run_id in run_id_by_seed.values() if run_id in curves]
-    return Sample(
-        by_seed,
-        missing=_why_missing(quantity, runs, num_values=len(by_seed)),
-        rising=_rising.is_rising(seed_curves),
-        searches=searches_of({run.row["seed"]: run.selection for run in runs if run.selection}),
-        worst=[
-            worst_client_scores[run_id]
-            for run_id in run_id_by_seed.values()
-            if run_id in worst_client_scores
-        ],
-    )
-
-
-def _why_missing(quantity: Value, runs: Sequence[Run], num_values: int) -> str:
-    """Return why only `num_values` of a cell's runs have a value, or "" if nothing is amiss.
-
-    A cell with a reason is never ranked as the best, because its mean would be too favourable.
-    """
-    for run in runs:
-        status = run.row["status"]
-        if status in ("diverged", "failed"):
-            return status
-    num_completed = sum(run.is_completed for run in runs)
-    if num_values == num_completed:  # Every completed run has a value.
-        return ""
-    if num_values > 0:  # Only some have one. The cause is unknown, so the reason is a dash.
-        return "–"
-    # No run has a value. For a quantity such as the rounds to a target score, this means that no
-    # run has reached the target. Any other quantity is simply not recorded by this method.
-    needs_target = quantity.column in values.TO_TARGET
-    return "not reached" if needs_target else ""

@@ -103,7 +103,9 @@ class Arrangement:
         return Evidence(
             self.sweeps.rounds,
             pd.DataFrame([run.row for run in self.runs]),
-            selections={run.id: run.selection for run in self.runs if run.selection},
+            selections={
+                run.id: run.selection for run in self.runs if run.selection and run.is_tuned
+            },
             folders={run.id: self.sweeps.folder_of(run) for run in self.runs},
         )
 

@@ -14,7 +14,6 @@ quantity, and not a number.
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -36,14 +35,9 @@ from fedscale.report._notes import _footnotes
 from fedscale.report._results import _finals, _intervals, _problems
 from fedscale.report._summary import _note_columns
 from fedscale.report._table import markup
-from fedscale.report._table.cells import (
-    RISING,
-    Sample,
-    Style,
-    difference,
-    format_rivals,
-)
+from fedscale.report._table.cells import RISING, Style, format_column
 from fedscale.report._table.model import Cell, TextTable
+from fedscale.report._table.samples import Sample, with_differences
 
 _ARROWS = {"max": " ↑", "min": " ↓", None: ""}
 
@@ -161,16 +155,12 @@ class Summary:
         return divisor, self.grid.titles.label(value.name, capitalize(value.title)) + symbol
 
     def _value_cells(self, quantity: Value, divisor: float) -> dict[Place, Cell]:
-        samples = self._samples[quantity]
-        intervals = self._differences if quantity is self.values[0] else {}
+        samples = self._compared if quantity is self.values[0] else self._samples[quantity]
         cells: dict[Place, Cell] = {}
         for group in _rivals.groups(self.grid, samples, _rivals.ranked_keys(self.grid)):
             rivals = {place: samples[place] for place in group}
-            cells |= format_rivals(rivals, _style(quantity, divisor), self.seeds, intervals)
-        return {
-            place: cell._replace(caveats=self.grid.caveats(self._runs[place]))
-            for place, cell in cells.items()
-        }
+            cells |= format_column(rivals, _style(quantity, divisor), self.seeds)
+        return cells
 
     @cached_property
     def seeds(self) -> int:
@@ -213,22 +203,21 @@ class Summary:
         return max(len(self._pairs), self.grid.sweeps.adaptive_comparisons)
 
     @cached_property
-    def _differences(self) -> dict[Place, _intervals.Interval]:
-        quantity = self.values[0]
-        samples = self._samples[quantity]
-        count = self._num_comparisons
-        is_adaptive = self.grid.sweeps.is_adaptive
-        return {
-            place: difference(samples[place], samples[other], quantity.factor, count, is_adaptive)
-            for place, other in self._pairs.items()
-        }
+    def _compared(self) -> Samples:
+        """The cells of the first quantity, with their differences from the baseline."""
+        return with_differences(
+            self._samples[self.values[0]],
+            self._pairs,
+            self._num_comparisons,
+            is_adaptive=self.grid.sweeps.is_adaptive,
+            factor=self.values[0].factor,
+        )
 
     def _interval_caveats(self) -> list[str]:
-        if not any(interval.half_width > 0 for interval in self._differences.values()):
+        if not any(cell.difference.half_width > 0 for cell in self._compared.values()):
             return []
         quantity = self.values[0]
-        samples = self._samples[quantity]
-        with_scores = [(found, samples[place].mean) for place, found in self._differences.items()]
+        with_scores = [(cell.difference, cell.mean) for cell in self._compared.values()]
         return [
             *_intervals.tuning_caveats(self.grid.evidence.selections.values()),
             *_intervals.margin_caveats(self.grid.sweeps.margin(quantity.column), quantity.percent),
@@ -237,11 +226,11 @@ class Summary:
 
     @cached_property
     def _row_notes(self) -> dict[Position, _footnotes.Note]:
-        return effort_notes(self.grid, self._baseline, of_columns=False)
+        return effort_notes(self.grid, self._compared, self._baseline, of_columns=False)
 
     @cached_property
     def _column_notes(self) -> dict[Position, _footnotes.Note]:
-        return effort_notes(self.grid, self._baseline, of_columns=True)
+        return effort_notes(self.grid, self._compared, self._baseline, of_columns=True)
 
     def _effort_marks(self) -> tuple[dict[Position, str], dict[Position, str], list[str]]:
         """Return the marks of the rows, those of the columns, and their footnotes."""
@@ -365,13 +354,12 @@ class Summary:
     def _difference_columns(self) -> dict[str, list[float]]:
         """Return the paired differences and the half-widths of their intervals, by CSV column."""
         name = f"{self.values[0].name}_difference"
-        missing = _intervals.Interval(math.nan, math.nan)
         columns = {}
         for quantity, position, _ in self._columns:
             places = [(row, position) for row in self._rows]
             if quantity is not self.values[0] or self._pairs.keys().isdisjoint(places):
                 continue
-            intervals = [self._differences.get(place, missing) for place in places]
+            intervals = [self._compared.get(place, Sample({})).difference for place in places]
             condition = self._condition(position)
             columns[name + condition] = [interval.mean for interval in intervals]
             columns[f"{name}_ci{condition}"] = [interval.half_width for interval in intervals]
@@ -418,5 +406,4 @@ def _style(quantity: Value, divisor: float) -> Style:
         unit=divisor,
         zero_spread=decimals is not None,  # A constant count or cost omits "± 0".
         bold_ties=not quantity.is_cost,
-        factor=quantity.factor,
     )

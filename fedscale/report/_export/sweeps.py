@@ -48,6 +48,8 @@ class Run:
     """The result of `--tune` that chose the hyperparameters, or None for an untuned run."""
     inherited_from: str = ""
     """Where the values in `selection` were tuned, unless that was in the run's own sweep."""
+    is_tuned: bool = False
+    """Whether the run has all values of `selection`'s search, and not only some inherited ones."""
 
     @property
     def id(self) -> str:
@@ -264,10 +266,11 @@ def _runs(sweep: str, table: pd.DataFrame, folder: files.Place) -> Iterator[Run]
     """Yield a `Run` for each row of a sweep's `runs` table."""
     # This maps the ID of each tuned run to its `Run.selection` and `Run.inherited_from`.
     origins = tuning.origins(folder, table)
+    tuned = tuning._whole_selections(folder, origins)
     for record, name in zip(table.to_dict("records"), tables.run_names(table), strict=True):
         settings = _run_settings(record, name, sweep)
         selection, inherited_from = origins.get(record["run_id"], (None, ""))
-        yield Run(record, settings, selection, inherited_from)
+        yield Run(record, settings, selection, inherited_from, record["run_id"] in tuned)
 
 
 def _run_settings(record: Mapping[Any, Any], display_name: str, sweep: str) -> dict[str, Any]:
@@ -305,6 +308,8 @@ def inheritance_note(runs: Sequence[Run]) -> Iterator[str]:
     if named := " and ".join(source for source in sources if source):
         subject = "Some tuned values" if is_partly_tuned_here else "The tuned values"
         yield markup.plain(f"{subject} come from {named}.")
+    if any(run.selection and not run.is_tuned for run in runs):
+        yield "A row that changes one of these values does not count as tuned."
 
 
 def _check_key(key: str, runs: Sequence[Run]) -> None:

@@ -52,7 +52,7 @@ class Effort(NamedTuple):
     """What one completed run did. A number that was not measured is NaN."""
 
     method: str
-    draw: tuple[int, int]
+    draw: tuple[int, ...]
     """The seed and a number for the data settings. Runs with equal draws have the same clients."""
     gradients: float
     """The samples that passed backward in training and in the final evaluation's fine-tuning."""

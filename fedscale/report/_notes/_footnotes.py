@@ -4,9 +4,6 @@ Effort is what a row's runs spent, such as gradient computations, bytes and tuni
 baseline is the row with which the others are compared. `compare` gives each row a `Note`, and
 `write` turns the notes into marks and footnotes such as "Compared with FedAvg: ᵃ 2.0 times the
 bytes."
-
-`of_baselines` does both for a benchmark's leaderboard. A sweep's summary table instead carries its
-notes in columns, which `_note_columns` adds.
 """
 
 from __future__ import annotations
@@ -14,12 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
-from fedscale.records import _baselines
-from fedscale.records.tuning import Selection
 from fedscale.report._notes import _effort
 from fedscale.report._notes._effort import Effort
-from fedscale.report._notes._evidence import Evidence
-from fedscale.report._table.model import caveat_marks
 
 Row = TypeVar("Row")
 """Any key that identifies a row of a table, such as a method name."""
@@ -136,48 +129,13 @@ def marked(name: str, mark: str) -> str:
     return f"{name} {mark}" if mark else name
 
 
+def marked_names(notes: Sequence[Note], titles: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the rows' names with their marks, and the paragraphs of footnotes."""
+    marks, paragraphs = write(notes, titles)
+    return [*map(marked, titles, marks)], paragraphs
+
+
 def _letters(index: int) -> str:
     """Return the superscripts a to z, then aa, ab and so on."""
     prefix, last = divmod(index, len(_LETTERS))
     return (_letters(prefix - 1) if prefix else "") + _LETTERS[last]
-
-
-def of_baselines(
-    stored: _baselines.Baselines, title: Callable[[str], str]
-) -> tuple[dict[str, str], list[str]]:
-    """Return the marked name of each row of a benchmark's leaderboard, and the footnotes.
-
-    `stored` is the leaderboard: the results that come with the benchmark. Although its class is
-    called `Baselines`, only one of its rows is the baseline with which the others are compared.
-    """
-    evidence = _stored_evidence(stored)
-    efforts_by_row: dict[str, list[Effort]] = {name: [] for name in stored.scores}
-    for effort in evidence.efforts.values():
-        efforts_by_row[effort.method].append(effort)
-    # `stored.methods` omits the controls, such as centralized training, which are never chosen.
-    candidates = {name: efforts_by_row[name] for name in stored.methods if efforts_by_row[name]}
-    baseline = _effort.default_baseline(candidates) if candidates else None
-    notes = compare(efforts_by_row, baseline, title, shown=())
-    titles = [title(name) for name in efforts_by_row]
-    marks, footnotes = write([notes.get(name, Note()) for name in efforts_by_row], titles)
-    caveats = {
-        name: evidence.caveats([run["run_id"] for run in stored.runs if run["method"] == name])
-        for name in stored.scores
-    }
-    symbols = caveat_marks(text for texts in caveats.values() for text in texts)
-    names = {
-        name: " ".join([marked(title(name), mark), *(symbols[text] for text in caveats[name])])
-        for name, mark in zip(stored.scores, marks, strict=True)
-    }
-    return names, [*footnotes, *(f"{symbol} {text}" for text, symbol in symbols.items())]
-
-
-def _stored_evidence(stored: _baselines.Baselines) -> Evidence:
-    selections = {
-        run["run_id"]: Selection(**stored.selections[run["method"]])
-        for run in stored.runs
-        if run["method"] in stored.selections
-    }
-    return Evidence(
-        _baselines.as_table(stored, "rounds"), _baselines.as_table(stored, "runs"), selections
-    )

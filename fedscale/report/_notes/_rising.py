@@ -3,21 +3,18 @@
 Reports flag such configurations, because more rounds could change their ranking. The test looks at
 a window of late evaluations. It fits a line to their scores against log₂ of the round, so that the
 slope is the gain from doubling the number of rounds.
-
-`rising_rows` applies the test, `is_rising`, to every configuration of a sweep. The tables `rounds`
-and `runs` come from `fedscale.load`, and have one row per round and per run.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 import pandas as pd
 from numpy.typing import NDArray
 from scipy.special import stdtrit
 
-from fedscale.report import _objective, legends, scores, tables
+from fedscale.report import _objective, scores
 from fedscale.report._results import _finals
 
 MIN_GAIN = 0.01
@@ -122,24 +119,7 @@ def _has_significant_slope(
     return bool(slope > critical_value * standard_error)
 
 
-def rising_rows(rounds: pd.DataFrame, by_run: pd.DataFrame, keys: Sequence[str]) -> list[str]:
-    """Return the names of the summary table's rows whose score still rises at the last round.
-
-    `by_run` and `keys` come from `tables.compared_runs`.
-    """
-    curve_by_id = curves(rounds, _scores_to_test(rounds))
-    if max((len(x) for x, _ in curve_by_id.values()), default=0) < _MIN_EVALUATIONS:
-        return []
-    setting_keys = tables.setting_keys(keys)  # without "method"
-    run_ids_by_row = by_run.groupby(["name", *setting_keys], dropna=False)["run_id"]
-    titles = []
-    for (name, *settings), run_ids in run_ids_by_row:
-        if is_rising([curve_by_id[run_id] for run_id in run_ids if run_id in curve_by_id]):
-            titles.append(_row_title(name, dict(zip(setting_keys, settings, strict=True))))
-    return titles
-
-
-def _scores_to_test(rounds: pd.DataFrame) -> pd.Series:
+def ranked_scores(rounds: pd.DataFrame) -> pd.Series:
     """Return the task's score in each round, or the variant of it that the sweep maximizes.
 
     For example, a sweep may rank its runs by `accuracy_own_mean` instead of `accuracy_mean`.
@@ -154,11 +134,3 @@ def _scores_to_test(rounds: pd.DataFrame) -> pd.Series:
     if objective and objective.sign > 0 and objective.column in recorded_variants:
         return rounds[objective.column].astype(float)
     return task_scores
-
-
-def _row_title(name: object, settings: Mapping[str, object]) -> str:
-    """Return a text such as "fedavg (local.lr=0.1)", without the settings that the row lacks."""
-    title = tables.format_value(name)
-    texts = {key: tables.format_value(value) for key, value in settings.items()}
-    details = ", ".join(f"{legends.name(key)}={text}" for key, text in texts.items() if text)
-    return f"{title} ({details})" if details else title

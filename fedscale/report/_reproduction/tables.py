@@ -8,16 +8,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from fedscale._papers.declaration import Heading, Item, Position
+from fedscale.report._export.citations import method_title
+from fedscale.report._notes import _footnotes
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.listing import format_published
 from fedscale.report._reproduction.results import MEASURES, Results
 from fedscale.report._reproduction.verdicts import NOT_RUN, Verdict, judge_all
-from fedscale.report._table.cells import Sample, Style, format_column
+from fedscale.report._table import samples
+from fedscale.report._table.cells import Style, format_column
 from fedscale.report._table.markup import plain
+from fedscale.report._table.samples import Sample
 from fedscale.report._table.typesetting import Cell, TextTable
 
 MAX_COLUMNS = 4
@@ -31,16 +35,19 @@ def sample(results: Results, item: Item, position: Position) -> Sample:
     """
     experiment = results.experiments.cell(item, position)  # the entry's configuration and run IDs
     values = results.counted(experiment)
-    if failure := results.failure(experiment):  # "diverged" or "failed"
-        return Sample(by_seed=values, missing=failure)
+    runs = []
+    for seed, run_id in experiment.run_ids.items():
+        status = "completed" if run_id in results.values else results.failures.get(run_id, "")
+        runs.append(samples.RunValue(run_id, seed, status, values.get(seed, math.nan)))
+    cell = samples.collect(runs, results.evidence)
     num_not_finite = [*results.by_seed(experiment).values()].count(None)
-    if not num_not_finite:
-        return Sample(by_seed=values)
+    if results.failure(experiment) or not num_not_finite:
+        return cell
     if not experiment.threshold:
-        return Sample(by_seed=values, missing="not finite")
+        return replace(cell, missing="not finite")
     if num_not_finite == len(values):
-        return Sample(by_seed={}, missing="never")
-    return Sample(by_seed=values, note=f"{num_not_finite} never")
+        return replace(cell, by_seed={}, missing="never")
+    return replace(cell, note=f"{num_not_finite} never")
 
 
 def published(experiments: Experiments, item: Item, position: Position) -> float | None:
@@ -52,41 +59,101 @@ def published(experiments: Experiments, item: Item, position: Position) -> float
 
 def item_table(results: Results, item: Item) -> TextTable:
     """Return one of the paper's tables."""
-    columns = [_column(results, item, heading) for heading in item.columns]
-    rows = [[Cell(row), *(column[row] for column in columns)] for row in item.rows]
-    # The stubs are the headings of the columns that name the rows. Here, there is one, left blank.
-    return TextTable(
-        stubs=[""], headings=[*item.columns], rows=rows, caption=caption(results, item)
-    )
+    cells = {position: sample(results, item, position) for position in item.positions}
+    baselines = _baselines(results.experiments, cells)
+    cells = samples.with_differences(cells, baselines, len(baselines))
+    columns = [_column(results, item, heading, cells) for heading in item.columns]
+    efforts = [row.effort for row in _whole_rows(results, item).values()]
+    names, footnotes = _footnotes.marked_names(efforts, [*map(method_title, item.rows)])
+    rows = [
+        [Cell(name), *(column[row] for column in columns)]
+        for row, name in zip(item.rows, names, strict=True)
+    ]
+    text = caption(results, item)
+    if any(math.isfinite(cell.difference.mean) for cell in cells.values()):
+        corrected = f", corrected for {len(baselines)} comparisons" if len(baselines) > 1 else ""
+        text += (
+            f" In parentheses: the paired difference from {results.experiments.host_row}, with its "
+            f"95 % confidence interval{corrected}."
+        )
+    return TextTable(stubs=[""], headings=[*item.columns], rows=rows, caption=text, notes=footnotes)
+
+
+def _baselines(
+    experiments: Experiments, cells: Mapping[Position, Sample]
+) -> dict[Position, Position]:
+    """Pair each cell of an added method with that of the row whose settings it takes."""
+    # A cell with a note has seeds that never reach the target, whose values are only bounds.
+    exact = [position for position, cell in cells.items() if cell.by_seed and not cell.note]
+    added = [position for position in exact if position[0] in experiments.added_rows]
+    pairs = {position: (experiments.host_row, *position[1:]) for position in added}
+    return {position: host for position, host in pairs.items() if host in exact}
+
+
+def _whole_rows(results: Results, item: Item) -> dict[str, Sample]:
+    """Return each row's caveats and effort over all columns, which are too many for a note each."""
+    if results.evidence is None:
+        return dict.fromkeys(item.rows, Sample({}))
+    rows = {}
+    for row in item.rows:
+        cells = [sample(results, item, (row, *heading)) for heading in item.columns]
+        # Only runs with equal draws are compared, which must then also be in the same column.
+        efforts = [
+            effort._replace(draw=(*effort.draw, column))
+            for column, cell in enumerate(cells)
+            for effort in cell.efforts
+        ]
+        run_ids = dict.fromkeys(run.run_id for cell in cells for run in cell.runs)
+        rows[row] = Sample({}, efforts=efforts, caveats=results.evidence.caveats(run_ids))
+    experiments = results.experiments
+    host = experiments.host_row if experiments.added_rows else None
+    shown = {key for position in item.positions for key in item.varied(position)}
+    scope = ", on average" if len(item.columns) > 1 else ""
+    return samples.with_effort(rows, host, lambda row: method_title(row) + scope, shown)
+
+
+def _figure_notes(results: Results, item: Item) -> Iterator[str]:
+    """Yield what the footnotes of a table would say, since a figure has no marks."""
+    for name, row in _whole_rows(results, item).items():
+        title = method_title(name)
+        if row.effort.text:
+            versus = f" compared with {row.effort.baseline}" if row.effort.baseline else ""
+            yield f"{title}{versus}: {row.effort.text}."
+        yield from (f"{title}: {caveat}" for caveat in row.caveats)
 
 
 def split(table: TextTable) -> list[TextTable]:
-    """Divide a wide table into narrow ones, of which the last has the caption."""
+    """Divide a wide table into narrow ones, of which the last has the caption and the notes."""
+    table = table.printed()
     num_stubs = len(table.stubs)
     parts = []
     for first in range(0, len(table.headings), MAX_COLUMNS):
         columns = slice(first, first + MAX_COLUMNS)
         rows = [[*row[:num_stubs], *row[num_stubs:][columns]] for row in table.rows]
-        parts.append(replace(table, headings=table.headings[columns], rows=rows, caption=""))
-    parts[-1] = replace(parts[-1], caption=table.caption)
+        parts.append(
+            replace(table, headings=table.headings[columns], rows=rows, caption="", notes=())
+        )
+    parts[-1] = replace(parts[-1], caption=table.caption, notes=table.notes)
     return parts
 
 
-def _column(results: Results, item: Item, heading: Heading) -> dict[str, Cell]:
+def _column(
+    results: Results, item: Item, heading: Heading, all_cells: Mapping[Position, Sample]
+) -> dict[str, Cell]:
     """Return the printed cells of the column with the labels `heading`, by row label."""
     experiments = results.experiments
-    samples = {row: sample(results, item, (row, *heading)) for row in item.rows}
+    by_row = {row: all_cells[(row, *heading)] for row in item.rows}
 
     # All rows of a column show the same measure, such as the accuracy.
     first_row = next(iter(item.rows))
     measure = MEASURES[experiments.cell(item, (first_row, *heading)).measure]
     # A row has run if it has values, or a reason why they are missing. No value is bold while a row
     # that has not run yet could still be the best.
-    all_rows_have_run = all(entry.by_seed or entry.missing for entry in samples.values())
+    all_rows_have_run = all(entry.by_seed or entry.missing for entry in by_row.values())
     # `best` says whether the "max" or the "min" is bold, and None makes nothing bold.
     style = Style(best=measure.best if all_rows_have_run else None, decimals=measure.decimals)
 
-    cells = format_column(samples, style, seeds=len(experiments.seeds))  # such as "81.2 ± 0.4"
+    cells = format_column(by_row, style, seeds=len(experiments.seeds))  # such as "81.2 ± 0.4"
     for row, cell in cells.items():
         value = published(experiments, item, (row, *heading))
         if value is not None:
@@ -106,6 +173,8 @@ def caption(results: Results, item: Item) -> str:
         sentences.append(f"{len(missing)} of {len(run_ids)} runs are not complete.")
     if failed := run_ids & results.failures.keys():
         sentences.append(f"{len(failed)} of these failed or diverged.")
+    if item.kind != "table":
+        sentences += _figure_notes(results, item)
     return plain(" ".join(sentences))  # `plain` keeps the text from being read as markup.
 
 
@@ -126,7 +195,7 @@ def _caveats(experiments: Experiments, item: Item) -> list[str]:
                 f"A seed that never reaches a target counts as {cell.unreached} cycles."
             )
     for row, settings in experiments.added_rows.items():
-        sentences.append(f"{row} is not in the paper, and was not tuned.")
+        sentences.append(f"{method_title(row)} is not in the paper, and was not tuned.")
         if "algorithm.name" in settings:
             own = [f"{key}={value}" for key, value in settings.items() if key != "method"]
             sentences.append(f"It runs as {experiments.host_row} with {', '.join(own)}.")

@@ -8,7 +8,9 @@ from dataclasses import dataclass, fields
 import pandas as pd
 
 from fedscale.report import _objective
+from fedscale.report._summary._cells import Group
 from fedscale.report._summary._column_names import columns
+from fedscale.report._table.samples import Sample
 from fedscale.tasks import measures
 
 _OPTION_PREFIXES = (
@@ -43,6 +45,9 @@ class SweepSummary:
     """One row per configuration, with the columns that `tables.sweep_table` describes."""
     scores: Sequence[str]
     """The names of the tasks' primary metrics."""
+    cells: Sequence[Sample] = ()
+    """The score's cell for each label of the index of `rows`. `to_frame` drops cells and groups."""
+    groups: Sequence[Group] = ()
     extra_metrics: Sequence[str] = ()
     objective: _objective.Objective | None = None
     """The metric that ranks the rows in place of the score."""
@@ -120,5 +125,6 @@ class SweepSummary:
 
 
 def _attr_keys() -> dict[str, str]:
-    names = [field.name for field in fields(SweepSummary) if field.name != "rows"]
+    data = ("rows", "cells", "groups")
+    names = [field.name for field in fields(SweepSummary) if field.name not in data]
     return {name: _RELEASED_ATTRS.get(name, name) for name in names}

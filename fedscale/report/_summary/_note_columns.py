@@ -1,32 +1,23 @@
-"""Store each row's footnote in the columns of a summary table, and read it back.
+"""Store the notes of a summary's cells in its columns, and read them back for printing.
 
-A summary table has one row per configuration. A row's `Note` says how its effort, such as its
-gradient computations and bytes, differs from that of the baseline row.
-
-`add_columns` computes the notes of a sweep's table, and `as_columns` converts notes to columns.
-`name_cells` restores the notes and the rows' caveats when the table is printed.
+The public functions pass a summary as a DataFrame, whose rows the user may select or sort.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import pandas as pd
 
-from fedscale.report import differences, legends, tables
-from fedscale.report._notes._effort import Effort
+from fedscale.report import legends, tables
 from fedscale.report._notes._evidence import Evidence
-from fedscale.report._notes._footnotes import Note, compare, marked, write
+from fedscale.report._notes._footnotes import Note, marked_names
+from fedscale.report._summary._model import SweepSummary
+from fedscale.report._table import samples
 from fedscale.report._table.model import ROW_CAVEATS, SEPARATOR, Cell
-
-Position = tuple[Any, ...]
-"""The values that locate a row in a summary table, such as (False, "fedavg", 0.1).
-
-In this example, they come from the identifying columns "reference", "name" and "local.lr". "name"
-is the method's name, and "reference" is True if the sweep has declared the row as a baseline.
-"""
 
 # These columns of a summary table or CSV file hold the three fields of each row's `Note`.
 NOTE = "effort.note"
@@ -53,7 +44,7 @@ def as_columns(notes: Sequence[Note]) -> dict[str, list[Any]]:
 def name_cells(table: pd.DataFrame, is_measured: bool) -> tuple[list[Cell], list[str]]:
     """Return each row's name with its marks, and the footnotes on effort.
 
-    `is_measured` is the result of `add_columns`.
+    `is_measured` is the value for a table without the column `MEASURED`.
     """
     rows = table.filter(["name", NOTE, BASELINE, MEASURED, ROW_CAVEATS]).to_dict("records")
     names = [tables.format_value(row["name"]) for row in rows]
@@ -61,113 +52,61 @@ def name_cells(table: pd.DataFrame, is_measured: bool) -> tuple[list[Cell], list
         Note(row.get(NOTE, ""), row.get(BASELINE, ""), row.get(MEASURED, is_measured))
         for row in rows
     ]
-    marks, footnotes = write(notes, names)
+    names, footnotes = marked_names(notes, names)
     cells = []
-    for row, name, mark in zip(rows, names, marks, strict=True):
+    for row, name in zip(rows, names, strict=True):
         caveats = row[ROW_CAVEATS].split(SEPARATOR) if row.get(ROW_CAVEATS) else []
-        cells.append(Cell(marked(name, mark), caveats=caveats))
+        cells.append(Cell(name, caveats=caveats))
     return cells, footnotes
 
 
-def add_columns(
-    table: pd.DataFrame, by_run: pd.DataFrame, keys: Sequence[str], evidence: Evidence
-) -> bool:
-    """Add the rows' notes and caveats to a table; return whether all effort was measured.
-
-    `by_run` and `keys` come from `tables.compared_runs`. Each row's effort is compared within the
-    same group of rows as its score.
-    """
-    if table.empty:
-        return True
-    notes = _summary_notes(table, by_run, tables.setting_keys(keys), evidence.efforts)
-    for name, values in as_columns(notes).items():
-        table[name] = values
-    caveats = [*map(evidence.caveats, run_ids_by_row(table, by_run, keys))]
-    if any(caveats):
-        table[ROW_CAVEATS] = [*map(SEPARATOR.join, caveats)]
-    return all(note.is_measured for note in notes)
-
-
-def run_ids_by_row(
-    table: pd.DataFrame, by_run: pd.DataFrame, keys: Sequence[str]
-) -> list[list[str]]:
-    """Return the IDs of the runs that each row of a table summarizes."""
-    id_columns = [name for name in ("reference", "name", *keys) if name in table]
-    run_ids: dict[Position, list[str]] = {}
-    for row, run_id in zip(_positions(by_run, id_columns), by_run["run_id"], strict=True):
-        run_ids.setdefault(row, []).append(run_id)
-    return [run_ids.get(row, []) for row in _positions(table, id_columns)]
-
-
-def _summary_notes(
-    table: pd.DataFrame,
-    by_run: pd.DataFrame,
-    setting_keys: Sequence[str],
-    efforts: Mapping[str, Effort],
-) -> list[Note]:
-    """Return the note of each row of a summary table, in the table's order.
-
-    `by_run` has one row per run, and `setting_keys` are the settings that vary among these runs.
-    """
-    # Both tables have the identifying columns, so these tell to which row a run belongs.
-    id_columns = [name for name in ("reference", "name", *setting_keys) if name in table]
-    notes: dict[Position, Note] = {}
-    # `comparisons` splits the runs into groups whose scores are comparable. With each group, it
-    # returns the runs against which the table compares the scores of that group.
-    for group, score_baseline in differences.comparisons(by_run, setting_keys):
-        efforts_by_row = _efforts_by_row(group, id_columns, efforts)
-        baseline = _declared_baseline(score_baseline, id_columns)
-        notes |= compare(
-            efforts_by_row,
-            baseline,
-            title=partial(_title, id_columns, efforts_by_row),
-            shown=setting_keys,
-        )
-    return [notes.get(row, Note()) for row in _positions(table, id_columns)]
+def annotated_summary(
+    evidence: Evidence,
+    key: Sequence[str] = (),
+    order: Sequence[Any] = (),
+    until: float | None = None,
+) -> SweepSummary:
+    """Return the summary of `tables.sweep_table`, with each row's effort and caveats."""
+    by_run, keys = tables.compared_runs(evidence.rounds, key, evidence.runs)
+    summary = tables._summarize(
+        evidence.rounds, evidence.runs, by_run, keys, order=order, until=until, evidence=evidence
+    )
+    shown = tables.setting_keys(keys)
+    identities = summary.rows[["name", *shown]]
+    cells = dict(enumerate(summary.cells))
+    for rows, baseline in summary.groups:
+        # The best row is no baseline for effort: if it wins by training longer, it gets the mark.
+        is_declared = baseline is not None and summary.rows["reference"][baseline]
+        rivals = {row: cells[row] for row in rows}
+        title = partial(_baseline_title, identities.loc[rows])
+        cells |= samples.with_effort(rivals, baseline if is_declared else None, title, shown)
+    columns = as_columns([cell.effort for cell in cells.values()])
+    if any(cell.caveats for cell in cells.values()):
+        columns[ROW_CAVEATS] = [SEPARATOR.join(cell.caveats) for cell in cells.values()]
+    return replace(
+        summary,
+        rows=summary.rows.assign(**columns),
+        cells=[*cells.values()],
+        rising=[_full_title(identities.iloc[row]) for row in cells if cells[row].is_rising],
+        is_effort_measured=all(cell.effort.is_measured for cell in cells.values()),
+    )
 
 
-def _positions(table: pd.DataFrame, id_columns: Sequence[str]) -> list[Position]:
-    """Return each row's values in the identifying columns, with None for missing ones."""
-    values = table[[*id_columns]].astype(object)
-    return [*values.where(values.notna(), None).itertuples(index=False, name=None)]
+def _baseline_title(group: pd.DataFrame, row: int) -> str:
+    """Return a text such as "fedavg, local.lr=0.1", with the settings in which FedAvg varies."""
+    name = group["name"][row]
+    counts = group[group["name"] == name].nunique(dropna=False)
+    settings = [_setting_text(key, group[key][row]) for key in counts.index[counts > 1]]
+    return ", ".join([tables.format_value(name), *settings])
 
 
-def _efforts_by_row(
-    group: pd.DataFrame, id_columns: Sequence[str], efforts: Mapping[str, Effort]
-) -> dict[Position, list[Effort]]:
-    """Collect the efforts of a group's runs by row; a row without completed runs gets []."""
-    efforts_by_row: dict[Position, list[Effort]] = {}
-    for row, run_id in zip(_positions(group, id_columns), group["run_id"], strict=True):
-        row_efforts = efforts_by_row.setdefault(row, [])
-        if run_id in efforts:
-            row_efforts.append(efforts[run_id])
-    return efforts_by_row
+def _full_title(row: pd.Series) -> str:
+    """Return a text such as "fedavg (local.lr=0.1)", without the settings that the row lacks."""
+    name = tables.format_value(row["name"])
+    keys = [key for key in row.index if key != "name" and tables.format_value(row[key])]
+    settings = ", ".join(_setting_text(key, row[key]) for key in keys)
+    return f"{name} ({settings})" if settings else name
 
 
-def _declared_baseline(score_baseline: pd.DataFrame, id_columns: Sequence[str]) -> Position | None:
-    """Return the row of the runs `score_baseline` if the sweep has declared them as its baseline.
-
-    If the sweep declares no baseline, scores are compared with the best row. That row does not suit
-    a comparison of effort, because a method that wins by training longer must carry the mark
-    itself. The result is then None, and `compare` chooses the baseline.
-    """
-    declared = _positions(score_baseline[score_baseline["reference"]], id_columns)
-    return declared[0] if declared else None
-
-
-def _title(id_columns: Sequence[str], all_rows: Iterable[Position], row: Position) -> str:
-    """Return a row's method, followed by the settings in which that method's rows differ.
-
-    For example, the title is "fedavg, local.lr=0.1" if `all_rows` has FedAvg with several learning
-    rates, and "fedavg" if it has only one row for that method.
-    """
-    name_index = id_columns.index("name")
-    method = row[name_index]
-    same_method = [other for other in all_rows if other[name_index] == method]
-    parts = [tables.format_value(method)]
-    for index, key in enumerate(id_columns):
-        value = row[index]
-        if key != "reference" and any(other[index] != value for other in same_method):
-            # `legends.name` applies the label that the user has chosen for the key, if any.
-            parts.append(f"{legends.name(key)}={tables.format_value(value) or 'none'}")
-    return ", ".join(parts)
+def _setting_text(key: str, value: object) -> str:
+    return f"{legends.name(key)}={tables.format_value(value) or 'none'}"

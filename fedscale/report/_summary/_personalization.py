@@ -21,7 +21,7 @@ from fedscale.records import _baselines, files
 from fedscale.records._current import load
 from fedscale.report import scores
 from fedscale.report._results import _finals
-from fedscale.report._summary._note_columns import run_ids_by_row
+from fedscale.report._summary._model import SweepSummary
 from fedscale.report.axes import split_label
 from fedscale.report.canvas import COLORS, canvas, finish, mean_band
 from fedscale.report.lines import STYLES, lines
@@ -115,23 +115,14 @@ def _local_only_partners(finals: pd.DataFrame, keys: Sequence[str]) -> dict[Hash
     return partners
 
 
-def add_columns(
-    table: pd.DataFrame,
-    folder: files.Place,
-    rounds: pd.DataFrame,
-    by_run: pd.DataFrame,
-    keys: Sequence[str],
-) -> None:
-    """Add the `clients.*` columns to a sweep's summary `table`, as means over the seeds.
-
-    The table is changed in place. `by_run` and `keys` come from `tables.compared_runs`.
-    """
+def add_columns(summary: SweepSummary, folder: files.Place, rounds: pd.DataFrame) -> None:
+    """Add the `clients.*` columns to a summary's rows in place, as means over the seeds."""
     local_test_rounds = with_local_test(rounds)
     if local_test_rounds.empty:
         return
-    statistics = _client_statistics(folder, local_test_rounds, keys)
-    means = [statistics.reindex(ids).mean() for ids in run_ids_by_row(table, by_run, keys)]
-    table[[*statistics.columns]] = pd.DataFrame(means, table.index)
+    statistics = _client_statistics(folder, local_test_rounds, summary.swept_keys)
+    means = [statistics.reindex([run.run_id for run in cell.runs]).mean() for cell in summary.cells]
+    summary.rows[[*statistics.columns]] = pd.DataFrame(means, summary.rows.index)
 
 
 def _client_statistics(

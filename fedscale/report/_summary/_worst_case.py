@@ -17,7 +17,7 @@ from fedscale.report._notes import _subsets
 from fedscale.report._notes._evidence import Evidence
 from fedscale.report._summary import _note_columns
 from fedscale.report._summary._model import SweepSummary
-from fedscale.report.tables import _summarize, compared_runs, varying_keys
+from fedscale.report.tables import compared_runs, varying_keys
 from fedscale.tasks.measures import ATTACK_SUCCESS_RATE
 
 TITLE = "each attack at the strength that harms the row most"
@@ -71,11 +71,7 @@ def table(evidence: Evidence) -> SweepSummary | None:
     rounds = evidence.rounds[evidence.rounds["run_id"].isin(chosen)].assign(case="")
     runs = evidence.runs[evidence.runs["run_id"].isin(chosen)].assign(case="")
     other_keys = [key for key in varying_keys(runs) if key not in _ATTACK]
-    by_run, keys = compared_runs(rounds, ["attack.name", *other_keys, "attack.scale"], runs)
-    summary = _summarize(rounds, runs, by_run, keys)
-    rows = summary.rows.assign(difference=np.nan, difference_ci=np.nan)
-    is_measured = _note_columns.add_columns(rows, by_run, keys, evidence)
-    rows = _subsets.with_counts(rows, runs)
-    return replace(
-        summary, rows=rows, unpaired=[], lacks_reference=False, is_effort_measured=is_measured
-    )
+    keys = ["attack.name", *other_keys, "attack.scale"]
+    summary = _note_columns.annotated_summary(replace(evidence, rounds=rounds, runs=runs), keys)
+    rows = _subsets.with_counts(summary.rows.assign(difference=np.nan, difference_ci=np.nan), runs)
+    return replace(summary, rows=rows, unpaired=[], lacks_reference=False)

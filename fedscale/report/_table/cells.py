@@ -3,58 +3,20 @@
 A cell reads like "81.2 ± 0.4↗ (n=2) (+1.3 ± 0.6)": the mean and standard deviation over seeds, a
 mark if the score was still rising, the number of seeds if it is unusual, and the difference from
 the baseline row with half of its confidence interval.
-
-The interval is a t-interval, unless the sweep used `--until`, which adds seeds until a comparison
-is decided. Such a sweep needs the wider intervals of the module `sequential`.
 """
 
 from __future__ import annotations
 
 import math
 import re
-import statistics
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
-import pandas as pd
-
-from fedscale.report import differences, sequential
-from fedscale.report._results._intervals import Interval, Searches, interval
+from fedscale.report._table import markup
 from fedscale.report._table.model import Cell
+from fedscale.report._table.samples import Key, Sample, with_differences
 
-Row = TypeVar("Row", bound=Hashable)
 RISING = "↗"
-
-
-@dataclass(frozen=True)
-class Sample:
-    """The data of one cell: the values of one metric in the runs of one configuration."""
-
-    by_seed: Mapping[int, float]
-    """The values of the completed runs that have one."""
-    missing: str = ""
-    """Why some runs have no value, such as "diverged", or "" if all have one.
-
-    The mean of the remaining runs would be too favourable, so such a cell is never bold.
-    """
-    rising: bool = False
-    """Whether the score was still rising at the last round."""
-    note: str = ""
-    """A text to show in parentheses if the cell has no difference from the baseline."""
-    worst: Sequence[float] = ()
-    """The worst client's value in each run. Only the intervals of `--until` use it."""
-    searches: Searches = ()
-
-    @property
-    def mean(self) -> float:
-        """The mean over seeds, or NaN."""
-        return statistics.fmean(self.by_seed.values()) if self.by_seed else math.nan
-
-    @property
-    def std(self) -> float:
-        """The sample standard deviation over seeds, or NaN with fewer than two."""
-        return statistics.stdev(self.by_seed.values()) if len(self.by_seed) > 1 else math.nan
 
 
 @dataclass(frozen=True)
@@ -71,41 +33,27 @@ class Style:
     """Whether to write a standard deviation of 0."""
     bold_ties: bool = True
     """Whether the best value is bold even if most rows have it."""
-    factor: float = 1.0
-    """The factor that a `Sample`'s values already include, such as 100 for percentages."""
 
 
 def format_column(
-    samples: Mapping[Row, Sample],
+    samples: Mapping[Key, Sample],
     style: Style,
     seeds: int,
-    baseline: Row | None = None,
+    baseline: Key | None = None,
     comparisons: int = 1,
-    is_adaptive: bool = False,
-) -> dict[Row, Cell]:
-    """Return the cells of one column, by row. Means that are written alike tie for the best.
+) -> dict[Key, Cell]:
+    """Return the texts of cells that compete. Means that are written alike tie for the best.
 
     Args:
-        samples: The rows that have runs in this column.
-        style: The column's number format and direction.
+        samples: The cells, which are usually those of one column.
+        style: Their number format and direction.
         seeds: The table's usual number of seeds. A cell with another number states it.
-        baseline: The row from which the other rows' paired differences are given.
+        baseline: The cell with which all others are compared, unless they have their differences.
         comparisons: The number of differences in the table, which share the error rate.
-        is_adaptive: Whether `--until` chose the number of seeds, which widens the intervals.
     """
-    intervals = {}
     if baseline is not None and baseline in samples:
-        for row in samples.keys() - {baseline}:
-            intervals[row] = difference(
-                samples[row], samples[baseline], style.factor, comparisons, is_adaptive
-            )
-    return format_rivals(samples, style, seeds, intervals)
-
-
-def format_rivals(
-    samples: Mapping[Row, Sample], style: Style, seeds: int, intervals: Mapping[Row, Interval]
-) -> dict[Row, Cell]:
-    """Like `format_column`, for any cells that compete, given their differences from a baseline."""
+        baselines = {key: baseline for key in samples if key != baseline}
+        samples = with_differences(samples, baselines, comparisons)
     divisor = style.unit
     means = {row: sample.mean / divisor for row, sample in samples.items() if sample.by_seed}
     number_format = (
@@ -120,17 +68,16 @@ def format_rivals(
     bold_value = _bold_value(list(rounded_means.values()), style, num_rows=len(samples))
     cells = {}
     for row, sample in samples.items():
+        caveats = [*map(markup.plain, sample.caveats)]
         if not sample.by_seed:
-            cells[row] = Cell(sample.missing or "–")
+            cells[row] = Cell(sample.missing or "–", caveats=caveats)
             continue
         text = format(means[row], number_format) + _spread_text(sample, style, number_format)
-        difference_text = ""
-        if row in intervals:
-            mean, margin = intervals[row]
-            difference_text = _difference_text(mean / divisor, margin / divisor, number_format)
+        mean, margin = sample.difference
+        difference_text = _difference_text(mean / divisor, margin / divisor, number_format)
         suffix = _suffix(sample, seeds, note=difference_text or sample.note)
         is_best = bold_value is not None and rounded_means.get(row) == bold_value
-        cells[row] = Cell(text, bold=is_best, suffix=suffix)
+        cells[row] = Cell(text, is_best, suffix, caveats)
     return cells
 
 
@@ -144,7 +91,7 @@ def _spread_text(sample: Sample, style: Style, number_format: str) -> str:
 
 def _suffix(sample: Sample, usual_seeds: int, note: str) -> str:
     """Return the part of a cell that follows its value, as in "↗ (n=2) (+1.3 ± 0.6)"."""
-    suffix = RISING if sample.rising else ""
+    suffix = RISING if sample.is_rising else ""
     if len(sample.by_seed) != usual_seeds or sample.missing:
         suffix += f" (n={len(sample.by_seed)})"
     if note:
@@ -180,43 +127,9 @@ def _number_format(means: Sequence[float]) -> str:
     return f".{max(0, 2 - exponent)}f"
 
 
-def difference(
-    sample: Sample, baseline: Sample, factor: float, comparisons: int, is_adaptive: bool
-) -> Interval:
-    """Return the mean paired difference with its 95 % interval; `factor` is that of `Style`."""
-    # `score_resolution` below needs accuracies as fractions, so percentages are converted back.
-    scores = pd.Series(sample.by_seed, dtype=float) / factor
-    baseline_scores = pd.Series(baseline.by_seed, dtype=float) / factor
-    seed_differences = differences.paired(scores, baseline_scores).dropna()
-    if len(seed_differences) < differences.MIN_SEEDS:
-        return Interval(math.nan, math.nan)
-    mean = seed_differences.mean()
-    if not is_adaptive:
-        searches = [*sample.searches, *baseline.searches]
-        mean, margin = interval(seed_differences, searches, comparisons)
-    elif sample.missing:  # `--until` gives no interval if a seed diverged.
-        margin = math.nan
-    else:
-        # The resolution is the change in accuracy from one test sample, which is inferred from the
-        # observed accuracies. It is a lower bound on the standard deviation of the differences,
-        # which could otherwise be 0 by chance.
-        worst_client_scores = pd.Series([*sample.worst, *baseline.worst], dtype=float)
-        resolution = sequential.score_resolution(scores, baseline_scores, worst_client_scores)
-        # `judge` computes the interval and decides whether more seeds are needed. Its argument
-        # `within` affects only that decision, which is not used here.
-        verdict = sequential.judge(
-            [*seed_differences], within=0, count=comparisons, resolution=resolution
-        )
-        margin = verdict.half_width
-    return Interval(factor * mean, factor * margin)
-
-
 def _difference_text(mean: float, margin: float, number_format: str) -> str:
-    """Return a text such as "+1.3 ± 0.6", or "" if the mean is NaN.
-
-    A margin of 0 or NaN is left out.
-    """
+    """Return a text such as "+1.3 ± 0.6", or "" if the mean is NaN."""
     if math.isnan(mean):
         return ""
     text = re.sub("^-", "−", format(mean, f"+{number_format}"))  # a minus sign, not a hyphen
-    return f"{text} ± {margin:{number_format}}" if margin > 0 else text
+    return f"{text} ± {margin:{number_format}}" if margin >= 0 else text

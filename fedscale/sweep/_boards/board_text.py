@@ -25,26 +25,17 @@ The gain is measured by a second hyperparameter search with another seed.
 """
 
 
-def names_and_notes(
-    benchmark: Benchmark, stored: Baselines, title: Callable[[str], str] = str
-) -> tuple[dict[str, str], list[str]]:
-    """Return the displayed name of each row, and the sentences that follow the table.
+def notes(benchmark: Benchmark, stored: Baselines, title: Callable[[str], str]) -> list[str]:
+    """Return the sentences that follow the table and its footnotes."""
+    from fedscale.report._results._intervals import margin_caveats  # It imports pandas.
 
-    If a row has a footnote, its name ends with that footnote's mark.
-    """
-    from fedscale.report._notes import _footnotes  # It imports pandas and Matplotlib.
-    from fedscale.report._results._intervals import margin_caveats
-
-    names, footnotes = _footnotes.of_baselines(stored, title)
-    sentences = [
-        *footnotes,
+    return [
         *_budget_notes(stored, title),
         *_tuning_notes(stored, title),
         *margin_caveats(stored.margin, measure_of(stored).percent),
         *stored.notes,
         *_caveats.sentences([benchmark.name]),  # fixed remarks on some built-in benchmarks
     ]
-    return names, sentences
 
 
 def tuned_values(stored: Baselines) -> dict[str, str]:

@@ -204,15 +204,8 @@ def _print_benchmark(typed_name: str, benchmark: Benchmark) -> None:
     for key, value in benchmark.settings.items():
         console.print(f"  {key}={_format_setting(value)}")
 
-    display_names: dict[str, str] = {}
-    notes: list[str] = []
-    if stored:
-        # The names carry the marks of the footnotes in `notes`.
-        display_names, notes = board_text.names_and_notes(benchmark, stored)
     if stored or benchmark.published:
-        console.print("", _results_table(benchmark, stored, display_names))
-    for note in notes:
-        console.print(note)
+        console.print("", *_results(benchmark, stored), sep="\n")
 
     command = f"fedscale sweep METHODS --benchmark {shlex.quote(typed_name)}"
     if stored:
@@ -230,31 +223,24 @@ def _format_setting(value: object) -> str:
     return getattr(value, "__name__", type(value).__name__)
 
 
-def _results_table(
-    benchmark: Benchmark, stored: Baselines | None, display_names: Mapping[str, str]
-) -> Table:
-    """Return each method's stored score and tuned values beside its published result."""
-    columns: dict[str, dict[str, str]] = {}
-    if stored:
-        score_heading = stored.metric
-        if board_text.measure_of(stored).percent:
-            score_heading += " %"
-        columns[score_heading] = {
-            name: board_text.format_scores(stored, scores) for name, scores in stored.scores.items()
-        }
-        # This is the gain in validation score from tuning again with another seed.
-        columns["second search"] = board_text.second_gains(stored)
-        columns["tuned values"] = board_text.tuned_values(stored)
-    columns["published"] = {name: str(value) for name, value in benchmark.published.items()}
-    columns = {heading: cells for heading, cells in columns.items() if cells}
+def _results(benchmark: Benchmark, stored: Baselines | None) -> list[Table | str]:
+    """Return the table of stored and published results, followed by its notes."""
+    from fedscale.report._export.citations import method_title
+    from fedscale.sweep._boards import board_table  # It imports pandas and Matplotlib.
 
+    names = {name: method_title(name) for name in benchmark.published}
+    columns: dict[str, dict[str, str]] = {}
+    notes = []
+    if stored:
+        board = board_table.table(stored).printed()
+        for name, (title, *cells) in zip(stored.scores, board.rows, strict=True):
+            names[name] = f"control: {title.text}" if name in stored.controls else title.text
+            for (heading,), cell in zip(board.headings, cells, strict=True):
+                columns.setdefault(heading.lower(), {})[name] = cell.text + cell.suffix
+        notes = [*board.notes, *board_text.notes(benchmark, stored, method_title), board.caption]
+    if benchmark.published:
+        columns["published"] = {name: str(value) for name, value in benchmark.published.items()}
     table = _table("method", *columns)
-    controls = stored.controls if stored else {}
-    methods = dict.fromkeys(name for cells in columns.values() for name in cells)
-    for name in methods:
-        if name in controls:
-            label = f"control: {display_names[name]}"
-        else:
-            label = display_names.get(name, name)
-        table.add_row(label, *(cells.get(name, "") for cells in columns.values()))
-    return table
+    for name in dict.fromkeys(name for column in columns.values() for name in column):
+        table.add_row(names[name], *(column.get(name, "") for column in columns.values()))
+    return [table, *notes]

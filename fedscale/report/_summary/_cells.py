@@ -1,0 +1,61 @@
+"""Arrange a sweep's runs into one cell for each row of its summary."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import pandas as pd
+
+from fedscale.report import differences
+from fedscale.report._notes import _rising
+from fedscale.report._notes._evidence import Evidence
+from fedscale.report._table import samples
+from fedscale.report.sequential import WORST_CLIENT
+
+ROW = "summary.row"
+"""The column with the number of the summary's row to which a run belongs."""
+
+
+class Group(NamedTuple):
+    """The numbers of the rows that are compared with each other, and of their baseline."""
+
+    rows: list[int]
+    baseline: int | None
+
+
+def groups(by_run: pd.DataFrame, keys: Sequence[str]) -> list[Group]:
+    """Return the groups of comparable rows, given the swept settings `keys`."""
+    return [
+        Group(group[ROW].unique().tolist(), next(iter(baseline[ROW]), None))
+        for group, baseline in differences.comparisons(by_run, keys)
+    ]
+
+
+def scores(
+    by_run: pd.DataFrame,
+    row_groups: Sequence[Group],
+    evidence: Evidence | None,
+    comparisons: int,
+    is_adaptive: bool,
+) -> list[samples.Sample]:
+    """Return each row's cell of the score that ranks the rows, which is higher for better ones."""
+    curves = {}
+    if evidence:
+        curves = _rising.curves(evidence.rounds, _rising.ranked_scores(evidence.rounds))
+    runs: dict[int, list[samples.RunValue]] = {}
+    columns = by_run[[ROW, "run_id", "seed", "status", "score", WORST_CLIENT]]
+    for row, run_id, seed, status, score, worst in columns.itertuples(index=False):
+        run = samples.RunValue(run_id, seed, status, score, worst, curves.get(run_id))
+        runs.setdefault(row, []).append(run)
+    cells = {row: samples.collect(runs[row], evidence) for row in sorted(runs)}
+    baselines = {
+        row: baseline
+        for rows, baseline in row_groups
+        for row in rows
+        if baseline is not None and row != baseline
+    }
+    compared = samples.with_differences(
+        cells, baselines, comparisons, is_adaptive=is_adaptive, min_seeds=1
+    )
+    return [*compared.values()]
