@@ -182,7 +182,10 @@ def set_x_scale(axes: Axes, places: list[tuple[Any, float]]) -> None:
     # A number is its own coordinate, whereas a category's is its index.
     is_categorical = any(value != place for value, place in places)
     if is_categorical:
-        _set_category_ticks(axes, x, [plot_text(format_value(value)) for value, _ in places])
+        names = [format_value(value) for value, _ in places]
+        if all(map(legends._method_of, names)):
+            names = [*map(legends._printed, names)]
+        _set_category_ticks(axes, x, [*map(plot_text, names)])
     else:
         _set_numeric_scale(axes, x)
 

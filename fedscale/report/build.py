@@ -15,13 +15,14 @@ from matplotlib.figure import Figure
 from rich.console import Console
 from rich.table import Table
 
-from fedscale.records import files
-from fedscale.report import claims, scores, tuning
+from fedscale.records import files, reading
+from fedscale.report import claims, legends, scores, tuning
 from fedscale.report._notes import _subsets
 from fedscale.report._results import _order
 from fedscale.report._summary import _personalization, _terminal, _worst_case
 from fedscale.report._summary._layout import summary_table, with_remarks
 from fedscale.report._summary._model import SweepSummary
+from fedscale.report._summary._ranking import ranked
 from fedscale.report._table import _latex, typesetting
 from fedscale.report._table.model import TextTable
 from fedscale.report.canvas import save
@@ -62,6 +63,9 @@ def report(
         ValueError: A key is unknown.
     """
     folder = files.join(results, sweep)
+    if legends._legend.get() is legends.AS_RECORDED:  # The caller is a program, and not a command.
+        with legends.use_legend(folder, reading.load(folder, "runs")):
+            return report(results, sweep, key, figure, order, over_rounds)
     # `rounds` has one row per round of each run, and `runs` one row per run. Their dotted columns,
     # such as `local.lr`, hold the runs' settings.
     rounds, runs = tuning.load_for_report(results, sweep)
@@ -75,9 +79,10 @@ def report(
         order = _order.read(folder).get(keys[0], ())
     summary = tuning._full_summary(folder, rounds, runs, keys, order)
     displayed, title_suffix = _shortened(summary, sweep)
+    displayed = ranked(displayed, ordered_key)
     title = f"{sweep}: {describe(runs)}{title_suffix}"
     console = terminal()
-    _terminal.print_comparison(console, displayed, title, ordered_key)
+    _terminal.print_comparison(console, displayed, title)
     all_rows = with_remarks(summary.rows, summary.stored_remarks)  # A CSV file is never shortened.
     paths = _save(results, sweep, replace(summary_table(displayed, title, PAGE), data=all_rows))
     # A tuned sweep also gets a plot of its best validation score against the number of trials.
@@ -119,8 +124,10 @@ def _show_worst_cases_and_claims(
     evidence = tuning._evidence(files.join(results, sweep), rounds, runs)
     if worst_cases := _worst_case.table(evidence):
         title = f"{sweep}: {_worst_case.TITLE}"
-        _terminal.print_comparison(terminal(), worst_cases, title, ordered_key="attack.name")
-        paths += _save(results, f"{sweep}_worst_case", summary_table(worst_cases, title, PAGE))
+        displayed = ranked(worst_cases, ordered_key="attack.name")
+        _terminal.print_comparison(terminal(), displayed, title)
+        table = replace(summary_table(displayed, title, PAGE), data=worst_cases.rows)
+        paths += _save(results, f"{sweep}_worst_case", table)
 
     # A sweep that repeats a paper's experiment gets a table of measured and published accuracies.
     claim_rows = claims.compare(rounds, sweep)

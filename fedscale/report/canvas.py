@@ -29,6 +29,7 @@ from matplotlib.figure import Figure
 from matplotlib.legend import Legend
 
 from fedscale.records import files
+from fedscale.report import legends
 
 COLORS = (
     *("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7a6fd0", "#8a9099"),
@@ -205,10 +206,11 @@ def _labelled_artists(axes: Axes) -> list[Artist]:
 def add_legend(parent: Figure | Axes, axes: Axes, **options: Any) -> Legend:
     """Add a legend for the lines in `axes` to `parent`, without parsing labels as math text."""
     handles = _labelled_artists(axes)
+    handles.sort(key=lambda handle: legends._position(str(handle.get_label())))
     # The texts are set afterwards, because `legend` drops labels that start with an underscore.
     legend = parent.legend(handles, ["label"] * len(handles), **options)
     for text, handle in zip(legend.get_texts(), handles, strict=True):
-        text.set(text=handle.get_label(), parse_math=False)
+        text.set(text=legends._printed(str(handle.get_label())), parse_math=False)
     legend.get_title().set_parse_math(False)
     return legend
 
@@ -222,7 +224,7 @@ def finish(figure: Figure, axes: Axes, title: str, note: str) -> Figure:
     # A character of the heading's small font is about `font_size` / 150 inches wide.
     heading_line_length = 150 * page.width / page.font_size
     entry_line_length = 0.8 * heading_line_length  # The entries have a larger font.
-    labels = [str(handle.get_label()) for handle in _labelled_artists(axes)]
+    labels = [legends._printed(str(handle.get_label())) for handle in _labelled_artists(axes)]
     # Beside its label, an entry's marker and the gaps take as much room as 8 characters.
     entry_length = max(map(len, labels), default=0) + 8
     columns = max(1, int(entry_line_length / entry_length))

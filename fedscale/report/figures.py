@@ -17,7 +17,6 @@ configuration, averaged over seeds, and these columns in this order:
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import cycle
 from typing import Any
 
 import pandas as pd
@@ -39,8 +38,9 @@ from fedscale.report.axes import (
     set_x_scale,
     x_positions,
 )
-from fedscale.report.canvas import COLORS, _zoom_if_crowded, canvas, finish
+from fedscale.report.canvas import _zoom_if_crowded, canvas, finish
 from fedscale.report.escaping import plot_text
+from fedscale.report.lines import _colors
 from fedscale.report.tables import (
     _NOTHING_TO_DRAW,
     completed_rounds,
@@ -193,8 +193,9 @@ def configuration_scatter(
     x_keys = [*keys, *keys][:2]  # A single setting is drawn in both panels.
     for axes, key in zip(all_axes, x_keys, strict=True):
         x_by_value = x_positions(with_results[key].dropna())
-        colors = cycle(COLORS)
-        for (reference, name), rows in with_results.groupby(["reference", "name"]):
+        groups = with_results.groupby(["reference", "name"])
+        colors = iter(_colors([name for (_, name), _ in groups]))
+        for (reference, name), rows in groups:
             label = f"{format_value(name)} ({len(rows)} configurations)"
             # A reference, or a method that lacks this setting, is drawn as a horizontal line.
             if reference or rows[key].isna().all():

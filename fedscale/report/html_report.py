@@ -31,6 +31,7 @@ from fedscale.report._results import _finals, _order
 from fedscale.report._summary import _worst_case
 from fedscale.report._summary._layout import summary_table
 from fedscale.report._summary._model import SweepSummary
+from fedscale.report._summary._ranking import ranked
 from fedscale.report._table.typesetting import for_page
 from fedscale.report.answers import answers_html
 from fedscale.report.build import _shortened
@@ -108,6 +109,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         "sample": scores.client_sample_note(tables.rounds),
         # `describe` names the method, the data, and the numbers of clients and rounds.
         "about": f"{describe(grid_runs)}. Runs: {_count_runs(tables.runs)}",
+        "methods": [legends._printed(legends.name(n)) for n in legends._legend.get().color_order],
         "keys": summary.swept_keys,
         "measures": metric_names,
         "titles": titles,
@@ -194,13 +196,17 @@ def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, 
 
 def _comparison_table(summary: SweepSummary, name: str) -> dict[str, object]:
     shortened, title_suffix = _shortened(summary, name)
-    return for_page(summary_table(shortened, f"Comparison{title_suffix}"))
+    return for_page(summary_table(ranked(shortened), f"Comparison{title_suffix}"))
 
 
 def _worst_case_table(evidence: Evidence) -> dict[str, object] | None:
     """Return the table of each attack's most harmful strength, if several were tried."""
     summary = _worst_case.table(evidence)
-    return for_page(summary_table(summary, _worst_case.TITLE)) if summary else None
+    return (
+        for_page(summary_table(ranked(summary, "attack.name"), _worst_case.TITLE))
+        if summary
+        else None
+    )
 
 
 def _time_table(evidence: Evidence) -> dict[str, object] | None:

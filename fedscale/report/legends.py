@@ -4,13 +4,15 @@ User overrides are stored in the sweep's `_legend.json`. A custom component is s
 function name alone if that is unambiguous.
 
 `use_legend` puts a sweep's `Legend` into a context variable, from which `name` and `color` read.
+The legend also lists the sweep's methods, which gives each the same published spelling, position
+and colour in all tables and figures.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -20,6 +22,8 @@ from matplotlib.colors import is_color_like
 
 from fedscale.config import ConfigError
 from fedscale.records import _baselines, files
+from fedscale.report._export import citations
+from fedscale.report._results import _order
 
 NAME = "_legend.json"
 """The file in a sweep's results folder that stores the user's labels and colours."""
@@ -36,6 +40,10 @@ class Legend(NamedTuple):
     """Method, value or legend entry → matplotlib colour, such as "#d55e00" or "tab:red"."""
     parts: Mapping[str, str] = {}
     """Short names of custom components, such as `clipped.py:Clipped` → `Clipped`."""
+    methods: Sequence[str] = ()
+    """The methods and references, in the order of their legend entries."""
+    color_order: Sequence[str] = ()
+    """The same names, with the references and stored baselines last."""
 
 
 AS_RECORDED = Legend()
@@ -52,13 +60,39 @@ def name(text: str) -> str:
     return short if label is None else label.removeprefix(_MATH_MARKER)
 
 
+def _method_of(entry: str) -> str:
+    """Return the method that starts a text such as "fedavg (stored), local.lr=0.1", or ""."""
+    for method in _legend.get().methods:
+        shown = name(method)
+        if entry == shown or entry.startswith((f"{shown}, ", f"{shown} (")):
+            return method
+    return ""
+
+
+def _printed(entry: str) -> str:
+    """Spell the method that starts a row's or line's name as its paper does, such as "FedAvg".
+
+    This is the last step before printing, so CSV files and the user's options keep the stored name.
+    """
+    method = _method_of(entry)
+    has_label = name(method) not in (method, f"{method} (stored)")
+    return entry if has_label else citations.method_title(method) + entry.removeprefix(method)
+
+
+def _position(entry: str) -> int:
+    """Return the sort key of a legend entry. Entries that name no method come first."""
+    method = _method_of(entry)
+    return _legend.get().methods.index(method) if method else -1
+
+
 def color(names: Iterable[str], usual: Any) -> Any:
     """Return the colour that the user chose for a plot line, or the default colour `usual`.
 
     `names` lists the names to look up in order, such as the line's label and its method.
     """
     colors = _legend.get().colors
-    return next((colors[name] for name in names if name in colors), usual)
+    spellings = (text for name in names for text in (name, _printed(name)))
+    return next((colors[text] for text in spellings if text in colors), usual)
 
 
 @contextmanager
@@ -83,11 +117,22 @@ def _combined(places: Iterable[files.Place], runs: pd.DataFrame) -> Legend:
     """Return the display names and colours of the sweeps in `places`; later sweeps win."""
     labels: dict[str, str] = {}
     colors: dict[str, str] = {}
+    known = [*citations.METHODS]
+    stored: set[str] = set()
     for place in places:
+        known += _order.read(place).get("method", ())
+        if baselines := _baselines.read(place, with_runs=False):
+            stored.update(baselines.scores)
         saved = _read(place)
         labels |= saved["labels"]
         colors |= saved["colors"]
-    return Legend(labels, colors, _short_names(runs))
+    names = runs.reindex(columns=["method", "label"]).astype(object)
+    is_reference = names["label"].notna() & names["label"].ne("")
+    references = {*names.loc[is_reference, "label"]}
+    present = {*names.loc[~is_reference, "method"].dropna(), *references, *stored}
+    methods = [method for method in dict.fromkeys([*known, *sorted(present)]) if method in present]
+    color_order = sorted(methods, key=lambda method: (method in stored, method in references))
+    return Legend(labels, colors, _short_names(runs), methods, color_order)
 
 
 def check(colors: Mapping[str, str]) -> None:

@@ -14,7 +14,6 @@ The user can rename and recolour lines with `--label` and `--color`. `legends.na
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import cycle
 from typing import Any
 
 import numpy as np
@@ -32,6 +31,27 @@ COLORS_AND_STYLES = tuple((color, style) for style in STYLES for color in COLORS
 """(colour, line style) pairs for categories. The style changes when the colours repeat."""
 
 
+def _style_indices(
+    names: Sequence[object], order: Sequence[str] = (), limit: int = len(COLORS_AND_STYLES)
+) -> list[int]:
+    """Return the index of each line's colour and style, given the lines' methods.
+
+    A method has its index in `order`, which is by default the sweep's, in every figure. The lines
+    are numbered in turn if they would otherwise repeat a colour needlessly, or reach the `limit`.
+    """
+    order = order or legends._legend.get().color_order
+    indices = [order.index(name) for name in dict.fromkeys(names) if name in order[:limit]]
+    num_colors = len({index % len(COLORS) for index in indices})
+    if len(indices) == len(names) and num_colors == min(len(names), len(COLORS)):
+        return indices
+    return [*range(len(names))]
+
+
+def _colors(names: Sequence[object], order: Sequence[str] = ()) -> list[str]:
+    """Return the colours of `_style_indices`, for a figure that needs no further styles."""
+    return [COLORS[index % len(COLORS)] for index in _style_indices(names, order, len(COLORS))]
+
+
 def lines(records: pd.DataFrame, key: str, apart: str = "") -> list[tuple[str, str, pd.DataFrame]]:
     """Group result rows into plot lines; return (colour, legend name, rows) for each.
 
@@ -45,7 +65,8 @@ def lines(records: pd.DataFrame, key: str, apart: str = "") -> list[tuple[str, s
     other_keys = _other_keys(records, key, apart)
     plot_lines = []
     groups = records.groupby([key, *other_keys], sort=False, dropna=False, observed=True)
-    for default_color, (values, rows) in zip(cycle(COLORS), groups, strict=False):
+    colors = _colors([rows["method"].iloc[0] for _, rows in groups])
+    for default_color, (values, rows) in zip(colors, groups, strict=True):
         value, *other_values = values
         # A legend entry looks like "0.1, graph.name=ring". For a setting that the line's runs lack,
         # `format_cell` gives "–", and `format_value` gives "".
@@ -93,7 +114,7 @@ def line_styles(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
     counts = {name: told_apart[name].nunique(dropna=False) for name in told_apart}
     varying = [name for name, count in counts.items() if count > 1]
     if len(varying) > 1:
-        dash_key = min(varying, key=lambda name: counts[name])
+        dash_key = min(varying, key=lambda name: (counts[name], name == "name"))
         if counts[dash_key] <= len(STYLES):
             color_keys = [name for name in varying if name != dash_key]
             return _styles_by_setting(told_apart, color_keys, dash_key)
@@ -101,7 +122,8 @@ def line_styles(told_apart: pd.DataFrame) -> list[tuple[Any, str]]:
     is_numeric = len(varying) == 1 and told_apart[varying[0]].dtype.kind in "if"
     if is_numeric or len(told_apart) > len(COLORS_AND_STYLES):
         return [(color, "-") for color in _shades(len(told_apart))]
-    return list(COLORS_AND_STYLES[: len(told_apart)])
+    names = [*told_apart.get("name", told_apart.index)]
+    return [COLORS_AND_STYLES[index] for index in _style_indices(names)]
 
 
 def _styles_by_setting(
@@ -111,6 +133,8 @@ def _styles_by_setting(
     color_indices = line_settings.groupby(color_keys, sort=False, dropna=False).ngroup()
     num_colors = color_indices.max() + 1
     colors = COLORS if num_colors <= len(COLORS) else _shades(num_colors)
+    if color_keys == ["name"] and num_colors <= len(COLORS):
+        colors = _colors([*line_settings["name"].unique()])
     style_indices = pd.factorize(line_settings[dash_key], use_na_sentinel=False)[0]
     pairs = zip(color_indices, style_indices, strict=True)
     return [(colors[color_index], STYLES[style_index]) for color_index, style_index in pairs]

@@ -18,6 +18,7 @@ import pandas as pd
 from fedscale.config import BASES, ConfigError, preset
 from fedscale.records import _current
 from fedscale.records.keys import LATER
+from fedscale.report import legends
 from fedscale.report._notes import _subsets
 from fedscale.report.tables import format_value
 
@@ -228,6 +229,8 @@ def describe(records: pd.DataFrame) -> str:
     def values_text(key: str) -> str:
         """Return a setting's values as one text, which is "" if the runs lack the setting."""
         texts = _distinct_texts(swept, key)
+        if key == "method":
+            texts = [*map(legends._printed, sorted(texts, key=legends._position))]
         return ", ".join(texts) if len(texts) <= _MAX_VALUES else "several"
 
     partitions = [

@@ -238,7 +238,7 @@ def test_only_the_own_method_is_trained_and_paired_with_the_stored_ones(lab, mon
     with legends.use_legend("results/Mine-ours-tuned", reported):
         page = html_report.sweep_data("results/Mine-ours-tuned", "Mine-ours-tuned")
     assert page["about"].endswith("Runs: 2 completed, 4 stored")
-    shown = [run for run in page["runs"] if run["name"] == "fedavg (stored)"]
+    shown = [run for run in page["runs"] if run["name"] == "FedAvg (stored)"]
     finals = [run["metrics"]["accuracy_mean"][-1] for run in shown]
     assert finals == pytest.approx(scores["fedavg"], abs=1e-5) and len(shown[0]["clients"]) == 3
     assert shown[0]["rounds"]["seconds"] == [None, None] and shown[0]["own"]["stored"] is True

@@ -85,11 +85,12 @@ def test_displayed_values_match_the_parquet_files_of_a_real_sweep(browser, tmp_p
     with open_tab(browser, build_report(tmp_path)) as tab:
         assert tab.locator("main > *").first.get_attribute("id") == "comparison"
         table = table_rows(tab, "#comparison")
-        assert table["method"].tolist() == ["fedavg", "fedavg", LABEL]
-        assert table["accuracy %"].tolist() == final
+        assert table["method"].tolist() == ["FedAvg", "FedAvg", LABEL]
+        by_rate = dict(zip(table["local.lr"], table["accuracy %"], strict=True))
+        assert by_rate == dict(zip(["0.01", "0.1", "–"], final, strict=True))
         charts = tab.locator("#charts svg")
         points = charts.nth(0).locator("circle title").all_text_contents()
-        assert points == [f"fedavg: {text} (2 runs)" for text in final[:2]]
+        assert points == [f"FedAvg: {text} (2 runs)" for text in final[:2]]
         points = charts.nth(1).locator("circle title").all_text_contents()
         assert [text.rpartition(": ")[2] for text in points] == [
             mean_std(values)

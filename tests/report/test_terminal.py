@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from fedscale.report import _objective, build, layout, legends, tuning
-from fedscale.report._summary import _terminal
+from fedscale.report._summary import _ranking, _terminal
 from fedscale.report._summary._model import SweepSummary
 from tests.report.test_export import write
 
@@ -19,9 +19,14 @@ def summary(results):
         return tuning.comparison_table(results / "s", rounds, runs)
 
 
-def printed(table, width=150, ordered_key=""):
+def printed(table, width=150, ordered_key="", labels=()):
     console = Console(file=io.StringIO(), width=width)
-    _terminal.print_comparison(console, SweepSummary.from_frame(table), "title", ordered_key)
+    ranked = _ranking.ranked(SweepSummary.from_frame(table), ordered_key)
+    token = legends._legend.set(legends.Legend(dict(labels), methods=[*table["name"]]))
+    try:
+        _terminal.print_comparison(console, ranked, "title")
+    finally:
+        legends._legend.reset(token)
     return console.file.getvalue()
 
 
@@ -47,7 +52,7 @@ def table(results):
     return summary(results)
 
 
-def test_the_terminal_ranks_and_names_the_methods_but_files_do_not(results, monkeypatch, capsys):
+def test_all_formats_but_csv_rank_and_name_the_methods(results, monkeypatch, capsys):
     monkeypatch.setattr(build, "draw_figure", lambda *_: [])
     build.report(results, "s")
     text = capsys.readouterr().out
@@ -56,7 +61,10 @@ def test_the_terminal_ranks_and_names_the_methods_but_files_do_not(results, monk
     assert "Compared with FedAvg: ᵃ 2.0 times the bytes sent. ᵇ 1.5 times" in text
     saved = pd.read_csv(results / "figures/s.csv")
     assert saved["name"].tolist() == ["Mine", "fedavg", "scaffold"] and "drift" in saved
-    assert "Compared with fedavg" in (results / "figures/s.tex").read_text()
+    assert {*saved["effort.baseline"].dropna()} == {"fedavg"}
+    latex = (results / "figures/s.tex").read_text()
+    assert re.findall(r"^ +(\w+).* & 3 &", latex, re.M) == ["SCAFFOLD", "Mine", "FedAvg"]
+    assert "Compared with FedAvg" in latex
 
 
 def test_printing_leaves_the_table_unchanged(table):
@@ -68,11 +76,7 @@ def test_printing_leaves_the_table_unchanged(table):
 
 def test_labels_take_priority_and_stored_baselines_keep_their_mark(table):
     labels = {"scaffold": "Theirs", "fedavg": "fedavg (stored)"}
-    token = legends._legend.set(legends.Legend(labels))
-    try:
-        assert cells(printed(table), 0) == ["Theirs ᵃ", "Mine ᵇ", "FedAvg (stored)"]
-    finally:
-        legends._legend.reset(token)
+    assert cells(printed(table, labels=labels), 0) == ["Theirs ᵃ", "Mine ᵇ", "FedAvg (stored)"]
 
 
 def test_a_minimized_objective_puts_the_lowest_value_first(results):

@@ -64,7 +64,7 @@ def draw(data: FigureData, axes: Axes, panel: Panel, labels: Sequence[str]) -> N
 
 
 def _dot_color(data: FigureData, row: Position) -> Any:
-    """Return the colour of a row's dots, which is uniform unless the user has set colours."""
-    if data.user_colors:
+    """Return the colour of a row's dots, which is grey for stored results by default."""
+    if data.user_colors or (data.line_keys == ["method"] and not is_stored(row)):
         return data.style_of(row)["color"]
     return GREYS[0] if is_stored(row) else canvas.COLORS[0]

@@ -20,7 +20,7 @@ from fedscale.report._export.arrangement import Position
 from fedscale.report._export.summary import Summary
 from fedscale.report._export.values import Value
 from fedscale.report._table import markup
-from fedscale.report.lines import COLORS_AND_STYLES
+from fedscale.report.lines import COLORS_AND_STYLES, _style_indices
 
 ROUND = "round"
 """The value of `x` that draws learning curves against the round."""
@@ -93,7 +93,9 @@ class FigureData:
         """Return a line's colour and dash pattern, as keyword arguments for matplotlib."""
         # Stored baselines are sorted last, so that the sweep's own methods get the first styles,
         # which are solid.
-        index = sorted(self.lines, key=is_stored).index(line)
+        lines = sorted(self.lines, key=is_stored)
+        names = [str(each[0]).removesuffix(STORED) if each else "" for each in lines]
+        index = _style_indices(names, self.grid.sweeps.legend.color_order)[lines.index(line)]
         default_color, style = COLORS_AND_STYLES[index % len(COLORS_AND_STYLES)]
         for name in self._color_names(line):
             if name in self.user_colors:

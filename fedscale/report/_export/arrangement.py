@@ -204,7 +204,7 @@ class Arrangement:
         # These orders apply unless the user gives one. Built-in methods precede custom ones.
         default_orders = {
             **self.sweeps.declared_order,
-            "method": [*citations.METHODS, *self.sweeps.declared_order.get("method", ())],
+            "method": self.sweeps.legend.methods,
             "sweep": [*self.sweeps.names],
             "benchmark": [*citations.BENCHMARKS],
             sweeps.CLIENT: [*self.sweeps.by_client],  # the clients' names

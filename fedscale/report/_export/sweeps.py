@@ -197,6 +197,7 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
         for name, folder, (_, runs_table) in zip(names, folders, table_pairs, strict=True)
         for run in _runs(name, runs_table, folder)
     ]
+    all_runs = runs
     for key, wanted in where.items():
         _check_key(key, runs)
         runs = _select(runs, key, wanted)
@@ -204,8 +205,10 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
         raise ConfigError(f"{', '.join(names)}: no run has completed yet; finish the sweep first")
 
     rounds = _completed_rounds(runs, names, [rounds_table for rounds_table, _ in table_pairs])
-    # Each sweep's folder stores the user's display names, colours and objective.
-    legend = legends._combined(folders, pd.DataFrame([run.settings for run in runs]))
+    # The legend covers all runs, so that a method keeps its colour when others are left out.
+    methods = [{"method": run.settings["method"], "label": run.row["label"]} for run in all_runs]
+    short_names = legends._short_names(pd.DataFrame([run.settings for run in runs]))
+    legend = legends._combined(folders, pd.DataFrame(methods))._replace(parts=short_names)
     objectives = [*map(_objective.read, folders)]
     adaptive_comparisons = sum(
         _adaptive_comparisons(folder, rounds_table, runs_table)

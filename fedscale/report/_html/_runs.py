@@ -71,7 +71,7 @@ def runs_data(
         entries.append(
             {
                 "id": run_id,
-                "name": legends.name(run["name"]),
+                "name": legends._printed(legends.name(run["name"])),
                 "reference": run["label"] != "",  # whether the run is a baseline
                 "seed": int(run["seed"]),
                 "status": run["status"],

@@ -14,8 +14,8 @@ from matplotlib.figure import Figure
 from fedscale.records.tuning import Selection
 from fedscale.report import legends, scores
 from fedscale.report.axes import set_integer_axis
-from fedscale.report.canvas import COLORS, canvas, finish
-from fedscale.report.lines import GREYS
+from fedscale.report.canvas import canvas, finish
+from fedscale.report.lines import GREYS, _colors
 from fedscale.tasks import measures
 
 _LINE_STYLES = ("-", "--", ":", "-.")
@@ -40,7 +40,7 @@ def budget_curve(
     # A selection belongs to one method (`name`) at one point of the sweep's grid (`condition`).
     # Each method has its own colour and marker, and each condition its own line style.
     names = sorted({selection.name for selection in selections})
-    palette = cycle(COLORS)
+    palette = iter(_colors([name for name in names if name not in baselines]))
     greys = cycle(GREYS)
     colors = {name: next(greys if name in baselines else palette) for name in names}
     markers = dict(zip(names, cycle("osD^v")))  # Markers tell apart lines that coincide.

@@ -19,7 +19,7 @@ from matplotlib.transforms import ScaledTranslation
 from fedscale.report import legends
 from fedscale.report.axes import Panel, x_positions
 from fedscale.report.canvas import COLORS
-from fedscale.report.lines import GREYS, legend_text, names_of, records_of
+from fedscale.report.lines import GREYS, _style_indices, legend_text, names_of, records_of
 
 MARKERS = "osD"
 """Marker shapes. The next one is used when the colours repeat."""
@@ -55,7 +55,11 @@ class SettingCurve:
         self.x_key = x_key
         self.line_keys = ["name", *other_keys]
         # A number is its own x coordinate, whereas a category's coordinate is its index.
-        self.x_by_value = x_positions(table.loc[table["runs"] > 0, x_key].dropna())
+        x_values = table.loc[table["runs"] > 0, x_key].dropna()
+        if x_key == "method":
+            positions = x_values.map(legends.name).map(legends._position)
+            x_values = x_values.loc[positions.sort_values(kind="stable").index]
+        self.x_by_value = x_positions(x_values)
         self.is_categorical = any(value != x for value, x in self.x_by_value.items())
         self.lines = self._group_into_lines(table)
         with_markers = [index for index, line in enumerate(self.lines) if not line.is_band]
@@ -85,7 +89,9 @@ class SettingCurve:
 
     def draw(self, axes: Axes, panel: Panel) -> None:
         """Plot the metric that `panel` names: its mean over seeds, and a faint dot for each run."""
-        swept_styles = cycle(product(MARKERS, COLORS))
+        styles = [*product(MARKERS, COLORS)]
+        names = [line.values[0] for line in self.lines if not line.is_reference]
+        swept_styles = (styles[index % len(styles)] for index in _style_indices(names))
         reference_styles = cycle(product(MARKERS, GREYS))
         for index, line in enumerate(self.lines):
             marker, default_color = next(reference_styles if line.is_reference else swept_styles)

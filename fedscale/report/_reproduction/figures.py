@@ -23,15 +23,21 @@ from matplotlib.ticker import MaxNLocator
 from matplotlib.transforms import Transform
 
 from fedscale._papers.declaration import Heading, Item, Position
+from fedscale.report._export.citations import method_title
 from fedscale.report._reproduction.results import MEASURES, Results
 from fedscale.report._reproduction.tables import published, sample
-from fedscale.report.canvas import COLORS, mean_band
+from fedscale.report.canvas import mean_band
+from fedscale.report.lines import _colors
 
 _MARKERS = "osv^DpX"
 
 
-def _color(index: int) -> str:
-    return COLORS[index % len(COLORS)]
+def _color(results: Results, item: Item, row: str) -> str:
+    """Return a row's colour. A method has that of its place in the paper's first table."""
+    experiments = results.experiments
+    order = [*experiments.paper.items[0].rows, *experiments.added_rows, *item.rows]
+    colors = _colors([*item.rows], [*dict.fromkeys(order)])
+    return colors[[*item.rows].index(row)]
 
 
 def _marker(index: int) -> str:
@@ -52,7 +58,7 @@ def draw(results: Results, item: Item) -> Figure:
         _PLOTS[item.kind](axes, results, item, headings)
         axes.set_ylabel(_label(results, item, headings[-1]))
         _note_if_empty(axes, results, item, headings)
-    _add_legend(figure, item)
+    _add_legend(figure, results, item)
     return figure
 
 
@@ -80,10 +86,12 @@ def _note_if_empty(axes: Axes, results: Results, item: Item, headings: Sequence[
     axes.text(0.5, 0.6, text, ha="center", color="grey", transform=axes.transAxes)
 
 
-def _add_legend(figure: Figure, item: Item) -> None:
+def _add_legend(figure: Figure, results: Results, item: Item) -> None:
     """Add a legend with one entry per row, and one for the stars if the figure has any."""
     handles = [
-        Line2D([], [], color=_color(index), marker=_marker(index), label=row)
+        Line2D(
+            [], [], color=_color(results, item, row), marker=_marker(index), label=method_title(row)
+        )
         for index, row in enumerate(item.rows)
     ]
     if any(line.get_marker() == "*" for axes in figure.axes for line in axes.lines):
@@ -104,7 +112,7 @@ def _mark_published(axes: Axes, results: Results, item: Item, position: Position
     """Draw the paper's value for a position, if there is one, as the height of a star."""
     value = published(results.experiments, item, position)
     if value is not None:
-        _draw_star(axes, item, row=position[0], x=x, y=value, transform=axes.transData)
+        _draw_star(axes, _color(results, item, position[0]), x=x, y=value, transform=axes.transData)
 
 
 def _mark_published_x(axes: Axes, results: Results, item: Item, position: Position) -> None:
@@ -113,11 +121,10 @@ def _mark_published_x(axes: Axes, results: Results, item: Item, position: Positi
     if value is not None:
         # With this transform, y is a share of the panel's height.
         transform = axes.get_xaxis_transform()
-        _draw_star(axes, item, row=position[0], x=value, y=0.05, transform=transform)
+        _draw_star(axes, _color(results, item, position[0]), x=value, y=0.05, transform=transform)
 
 
-def _draw_star(axes: Axes, item: Item, row: str, x: float, y: float, transform: Transform) -> None:
-    color = _color([*item.rows].index(row))
+def _draw_star(axes: Axes, color: str, x: float, y: float, transform: Transform) -> None:
     axes.plot(
         x,
         y,
@@ -140,7 +147,12 @@ def _draw_curves(axes: Axes, results: Results, item: Item, headings: Sequence[He
             shared = pd.concat(curves, axis=1, join="inner", ignore_index=True)
             values_by_x = shared.stack().groupby(level=0)
             mean_band(
-                axes, values_by_x, unit=1, color=_color(index), marker=_marker(index), markersize=3
+                axes,
+                values_by_x,
+                unit=1,
+                color=_color(results, item, row),
+                marker=_marker(index),
+                markersize=3,
             )
             axes.set_xlabel(str(curves[0].index.name))
         if cell.config.rounds:
@@ -161,10 +173,22 @@ def _draw_finals(axes: Axes, results: Results, item: Item, headings: Sequence[He
         stds = np.nan_to_num([cell_sample.std for cell_sample in samples])
         if item.kind == "bars":
             x_positions = ticks + (index + 0.5) * bar_width - 0.4
-            axes.bar(x_positions, np.nan_to_num(means), bar_width, yerr=stds, color=_color(index))
+            axes.bar(
+                x_positions,
+                np.nan_to_num(means),
+                bar_width,
+                yerr=stds,
+                color=_color(results, item, row),
+            )
         else:
             x_positions = ticks
-            axes.errorbar(x_positions, means, yerr=stds, color=_color(index), marker=_marker(index))
+            axes.errorbar(
+                x_positions,
+                means,
+                yerr=stds,
+                color=_color(results, item, row),
+                marker=_marker(index),
+            )
         for x, heading in zip(x_positions, headings, strict=True):
             _mark_published(axes, results, item, (row, *heading), x=x)
     axes.set_xticks(ticks, [heading[-1] for heading in headings])
@@ -182,7 +206,7 @@ def _draw_scatter(axes: Axes, results: Results, item: Item, headings: Sequence[H
             y.mean,
             yerr=np.nan_to_num(y.std),
             xerr=np.nan_to_num(x.std),
-            color=_color(index),
+            color=_color(results, item, row),
             marker=_marker(index),
         )
         # Times depend on the hardware, so the star is placed at our own x.

@@ -47,9 +47,13 @@ def name_cells(table: pd.DataFrame, is_measured: bool) -> tuple[list[Cell], list
     `is_measured` is the value for a table without the column `MEASURED`.
     """
     rows = table.filter(["name", NOTE, BASELINE, MEASURED, ROW_CAVEATS]).to_dict("records")
-    names = [tables.format_value(row["name"]) for row in rows]
+    names = [legends._printed(tables.format_value(row["name"])) for row in rows]
     notes = [
-        Note(row.get(NOTE, ""), row.get(BASELINE, ""), row.get(MEASURED, is_measured))
+        Note(
+            row.get(NOTE, ""),
+            legends._printed(row.get(BASELINE, "")),
+            row.get(MEASURED, is_measured),
+        )
         for row in rows
     ]
     names, footnotes = marked_names(notes, names)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fedscale.records.tuning import unimproved_note
-from fedscale.report import scores
+from fedscale.report import legends, scores
 from fedscale.report._results import _finals, _intervals
 from fedscale.report._summary._columns import (
     CLIENT_COLUMNS,
@@ -28,7 +28,7 @@ def caption(summary: SweepSummary) -> str:
     sentences += _option_notes(summary)
     sentences += _difference_notes(summary)
     if rising := summary.rising:
-        names = "; ".join(rising[:_MAX_NAMED])
+        names = "; ".join(map(legends._printed, rising[:_MAX_NAMED]))
         if len(rising) > _MAX_NAMED:
             names += f"; … ({len(rising)} rows)"
         sentences.append(f"Still rising at the last round, so more rounds would help: {names}.")
@@ -44,6 +44,10 @@ def caption(summary: SweepSummary) -> str:
         )
     sentences.append(summary.client_sample)
     return " ".join(sentences).strip()
+
+
+def _title(name: str) -> str:
+    return legends._printed(format_value(name))
 
 
 def _experiment_notes(summary: SweepSummary) -> list[str]:
@@ -85,7 +89,7 @@ def _option_notes(summary: SweepSummary) -> list[str]:
         )
         if has_race:
             notes.append(RACE_NOTE)
-        notes += unimproved_note(map(format_value, summary.unimproved))
+        notes += unimproved_note(map(_title, summary.unimproved))
     if summary.at:
         notes.append("At a round: a dash means that some seed was not evaluated in that round.")
     if targets := " or ".join(f"{target:g}" for target in _finals.target_suffixes(summary.target)):
@@ -108,7 +112,7 @@ def _difference_notes(summary: SweepSummary) -> list[str]:
             f", Bonferroni-corrected for {count:,} possible comparisons" if count > 1 else ""
         )
         notes.append(
-            f"Difference: relative to {summary.baseline}, paired by seed, with its 95 % "
+            f"Difference: relative to {_title(summary.baseline)}, paired by seed, with its 95 % "
             f"confidence interval{stopping} given at least 3 seeds{corrected}; "
             f"* marks intervals that {'clear the margin' if summary.margin else 'exclude 0'}."
         )
@@ -116,7 +120,7 @@ def _difference_notes(summary: SweepSummary) -> list[str]:
         notes.append("Undecided: stopped without a result; more seeds may find a difference.")
     if summary.lacks_reference:
         notes.append("Rows with other data or conditions than the reference have no difference.")
-    if unpaired := ", ".join(summary.unpaired):
+    if unpaired := ", ".join(map(_title, summary.unpaired)):
         notes.append(f"No difference is given for {unpaired}: no seed matches the baseline's.")
     return notes
 

@@ -1,0 +1,70 @@
+"""Order a sweep's rows for the terminal, LaTeX and HTML, with the best of each group first."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import pandas as pd
+
+from fedscale.report import differences
+from fedscale.report._summary._model import SweepSummary
+
+
+def ranked(summary: SweepSummary, ordered_key: str = "") -> SweepSummary:
+    """Return the summary with sorted rows. The values of `ordered_key` keep their order."""
+    if summary.rows.empty:
+        return summary
+    group_keys = _group_keys(summary.rows, summary.swept_keys, ordered_key)
+    return replace(summary, rows=_best_first(summary, group_keys))
+
+
+def _group_keys(table: pd.DataFrame, keys: Sequence[str], ordered_key: str) -> list[str]:
+    """Return the settings among `keys` in which rows must agree to be ranked against each other.
+
+    For example, a sweep of two methods on two datasets is ranked separately for each dataset.
+    """
+    swept = table[~table["reference"]]
+    # The table compares each row with a baseline that agrees with it in some settings, such as a
+    # learning rate that several methods share. Rows that differ in these are ranked apart.
+    grouping = set(differences._matching_keys(swept, keys))
+    grouping.update(_shared_conditions(swept, keys))
+    grouping.add(ordered_key)  # If this is "", it matches none of the `keys` below.
+    return [key for key in keys if key in grouping]
+
+
+def _shared_conditions(swept: pd.DataFrame, keys: Sequence[str]) -> list[str]:
+    """Return the experimental conditions among `keys` if some rows agree in all of them, else [].
+
+    Conditions are settings such as the dataset or the topology, which belong to no method. A sweep
+    of one method over three topologies gives [], so its three rows are ranked against each other.
+    """
+    conditions = differences._condition_keys(swept, keys)
+    if conditions and swept.duplicated(conditions).any():
+        return conditions
+    return []
+
+
+def _best_first(summary: SweepSummary, group_keys: Sequence[str]) -> pd.DataFrame:
+    """Sort by score within each group of rows that agree in `group_keys`.
+
+    References stay last. A row with a failed or diverged seed follows the others of its group,
+    because the mean of its remaining seeds is too favourable.
+    """
+    table = summary.rows
+    task_scores = table[[*summary.scores]]
+    score = summary.ranking()
+    # The groups are numbered in the order in which they first appear.
+    group = table.groupby(["reference", *group_keys], dropna=False, sort=False).ngroup()
+    # The rows are sorted by these columns, in this order.
+    sort_columns = pd.DataFrame(
+        {
+            "reference": table["reference"],
+            "group": group,
+            "is_unscored": score.isna(),
+            "task": task_scores.notna().to_numpy().argmax(axis=1),  # the index of the row's task
+            "has_lost_seeds": table["diverged"] + table["failed"] > 0,
+            "negated_score": -score,
+        }
+    )
+    return table.loc[sort_columns.sort_values(list(sort_columns.columns)).index]
