@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from fedscale.records import _current, store
-from fedscale.report import _objective, legends
+from fedscale.report import _objective, _written, legends
 from fedscale.report._declared import declared_report
 from fedscale.report._notes import _subsets
 from fedscale.report.simulated_time import has_clock, time_report
@@ -76,7 +76,6 @@ def report_all(results: str, sweep: str | None = None) -> list[str]:
         # A sweep gives this advice when it starts, so its own report does not repeat it.
         if advice := _subsets.advice(_current.load(store.join(results, name), "runs")):
             print(advice)
-        for path in paths:
-            print(store.display_path(path))
+        _written.print_paths(paths)
         written += paths
     return written

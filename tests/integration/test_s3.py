@@ -297,13 +297,11 @@ def test_sweep_writes_its_report_to_the_bucket(root, server, monkeypatch):
     done = sweep(results, {})
     assert done.returncode == 0 and done.stderr == "", done.stderr
     assert "run 4/4" in done.stdout and "accuracy %" in done.stdout
-    printed = re.findall(r"^(?:results|wrote): +(s3://.*?) *(?:\(|$)", done.stdout, re.MULTILINE)
+    printed = re.findall(r"^results: +(s3://.*?) *(?:\(|$)", done.stdout, re.MULTILINE)
     assert secret not in done.stdout and key not in done.stdout
-    assert f"s3://{BUCKET}/swept results/figures/dfrost_eps.png?" in done.stdout
-    system = files.locate(printed[0])[0]
-    assert len(printed) > 3
-    for where in printed[1:]:
-        assert system.get_file_info(files.locate(where)[1]).size > 100
+    assert f"s3://{BUCKET}/swept results/figures/dfrost_eps* (csv, tex, png, svg)" in done.stdout
+    for extension in ("csv", "tex", "png", "svg"):
+        assert len(files.read_bytes(results, f"figures/dfrost_eps.{extension}")) > 100
     runs = reading.load(printed[0], "runs")
     assert len(runs) == 4 and (runs["status"] == "completed").all()
     again = sweep(results, {})

@@ -93,7 +93,7 @@ def test_every_format_has_the_mark_and_its_footnote(tmp_path):
     assert [*map(str, shown.columns[0].cells)] == ["Mine ᵃ", "fedavg", "fedprox"]
     assert str(shown.caption).endswith(f"\nCompared with fedavg: ᵃ {note}.")
     page = html_report._comparison_table(SweepSummary.from_frame(table), "s")
-    assert page["rows"][0][0]["text"] == "Mine ᵃ" and note in page["caption"]
+    assert page["rows"][0][0]["text"] == "Mine ᵃ" and note in page["findings"][0]
     build.save_table(tmp_path, "s", table, shown)
     row = pd.read_csv(tmp_path / "figures/s.csv").iloc[0]
     assert (row["effort.note"], row["effort.baseline"]) == (note, "fedavg")

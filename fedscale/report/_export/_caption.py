@@ -65,7 +65,6 @@ def _stated_values(grid: Arrangement, key: str) -> list[object]:
 def about_evaluation(
     grid: Arrangement,
     quantities: Sequence[Value],
-    run_records: pd.DataFrame,
     *,
     last: int,
     num_seeds: int,
@@ -76,28 +75,37 @@ def about_evaluation(
     Args:
         grid: the table's runs.
         quantities: what the table shows, such as the accuracy.
-        run_records: the rows of the `runs` table that belong to these runs.
         last: the number of last evaluations whose mean is a run's final value.
         num_seeds: the usual number of seeds in a cell.
         final: whether the runs' final values are shown, as opposed to curves.
     """
     runs = grid.runs
-    # This is a phrase such as "Final evaluation" or "Mean of the last 3 evaluations".
-    evaluation = _finals.reported_round(grid.sweeps.rounds, last).capitalize()
-    seeds = f"mean ± standard deviation over {num_seeds} seeds" if num_seeds > 1 else "one seed"
+    yield evaluation_note(grid, last, num_seeds, final)
     split = scores.split_name(grid.sweeps.rounds)
-    yield f"{evaluation if final else 'Evaluated'} on the {split} set; {seeds}."
     if split == "test" and any(run.settings.get("data.test_client") for run in runs):
         yield "A held-out client does not train, and its samples are the test set."
     if grid.sweeps.by_client:  # The table shows per-client scores, which need explaining.
         yield from _clients.caption(grid.sweeps, quantities)
-    # These sentences say that the runs use only a subset of a dataset, or evaluate only a
-    # sample of the clients. Each is "" if it does not apply.
-    subset_note = _subsets.caption(run_records)
-    client_sample_note = scores.client_sample_note(grid.sweeps.rounds)
-    for note in (subset_note, client_sample_note):
-        if note:
-            yield markup.plain(note)  # `plain` returns one line of literal text.
+    yield from _partial_data(grid)
+
+
+def evaluation_note(grid: Arrangement, last: int, num_seeds: int, final: bool) -> str:
+    """Return a sentence on the reported round, the data split and the seeds."""
+    evaluation = _finals.reported_round(grid.sweeps.rounds, last).capitalize()
+    seeds = f"mean ± standard deviation over {num_seeds} seeds" if num_seeds > 1 else "one seed"
+    split = scores.split_name(grid.sweeps.rounds)
+    return f"{evaluation if final else 'Evaluated'} on the {split} set; {seeds}."
+
+
+def problems(grid: Arrangement) -> list[str]:
+    """Return the caption's sentences that limit how far these results can be compared."""
+    return [*_unequal_settings(grid), *_partial_data(grid), *_stored_remarks(grid)]
+
+
+def _partial_data(grid: Arrangement) -> list[str]:
+    """Say if the runs use only a subset of a dataset, or evaluate only a sample of the clients."""
+    notes = [_subsets.caption(grid.evidence.runs), scores.client_sample_note(grid.sweeps.rounds)]
+    return [markup.plain(note) for note in notes if note]
 
 
 def about_settings(grid: Arrangement) -> Iterator[str]:
@@ -108,7 +116,11 @@ def about_settings(grid: Arrangement) -> Iterator[str]:
         subject = "Hyperparameters" if all(is_tuned) else "Some rows' hyperparameters"
         yield f"{subject} were tuned on validation data."
     yield from inheritance_note(runs)  # It names the source of values tuned elsewhere.
-    if changed_keys := _overridden_keys(runs, [*grid.row_keys, *grid.column_keys]):
+    yield from _unequal_settings(grid)
+
+
+def _unequal_settings(grid: Arrangement) -> Iterator[str]:
+    if changed_keys := _overridden_keys(grid.runs, [*grid.row_keys, *grid.column_keys]):
         yield markup.plain(f"Changed from the benchmark: {', '.join(changed_keys)}.")
     # These are settings of the experiment, such as `rounds`, that differ without being shown.
     if unequal_keys := grid.unequal_conditions():

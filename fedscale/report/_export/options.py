@@ -13,7 +13,8 @@ from typing import Any
 import click
 
 from fedscale.config import ConfigError
-from fedscale.records.files import display_path, join
+from fedscale.records.files import join
+from fedscale.report._written import print_paths
 
 _OPTIONS = {
     "rows": (
@@ -127,4 +128,4 @@ def export(
                 f"{value.name}: its direction is unknown, so nothing is bold; write "
                 f"{value.name}:min or {value.name}:max"
             )
-    print(*map(display_path, paths), sep="\n")
+    print_paths(paths)

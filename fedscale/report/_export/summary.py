@@ -14,6 +14,7 @@ quantity, and not a number.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -27,7 +28,7 @@ from fedscale.config import ConfigError
 from fedscale.report._export import _caption, _means, _rivals
 from fedscale.report._export._effort_notes import effort_notes
 from fedscale.report._export._samples import Samples, cell_samples
-from fedscale.report._export._titles import Aggregate, capitalize
+from fedscale.report._export._titles import STORED, Aggregate, capitalize
 from fedscale.report._export.arrangement import Arrangement, Place, Position
 from fedscale.report._export.sweeps import Run
 from fedscale.report._export.values import Value
@@ -93,7 +94,9 @@ class Summary:
         for row, *value_cells in zip(self._rows, *cells_by_column, strict=True):
             names = _marked(map(grid.titles.of_value, grid.row_keys, row), row_marks.get(row, ""))
             rows.append([*map(Cell, names), *value_cells])
-        caption = [*self.about_runs(), *self._about_cells([cell for row in rows for cell in row])]
+        all_cells = [cell for row in rows for cell in row]
+        remarks = [*self._about_gaps(all_cells)]
+        caption = [*self.about_runs(), *self._about_cells(all_cells), *remarks]
         return TextTable(
             stubs=[grid.titles.of_key(key, heading=True) for key in grid.row_keys],
             headings=headings,
@@ -101,6 +104,8 @@ class Summary:
             caption=" ".join(caption),
             notes=footnotes,
             caveats=self._interval_caveats(),
+            problems=[*self._width_caveats(), *remarks, *_caption.problems(grid)],
+            legend=" ".join(self._legend()),
             data=self.flat_frame(),
         )
 
@@ -217,12 +222,33 @@ class Summary:
         if not any(cell.difference.half_width > 0 for cell in self._compared.values()):
             return []
         quantity = self.values[0]
-        with_scores = [(cell.difference, cell.mean) for cell in self._compared.values()]
         return [
             *_intervals.tuning_caveats(self.grid.evidence.selections.values()),
             *_intervals.margin_caveats(self.grid.sweeps.margin(quantity.column), quantity.percent),
-            *_intervals.width_caveats(with_scores),
+            *self._width_caveats(),
         ]
+
+    def _width_caveats(self) -> list[str]:
+        cells = self._compared.values()
+        return _intervals.width_caveats((cell.difference, cell.mean) for cell in cells)
+
+    @property
+    def _baseline_title(self) -> str:
+        return self.grid.titles.of_position([*self._baseline], [*self._baseline.values()])
+
+    def _legend(self) -> Iterator[str]:
+        """Yield the sentences that a terminal prints in place of the caption."""
+        grid = self.grid
+        yield _caption.evaluation_note(grid, self.last, self.seeds, final=True)
+        if any(run.is_stored for run in grid.runs):
+            yield f"{STORED} Stored result."
+        if any(math.isfinite(cell.difference.mean) for cell in self._compared.values()):
+            yield f"In parentheses: paired difference from {self._baseline_title} ± 95 % interval."
+            yield from _intervals.tuning_legend(grid.evidence.selections.values())
+            if margin := self.values[0].factor * grid.sweeps.margin(self.values[0].column):
+                yield f"A difference must clear the margin of {margin:.2g}."
+        elif self._pairs:
+            yield "A difference needs at least 3 common seeds."
 
     @cached_property
     def _row_notes(self) -> dict[Position, _footnotes.Note]:
@@ -254,7 +280,6 @@ class Summary:
         yield from _caption.about_evaluation(
             self.grid,
             self.values,
-            self.grid.evidence.runs,
             last=self.last,
             num_seeds=self.seeds,
             final=final,
@@ -264,7 +289,6 @@ class Summary:
 
     def _about_cells(self, cells: Sequence[Cell]) -> Iterator[str]:
         """Yield a caption's sentences on the marks in the cells."""
-        suffixes = "".join(cell.suffix for cell in cells)
         if any(cell.bold for cell in cells):
             yield _about_bold(self.grid)
         if self.mean:
@@ -275,19 +299,22 @@ class Summary:
         targets = [f"{target:g}" for target in _finals.target_suffixes(self.target)]
         if targets:
             yield f"The target is a score of {' or '.join(targets)}."
-        if self._baseline and not self._pairs:
-            yield "No difference is given, because no other cell shares the baseline's dataset."
-        elif self._baseline:
-            title = self.grid.titles.of_position([*self._baseline], [*self._baseline.values()])
+        if self._pairs:
             reasons = [f"{self._num_comparisons} comparisons"] if self._num_comparisons > 1 else []
             if self.grid.sweeps.is_adaptive:
                 reasons.append("adaptive stopping")
             corrected = f", corrected for {' and '.join(reasons)}" if reasons else ""
             yield (
                 f"In parentheses, given at least 3 common seeds: the paired difference from "
-                f"{title}, with its 95 % confidence "
+                f"{self._baseline_title}, with its 95 % confidence "
                 f"interval{corrected}."
             )
+
+    def _about_gaps(self, cells: Sequence[Cell]) -> Iterator[str]:
+        """Yield the sentences on missing differences, seeds and rounds."""
+        if self._baseline and not self._pairs:
+            yield "No difference is given, because no other cell shares the baseline's dataset."
+        suffixes = "".join(cell.suffix for cell in cells)
         # A cell states its own number of seeds if that is unusual, or if some of its runs have no
         # value. In the second case, `format_column` also never makes the cell bold.
         if "(n=" in suffixes:

@@ -63,6 +63,12 @@ def tuning_caveats(selections: Iterable[Selection]) -> list[str]:
     return [repeated] if all(is_repeated) else [repeated, f"For rows with one search, they {limit}"]
 
 
+def tuning_legend(selections: Iterable[Selection]) -> list[str]:
+    """Return the short form of `tuning_caveats`, for a terminal."""
+    has_single_search = any(selection.chosen and not selection.seeds for selection in selections)
+    return ["Intervals omit the variation from tuning."] if has_single_search else []
+
+
 def margin_caveats(margin: float | None, is_percent: bool) -> list[str]:
     """State a benchmark's margin, which is given in the stored unit of its metric."""
     if not margin:

@@ -39,6 +39,8 @@ def summary_table(summary: SweepSummary, title: str = "", width: int = 140) -> T
         notes=footnotes,
         title=title,
         caveats=_table_caption.caveats(summary),
+        problems=_table_caption.problems(summary),
+        legend=_table_caption.legend(summary),
         rules_after=[num_swept - 1],  # The references follow.
         left_aligned=left_aligned,
         optional=_columns.SECONDARY_HEADINGS,

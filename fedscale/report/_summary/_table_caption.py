@@ -1,4 +1,4 @@
-"""Write the caption of a printed summary table."""
+"""Write a summary table's caption, its short legend for the terminal, and its problems."""
 
 from __future__ import annotations
 
@@ -27,11 +27,6 @@ def caption(summary: SweepSummary) -> str:
     sentences = _experiment_notes(summary)
     sentences += _option_notes(summary)
     sentences += _difference_notes(summary)
-    if rising := summary.rising:
-        names = "; ".join(map(legends._printed, rising[:_MAX_NAMED]))
-        if len(rising) > _MAX_NAMED:
-            names += f"; … ({len(rising)} rows)"
-        sentences.append(f"Still rising at the last round, so more rounds would help: {names}.")
     if len(summary.scores) > 1:
         sentences.append("Scores of different tasks are not compared.")
     if per_client := [CLIENT_COLUMNS[key] for key in recorded_client_keys(summary.rows)]:
@@ -42,23 +37,79 @@ def caption(summary: SweepSummary) -> str:
         sentences.append(
             f"Local: weighted by each client's label distribution, or on its own {split} samples."
         )
-    sentences.append(summary.client_sample)
-    return " ".join(sentences).strip()
+    return " ".join([*sentences, *_remarks(summary)])
+
+
+def legend(summary: SweepSummary) -> str:
+    """Return what a reader needs to read the numbers."""
+    sentences = [_evaluation_note(summary), *_objective_notes(summary)]
+    has_intervals = summary.rows["difference_ci"].notna().any()
+    if has_intervals:
+        ranked = summary.objective.measure if summary.objective else summary.task_scores[0]
+        margin = f"clears the margin of {ranked.factor * summary.margin:.2g}"
+        sentences.append(
+            f"Difference: paired, from {_title(summary.baseline)}, with its 95 % interval; "
+            f"* {margin if summary.margin else 'excludes 0'}."
+        )
+    elif summary.rows["difference"].notna().any():
+        sentences.append(f"Difference: paired, from {_title(summary.baseline)}.")
+    if has_intervals:
+        sentences += _intervals.tuning_legend(
+            search for cell in summary.cells for search in cell.selections
+        )
+    if len(targets := [*_finals.target_suffixes(summary.target)]) == 1:  # Headings name several.
+        sentences.append(f"The target is {targets[0]:g}.")
+    return " ".join(sentences)
+
+
+def problems(summary: SweepSummary) -> list[str]:
+    """Return the sentences of the caption and the caveats that concern this result."""
+    return [*_width_caveats(summary), *_remarks(summary)]
+
+
+def _remarks(summary: SweepSummary) -> list[str]:
+    notes = []
+    if rising := summary.rising:
+        names = "; ".join(map(legends._printed, rising[:_MAX_NAMED]))
+        if len(rising) > _MAX_NAMED:
+            names += f"; … ({len(rising)} rows)"
+        notes.append(f"Still rising at the last round, so more rounds would help: {names}.")
+    notes += unimproved_note(map(_title, summary.unimproved))
+    if "verdict" in summary.rows and summary.rows["verdict"].eq("undecided").any():
+        notes.append("Undecided: stopped without a result; more seeds may find a difference.")
+    if summary.lacks_reference:
+        notes.append("Rows with other data or conditions than the reference have no difference.")
+    if unpaired := ", ".join(map(_title, summary.unpaired)):
+        notes.append(f"No difference is given for {unpaired}: no seed matches the baseline's.")
+    if summary.client_sample:
+        notes.append(summary.client_sample)
+    return [*notes, *summary.stored_remarks]
 
 
 def _title(name: str) -> str:
     return legends._printed(format_value(name))
 
 
-def _experiment_notes(summary: SweepSummary) -> list[str]:
-    """Return the sentences on the experiment, and on when and how its runs were evaluated."""
+def _evaluation_note(summary: SweepSummary) -> str:
     split = summary.split
     # The caption says "the same test set" unless a data setting was swept.
     same = "" if any(str(name).startswith("data.") for name in summary.rows.columns) else "same "
     evaluation = summary.reported_round
     if summary.last > 1:  # A short run may have fewer evaluations.
         evaluation = evaluation.replace("evaluations", "evaluations (at most)")
-    notes = [f"Mean ± standard deviation over seeds; {evaluation} on the {same}{split} set."]
+    return f"Mean ± standard deviation over seeds; {evaluation} on the {same}{split} set."
+
+
+def _objective_notes(summary: SweepSummary) -> list[str]:
+    if not (objective := summary.objective):
+        return []
+    direction = "higher" if objective.sign > 0 else "lower"
+    return [f"Ranking and differences use {objective.column}; {direction} is better."]
+
+
+def _experiment_notes(summary: SweepSummary) -> list[str]:
+    """Return the sentences on the experiment, and on when and how its runs were evaluated."""
+    notes = [_evaluation_note(summary)]
     if experiment := ", ".join(summary.experiment):
         notes.append(f"Experiment: {experiment}.")
     if subset := summary.subset:
@@ -68,17 +119,11 @@ def _experiment_notes(summary: SweepSummary) -> list[str]:
 
 def _option_notes(summary: SweepSummary) -> list[str]:
     """Return sentences for the summary table's caption that explain tuning and the target score."""
-    notes = []
-    if objective := summary.objective:
-        notes.append(
-            f"Ranking and differences use {objective.column}; "
-            f"{'higher' if objective.sign > 0 else 'lower'} is better."
-        )
+    notes = _objective_notes(summary)
     if "stored" in summary.rows:
         notes.append(
             "Stored: the benchmark's results for the same seeds, not trained in this sweep."
         )
-        notes += summary.stored_remarks
     if summary.tuned_keys is not None:
         has_race = "race" in summary.tuners
         choice = "selected from" if has_race else "the best of"
@@ -89,7 +134,6 @@ def _option_notes(summary: SweepSummary) -> list[str]:
         )
         if has_race:
             notes.append(RACE_NOTE)
-        notes += unimproved_note(map(_title, summary.unimproved))
     if summary.at:
         notes.append("At a round: a dash means that some seed was not evaluated in that round.")
     if targets := " or ".join(f"{target:g}" for target in _finals.target_suffixes(summary.target)):
@@ -116,20 +160,16 @@ def _difference_notes(summary: SweepSummary) -> list[str]:
             f"confidence interval{stopping} given at least 3 seeds{corrected}; "
             f"* marks intervals that {'clear the margin' if summary.margin else 'exclude 0'}."
         )
-    if is_sequential and summary.rows["verdict"].eq("undecided").any():
-        notes.append("Undecided: stopped without a result; more seeds may find a difference.")
-    if summary.lacks_reference:
-        notes.append("Rows with other data or conditions than the reference have no difference.")
-    if unpaired := ", ".join(map(_title, summary.unpaired)):
-        notes.append(f"No difference is given for {unpaired}: no seed matches the baseline's.")
     return notes
 
 
 def caveats(summary: SweepSummary) -> list[str]:
     """Return the sentences that qualify the table's intervals."""
-    rows = summary.rows
-    if rows["difference_ci"].isna().all():
+    if not summary.rows["difference_ci"].gt(0).any():
         return []
-    intervals = map(_intervals.Interval, rows["difference"], rows["difference_ci"])
-    with_scores = zip(intervals, summary.ranking(), strict=True)
-    return [*summary.interval_caveats, *_intervals.width_caveats(with_scores)]
+    return [*summary.interval_caveats, *_width_caveats(summary)]
+
+
+def _width_caveats(summary: SweepSummary) -> list[str]:
+    intervals = map(_intervals.Interval, summary.rows["difference"], summary.rows["difference_ci"])
+    return _intervals.width_caveats(zip(intervals, summary.ranking(), strict=True))

@@ -6,20 +6,25 @@ Rich narrows the widest columns first, whatever they hold, and so splits "53.1 Â
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import NamedTuple
 
 from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Column, Table
+from rich.text import Text
 
+from fedscale.report._table.markup import to_text
 from fedscale.report._table.model import TextTable
-from fedscale.report._table.typesetting import for_terminal
+from fedscale.report._table.typesetting import findings, for_terminal
 
 _NUMBER = re.compile(r"\*?[-+âˆ’]?\d")
 """The start of a cell that holds a number. A star marks a significant difference."""
 _PADDING = 3
 """The characters that a column needs besides its text: a space on each side, and one border."""
+_held_legends: ContextVar[list[str] | None] = ContextVar("held_legends", default=None)
 
 
 class _Sized(NamedTuple):
@@ -54,8 +59,32 @@ def print_table(console: Console, text_table: TextTable) -> None:
         console.print(table.title, soft_wrap=soft_wrap)
     for block in _blocks(columns, len(text_table.stubs), console.width):
         console.print(_with_fixed_widths(table, block, console.width))
-    if table.caption:
-        console.print(table.caption, soft_wrap=soft_wrap)
+    for line in findings(text_table):
+        console.print(Text(line), soft_wrap=soft_wrap)
+    legend = to_text(text_table.legend or text_table.printed().caption)
+    if (held := _held_legends.get()) is not None:
+        held.append(legend)
+    else:
+        _print_legend(console, legend)
+
+
+@contextmanager
+def legends_last(console: Console) -> Iterator[None]:
+    """Print the tables' legends at the end of the block, so that its warnings precede them."""
+    held: list[str] = []
+    token = _held_legends.set(held)
+    try:
+        yield
+    finally:
+        _held_legends.reset(token)
+    for legend in dict.fromkeys(held):
+        # The legend of a further table is often a part of the first one's.
+        if not any(legend in other and legend != other for other in held):
+            _print_legend(console, legend)
+
+
+def _print_legend(console: Console, legend: str) -> None:
+    console.print(Text(legend, "table.caption"), soft_wrap=not console.is_terminal)
 
 
 def _is_empty(column: Column) -> bool:

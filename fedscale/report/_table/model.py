@@ -46,6 +46,10 @@ class TextTable:
     title: str = ""
     caveats: Sequence[str] = ()
     """Sentences that qualify the whole table, and end its caption."""
+    problems: Sequence[str] = ()
+    """The sentences of the caption and caveats that concern this result in particular."""
+    legend: str = ""
+    """The short text that a terminal prints in place of the caption and the caveats."""
     rules_after: Collection[int] = ()
     """The indices of the rows that a horizontal rule follows."""
     left_aligned: Collection[int] | None = None
@@ -101,6 +105,8 @@ class TextTable:
             notes=[*map(plain, self.notes)],
             title=plain(self.title),
             caveats=[*map(plain, self.caveats)],
+            problems=[*map(plain, self.problems)],
+            legend=plain(self.legend),
         )
 
 

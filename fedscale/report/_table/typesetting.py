@@ -67,12 +67,23 @@ def _text_below(table: TextTable) -> str:
     return "\n".join(map(to_text, [table.caption, *table.notes]))
 
 
+def findings(table: TextTable) -> list[str]:
+    """Return the lines that directly follow a table on a screen: its footnotes and problems."""
+    cell_caveats = table.printed().notes[len(table.notes) :]
+    return [*map(to_text, [*cell_caveats, *table.notes, *table.problems])]
+
+
 def for_page(table: TextTable) -> dict[str, object]:
     """Return the JSON data from which the interactive HTML report draws a table."""
+    lines = findings(table)
     table = table.printed()
+    caption = table.caption
+    for problem in table.problems:
+        caption = caption.replace(f" {problem}", "")
     return {
         "title": to_text(table.title),
-        "caption": _text_below(table),
+        "findings": lines,
+        "caption": to_text(caption),
         "headers": [*map(to_text, table.flat_headings)],
         "rows": [
             [{"text": to_text(cell.text + cell.suffix), "bold": cell.bold} for cell in row]

@@ -10,6 +10,7 @@ from rich.console import Console
 from fedscale.merge.ot import OT
 from fedscale.placement.output import in_notebook
 from fedscale.records import files, reading
+from fedscale.report import _written
 from fedscale.sweep._output import failures, no_effect
 from fedscale.sweep.interrupt import build_resume_command, qualify_commands
 from fedscale.sweep.plan import Plan
@@ -17,6 +18,22 @@ from fedscale.sweep.plan import Plan
 
 def report_results(plan: Plan, console: Console, resume_command: str) -> int:
     """Print a finished sweep's results table, failures and file paths; return the exit status."""
+    from fedscale.report._table._fitting import legends_last
+
+    with legends_last(console):
+        status, written = _print_findings(plan, console, resume_command)
+    folder = files.display_path(plan.folder)
+    if written:
+        console.print(f"results: {folder} (Parquet), {_written.one_line(written)}")
+    elif tables := ", ".join(reading.tables(plan.folder)):
+        console.print(f"results: {folder} ({tables}: Parquet)")
+    if _is_from_command_line(plan):
+        console.print(f"next:    {qualify_commands(_next_command(plan))}")
+    return status
+
+
+def _print_findings(plan: Plan, console: Console, resume_command: str) -> tuple[int, list[str]]:
+    """Print the table and whatever is wrong with it; return the exit status and written paths."""
     sweep = plan.sweep
     written: list[str] = []
     try:
@@ -33,13 +50,7 @@ def report_results(plan: Plan, console: Console, resume_command: str) -> int:
     status = failures.report(plan, runs, console, resume_command)
     for line in _remarks_on_results(plan):
         console.print(line, highlight=False)
-    if tables := ", ".join(reading.tables(plan.folder)):
-        console.print(f"results: {files.display_path(plan.folder)} ({tables}: Parquet)")
-    for path in written:
-        console.print(f"wrote:   {files.display_path(path)}")
-    if _is_from_command_line(plan):
-        console.print(f"next:    {qualify_commands(_next_command(plan))}")
-    return status
+    return status, written
 
 
 def _remarks_on_results(plan: Plan) -> list[str]:
