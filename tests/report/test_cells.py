@@ -15,7 +15,7 @@ from scipy import stats
 import fedscale as fs
 from analysis.published import resolve_command
 from fedscale._papers import PAPERS
-from fedscale.records import _baselines, _inherited, store
+from fedscale.records import _baselines, _inherited, packs, store
 from fedscale.records.tuning import Selection
 from fedscale.report import build, figures, layout, legends, tables, tuning
 from fedscale.report._notes import _evidence
@@ -53,6 +53,7 @@ def reproduction(root):
             score = SCORES[method][seed]
             counts = test_effort.USUAL | {"gradient_samples": samples, "accuracy_averaged": score}
             store.write_rows(root, "s", run_id, "rounds", [records.round_row(1, score, **counts)])
+    packs.pack(root, "s")
     return Results.load(experiments, str(root / "s")), item
 
 
@@ -115,7 +116,8 @@ def test_an_exact_tie_has_an_interval_and_no_star(tmp_path):
 
 def test_an_attacked_row_is_not_compared_with_an_unattacked_one(tmp_path):
     for method, fraction, score in (("fedavg", 0.0, 0.9), ("fedavg", 0.2, 0.3), ("b", 0.2, 0.7)):
-        test_effort.write(tmp_path, method, score=score, settings={"attack.fraction": fraction})
+        attack = {"attack.name": "sign_flip", "attack.fraction": fraction}
+        test_effort.write(tmp_path, method, score=score, settings=attack)
     differences = tables.sweep_table(fs.load(tmp_path / "s"))["difference"]
     assert differences.dropna().tolist() == pytest.approx([-0.4])
 

@@ -910,7 +910,7 @@ def test_report_returns_the_written_paths(tmp_path, capsys):
     names = ["eps.csv", "eps.tex", "eps.png", "eps.svg", "eps_rounds.png", "eps_rounds.svg"]
     assert written == [f"{tmp_path}/figures/{name}" for name in names]
     assert sorted(p.name for p in (tmp_path / "figures").iterdir()) == sorted(names)
-    assert "eps: dfrost · offline" in capsys.readouterr().out
+    assert "eps: D-FROST · offline" in capsys.readouterr().out
     table = tables.sweep_table(reading.load(tmp_path / "eps"))
     saved = pd.read_csv(written[0])
     pd.testing.assert_frame_equal(saved, table, check_dtype=False, rtol=1e-5)

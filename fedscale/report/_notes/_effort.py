@@ -40,7 +40,7 @@ _WEIGHTING = "regime.average"
 _WEIGHTINGS = {"uniform": "equally", "samples": "by samples"}
 _TRAINING_SETTINGS = (
     *("local.batch_size", "local.lr_schedule", "local.decay", "local.warmup_rounds"),
-    *("local.random_crop", "local.random_flip", _WEIGHT_DECAY, _WEIGHTING),
+    *("local.random_crop", "local.random_flip", "local.drop_last", _WEIGHT_DECAY, _WEIGHTING),
 )
 """Conditions of the experiment that neither a row's name nor a measurement reveals."""
 _USUAL_BASELINES = ("fedavg", "dpsgd")
