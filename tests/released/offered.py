@@ -39,6 +39,9 @@ BENCHMARKS = {
     "fmnist-server-v2": "fedavg",
     "fmnist-ring-v2": "dpsgd",
     "fmnist-personal-v2": "ditto",
+    "fmnist-server-v3": "fedavg",
+    "fmnist-ring-v3": "dpsgd",
+    "fmnist-personal-v3": "ditto",
 }
 """The benchmarks with stored baselines, each with a method whose run ID on it is listed."""
 

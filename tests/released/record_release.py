@@ -13,7 +13,7 @@ import shutil
 import sys
 import tarfile
 import tempfile
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -147,21 +147,54 @@ def run_until(command, results, limit=None):
     return sum(result["rounds_done"] > 0 for result in results_so_far)
 
 
-def record_stopped(folder):
-    """Store each interrupted command, and return what it gives when it is not interrupted."""
-    script, expected = runpy.run_path("stopped.py"), {}
+@contextmanager
+def working_in(folder):
+    """Change to `folder` with a copy of `parts`, and finally delete that copy and all figures."""
     shutil.copytree("parts", folder / "parts")
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
-        run_until(script["PRETRAINING"], "results")
+        patch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)
+        yield
+    for unneeded in (folder / "parts", *folder.rglob("figures")):
+        shutil.rmtree(unneeded)
+
+
+def record_stopped(folder):
+    """Store each interrupted command, and return what it gives when it is not interrupted."""
+    script, expected = runpy.run_path("stopped.py"), {}
+    with working_in(folder):
+        if "PRETRAINING" in script:
+            run_until(script["PRETRAINING"], "results")
         for name, (command, limit) in script["COMMANDS"].items():
             with tempfile.TemporaryDirectory() as whole:
                 total = run_until(command, whole)
                 remaining = total - run_until(command, name, limit % total)
                 expected[name] = {"runs": stored_rounds(whole), "remaining": remaining}
-    for unneeded in (folder / "parts", *folder.rglob("figures")):
-        shutil.rmtree(unneeded)
     return expected
+
+
+def edit_method(edit):
+    source = Path("parts/mine.py")
+    source.write_text(source.read_text().replace(*edit))
+
+
+def version_statuses(results):
+    sweeps = (fs.load(f"{results}/{name}", "runs", replaced=True) for name in ("main", "ablation"))
+    return {run.run_id: run.version_status for runs in sweeps for run in runs.itertuples()}
+
+
+def record_cleaned(folder):
+    """Store a cleaned folder with two versions of a method, and return each run's status."""
+    script = runpy.run_path("stopped.py")
+    if "EDIT" not in script:
+        return {}
+    with working_in(folder):
+        run_until(script["MAIN"], "cleaned")
+        run_until(script["ABLATION"], "cleaned")
+        edit_method(script["EDIT"])
+        run_until(script["MAIN"], "cleaned")
+        assert not run_command(cli, ["runs", "clean", "cleaned", "--yes"])
+        return version_statuses("cleaned")
 
 
 def custom_run_ids():
@@ -218,6 +251,7 @@ if __name__ == "__main__":
             "tuned": record_tuning(output),
             "benchmark": record_benchmark(output),
             "stopped": record_stopped(output),
+            "cleaned": record_cleaned(output),
             "definitions": definitions(),
             "hashed_names": hashed_names(),
         }

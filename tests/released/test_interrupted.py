@@ -17,7 +17,7 @@ from fedscale._papers import PAPERS
 from fedscale.compat.older_runs import match_older_runs
 from fedscale.records import tuning
 
-VERSIONS = ("ff312ef", "ad9028a", "24fd958", "1cc4646e", "326b504d", "fd0c20b2")
+VERSIONS = ("ff312ef", "ad9028a", "24fd958", "1cc4646e", "326b504d", "fd0c20b2", "dade2ebb")
 FOLDER = "results/interrupted"
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore:Field name")
 
@@ -45,7 +45,7 @@ def assert_same_rounds(rounds, expected, label):
         np.testing.assert_allclose(rounds[column].to_numpy(float), values, 1e-4, err_msg=label)
 
 
-@pytest.mark.slow_except("ad9028a")
+@pytest.mark.slow_except("dade2ebb")
 @pytest.mark.parametrize("release", VERSIONS[2:], indirect=True)
 def test_a_new_run_has_the_recorded_id_and_results(release):
     for label, expected in release.runs.items():
@@ -114,8 +114,10 @@ def test_an_interrupted_sweep_resumes_to_the_same_results(release):
 @pytest.fixture
 def recorded_rounding(release, monkeypatch):
     """Round Optuna's suggestions as the recording CPU did, because run IDs hash every digit."""
-    trials = fs.load("test-runs/main-validation", "runs")
-    recorded = [*trials["local.lr"], *trials["algorithm.tau"].dropna()]
+    searched = "test-runs" if "test-runs" in release.stopped else "race-finalists"
+    trials = fs.load(f"{searched}/main-validation", "runs")
+    tuned = trials.filter(["local.lr", "algorithm.tau", "algorithm.smoothing"])
+    recorded = [value for key in tuned for value in tuned[key].dropna()]
     independent, relative = TPESampler.sample_independent, TPESampler.sample_relative
 
     def rounded(value):
@@ -129,8 +131,14 @@ def recorded_rounding(release, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", VERSIONS[5:], indirect=True)
-@pytest.mark.parametrize("name", ["tuning", "test-runs", "warm-start", "reproduce"])
+@pytest.mark.parametrize(
+    ("release", "name"),
+    [
+        *(("fd0c20b2", name) for name in ("tuning", "test-runs", "warm-start", "reproduce")),
+        *(("dade2ebb", name) for name in ("race-trials", "race-finalists")),
+    ],
+    indirect=["release"],
+)
 @pytest.mark.usefixtures("without_ray", "recorded_rounding")
 def test_an_interrupted_command_trains_only_what_remains(release, name, monkeypatch):
     table = [item for item in PAPERS["ssdfl"].items if item.name == "table1"]

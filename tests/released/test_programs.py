@@ -254,3 +254,10 @@ def test_documented_commands_with_benchmarks_are_accepted(line, cache, tmp_path,
 def test_documented_commands_with_phases_and_papers_are_accepted(line, cache, tmp_path, run):
     shutil.copytree(HERE / "fd0c20b2/parts", tmp_path, dirs_exist_ok=True)
     assert run(without_training(line))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("line", (HERE / "dade2ebb/commands.txt").read_text().splitlines())
+def test_documented_commands_with_races_are_accepted(line, cache, tmp_path, run):
+    shutil.copytree(HERE / "dade2ebb/parts", tmp_path, dirs_exist_ok=True)
+    assert run(without_training(line))
