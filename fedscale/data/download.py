@@ -18,6 +18,7 @@ import urllib.request
 import zipfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from http import HTTPStatus
 from pathlib import Path
 from typing import IO, Any
 
@@ -28,6 +29,7 @@ DOWNLOAD_TIMEOUT = 20.0
 HEAD_TIMEOUT = 5.0
 AGENT = {"User-Agent": "fedscale"}
 _RETRY_DELAYS_S = (1.0, 4.0, 15.0)
+_BLOCK_BYTES = 2**16
 _TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
 
 
@@ -49,13 +51,15 @@ def checksums(kind: str) -> dict[str, str]:
     return _origin(kind).checksums() if kind else {}
 
 
-def _request(address: str, method: str, timeout: float) -> Any:
+def _request(
+    address: str, method: str, timeout: float, headers: dict[str, str] | None = None
+) -> Any:
     """Send a request and return the response. In offline mode, none goes to the Hub."""
     from huggingface_hub import constants
 
     if constants.HF_HUB_OFFLINE and address.startswith(f"{constants.ENDPOINT}/"):
         raise OSError("HF_HUB_OFFLINE forbids requests to the Hugging Face Hub")
-    request = urllib.request.Request(address, headers=AGENT, method=method)
+    request = urllib.request.Request(address, headers=AGENT | (headers or {}), method=method)
     return urllib.request.urlopen(request, timeout=timeout)
 
 
@@ -79,23 +83,31 @@ def _algorithm(digest: str) -> str:
 def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str], None]) -> None:
     """Download a file to `path`, trying each URL until the checksum, if any, matches.
 
-    URLs with a transient failure, such as a timeout or an interrupted transfer, are tried again.
+    URLs with a transient failure, such as a timeout or an interrupted transfer, are tried again,
+    from the first missing byte if possible. Only retries that get no further are limited.
 
     Raises:
         OSError: all URLs failed; the message gives the last reason for each.
     """
     reasons: dict[str, str] = {}
-    for delay_s in (*_RETRY_DELAYS_S, None):
+    transfer = _Transfer(path, digest)
+    delays = iter(_RETRY_DELAYS_S)
+    most_bytes = 0
+    while True:
         to_retry = []
         for address in addresses:
             try:
-                _download_once(path, address, digest, tell)
+                transfer.attempt(address, tell)
                 return
             # An interrupted chunked response raises HTTPException rather than OSError.
             except (OSError, http.client.HTTPException) as error:
                 reasons[address] = " ".join(f"{type(error).__name__}: {error}".split())
                 if _is_transient(error):
                     to_retry.append(address)
+        if transfer.size > most_bytes:
+            most_bytes = transfer.size
+            delays = iter(_RETRY_DELAYS_S)
+        delay_s = next(delays, None)
         if not to_retry or delay_s is None:
             break
         tell(f"retrying {path.name} in {delay_s:g} s ({reasons[to_retry[0]]})")
@@ -104,25 +116,82 @@ def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str]
     raise OSError("; ".join(f"{address}: {reason}" for address, reason in reasons.items()))
 
 
-def _download_once(path: Path, address: str, digest: str, tell: Callable[[str], None]) -> None:
-    """Download one URL to `path`, and verify the file's length and any checksum."""
-    hasher = hashlib.new(_algorithm(digest).lower(), usedforsecurity=False)
-    with _request(address, "GET", DOWNLOAD_TIMEOUT) as response, path.open("wb") as out:
-        content_length = response.headers.get("Content-Length") or ""
-        has_length = content_length.isdecimal()
-        size_text = f" ({int(content_length) / 2**20:,.1f} MiB)" if has_length else ""
-        tell(f"downloading {path.name}{size_text}")
-        with _with_progress(response, content_length) as stream:
-            while block := stream.read(1 << 20):
-                hasher.update(block)
+class _Transfer:
+    """The download of one file, which each attempt continues with an HTTP range request."""
+
+    def __init__(self, path: Path, digest: str) -> None:
+        self._path = path
+        self._digest = digest
+        self._restart()
+
+    def _restart(self) -> None:
+        self.size = 0
+        self._hasher = hashlib.new(_algorithm(self._digest).lower(), usedforsecurity=False)
+        self._validators: dict[str, str] = {}  # the ETag or date of the received bytes, by URL
+
+    def attempt(self, address: str, tell: Callable[[str], None]) -> None:
+        """Download the rest of the file from one URL, and verify its length and any checksum."""
+        with self._open(address) as response:
+            start = self.size
+            content_length = response.headers.get("Content-Length") or ""
+            _, _, range_total = response.headers.get("Content-Range", "").partition("/")
+            total = range_total if start else content_length
+            size_text = f" ({int(total) / 2**20:,.1f} MiB)" if total.isdecimal() else ""
+            start_text = f", continuing at {start / 2**20:,.1f} MiB" if start else ""
+            tell(f"downloading {self._path.name}{size_text}{start_text}")
+            with _with_progress(response, content_length) as stream:
+                self._append(stream)
+        checksum = self._hasher.hexdigest()
+        if checksum == self._digest:
+            return
+        if total.isdecimal() and self.size != int(total):
+            raise ConnectionError(f"received {self.size:,} of {int(total):,} bytes")
+        if self._digest:
+            self._restart()
+            # If the file was joined from parts, a retry from its start may succeed.
+            error = ConnectionError if start else OSError
+            raise error(f"{_algorithm(self._digest)} is {checksum}, expected {self._digest}")
+
+    def _open(self, address: str) -> Any:
+        """Return a response that starts at byte `size`, which is reset if that is necessary."""
+        headers = self._range_headers(address)
+        try:
+            response = _request(address, "GET", DOWNLOAD_TIMEOUT, headers)
+        except urllib.error.HTTPError as error:
+            if not headers or error.code != HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
+                raise
+            self._restart()
+            return self._open(address)
+        content_range = response.headers.get("Content-Range", "")
+        if headers and content_range.startswith(f"bytes {self.size}-"):
+            return response
+        self._restart()
+        if headers and content_range:  # The server has sent another range.
+            response.close()
+            return self._open(address)
+        validator = response.headers.get("ETag") or response.headers.get("Last-Modified")
+        self._validators[address] = validator or ""
+        return response
+
+    def _range_headers(self, address: str) -> dict[str, str]:
+        """Ask for the missing bytes, unless a change of the file would go unnoticed."""
+        if not self.size:
+            return {}
+        headers = {"Range": f"bytes={self.size}-"}
+        if self._digest:
+            return headers
+        validator = self._validators.get(address)
+        return headers | {"If-Range": validator} if validator else {}
+
+    def _append(self, stream: IO[bytes]) -> None:
+        if self.size and self._path.stat().st_size != self.size:  # An earlier write has failed.
+            self._restart()
+            raise ConnectionError("the partial file is incomplete")
+        with self._path.open("ab" if self.size else "wb") as out:
+            while block := stream.read(_BLOCK_BYTES):
                 out.write(block)
-    if hasher.hexdigest() == digest:
-        return
-    received_bytes = path.stat().st_size
-    if has_length and received_bytes != int(content_length):
-        raise ConnectionError(f"received {received_bytes:,} of {int(content_length):,} bytes")
-    if digest:
-        raise OSError(f"{_algorithm(digest)} is {hasher.hexdigest()}, expected {digest}")
+                self._hasher.update(block)
+                self.size += len(block)
 
 
 def _is_transient(error: Exception) -> bool:
