@@ -12,8 +12,8 @@ import re
 import shlex
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import cache
-from importlib import metadata
 from pathlib import Path
 
 from fedscale.install import pip_command
@@ -28,6 +28,12 @@ GPU_FILES = ("nvidia", "nvhost", "nvmap", "kfd", "dxg")
 _CHECKOUT = Path(__file__).parents[1]
 _TORCH_BUILDS = {12: "cu126", 13: "cu130"}
 """PyTorch's build for each major CUDA version. It runs on every driver of that major version."""
+_TESTED_TORCH = {"torch": "2.14.1", "torchvision": "0.29.1"}
+"""The versions in constraints.txt. They have both builds, whereas later ones have no cu126."""
+_CAPABILITIES = {12: range(50, 100), 13: range(75, 1000)}
+"""The compute capabilities that each of these builds supports; 75 stands for 7.5."""
+_CAPABILITY_ATTRIBUTES = (75, 76)
+"""The attributes of `cuDeviceGetAttribute` for the major and the minor compute capability."""
 _NO_CUDA_DEVICE = (34, 100)
 """The results of `cuInit` with the toolkit's stub library, and without a visible GPU."""
 
@@ -214,30 +220,71 @@ def diagnose_gpus() -> str:
         return f"PyTorch cannot initialize CUDA ({cause}); check the GPU with nvidia-smi"
 
 
+def _load_driver() -> ctypes.CDLL | None:
+    try:
+        return ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return None
+
+
+def _cuda_version(driver: ctypes.CDLL) -> tuple[int, int]:
+    """Return the newest CUDA version that the driver supports, as (major, minor)."""
+    version = ctypes.c_int()
+    driver.cuDriverGetVersion(ctypes.byref(version))
+    return divmod(version.value // 10, 100)  # 12020 means CUDA 12.2.
+
+
+def _first_capability(driver: ctypes.CDLL) -> int:
+    """Return the first GPU's compute capability, such as 86 for 8.6, or 0 if it is unknown."""
+    major, minor = ctypes.c_int(), ctypes.c_int()
+    with suppress(AttributeError):  # A library that stands in for the driver may lack the function.
+        for value, attribute in zip((major, minor), _CAPABILITY_ATTRIBUTES, strict=True):
+            driver.cuDeviceGetAttribute(ctypes.byref(value), attribute, 0)
+    return 10 * major.value + minor.value
+
+
 def _diagnose_driver() -> str:
     """Explain why PyTorch sees no GPU, or return "" if NVIDIA's driver sees none either."""
-    try:
-        driver = ctypes.CDLL("libcuda.so.1")
-    except OSError:
+    driver = _load_driver()
+    if driver is None:
         return ""
     status = driver.cuInit(0)
     if status in _NO_CUDA_DEVICE:
         return ""
     if status:
         return f"the NVIDIA driver fails with CUDA error {status}; check it with nvidia-smi"
-    version = ctypes.c_int()
-    driver.cuDriverGetVersion(ctypes.byref(version))
-    major, minor = divmod(version.value // 10, 100)  # 12020 means CUDA 12.2.
+    major, minor = _cuda_version(driver)
     old_driver = f"the NVIDIA driver supports only CUDA {major}.{minor}"
     if major < min(_TORCH_BUILDS):
         return f"{old_driver}; update the driver"
-    command = _torch_install_command(_TORCH_BUILDS[min(major, max(_TORCH_BUILDS))])
+    remedy = _gpu_remedy(_first_capability(driver))
     built_for = torch.version.cuda
     if not built_for:
-        return f"this PyTorch build has no CUDA support; to use the GPU, run: {command}"
+        return f"this PyTorch build has no CUDA support; to use the GPU, {remedy}"
     if major < int(built_for.partition(".")[0]):
-        return f"{old_driver} and PyTorch needs {built_for}; update the driver, or run: {command}"
+        return f"{old_driver} and PyTorch needs {built_for}; {remedy}"
     return "PyTorch cannot initialize CUDA; call torch.cuda.init() in Python to see why"
+
+
+def _gpu_remedy(capability: int) -> str:
+    """Say how to get a PyTorch build that supports both the driver and a GPU of `capability`."""
+    no_known_build = "look for a build that supports the GPU on pytorch.org"
+    suitable = [
+        cuda for cuda in _TORCH_BUILDS if not capability or capability in _CAPABILITIES[cuda]
+    ]
+    if not suitable:
+        return no_known_build
+    driver = _load_driver()
+    driver_cuda = _cuda_version(driver)[0] if driver else max(suitable)
+    cuda = max((each for each in suitable if each <= driver_cuda), default=min(suitable))
+    build = _TORCH_BUILDS[cuda]
+    install = f"run: {_torch_install_command(build)}"
+    has_suitable_build = (torch.version.cuda or "").startswith(f"{cuda}.")
+    if cuda <= driver_cuda:
+        is_installed = has_suitable_build and torch.version.__version__.endswith(build)
+        return no_known_build if is_installed else install
+    update = f"update the driver to one for CUDA {cuda}, which this GPU needs"
+    return update if has_suitable_build else f"{update}, and then {install}"
 
 
 def _diagnose_kernels(num_gpus: int) -> str:
@@ -257,12 +304,7 @@ def _diagnose_kernels(num_gpus: int) -> str:
         # Binary kernels (sm) run within one major version, PTX (compute) on every later GPU.
         if any(kind == "compute" or version // 10 == major for kind, version in older_builds):
             continue
-        # The GPU is too new for this build if it has older kernels, and too old otherwise.
-        build = _TORCH_BUILDS[max(_TORCH_BUILDS) if older_builds else min(_TORCH_BUILDS)]
-        if torch.version.__version__.endswith(build):
-            remedy = "look for a build that supports it on pytorch.org"
-        else:
-            remedy = f"run: {_torch_install_command(build)}"
+        remedy = _gpu_remedy(10 * major + minor)
         hide = "hide this GPU with CUDA_VISIBLE_DEVICES, or " if num_gpus > 1 else ""
         return (
             f"this PyTorch build has no kernels for GPU {index} "
@@ -278,10 +320,7 @@ def _torch_install_command(build: str) -> str:
     if environment == _CHECKOUT / ".venv" and (environment / "runtime-installed").exists():
         # `make` has to remember the build, or its next installation would restore the default.
         return shlex.join(["make", "-C", str(_CHECKOUT), "install", f"TORCH_BUILD={build}"])
-    packages = []
-    for name in ("torch", "torchvision"):
-        release, _, _ = metadata.version(name).partition("+")
-        packages.append(f"{name}=={release}+{build}")
+    packages = [f"{name}=={release}+{build}" for name, release in _TESTED_TORCH.items()]
     index = f"https://download.pytorch.org/whl/{build}"
     return pip_command("install", *packages, "--index-url", index)
 

@@ -1,6 +1,7 @@
 """GPUs that PyTorch cannot use are skipped, and `fedscale doctor` explains why."""
 
 import re
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -42,6 +43,41 @@ def test_the_remedy_fits_the_driver(monkeypatch, status, version, built_for, mes
     assert machine.local_gpus() == 0
 
 
+@pytest.mark.parametrize(
+    ("capability", "driver_version", "built_for", "remedy"),
+    [
+        ((12, 0), 12080, "13.0", "; update the driver to one for CUDA 13, which this GPU needs$"),
+        ((12, 0), 12080, "12.6", "; update the driver .* and then run: .*cu130"),
+        ((12, 0), 13000, "12.6", "; run: .*cu130"),
+        ((7, 0), 12080, "13.0", "; run: .*cu126"),
+        ((7, 0), 13000, None, "GPU, run: .*cu126"),
+        ((3, 7), 12000, None, "look for a build"),
+    ],
+)
+def test_the_remedy_fits_the_gpu_too(monkeypatch, capability, driver_version, built_for, remedy):
+    driver = SimpleNamespace(
+        cuInit=lambda flags: 0,
+        cuDriverGetVersion=lambda out: setattr(out._obj, "value", driver_version),
+        cuDeviceGetAttribute=lambda out, key, _: setattr(out._obj, "value", capability[key - 75]),
+    )
+    monkeypatch.setattr(machine, "_load_driver", lambda: driver)
+    monkeypatch.setattr(machine, "_visible_gpus", lambda: int(built_for == "12.6"))
+    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_50", "sm_90"])
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda index: capability)
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda index: "Some GPU")
+    monkeypatch.setattr(torch.version, "cuda", built_for)
+    monkeypatch.setattr(torch.version, "__version__", "2.16.0")
+    assert re.search(remedy, machine.diagnose_gpus())
+
+
+def test_the_advised_pytorch_is_the_pinned_one(monkeypatch):
+    monkeypatch.setattr("sys.prefix", "elsewhere")
+    monkeypatch.setattr("importlib.metadata.version", lambda name: "2.16.0")
+    advised = re.findall(r"(\S+)\+cu126", machine._torch_install_command("cu126"))
+    pins = (Path(__file__).parents[2] / "constraints.txt").read_text().splitlines()
+    assert len(advised) == 2 and set(advised) <= set(pins)
+
+
 def test_make_replaces_pytorch_only_in_its_own_environment(tmp_path, monkeypatch):
     monkeypatch.setattr(machine, "_CHECKOUT", tmp_path)
     monkeypatch.setattr("sys.prefix", str(tmp_path / ".venv"))
@@ -69,6 +105,8 @@ def test_gpus_without_kernels_are_not_used(monkeypatch, capabilities, architectu
     monkeypatch.setattr(torch.cuda, "get_device_capability", capabilities.__getitem__)
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda index: "Some GPU")
     monkeypatch.setattr(torch.version, "__version__", "2.14.1+cu130")
+    monkeypatch.setattr(machine, "_load_driver", lambda: None)
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
     started = {}
     monkeypatch.setattr(ray_internals, "init_local", lambda _, **options: started.update(options))
     monkeypatch.setattr(local, "_shutdown", lambda: None)
