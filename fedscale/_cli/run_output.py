@@ -9,7 +9,6 @@ from rich.console import Console
 
 from fedscale.config import RunConfig, help_texts
 from fedscale.config._subsets import log_subset, printed_by
-from fedscale.data.custom.loading import omit_reported
 from fedscale.tasks import measures
 
 if TYPE_CHECKING:
@@ -102,11 +101,8 @@ def _format_evaluation(record: dict[str, Any], config: RunConfig) -> str:
 
 
 def print_outcome(result: Run, console: Console) -> None:
-    """Print a finished run's warnings, clusters, best round and status."""
+    """Print a finished run's clusters, best round and status."""
     summary = result.summary
-    # `omit_reported` drops the warnings about the dataset, which were printed before training.
-    if warnings := omit_reported(summary["warnings"]):
-        console.print(f"warning: {warnings}")
     if len(result.clusters):
         # The table has one row per candidate clustering, of which the run has chosen one. Its
         # column "clusters" holds the members of each cluster.

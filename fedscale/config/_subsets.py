@@ -164,13 +164,18 @@ _output = ContextVar[Callable[[str], object]]("output")
 def log_subset(data: Data, dataset: Dataset | None = None) -> None:
     """Log the `subset_note` of `data`, unless it has already been logged."""
     if note := subset_note(data, dataset):
-        write = _output.get(_log_once)
+        write = message_writer(default=_log_once)
         write(note)
+
+
+def message_writer(default: Callable[[str], object]) -> Callable[[str], object]:
+    """Return the function of the enclosing `printed_by` block, or else `default`."""
+    return _output.get(default)
 
 
 @contextmanager
 def printed_by(write: Callable[[str], object]) -> Iterator[None]:
-    """Send the messages of `log_subset` to `write`, since commands keep stderr for problems."""
+    """Send a run's notes and warnings to `write`, since commands keep stderr for problems."""
     token = _output.set(cache(write))  # Each message is written once.
     try:
         yield

@@ -10,6 +10,7 @@ payload) are added afterwards, from the in-process worker or from the run's chec
 
 from __future__ import annotations
 
+import logging
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
@@ -25,8 +26,9 @@ from fedscale.compat._member_names import with_earlier_names
 from fedscale.config import ConfigError, RunConfig
 from fedscale.config._recording import recording
 from fedscale.config._rerun import rerun_advice
-from fedscale.config._subsets import log_subset
+from fedscale.config._subsets import log_subset, message_writer
 from fedscale.data.catalogue import Dataset
+from fedscale.data.custom.loading import omit_reported
 from fedscale.engine import pools
 from fedscale.engine._preflight import check_model
 from fedscale.engine.errors import ClientFailedError
@@ -43,6 +45,7 @@ from fedscale.records.state import PopulationPayload
 if TYPE_CHECKING:
     import pandas as pd
 
+log = logging.getLogger(__name__)
 
 MAX_DEFAULT_CPUS = 8
 """The most CPUs that an in-process run uses by default; more hardly speed it up."""
@@ -116,6 +119,8 @@ def run(
     on_measure: Callable[[dict[str, Any]], None] | None = None,
 ) -> Run:
     """Train and evaluate one configuration.
+
+    Each of the run's warnings is logged once, and is also kept in `summary["warnings"]`.
 
     Args:
         config: the configuration, usually from `preset`.
@@ -296,15 +301,24 @@ def _drive_session(call: Callable[[str], Any], on_measure: _OnMeasure) -> Run:
     `call` invokes a `_Session` method by name, either directly or on a Ray actor.
     """
     done = call("start")
+    _log_warnings(call("take_warnings"))
     reported_round = 0
     while not done:
         record, done = call("advance")
+        _log_warnings(call("take_warnings"))
         # A run that diverges under early stopping ends with an earlier round.
         if on_measure is not None and record["round"] > reported_round:
             reported_round = record["round"]
             on_measure(record)
     result: Run = call("finish")
     return result
+
+
+def _log_warnings(warnings: list[str]) -> None:
+    write = message_writer(default=log.warning)
+    # `omit_reported` drops the warnings that were logged while the dataset was read.
+    for text in filter(None, map(omit_reported, warnings)):
+        write(f"warning: {text}")
 
 
 class _Session:
@@ -321,6 +335,7 @@ class _Session:
         self.pool = pool
         self.sink = sink
         self.capture = OutputCapture()
+        self.taken_warnings: set[str] = set()
 
     def captured(self, method: str) -> Any:
         """Call a method of this Ray actor and capture what it prints."""
@@ -345,6 +360,13 @@ class _Session:
         """Train until the next evaluation; return its metrics, and whether the run has ended."""
         record = self.orchestrator.advance()
         return record, self.orchestrator.done
+
+    def take_warnings(self) -> list[str]:
+        """Return the run's warnings that no earlier call has returned."""
+        warnings = dict.fromkeys(self.orchestrator.warnings)
+        new_warnings = [text for text in warnings if text not in self.taken_warnings]
+        self.taken_warnings.update(new_warnings)
+        return new_warnings
 
     def finish(self) -> Run:
         """Return the result. The caller adds the clients' state if the run has trained."""
