@@ -11,7 +11,7 @@ import logging
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from types import ModuleType
+from types import FunctionType, ModuleType
 
 from fedscale.identity import modules
 from fedscale.identity._graph import hashes_before_runs
@@ -129,9 +129,15 @@ def pin_fingerprints(parts: Iterable[Part]) -> Iterator[None]:
     kinds = {type(part) for part in parts if part.origin and not part.origin.installed}
     # Each class is walked before and after the run, to find the variables that the run changes.
     initial_walks = {kind: _walked(kind) for kind in kinds}
+    reached = [node.value for walk in initial_walks.values() for node in walk.nodes]
+    functions = [value for value in reached if isinstance(value, FunctionType)]
     try:
         # `register_modules` puts modules into `sys.modules`, where imports in functions find them.
-        with cache_fingerprints(), modules.register_modules(_late_imports(initial_walks.values())):
+        with (
+            cache_fingerprints(),
+            modules.register_modules(_late_imports(initial_walks.values())),
+            modules._computed_imports(functions),
+        ):
             # Fill the cache before the run can change any variable. A hyperparameter search may
             # plan further runs inside this block, and these must get the same fingerprints.
             for kind in kinds:

@@ -3,8 +3,9 @@
 The distinction matters because the user's code is hashed into run IDs, whereas an installed module
 counts only by its name. Here, "installed" also covers the standard library and fedscale itself.
 
-A custom component's file can import other files in its folder, its siblings, as a script can. None
-of them stays in `sys.modules`, so two folders may each have their own `helpers.py`.
+A custom component's file can import other files in its folder, its siblings, as a script can. It
+can also import those in the working directory. None of them stays in `sys.modules`, so two folders
+may each have their own `helpers.py`.
 """
 
 from __future__ import annotations
@@ -13,17 +14,20 @@ import csv
 import importlib
 import importlib.util
 import os
+import pkgutil
 import sys
 import sysconfig
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import lru_cache
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
+from fedscale._bytecode import referenced_names
 from fedscale.identity._files import hash_file
+from fedscale.identity.code import IMPORTS
 
 SIBLINGS = "__fedscale_beside__"
 """The name of an attribute that fedscale adds to each module that it loads from a user's folder.
@@ -191,7 +195,7 @@ def import_from_folder(folder: str, own: dict[str, ModuleType]) -> Iterator[None
     """Resolve imports as a script in `folder` would, then restore `sys.modules`.
 
     Args:
-        folder: the directory to search first.
+        folder: the directory to search first. The working directory is searched last.
         own: the modules that were already imported from it, by name. The modules that the `with`
             block imports from the folder are added to this dict.
     """
@@ -200,31 +204,95 @@ def import_from_folder(folder: str, own: dict[str, ModuleType]) -> Iterator[None
     # A .pyc file records its source's modification time in whole seconds, so it could hide an edit.
     sys.dont_write_bytecode = True
     # Set aside the user's modules from other folders whose names also exist in this one.
+    local_names = _module_names(path)
     hidden = {
         name: sys.modules.pop(name)
         for name, module in list(sys.modules.items())
-        if module is not None and _shadows(name, module, path)
+        if name.partition(".")[0] in local_names and _shadows(name, module, path)
     }
     sys.modules.update(own)
     before = set(sys.modules)
     sys.path.insert(0, folder)
     importlib.invalidate_caches()
+    imported: dict[str, ModuleType] = {}
     try:
-        yield
+        with _searching_last([os.getcwd()], imported):
+            yield
     finally:
         sys.dont_write_bytecode = previous_flag
         if folder in sys.path:
             sys.path.remove(folder)
         # Record the modules that the block imported from the folder, before they are unregistered.
         for name in set(sys.modules) - before:
-            module = sys.modules[name]
-            if _is_users_module_in(module, path):
-                own[name] = module
-                source_hash = digest(getattr(module, "__file__", None))
-                vars(module).update({SIBLINGS: own, HASH: source_hash})
+            if _is_users_module_in(sys.modules[name], path):
+                imported[name] = sys.modules[name]
+        for module in imported.values():
+            source_hash = digest(getattr(module, "__file__", None))
+            vars(module).update({SIBLINGS: own, HASH: source_hash})
+        own.update(imported)
         for name in own:
             sys.modules.pop(name, None)
         sys.modules.update(hidden)
+
+
+@contextmanager
+def _searching_last(folders: Iterable[str], imported: dict[str, ModuleType]) -> Iterator[None]:
+    """Extend `sys.path` for a block, and then add the modules that this has found to `imported`."""
+    searched = {os.path.abspath(entry) for entry in sys.path}
+    added = [folder for folder in folders if folder not in searched]
+    before = set(sys.modules)
+    sys.path += added
+    try:
+        yield
+    finally:
+        for folder in added:
+            for name in set(sys.modules) - before:
+                if _was_found_in(name, Path(folder)):
+                    imported[name] = sys.modules[name]
+            if folder in sys.path:
+                sys.path.remove(folder)
+
+
+def _was_found_in(name: str, folder: Path) -> bool:
+    """Return whether a loaded module, or its top-level package, lies directly in `folder`."""
+    return _has_module(folder, name) and _is_users_module_in(sys.modules[name], folder)
+
+
+def _module_names(folder: Path) -> set[str]:
+    """Return the names that may be those of modules or packages in `folder`."""
+    try:
+        return {entry.name.removesuffix(".py") for entry in folder.iterdir()}
+    except OSError:
+        return set()
+
+
+def _has_module(folder: Path, name: str) -> bool:
+    top_name = name.partition(".")[0]
+    return (folder / f"{top_name}.py").is_file() or (folder / top_name).is_dir()
+
+
+@contextmanager
+def _computed_imports(functions: Iterable[FunctionType]) -> Iterator[None]:
+    """Let the functions of loaded files import their siblings by names computed at run time."""
+    folders = {
+        folder_of(function.__globals__)
+        for function in functions
+        if SIBLINGS in function.__globals__
+        and not set(IMPORTS).isdisjoint(referenced_names(function.__code__))
+    }
+    names = [module.name for folder in folders for module in pkgutil.iter_modules([folder])]
+    # With equal names in two folders, a function could silently get the other folder's module.
+    if not folders or len(set(names)) < len(names):
+        yield
+        return
+    imported: dict[str, ModuleType] = {}
+    importlib.invalidate_caches()
+    try:
+        with _searching_last([*sorted(folders), os.getcwd()], imported):
+            yield
+    finally:
+        for name in imported:
+            sys.modules.pop(name, None)
 
 
 def _shadows(name: str, module: ModuleType, folder: Path) -> bool:
@@ -234,8 +302,7 @@ def _shadows(name: str, module: ModuleType, folder: Path) -> bool:
         return False
     if not isinstance(module, ModuleType) or is_installed_module(vars(module)):
         return False
-    folder_has_name = (folder / f"{top_name}.py").is_file() or (folder / top_name).is_dir()
-    return folder_has_name and not _is_users_module_in(module, folder)
+    return _has_module(folder, name) and not _is_users_module_in(module, folder)
 
 
 def _is_users_module_in(module: Any, folder: Path) -> bool:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from fedscale.config._subsets import subset_note
+from fedscale.identity.fingerprint import pin_fingerprints
 from fedscale.placement import output
 from fedscale.placement.output import in_notebook
 from fedscale.records import _inherited
@@ -54,7 +55,9 @@ def run(plan: Plan) -> int:
 
     console = _console()
     if plan.request.dry_run:
-        dry_run.describe(plan, console, tuning)
+        # The trial steps of a dry run need the same imports as training.
+        with pin_fingerprints(part for config in plan.every for part in config.parts):
+            dry_run.describe(plan, console, tuning)
         for note in _subset_notes(plan):
             console.print(note)
         return 0
