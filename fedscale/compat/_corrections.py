@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from fedscale.algorithms._runtime.declarations import exchanges, has_custom_loss
+from fedscale.algorithms._runtime.declarations import exchanges, referenced_names
+from fedscale.algorithms._runtime.loss_hook import has_custom_loss
 from fedscale.compat.members import is_builtin_class
 from fedscale.config.run import RunConfig
 from fedscale.models._lora_targets import PATTERN_SYNTAX
@@ -22,6 +23,7 @@ from fedscale.models.factories import CallableComponent
 from fedscale.models.full.custom import ModuleBackbone
 from fedscale.models.named import PretrainedBackbone
 from fedscale.part import Part, has_custom_hook, overrides_hook
+from fedscale.records.provenance import started_before
 from fedscale.regimes.asynchronous import AsyncGossip, Asynchronous
 from fedscale.regimes.push_sum import PushSum
 
@@ -127,6 +129,19 @@ def _has_custom_algorithm(run: RunConfig) -> bool:
     return run.algorithm is not None and not is_builtin_class(type(run.algorithm))
 
 
+def _may_borrow_a_loss(run: RunConfig) -> bool:
+    """Return whether the user's algorithm extends FedLC, or calls any class's `client_update`."""
+    if not _has_custom_algorithm(run):
+        return False
+    return _has_algorithm(run, "fedlc") or "client_update" in referenced_names(type(run.algorithm))
+
+
+def _had_loss_hook(stored: Any) -> Any:
+    """Return which stored runs were last trained by a release with the hook `client_loss`."""
+    versions = stored.reindex(columns=["versions"])["versions"]
+    return versions.map(lambda text: not started_before("0.8.0", text, warnings=""))
+
+
 def _may_misapply_deadline(run: RunConfig) -> bool:
     """Return whether partial work may have had another length than the clock assumed."""
     built_in = "fedfomo", "fedmd", "fedrep"
@@ -224,6 +239,19 @@ def _has_metric_function_on_custom_task(run: RunConfig) -> bool:
 # Each entry gives the release, the condition on a planned run, and the cause. A warning names only
 # the first causes that apply, so the privacy bugs of a release come before its other bugs.
 CORRECTIONS = (
+    Correction(
+        "0.9.0",
+        _may_borrow_a_loss,
+        "the algorithm builds on FedLC's client_update(), or delegates to another algorithm that "
+        "has a client_loss()",
+        may_affect_stored=_had_loss_hook,
+    ),
+    Correction(
+        "0.9.0",
+        lambda run: run.fast_paths and has_custom_loss(run.algorithm),
+        "client_loss() skips a batch, has infinite class weights or uses a bare `except:`",
+        may_affect_stored=_had_loss_hook,
+    ),
     Correction(
         "0.8.0",
         lambda run: run.warm_start,

@@ -166,6 +166,10 @@ class BatchedTraining:
 
     def _gradients(self, state: Payload, batch: Batch) -> tuple[Payload, Tensor]:
         """Return the clients' gradients and losses for one mini-batch, at the weights `state`."""
+        if isinstance(self.loss, GroupLoss):
+            result = self.learner._group_loss_gradients(state, batch, self.loss)
+            if result is not None:
+                return result
         if self.loss is not None:
             return custom_loss.gradients(self.learner, self.loss, state, *batch)
         compute = partial(

@@ -28,9 +28,11 @@ class GroupLoss:
     function: Callable[[list[int], Tensor, Tensor], Tensor]
     places: Sequence[int] = ()
 
-    def at(self, rows: slice) -> GroupLoss:
+    def at(self, rows: slice | Sequence[int]) -> GroupLoss:
         """Return the loss of the clients in `rows`."""
-        return replace(self, places=self.places[rows])
+        if isinstance(rows, slice):
+            return replace(self, places=self.places[rows])
+        return replace(self, places=[self.places[row] for row in rows])
 
     def __call__(self, logits: Tensor, labels: Tensor, sizes: Sequence[int]) -> Tensor:
         """Return each client's loss, given padded mini-batches and their true `sizes`."""

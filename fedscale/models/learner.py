@@ -119,6 +119,15 @@ class Learner:
         """
         raise NotImplementedError
 
+    def _group_loss_gradients(
+        self, payload: Payload, batch: Batch, loss: GroupLoss
+    ) -> tuple[Payload, Tensor] | None:
+        """Return the result of `gradients` with `loss` in place of the task's loss.
+
+        This method is an optional shortcut: None tells the caller to differentiate `outputs`.
+        """
+        return None
+
     def _sgd_steps(
         self,
         payload: Payload,

@@ -35,6 +35,7 @@ FAMILIES: dict[str, tuple[str, dict[str, Any]]] = {
     "server": ("fedavg", {"regime.participation": 1}),
     "client state": ("scaffold", {"regime.participation": 1}),
     "fs.Algorithm": ("fedper", {"regime.participation": 1}),
+    "client_loss": ("fedlc", {"regime.participation": 1, "backbone.name": "mlp"}),
     "gossip": ("dpsgd", {"graph.degree": 2}),
     "asynchronous": ("fedasync", {"regime.concurrency": 2}),
     "clusters": ("ssdfl", {"graph.degree": 2, "rounds": 1, "regime.tau_a": 2}),

@@ -209,4 +209,5 @@ def test_a_stored_run_that_may_be_wrong_is_not_reused_silently(case, cause, tmp_
         }
         return reuse_warnings([run], pd.DataFrame([run.flat() | row]))
 
-    assert cause in "".join(warnings("0.7.0")) and not warnings("0.8.0")
+    assert cause in "".join(warnings("0.7.0")) and not warnings(fs.__version__)
+    assert "predate fedscale 0.8.0" not in "".join(warnings("0.8.0"))

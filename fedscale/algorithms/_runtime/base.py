@@ -7,14 +7,17 @@ tell the engine what a subclass defines, validate the subclass, and find the bui
 from __future__ import annotations
 
 import pkgutil
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from fedscale import algorithms
 from fedscale.algorithms._runtime import checks, conflicts, declarations, sampling
 from fedscale.algorithms._runtime.attribute_watcher import STATE_ADVICE
+from fedscale.algorithms._runtime.loss_hook import custom_loss
 from fedscale.algorithms._runtime.unread_settings import unread_settings
+from fedscale.compat.members import is_builtin_class
 from fedscale.part import Part, RunSettings, overrides_hook
 
 if TYPE_CHECKING:
@@ -94,9 +97,12 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         The update's "model" is a complete or partial state dict. Clients without samples are not
         called.
         """
+        # The loss is that of `self`, to which the run's algorithm may have delegated this call.
+        hook = custom_loss(type(self))
+        loss = client._hook_loss(partial(hook, self)) if hook else None
         # `client.model` already has the received weights. A subclass may change the message before
         # it calls this method, so `_model_from` loads such changes and then returns `client.model`.
-        client.train(client._model_from(message), client._hook_loss())
+        client.train(client._model_from(message), loss)
         return {"model": client.model.state_dict()}
 
     def client_loss(self, client: Client, outputs: Tensor, y: Tensor) -> Tensor:
@@ -217,11 +223,39 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         classes = (member for member in vars(module).values() if isinstance(member, type))
         return next(kind for kind in classes if issubclass(kind, Algorithm) and kind.key == name)
 
+    @classmethod
+    def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
+        super().__pydantic_init_subclass__(**kwargs)
+        loss = vars(cls).get(declarations.LOSS_HOOK)
+        if loss and is_builtin_class(cls):
+            assert "client_update" not in vars(cls), "define client_loss or client_update, not both"
+            cls.client_update = _update_with_loss(cls, loss)  # type: ignore[method-assign]
+
     def __setattr__(self, name: str, value: Any) -> None:
         # All clients share one algorithm object, so a hook must not keep its state in attributes.
         if name.startswith("_") or name in type(self).model_fields:
             return super().__setattr__(name, value)
         raise TypeError(f"self.{name} cannot be set: {STATE_ADVICE}")
+
+
+def _update_with_loss(owner: type, loss: Callable[..., Tensor]) -> Callable[..., dict[str, Any]]:
+    """Return the `client_update` of a built-in method that is written as a `client_loss`.
+
+    Users inherit, borrow and bypass that hook as they do any other built-in method's. It must
+    therefore bring its loss along, whichever algorithm calls it.
+    """
+
+    def client_update(self: Algorithm, client: Client, message: dict[str, Any]) -> dict[str, Any]:
+        """Train with the method's loss, unless a subclass has replaced that loss."""
+        if custom_loss(type(self)):
+            return Algorithm.client_update(self, client, message)
+        client.train(client.model, client._hook_loss(partial(loss, self)))
+        return {"model": client.model.state_dict()}
+
+    # Pickles and run IDs refer to a built-in function by its name.
+    client_update.__module__ = owner.__module__
+    client_update.__qualname__ = f"{owner.__qualname__}.client_update"
+    return client_update
 
 
 # `select`, `metrics` and `client_loss` did not exist in earlier releases, so a user's subclass may

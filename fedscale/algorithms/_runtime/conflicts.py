@@ -73,8 +73,8 @@ def _local_training_conflicts(run: RunSettings) -> Iterator[str]:
     has_other_local_training = run.local.key != "train" or run.local.origin
     if has_other_local_training:
         yield (
-            f"client_update() replaces {run.local.as_setting}; use a method with local.name=train, "
-            "such as fedavg or dpsgd"
+            f"an fs.Algorithm has its own local training, which replaces {run.local.as_setting}; "
+            "use a method with local.name=train, such as fedavg or dpsgd"
         )
 
 

@@ -18,7 +18,6 @@ import sys
 from collections.abc import Callable
 from functools import lru_cache
 from itertools import pairwise
-from types import FunctionType
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from pydantic import BaseModel
@@ -37,7 +36,7 @@ LATER_HOOKS = {"select": ("server", "candidates"), "metrics": ("client", "model"
 """The hooks (methods that fedscale calls) that were added in later releases, with their arguments.
 An older class may use their names for a helper or a setting."""
 LOSS_HOOK = "client_loss"
-"""Another such hook, which `loss_hook` tells from an older class's member."""
+"""Another such hook, which the module `loss_hook` tells from an older class's member."""
 PROTOCOLS = {"server": "fedavg", "gossip": "dpsgd", "push_sum": "sgp", "fedbuff": "fedbuff"}
 """For each `protocol` that a class may declare, the built-in method that gives its defaults."""
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -184,60 +183,6 @@ def has_hook(algorithm_class: type, name: str) -> bool:
     # taken for a helper if the class calls it itself, because a hook is called by fedscale.
     is_helper = f"self.{name}" in attributes_read(algorithm_class)
     return not is_helper
-
-
-@_cached
-def loss_hook(algorithm_class: type) -> FunctionType | None:
-    """Return the class's hook `client_loss`, or None if it trains with the task's loss.
-
-    A member of that name is an older class's helper if the class calls it itself, or if it takes
-    other arguments. These include `(model, x, y)`, the arguments of a loss for `client.train`.
-    """
-    for cls in own_classes(algorithm_class):
-        method = vars(cls).get(LOSS_HOOK)
-        if not isinstance(method, FunctionType) or not _has_loss_arguments(method):
-            continue
-        is_helper = LOSS_HOOK in referenced_names(algorithm_class, skip=LOSS_HOOK)
-        if is_builtin_class(cls) or not is_helper:
-            return method
-    return None
-
-
-def has_custom_loss(algorithm: object) -> bool:
-    """Return whether an algorithm has a hook `client_loss` that the user has written."""
-    algorithm_class: type = type(algorithm)
-    hook = loss_hook(algorithm_class)
-    return hook is not None and not hook.__module__.startswith("fedscale.")
-
-
-def _has_loss_arguments(method: FunctionType) -> bool:
-    signature = inspect.signature(method)
-    try:
-        signature.bind("self", "client", "outputs", "y")
-    except TypeError:
-        return False
-    return "model" not in signature.parameters
-
-
-def unused_loss_warnings(algorithm_class: type) -> list[str]:
-    """Return the warnings about methods that look like the loss hook, for a class without one."""
-    texts = []
-    for cls in own_classes(algorithm_class):
-        for name, member in vars(cls).items():
-            if "loss" not in name or not isinstance(member, FunctionType | staticmethod):
-                continue
-            method = f"{algorithm_class.__name__}.{name}()"
-            if name not in referenced_names(algorithm_class, skip=name):
-                texts.append(
-                    f"{method} is never called; to train with it, define it as "
-                    "client_loss(self, client, outputs, y)"
-                )
-            elif name == LOSS_HOOK and _has_loss_arguments(getattr(cls, name)):
-                texts.append(
-                    f"{method} is not the default training loss, because the class calls it "
-                    "itself; to make it the default, move the shared code to another method"
-                )
-    return texts
 
 
 def ignores_message(algorithm_class: type, name: str) -> bool:

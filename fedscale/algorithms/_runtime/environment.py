@@ -6,16 +6,20 @@ The engine creates one `Environment` per run and worker process, and passes it t
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any
 
 from torch import Tensor
 
-from fedscale.algorithms._runtime import declarations, features
+from fedscale.algorithms._runtime import features
 from fedscale.algorithms._runtime.conditions import ConditionWatcher
 from fedscale.algorithms._runtime.loader import Samples
+from fedscale.algorithms._runtime.loss_hook import (
+    has_custom_loss,
+    training_loss,
+    unused_loss_warnings,
+)
 from fedscale.algorithms._runtime.models import Models
 from fedscale.part import RunSettings, overrides_hook
 
@@ -70,25 +74,21 @@ class Environment:
         return {"device": self.models.device, "config": self.conditions.config, **sizes}
 
     @cached_property
-    def loss_hook(self) -> Callable[..., Tensor] | None:
+    def loss_hook(self) -> partial[Tensor] | None:
         """The algorithm's `client_loss(client, outputs, y)`, or None for the task's loss.
 
         Only training with the default loss reads this, so only then is a misnamed hook reported.
         """
         algorithm_class: type = type(self.run.algorithm)
-        if hook := declarations.loss_hook(algorithm_class):
+        if hook := training_loss(algorithm_class):
             return partial(hook, self.run.algorithm)
-        self.warnings.update(declarations.unused_loss_warnings(algorithm_class))
+        self.warnings.update(unused_loss_warnings(algorithm_class))
         return None
 
     @cached_property
     def has_custom_loss(self) -> bool:
-        """Whether the user has written a `client_loss`, which `client.train` then uses by default.
-
-        That of a built-in method serves only the default `client_update`, because a subclass from
-        an earlier release expects `client.train(model)` to use the task's loss.
-        """
-        return declarations.has_custom_loss(self.run.algorithm)
+        """Whether the user has written a `client_loss`, which `client.train` then uses."""
+        return has_custom_loss(self.run.algorithm)
 
     @cached_property
     def perturbs(self) -> bool:

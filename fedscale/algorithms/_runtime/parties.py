@@ -42,6 +42,7 @@ from fedscale.algorithms._runtime.effort import LEARNING_RATE, SCHEDULE
 from fedscale.algorithms._runtime.environment import Environment
 from fedscale.algorithms._runtime.fixed_layers import split_off_fixed_layers
 from fedscale.algorithms._runtime.loader import FIRST_BLOCK_BYTES, Loader, Samples, sample_order
+from fedscale.algorithms._runtime.loss_hook import custom_loss
 from fedscale.algorithms._runtime.models import set_mode
 from fedscale.algorithms._runtime.optimizer_groups import optimizer_groups
 from fedscale.algorithms._runtime.optimizers import torch_optimizer
@@ -639,8 +640,9 @@ class Client(Party):
         """
         activity = self._activity
         if loss is None and self._is_in_client_update():
-            hook_loss = self._hook_loss()
-            loss = hook_loss if self._environment.has_custom_loss else None
+            hook = self._environment.loss_hook
+            if hook and self._environment.has_custom_loss:
+                loss = self._hook_loss(hook)
         optimizer = self._optimizer(parameters, model, is_internal=True)
         trained_parameters = [
             tensor for group in optimizer.param_groups for tensor in group["params"]
@@ -693,12 +695,10 @@ class Client(Party):
 
     # The steps of `train`
 
-    def _hook_loss(self) -> Callable[[nn.Module, Any, Tensor], Tensor] | None:
-        """Return the algorithm's `client_loss` as a loss for `train`, or None if it has none."""
-        hook = self._environment.loss_hook
-        if hook is None:
-            return None
-        self._activity.used_loss_hook = True
+    def _hook_loss(self, hook: partial[Tensor]) -> Callable[[nn.Module, Any, Tensor], Tensor]:
+        """Convert a `client_loss` that is bound to its algorithm to a loss for `train`."""
+        if hook.func is custom_loss(type(self._environment.run.algorithm)):
+            self._activity.used_loss_hook = True
 
         def loss(model: nn.Module, x: Any, y: Tensor) -> Tensor:
             value = hook(self, self.predict(model, x), y)

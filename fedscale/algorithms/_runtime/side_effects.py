@@ -12,6 +12,7 @@ import dis
 from collections.abc import Iterator
 from enum import Enum
 from functools import lru_cache
+from itertools import pairwise
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 
 import torch
@@ -25,12 +26,11 @@ _LIBRARIES = "fedscale", "functools", "itertools", "math", "numpy", "operator", 
 _CONSTANTS = type(None), int, float, str, bytes, range, Enum, torch.dtype, torch.device
 _INPUT_AND_OUTPUT = {"print", "breakpoint", "open", "save"}
 _REFLECTION = {"eval", "exec", "globals", "vars", "getattr", "setattr"}
-_AUTOGRAD = {"grad", "backward", "requires_grad", "register_hook"}
+_AUTOGRAD = {"grad", "backward", "requires_grad", "register_hook", "grad_fn", "is_leaf"}
 _STATEMENTS = {
     "STORE_GLOBAL": "assigns a global variable",
     "STORE_ATTR": "assigns an attribute",
-    "CHECK_EXC_MATCH": "catches exceptions",  # It could hide an error that only vmap raises.
-    "JUMP_IF_NOT_EXC_MATCH": "catches exceptions",
+    "SETUP_FINALLY": "catches exceptions",  # This starts a `try` statement in Python 3.10.
 }
 
 
@@ -63,10 +63,12 @@ def _effects_in(code: CodeType, enclosing_names: set[str]) -> Iterator[str]:
     """Describe the statements and calls in a function's code that may have side effects."""
     for name in sorted(set(code.co_names) & (_INPUT_AND_OUTPUT | _REFLECTION | _AUTOGRAD)):
         yield f"uses {name}"
-    for instruction in dis.get_instructions(code):
+    for instruction, following in pairwise(dis.get_instructions(code)):
         operation, operand = instruction.opname, instruction.argval
         if operation in _STATEMENTS:
             yield _STATEMENTS[operation]
+        elif operation == "PUSH_EXC_INFO" and following.opname != "WITH_EXCEPT_START":
+            yield "catches exceptions"  # It could hide an error that only vmap raises.
         elif operation == "STORE_DEREF" and operand in enclosing_names:
             yield "assigns a nonlocal variable"
         elif operation == "IMPORT_NAME" and not _is_library(operand):

@@ -97,7 +97,8 @@ def take_steps(
         batch_loss.backward(inputs=trained_parameters)
         if counts_passes:
             activity.meter.count_samples(y.shape[0])
-        return batch_loss.detach()
+        # The losses are stacked later, and a skipped batch's `torch.zeros(1)` has another shape.
+        return batch_loss.detach().squeeze() if batch_loss.ndim else batch_loss.detach()
 
     # SAM computes the gradients a second time, so its `step` gets `compute_gradients` as a closure.
     step_arguments = (compute_gradients,) if environment.perturbs else ()

@@ -6,7 +6,9 @@ The hook is written for one client. `BatchedLoss` calls it in the first of these
    tensor's value in Python, and `_RestrictedClient` if it uses a member that has no batched form.
 2. Once per client, with ordinary tensors. Branches, `.item()`, logs and `client.state` work here.
 3. On the plain loop, to which the caller falls back after a `NeedsPlainLoopError`. This is needed
-   for `client.model`, and for the global generators, which are seeded once per client.
+   for `client.model`, and for the global generators, which are seeded once per client. It is also
+   needed for a loss that does not depend on the outputs: `torch.optim` then skips the step, whereas
+   the batched loop would apply momentum and weight decay.
 
 The hook runs in every step, so a branch that only a later batch or round takes is noticed too.
 """
@@ -14,13 +16,17 @@ The hook runs in every step, so a branch that only a later batch or round takes 
 from __future__ import annotations
 
 import random
+import warnings
 from collections.abc import Callable, Sequence, Set
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.autograd.graph import Node
 
+from fedscale.algorithms._runtime.autograd_graph import all_nodes
+from fedscale.algorithms._runtime.declarations import referenced_names
 from fedscale.algorithms._runtime.parties import Client
 from fedscale.models.full.dropout import rng_state
 
@@ -35,6 +41,7 @@ _SINGLE_CLIENT_MEMBERS = _SHARED_MEMBERS.union(
     {"shared_rng", "state", "warn"},
 )
 """The members that do not depend on the client's module or on its data loaders."""
+_VMAP_LOOP_WARNING = "There is a performance drop because we have not yet implemented the batching"
 
 
 class NeedsPlainLoopError(Exception):
@@ -71,6 +78,8 @@ class BatchedLoss:
         if clients[0]._environment.batches_per_round:
             self._single_client_members -= {"state"}
         self._generators = _generator_states(clients[0].device)
+        self._reads_label_counts = reads_label_counts(clients[0])
+        _ignore_vmap_loop_warning()
 
     def __call__(self, places: list[int], logits: Tensor, labels: Tensor) -> Tensor:
         """Return the loss of each client in `places`, given tensors (clients, batch, …)."""
@@ -86,8 +95,6 @@ class BatchedLoss:
         if self._checks_early:  # Most random losses are noticed before any work is wasted.
             self._checks_early = False
             self.check_generators()
-        if not losses.requires_grad:
-            raise NeedsPlainLoopError("client_loss() has no gradient")
         return losses.to(logits.dtype)
 
     def check_generators(self) -> None:
@@ -99,27 +106,55 @@ class BatchedLoss:
             raise NeedsPlainLoopError("client_loss() draws random numbers")
 
     def _vectorized(self, places: list[int], logits: Tensor, labels: Tensor) -> Tensor:
-        def loss(outputs: Tensor, y: Tensor, label_counts: Tensor) -> Tensor:
+        def loss(outputs: Tensor, y: Tensor, label_counts: Tensor | None = None) -> Tensor:
             client = _RestrictedClient(self._clients[0], _SHARED_MEMBERS, label_counts)
             return self._hook(client, outputs, y)
 
-        counts = torch.stack([self._clients[place].label_counts for place in places])
-        counts_version = counts._version  # PyTorch increases it with every change in place.
         # The hook may change its arguments in place before it fails, so it gets copies.
-        losses: Tensor = torch.vmap(loss)(logits.clone(), labels.clone(), counts)
-        if counts._version != counts_version:
-            raise ValueError("a change of client.label_counts must last until the next batch")
+        outputs = logits.clone()
+        outputs_node = outputs.grad_fn
+        losses: Tensor
+        if self._reads_label_counts:
+            counts = torch.stack([self._clients[place].label_counts for place in places])
+            counts_version = counts._version  # PyTorch increases it with every change in place.
+            losses = torch.vmap(loss)(outputs, labels.clone(), counts)
+            if counts._version != counts_version:
+                raise ValueError("a change of client.label_counts must last until the next batch")
+        else:
+            losses = torch.vmap(loss)(outputs, labels.clone())
+        _check_dependence(losses, outputs_node)
         return losses.reshape(len(places))
 
-    def _single(self, place: int, outputs: Tensor, y: Tensor) -> Tensor:
+    def _single(self, place: int, logits: Tensor, y: Tensor) -> Tensor:
         client = _RestrictedClient(self._clients[place], self._single_client_members)
-        try:
-            # Autograd forbids changing a result of `unbind` in place, so the hook gets copies.
-            return self._hook(client, outputs.clone(), y.clone()).reshape(())
-        except NeedsPlainLoopError:
-            raise
-        except Exception as error:  # The plain loop reports it with the client, file and line.
-            raise NeedsPlainLoopError(f"client_loss() raises {error!r}") from error
+        # Autograd forbids changing a result of `unbind` in place, so the hook gets copies.
+        outputs = logits.clone()
+        outputs_node = outputs.grad_fn
+        loss = self._hook(client, outputs, y.clone()).reshape(())
+        _check_dependence(loss, outputs_node)
+        return loss
+
+
+def reads_label_counts(client: Client) -> bool:
+    """Return whether the algorithm's code names `label_counts`, which takes time to compute.
+
+    If this overlooks a use, the call under `torch.vmap` fails, and the hook is called per client.
+    """
+    return "label_counts" in referenced_names(type(client._environment.run.algorithm))
+
+
+def _check_dependence(loss: Tensor, outputs_node: Node | None) -> None:
+    """Raise a NeedsPlainLoopError unless the backward pass of `loss` reaches the outputs."""
+    if outputs_node not in all_nodes([loss.grad_fn]):
+        raise NeedsPlainLoopError("client_loss() does not depend on the outputs")
+
+
+def _ignore_vmap_loop_warning() -> None:
+    """Hide PyTorch's note that vmap runs an operator in a loop, on which a user cannot act."""
+    # Each change of the filters, even by `catch_warnings`, makes Python repeat all other warnings.
+    patterns = [getattr(message, "pattern", "") for _, message, *_ in warnings.filters]
+    if _VMAP_LOOP_WARNING not in patterns:
+        warnings.filterwarnings("ignore", _VMAP_LOOP_WARNING)
 
 
 def _generator_states(device: torch.device) -> tuple[object, ...]:

@@ -8,6 +8,7 @@ the client as if its hook had been called.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 
 import numpy as np
@@ -16,12 +17,14 @@ from torch import Tensor
 
 from fedscale.algorithms._runtime import declarations
 from fedscale.algorithms._runtime.effort import ALL_CONDITIONS, Effort
+from fedscale.algorithms._runtime.loss_hook import builtin_loss, training_loss
 from fedscale.algorithms._runtime.parties import Client
 from fedscale.algorithms._runtime.side_effects import possible_side_effect
 from fedscale.config import RunConfig
 from fedscale.engine._algorithms.batched_loss import BatchedLoss, NeedsPlainLoopError
 from fedscale.engine._algorithms.runner import AlgorithmRunner
 from fedscale.local import cohort
+from fedscale.local._epochs import epoch_size
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
 from fedscale.machine import is_out_of_memory
 from fedscale.models._group_loss import GroupLoss
@@ -82,9 +85,10 @@ def configuration_obstacle(run: RunConfig) -> str:
     """Return the part of `obstacle` that is known without building the model."""
     assert run.algorithm is not None
     algorithm_class: type = type(run.algorithm)
-    loss = declarations.loss_hook(algorithm_class)
+    loss = training_loss(algorithm_class)
     is_sam = _sam_radius(run) is not None and not loss
-    if overrides_hook(run.algorithm, "client_update") and not is_sam:
+    has_batched_form = is_sam or builtin_loss(algorithm_class)
+    if overrides_hook(run.algorithm, "client_update") and not has_batched_form:
         return "it defines client_update()"
     if not run.fast_paths:
         return "fast_paths=false"
@@ -157,21 +161,38 @@ def train_together(
             context=view,
             _shuffle=not step._position.batch,
         )
+    except NeedsPlainLoopError:
+        raise
     except Exception as error:
         if is_out_of_memory(error):
             raise NeedsPlainLoopError("the GPU ran out of memory") from error
+        if loss:  # If the loss is at fault, the plain loop reports the client, file and line.
+            raise NeedsPlainLoopError(f"batched training raises {error!r}") from error
         raise
     if loss:
         loss.check_generators()
         runner.hooks.check_shared_values("client_loss")
+        _check_finite(fit)
 
     sizes = np.array([client.num_samples for client in clients])
+    sizes = epoch_size(run.local, sizes, runner.context.learner)
     if step._position.batch:
         samples = step_samples(run.local, step, ids, sizes)
     else:
         samples = processed_samples(run.local, sizes, fit.steps.numpy())
     _record_training(clients, fit, samples.tolist(), passes_per_step=1 if rho is None else 2)
     return payload | fit.params | fit.buffers, fit.moments
+
+
+def _check_finite(fit: cohort.Fit) -> None:
+    """Leave it to the plain loop to decide whether training with a custom loss diverges.
+
+    `torch.vmap` replaces some operators by others that treat infinities differently. For example,
+    `cross_entropy` then multiplies the gradient by the weights of classes that the batch lacks.
+    """
+    total = torch.stack([rows.sum() for rows in fit.params.values()]).sum()
+    if not math.isfinite(total.item() + fit.loss.sum().item()):
+        raise NeedsPlainLoopError("client_loss() or its gradient is not finite")
 
 
 def prepare_mistake_checks(

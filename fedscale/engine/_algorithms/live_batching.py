@@ -17,7 +17,7 @@ from fedscale.algorithms._runtime.entries import OPTIMIZERS
 from fedscale.algorithms._runtime.optimizer_groups import optimizer_groups
 from fedscale.algorithms._runtime.parties import Client
 from fedscale.engine._algorithms import batched_training
-from fedscale.engine._algorithms.batched_loss import NeedsPlainLoopError
+from fedscale.engine._algorithms.batched_loss import NeedsPlainLoopError, reads_label_counts
 from fedscale.engine._algorithms.node import Node
 from fedscale.engine._algorithms.runner import AlgorithmRunner
 from fedscale.models.passes import to_device
@@ -51,7 +51,7 @@ class NodeGroup:
         rows = self._rows
         has_all_rows = len(rows) == len(weights)
         start = layout.entries(weights if has_all_rows else weights.index_select(0, rows))
-        if self.runner.environment.loss_hook:
+        if self.runner.environment.loss_hook and reads_label_counts(clients[0]):
             self._supply_label_counts(clients)
         has_momentum = getattr(self.runner.run.optimizer, "momentum", 0)
         momentum = (self._momentum or self._load_momentum()) if has_momentum else None

@@ -20,6 +20,7 @@ from torch.func import vmap
 from torch.overrides import TorchFunctionMode
 
 from fedscale.models import passes
+from fedscale.models._group_loss import GroupLoss
 from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
 from fedscale.models.full.network import Network
 from fedscale.models.passes import BatchSlice, gather_padded, to_device
@@ -33,10 +34,13 @@ def vmap_gradients(
     labels: Tensor,
     counts: Sequence[int],
     chunk: int,
+    *,
+    group_loss: GroupLoss | None = None,
 ) -> tuple[Payload, Tensor]:
     """Return each client's gradients and mean loss, and update the buffers and seeds in `payload`.
 
     `inputs` and `labels` concatenate the clients' mini-batches, whose sizes are `counts`.
+    `group_loss` replaces the task's loss, and needs a `chunk` that holds a whole mini-batch.
     """
     # A group lists the batches of one pass, which has at most `chunk` samples. A larger batch
     # is split over several passes or, with `uncut_batches`, runs whole in a pass of its own.
@@ -48,7 +52,9 @@ def vmap_gradients(
         has_all_clients = clients == list(range(len(counts)))
     # The generator is lazy, so the forward passes run inside the `with` block below.
     forward_passes = (
-        _forward(learner, payload, inputs, labels, counts, group, has_all_clients)
+        _forward(
+            learner, payload, inputs, labels, counts, group, has_all_clients, group_loss=group_loss
+        )
         for group in groups
     )
     with preserve_rng_state(learner.device, needed=learner.random):  # for dropout
@@ -78,6 +84,8 @@ def _forward(
     counts: Sequence[int],
     group: list[BatchSlice],
     has_all_clients: bool,
+    *,
+    group_loss: GroupLoss | None,
 ) -> tuple[Tensor, Payload, Tensor]:
     """Run one training forward pass for a group of clients.
 
@@ -102,11 +110,14 @@ def _forward(
     logits = run_clients(
         network, params, buffers, x, dropout_seeds, one_by_one=learner.one_by_one, kernels=kernels
     ).logits
-    loss_sums = network.losses(logits, y, [batch_slice.size for batch_slice in group])
     # The forward pass has updated the copies in `buffers`, which are now written back.
     for name, path in network._buffer_paths.items():
         if name in payload:
             payload[name][index] = buffers[path].to(payload[name].dtype)
+    sizes = [batch_slice.size for batch_slice in group]
+    if group_loss:
+        return index, params, group_loss.at(clients)(logits, y, sizes)
+    loss_sums = network.losses(logits, y, sizes)
     # Each sum is divided by the size of the client's whole batch, so that the parts of a split
     # batch add up to its mean loss.
     batch_sizes = to_device([counts[client] for client in clients], learner.device)

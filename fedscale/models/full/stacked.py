@@ -522,6 +522,16 @@ class Stacked(Learner):
         )
         return grads, losses
 
+    def _group_loss_gradients(
+        self, payload: Payload, batch: Batch, loss: GroupLoss
+    ) -> tuple[Payload, Tensor] | None:
+        """Differentiate `loss` in the passes that `gradients` uses, if these run under vmap."""
+        if self._plain or self._direct:
+            return None
+        _, _, counts = batch
+        chunk = max(self._samples_per_training_pass(), *counts)
+        return vmap_gradients(self, payload, *batch, chunk, group_loss=loss)
+
     def _sgd_steps(
         self,
         payload: Payload,
