@@ -21,7 +21,8 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import csv, parquet
 
-from fedscale.data._sample_hashes import overlap, sorted_hashes
+from fedscale.data._overlap import overlap
+from fedscale.data._sample_hashes import sorted_hashes
 from fedscale.data.custom import loading
 from fedscale.records import _trained_samples
 

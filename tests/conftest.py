@@ -141,4 +141,5 @@ def cache(monkeypatch, tmp_path):
     for name, empty in (("held", {}), ("_checked", {}), ("_logged", set())):
         monkeypatch.setattr(loading, name, empty)
     monkeypatch.setattr(_in_memory, "held", loading.held)  # Both names refer to one dict.
+    monkeypatch.setattr(_in_memory, "sources", {})
     return tmp_path / "cache"

@@ -8,6 +8,7 @@ from typing import Any
 
 from fedscale.config import ConfigError, parse_overrides
 from fedscale.config.settings import apply_overrides
+from fedscale.config.slots import requested_task
 from fedscale.config.user_errors import wrap_component_error
 from fedscale.data import sources
 from fedscale.data.base import Data, Dirichlet
@@ -23,9 +24,10 @@ def show_partition(name: str, words: Sequence[str], seed: int, out: str | None) 
     # `apply_overrides(default, base class, settings)` applies the settings to a default component.
     # They may also select another subclass of the base class, as `data.partition=iid` does.
     backbone = apply_overrides(CNN(), Backbone, backbone_settings) if backbone_settings else None
-    data_config = apply_overrides(
-        Dirichlet(clients=20), Data, _settings_with_prefix(overrides, "data.")
-    )
+    default = Dirichlet(clients=20)
+    if task := requested_task(overrides):
+        default = default.reading(task._target_type == "continuous", task._target_type == "masks")
+    data_config = apply_overrides(default, Data, _settings_with_prefix(overrides, "data."))
     assert isinstance(data_config, Data)
     try:
         summary = PartitionSummary.of(data_config, seed)
@@ -46,12 +48,13 @@ def _parse_settings(name: str, words: Sequence[str]) -> dict[str, Any]:
     """Return the command's overrides, and reject those that do not affect what it shows."""
     overrides = {"data.name": name, **parse_overrides(words)}
     for key, value in overrides.items():
-        is_other_setting = not key.startswith(("data.", "backbone."))
+        is_other_setting = not key.startswith(("data.", "backbone.")) and key != "task.name"
         is_second_dataset = key == "data.name" and value != name
         if is_other_setting or is_second_dataset:
             raise ConfigError(
                 f"{key}={value}: `fedscale data show` takes one dataset name, followed only by "
-                "data.* settings and a language model's backbone.* settings; remove this argument"
+                "data.* settings, task.name and a language model's backbone.* settings; remove "
+                "this argument"
             )
     return overrides
 

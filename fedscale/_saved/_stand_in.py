@@ -79,6 +79,7 @@ def _stand_in_dataset(config: RunConfig, input_format: Any) -> Dataset:
         test=split,
         vocabulary=input_format.get("vocabulary", 0),
         preprocessing=input_format.get("preprocessing", ""),
+        _target_scale=input_format.get("unit"),
     )
     if "mean_image" in input_format:
         dataset = replace(dataset, _mean_image=np.array(input_format["mean_image"], np.float32))

@@ -398,7 +398,8 @@ class Model(nn.Module):
         outputs = torch.cat([self._logits(batch) for batch in batches])
         if self._target_scale is None:
             return outputs
-        standardized_predictions = outputs[:, 0]  # A regression model has one output.
+        _, input_format = self._source
+        standardized_predictions = outputs if input_format.get("targets") else outputs[:, 0]
         return self.task.in_unit(standardized_predictions, self._target_scale)
 
     def _logits(self, batch: np.ndarray) -> Tensor:

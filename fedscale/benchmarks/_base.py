@@ -36,7 +36,7 @@ _EXPERIMENT_SLOTS = (
 _EXPERIMENT_SETTINGS = ("rounds", "precision", "regime.participation", "regime.clients_per_round")
 _TRAINING_SETTINGS = {
     "local": """epochs steps batch_size random_crop random_flip decay lr_schedule warmup_rounds
-        lr_step_rounds lr_step_factor""",
+        lr_step_rounds lr_step_factor drop_last""",
     "optimizer": "weight_decay",
     "regime": "name code mix_after train_rounds",
 }

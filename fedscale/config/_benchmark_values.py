@@ -125,7 +125,7 @@ def _with_settings(fields: Mapping[str, Any], settings: Mapping[str, Any]) -> di
     settings_by_slot: dict[str, dict[str, Any]] = {}
     for key, value in settings.items():
         if key in BASES:
-            updated[key] = resolve_component(key, updated.get(key, DEFAULTS[key]), value)
+            updated[key] = resolve_component(key, updated.get(key, DEFAULTS[key]), value, settings)
             continue
         check_key(key, value)
         if "." in key:

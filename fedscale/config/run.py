@@ -586,7 +586,7 @@ def _group_overrides(overrides: Mapping[str, Any], parts: Mapping[str, Part]) ->
     by_slot: dict[str, dict[str, Any]] = {}
     for key, value in overrides.items():
         if key in BASES:
-            components[key] = resolve_component(key, parts[key], value)
+            components[key] = resolve_component(key, parts[key], value, overrides)
             by_slot.setdefault(key, {})
             continue
         check_key(key, value)

@@ -208,7 +208,7 @@ def _needs_reading(data: Data, is_regression: bool, is_segmentation: bool) -> bo
     if is_unread:
         return True
     # Integer labels, such as ages, are read as classes unless the task asks for numbers.
-    if is_regression and data.labels_are == "classes":
+    if is_regression and data.labels_are in ("classes", "several"):
         return True
     # A folder of masks must be read as the labels for segmentation, and for no other task.
     reads_masks_as_labels = data.read_options.masks
@@ -223,7 +223,9 @@ def _read_for_task(data: Data, is_regression: bool, is_segmentation: bool) -> Da
     return apply_overrides(unread_data, Data, {})  # type: ignore[return-value]
 
 
-def resolve_component(slot: str, old: Part, value: Any) -> Part:
+def resolve_component(
+    slot: str, old: Part, value: Any, _settings: Mapping[str, Any] | None = None
+) -> Part:
     """Build the component that an override such as `merge="ot"` selects.
 
     `value` is a name, a component, a mapping of settings, or a plain object such as a model or a
@@ -236,6 +238,8 @@ def resolve_component(slot: str, old: Part, value: Any) -> Part:
             # In `backbone=module`, for example, the module is not a component itself.
             # `settings_for` returns the overrides that make the slot's component use it.
             overrides = BASES[slot].settings_for(value)
+            if _settings and isinstance(old, Data) and "name" in overrides:
+                old = old._with_column_settings(_settings)  # A table may be invalid without them.
             return apply_overrides(old, BASES[slot], overrides)
         return _replace(slot, old, value)
     except ConfigError:

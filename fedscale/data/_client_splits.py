@@ -23,6 +23,7 @@ import numpy as np
 
 from fedscale import seeds
 from fedscale.data import partitioning
+from fedscale.data._groups import draw_groups, hold_out_per_client
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.component import Data
 from fedscale.data.partitioning import Partition
@@ -80,7 +81,7 @@ def partition_clients(data: Data, train: Split, seed: int, validation: float = 0
         """Return the training, held-out and early-stopping parts, in that order."""
         training_and_held_out = _training_and_held_out_parts(data, examples, seed)
         return _with_early_stopping_parts(
-            training_and_held_out, data, seed, early_stopping_fraction
+            training_and_held_out, data, seed, early_stopping_fraction, examples._groups
         )
 
     # For most datasets, `train.partition(all_parts)` simply returns `all_parts(train)`. A tokenized
@@ -141,9 +142,9 @@ def _training_and_held_out_parts(data: Data, train: Split, seed: int) -> Partiti
         return Partition.from_sizes(parts.indices, np.pad(parts.sizes, (0, len(parts))))
     _check_sizes(data, parts.sizes)
     rng = seeds.component_stream(seed, "<local test>")
-    training, held_out = partitioning.hold_out_rows(parts, splits.local_test, rng)
+    training, held_out = hold_out_per_client(parts, splits.local_test, rng, train._groups)
     if data.validation:  # Tuning must not see the local test sets, so they are discarded.
-        training, held_out = partitioning.hold_out_rows(training, data.validation, rng)
+        training, held_out = hold_out_per_client(training, data.validation, rng, train._groups)
     return _joined(training, held_out)
 
 
@@ -177,9 +178,10 @@ def _draw_public(data: Data, train: Split, seed: int) -> np.ndarray:
             f"data.public={size}: the training set has only {len(train):,} samples, so none would "
             "remain for the clients; use a smaller number or the name of another dataset"
         )
-    return np.sort(
-        seeds.component_stream(seed, "<public data>").choice(len(train), size, replace=False)
-    )
+    rng = seeds.component_stream(seed, "<public data>")
+    if train._groups is not None:
+        return draw_groups(train._groups, size, rng)
+    return np.sort(rng.choice(len(train), size, replace=False))
 
 
 def _move_unseen_last(parts: Partition, data: Data, seed: int) -> Partition:
@@ -204,7 +206,7 @@ def _check_sizes(data: Data, sizes: np.ndarray) -> None:
 
 
 def _with_early_stopping_parts(
-    parts: Partition, data: Data, seed: int, fraction: float
+    parts: Partition, data: Data, seed: int, fraction: float, groups: np.ndarray | None
 ) -> Partition:
     """Move a `fraction` of each of the first M parts to M new parts at the end, for early stopping.
 
@@ -213,7 +215,7 @@ def _with_early_stopping_parts(
     if not fraction:
         return parts
     rng = seeds.component_stream(seed, "<early stopping>")
-    training, early_stopping = partitioning.hold_out_rows(parts[: data.clients], fraction, rng)
+    training, early_stopping = hold_out_per_client(parts[: data.clients], fraction, rng, groups)
     is_custom_scheme = bool(data.origin)  # Only a custom scheme can make parts overlap.
     if is_custom_scheme and np.isin(early_stopping.indices, training.indices).any():
         raise ValueError(
@@ -320,9 +322,10 @@ def check_evaluated(data: Data, parts: Partition, evaluated: np.ndarray) -> None
         # A client needs a training sample and a test sample. Hyperparameter tuning, which sets
         # `data.validation`, holds out a third one.
         min_samples = 3 if data.validation else 2
+        unit = "groups" if data.read_options.group_by else "samples"
         raise ValueError(
             f"data.local_test={data.local_test:g}: every evaluated client has fewer than "
-            f"{min_samples} samples, too few to split; use fewer clients"
+            f"{min_samples} {unit}, too few to split; use fewer clients"
         )
 
 
@@ -331,5 +334,5 @@ def check_validated(parts: Partition, evaluated: np.ndarray) -> None:
     if not cast(ClientPartition, parts).validation.sizes[evaluated].any():
         raise ValueError(
             "early_stopping: no evaluated client has enough training samples to hold out some for "
-            "validation; use fewer clients"
+            "validation; use fewer clients, or smaller groups if you have set data.group_by"
         )

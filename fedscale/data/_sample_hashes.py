@@ -1,4 +1,4 @@
-"""Identify samples by 64-bit hashes of their inputs, and count those that a model has trained on.
+"""Identify samples by 64-bit hashes of their inputs.
 
 A hash covers a sample's stored values, before standardization, rotation or augmentation. It does
 not cover the label, the client or the sample's position in its dataset.
@@ -7,10 +7,8 @@ not cover the label, the client or the sample's position in its dataset.
 from __future__ import annotations
 
 import hashlib
-import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from typing import NamedTuple
 
 import numpy as np
 
@@ -18,17 +16,10 @@ from fedscale.data.catalogue import Split
 
 _CHUNK_BYTES = 1 << 19
 """The size of the samples that are hashed at a time, which stay in the processor's cache."""
-_DEVIATIONS = 4
-"""By how many standard deviations a count of matches must exceed chance to prove an overlap."""
-
-
-class Overlap(NamedTuple):
-    """The samples of a set that equal training samples of a model."""
-
-    matches: int
-    total: int
-    exceeds_chance: bool
-    """Whether independent samples from the same distribution would not match so often."""
+_EXAMINED_VALUES = 1 << 21
+"""The number of values per split in which `near_copies` searches."""
+_MIN_VALUES = 6
+"""With fewer values per sample, one half may well be derived from the other."""
 
 
 def sorted_hashes(split: Split, indices: np.ndarray | None = None) -> np.ndarray:
@@ -77,44 +68,33 @@ def _coefficients(count: int) -> np.ndarray:
     return np.frombuffer(hashlib.shake_128(b"fedscale samples").digest(8 * count), "<u8")
 
 
-def overlap(trained: Sequence[np.ndarray], hashes: np.ndarray, dataset: Iterable[Split]) -> Overlap:
-    """Compare samples with the training sets of a model. All arrays hold sorted hashes.
+def byte_hashes(samples: np.ndarray) -> np.ndarray:
+    """Return a hash of each sample's bytes, for comparisons within one dataset."""
+    hashes = np.empty(len(samples), np.uint64)
+    step = max(1, _CHUNK_BYTES // samples[:1].nbytes)
+    for start in range(0, len(samples), step):
+        chunk = np.ascontiguousarray(samples[start : start + step])
+        hashes[start : start + step] = _hash_rows(chunk.view(np.uint8))
+    return hashes
 
-    A sample that repeats in the splits of its `dataset` counts only if the model has trained on
-    more copies of it than lie outside `hashes`.
+
+def near_copies(splits: Sequence[Split]) -> tuple[int, int]:
+    """Count the distinct samples that share half of their values with another, and all examined.
+
+    Token sequences are not examined, because a few common phrases repeat without near copies.
     """
-    candidates = np.unique(np.concatenate([_shared(hashes, known) for known in trained]))
-    if not len(candidates):
-        return Overlap(0, len(hashes), exceeds_chance=False)
-    copies = _count(hashes, candidates)
-    trained_copies = np.max([_count(known, candidates) for known in trained], axis=0)
-    all_copies = sum(_count(sorted_hashes(split), candidates) for split in dataset)
-    other_copies = all_copies - copies
-    matches = np.clip(trained_copies - other_copies, 0, copies)
-
-    expected = len(hashes) * sum(map(_chance_of_match, trained))
-    exceeds_chance = np.count_nonzero(matches) > expected + _DEVIATIONS * math.sqrt(expected)
-    return Overlap(int(matches.sum()), len(hashes), bool(exceeds_chance))
-
-
-def _shared(hashes: np.ndarray, known: np.ndarray) -> np.ndarray:
-    nearest = known.take(known.searchsorted(hashes), mode="clip")
-    shared: np.ndarray = hashes[nearest == hashes]
-    return shared
-
-
-def _count(hashes: np.ndarray, values: np.ndarray) -> np.ndarray:
-    """Return how often each of `values` occurs in the sorted `hashes`."""
-    counts: np.ndarray = hashes.searchsorted(values, "right") - hashes.searchsorted(values)
-    return counts
-
-
-def _chance_of_match(trained: np.ndarray) -> float:
-    """Return an upper estimate of the probability that a new sample equals a training sample.
-
-    The Good-Turing estimate is the share of training samples that equal another one.
-    """
-    equals_previous = np.pad(trained[1:] == trained[:-1], 1)
-    repeated = np.count_nonzero(equals_previous[1:] | equals_previous[:-1])
-    margin = _DEVIATIONS * math.sqrt(2 * repeated + 1)  # Repeated samples come at least in pairs.
-    return float(repeated + margin) / len(trained)
+    hashes = [np.empty((0, 2), np.uint64)]
+    for split in splits:
+        first = split.images[0][:1]
+        if first.dtype.kind == "i" or first.size < _MIN_VALUES:
+            return 0, 0
+        stride = max(1, len(split) * first.size // _EXAMINED_VALUES)
+        for samples in _chunks(split, np.arange(len(split)) % stride == 0):
+            rows = samples.reshape(len(samples), -1)
+            hashes.append(np.stack([_hash_rows(rows[:, ::2]), _hash_rows(rows[:, 1::2])], axis=1))
+    distinct = np.unique(np.concatenate(hashes), axis=0)
+    is_near = np.zeros(len(distinct), bool)
+    for half in distinct.T:
+        _, inverse, counts = np.unique(half, return_inverse=True, return_counts=True)
+        is_near |= counts[inverse] > 1
+    return int(is_near.sum()), len(distinct)

@@ -32,6 +32,7 @@ def conform(data: Data, dataset: Dataset, saved: InputFormat) -> tuple[Dataset, 
     """
     if not saved:
         return dataset, []
+    _check_target_order(dataset, saved)
     dataset, warnings = _with_saved_columns(data, dataset, saved)
     scaled = _with_saved_statistics(dataset, saved)
     if _scaling(scaled) != _scaling(dataset):
@@ -41,6 +42,15 @@ def conform(data: Data, dataset: Dataset, saved: InputFormat) -> tuple[Dataset, 
     if data.client_shift.permute_labels:  # The test labels are already shifted by their indices.
         return scaled, warnings
     return _with_saved_classes(scaled, tuple(saved.get("names", ()))), warnings
+
+
+def _check_target_order(dataset: Dataset, saved: InputFormat) -> None:
+    expected = Preprocessor(saved).settings.get("targets", [])
+    own = json.loads(dataset.preprocessing or "{}").get("targets", [])
+    if own != expected and sorted(own) == sorted(expected):
+        raise BadDataError(
+            f"the saved model has its targets in another order; set data.label={'+'.join(expected)}"
+        )
 
 
 def _scaling(dataset: Dataset) -> str:
@@ -128,7 +138,9 @@ def _unused_values(own: list[ColumnEncoder], used: list[ColumnEncoder]) -> Itera
 
 def _with_saved_statistics(dataset: Dataset, saved: InputFormat) -> Dataset:
     """Standardize the inputs and regression targets with the saved model's statistics."""
-    dataset = replace(dataset, _target_scale=saved.get("unit"))
+    targets = dataset.train.targets
+    if targets is not None and list(targets.shape[1:]) == saved.get("targets", []):
+        dataset = replace(dataset, _target_scale=saved.get("unit"))
     shapes = {array.shape[1:] for array in dataset.train.images}
     if "scale" not in saved:
         dataset = dataset._with_splits(scale=None)

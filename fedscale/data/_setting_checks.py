@@ -9,7 +9,7 @@ from __future__ import annotations
 from fedscale.data import catalogue, synthetic
 from fedscale.data._client_names import NameIndex
 from fedscale.data.custom import _named, loading
-from fedscale.data.custom.table import NOT_A_FOLDER
+from fedscale.data.custom.table import _COLUMN_SETTINGS, NOT_A_FOLDER
 
 
 def check_mask_syntax(options: loading.ReadOptions) -> None:
@@ -19,12 +19,17 @@ def check_mask_syntax(options: loading.ReadOptions) -> None:
 
 def reject_custom_data_settings(options: loading.ReadOptions) -> None:
     """Reject the settings that select a table's column or a folder's layout."""
-    for key in ("label", "text", "client"):
+    for key in _COLUMN_SETTINGS:
         if value := getattr(options, key):
             raise ValueError(
                 f"data.{key}={value}: this setting selects a column and applies only to "
                 "custom tables; remove it, or set data.name to a table such as a CSV file"
             )
+    if options.use_validation:
+        raise ValueError(
+            "data.use_validation=true: this built-in dataset has no validation set; remove the "
+            "setting to hold out training samples"
+        )
     if layout := options.layout:
         raise ValueError(NOT_A_FOLDER.format(layout))
 

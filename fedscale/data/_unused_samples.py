@@ -27,8 +27,9 @@ def unused_sample_warnings(
     splits = data.client_splits
     warnings = []
     if metadata._has_validation_files and not data._uses_validation_files:
+        noun = "files" if data.read_options.layout else "samples"
         warnings.append(
-            "data.layout: the validation files are not used for training or testing; they serve "
+            f"the validation {noun} are not used for training or testing; they serve "
             "only early stopping and the trials of tuning, and not with data.local_test"
         )
     if dataset._left_out:

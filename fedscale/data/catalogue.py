@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedscale.data import offline, scenes, sources
+from fedscale.data._groups import hold_out_groups
 from fedscale.data.custom import _float_images
 from fedscale.data.custom.mapped import stored_channels
 from fedscale.data.custom.values import UINT8_RANGE, PixelRange, resize_to_square
@@ -89,10 +90,12 @@ class Split:
         rows: int64 (N,), the position of each sample in `images`, which splits may share; None if
             the samples are stored in order.
         scale: the standardization that `groups` applies, if any.
-        targets: regression targets (N,) or multi-label indicators (N, K), in which case `labels`
-            holds the groups used for partitioning; None for classification.
-        _validates: bool (N,), which samples of a training set come from validation files. They
-            follow the other samples, and no client trains on them.
+        targets: regression targets (N,) or (N, K), or multi-label indicators (N, K); `labels` then
+            holds stand-in classes for partitioning. None for classification.
+        _validates: bool (N,), which samples of a training set are the dataset's validation set.
+            They follow the other samples, and no client trains on them.
+        _groups: int64 (N,), the group of each sample, with `data.group_by`.
+        _identities: int64 (N, K), the values that `_overlap` compares; None if none repeats.
     """
 
     images: tuple[NDArray[np.uint8], ...]
@@ -103,6 +106,8 @@ class Split:
     scale: Scale | None = None
     targets: NDArray[Any] | None = None
     _validates: NDArray[np.bool_] | None = field(default=None, kw_only=True)
+    _groups: NDArray[np.int64] | None = field(default=None, kw_only=True)
+    _identities: NDArray[np.int64] | None = field(default=None, kw_only=True)
 
     def __len__(self) -> int:
         """Return the number of samples."""
@@ -118,6 +123,8 @@ class Split:
             targets=None if self.targets is None else self.targets[chosen],
             rows=chosen if self.rows is None else self.rows[chosen],
             _validates=None if self._validates is None else self._validates[chosen],
+            _groups=None if self._groups is None else self._groups[chosen],
+            _identities=None if self._identities is None else self._identities[chosen],
         )
 
     def _without_validation(self) -> Split:
@@ -218,6 +225,8 @@ class Dataset:
         layout: the pattern by which the paths of a custom folder were read.
         _mean_image: the pixels (H, W, 3) that models subtract, with `data.scale=center`.
         _target_scale: a saved model's mean and standard deviation of the regression targets.
+        _identity_names: what each column of a split's `_identities` stands for.
+        _overlap_warnings: what the training, validation and test sets have in common.
     """
 
     name: str
@@ -233,7 +242,9 @@ class Dataset:
     layout: str = field(default="", kw_only=True)
     _left_out: int = field(default=0, kw_only=True)
     _mean_image: NDArray[np.float32] | None = field(default=None, kw_only=True)
-    _target_scale: list[float] | None = field(default=None, kw_only=True)
+    _target_scale: list[Any] | None = field(default=None, kw_only=True)
+    _identity_names: tuple[str, ...] = field(default=(), kw_only=True)
+    _overlap_warnings: tuple[str, ...] = field(default=(), kw_only=True)
 
     @property
     def num_classes(self) -> int:
@@ -251,6 +262,11 @@ class Dataset:
             return min(max(1, round(share * class_size)), class_size - 1)
 
         is_held_out = self.train._validates
+        if is_held_out is None and self.train._groups is not None:
+            try:
+                is_held_out = hold_out_groups(self.train._groups, self.train.labels, share)
+            except ValueError as error:
+                raise DataUnavailableError(str(error)) from None
         if is_held_out is None:
             is_held_out = stratified_holdout(self.train.labels, held_out)
         samples = replace(self.train, _validates=None)

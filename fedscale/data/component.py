@@ -23,6 +23,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from fedscale import seeds
 from fedscale.data import (
+    _groups,
     _sample_checks,
     _setting_checks,
     _stored_runs,
@@ -31,14 +32,15 @@ from fedscale.data import (
     synthetic,
 )
 from fedscale.data._client_names import NameIndex
+from fedscale.data._run_overlap import with_overlap_warnings
 from fedscale.data._shifts import Shift
 from fedscale.data._split_result import checked_partition
-from fedscale.data.custom import _named, hashing, loading
+from fedscale.data.custom import _in_memory, _named, hashing, loading
 from fedscale.data.custom._layout import CLIENT as CLIENT_PLACEHOLDER
 from fedscale.data.custom._layout import has_field
 from fedscale.data.custom._mask_encoding import as_setting
 from fedscale.data.custom._per_client import lacks_dataset
-from fedscale.data.custom.table import NO_CLIENTS
+from fedscale.data.custom.table import _COLUMN_SETTINGS, NO_CLIENTS
 from fedscale.data.partitioning import Partition
 from fedscale.part import Part, RunSettings, get_hook
 
@@ -52,20 +54,24 @@ STANDARDIZATION_NOTE = (
     "data.scale=none to disable this"
 )
 _VALIDATION_FILES_NOTE = (
-    "the validation files replace the fraction that data.validation or early_stopping.fraction "
+    "the validation set replaces the fraction that data.validation or early_stopping.fraction "
     "would hold out"
 )
 
 _SYNTHETIC_SETTINGS = ("synthetic_alpha", "synthetic_beta", "synthetic_iid", "synthetic_samples")
 _READ_SETTINGS = (
-    "label", "text", "client", "image_size", "amounts", "masks", "mask_classes", "mask_ignore",
-    "layout",
+    *_COLUMN_SETTINGS, "image_size", "amounts", "masks", "mask_classes", "mask_ignore", "layout",
+    "use_validation",
 )  # fmt: skip
 """The settings that affect how a custom dataset is parsed, and thus its content hash."""
 
 
 def _column_name(value: Any) -> Any:
     return str(value) if type(value) is int else value  # Column names may be numbers.
+
+
+def _column_names(value: Any) -> Any:
+    return "+".join(map(str, value)) if isinstance(value, list | tuple) else _column_name(value)
 
 
 def _public_data(value: Any) -> Any:
@@ -132,14 +138,22 @@ class Data(Part):
     name: str = "five"
     """A built-in dataset (see `fedscale data list`), `synthetic`, a folder, a .csv, .parquet, .npz
     or .json file, or `hf:NAME` for a Hugging Face dataset."""
-    label: Annotated[str, BeforeValidator(_column_name)] = ""
-    """Name of the label column of a custom table. If empty, common names are tried."""
+    label: Annotated[str, BeforeValidator(_column_names)] = ""
+    """Name of the label column of a custom table, or several regression targets joined by `+`. If
+    empty, common names are tried."""
     text: Annotated[str, BeforeValidator(_column_name)] = ""
     """Name of the text column of a custom table. If empty, it is detected when the table has no
     numeric or categorical features."""
     client: Annotated[str, BeforeValidator(_column_name)] = ""
     """Name of the client column of a custom table, or the folder level (1 or 2) that holds the
     clients; `none` reads no clients. If empty, common names and layouts are tried."""
+    group_by: Annotated[str, BeforeValidator(_column_names)] = ""
+    """Name of a column, such as a patient ID, whose rows stay together in every automatic split.
+    With several columns joined by `+`, each combination of their values is a group."""
+    keep_columns: Annotated[str, BeforeValidator(_column_names)] = ""
+    """Columns, joined by `+`, that are features although they look like IDs or row numbers."""
+    exclude_columns: Annotated[str, BeforeValidator(_column_names)] = ""
+    """Columns of a custom table, joined by `+`, that are not read."""
     layout: str = ""
     """Pattern of the paths in a custom folder, such as `{client}/{split}/{label}/*` or
     `{split}_client_{client}.csv`. If empty, common layouts are tried."""
@@ -169,7 +183,10 @@ class Data(Part):
     validation: Annotated[float, Field(ge=0, lt=1)] = 0
     """Fraction of the training set that is held out and evaluated instead of the test set, for
     hyperparameter tuning. With `local_test`, it is a fraction of each client's training samples.
-    Otherwise, the validation files that `layout` states replace this fraction."""
+    Otherwise, the dataset's own validation set can replace this fraction."""
+    use_validation: bool = False
+    """Use the dataset's own validation set for tuning and early stopping. A `layout` that matches
+    it, or a `(train, validation, test)` tuple, has the same effect."""
     local_test: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """Fraction of each client's samples that is held out. Every client is then evaluated on its own
     held-out samples instead of the global test set."""
@@ -214,7 +231,7 @@ class Data(Part):
     """Content hash of a custom dataset, computed automatically. It identifies the data in the run
     ID, and data with a different hash is rejected."""
     split_sha256: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
-    """Hash of a custom dataset's samples if the run also uses its validation files, or trains on
+    """Hash of a custom dataset's samples if the run also uses its validation set, or trains on
     the fifth that `test_client` frees from the test set. Computed automatically."""
 
     # 2. What the settings describe. The first properties collect related settings in small objects.
@@ -386,7 +403,9 @@ class Data(Part):
 
     def _read_pinned_data(self) -> loading.DatasetMetadata | None:
         """Read uncached data whose hash is given, if `split_sha256` may depend on its metadata."""
-        may_change_split = self.read_options.layout or self.client_splits.test_client
+        options = self.read_options
+        may_validate = options.layout or options.use_validation or self.name in _in_memory.sources
+        may_change_split = may_validate or self.client_splits.test_client
         if not may_change_split or self.split_sha256 or _stored_runs.is_restoring.get():
             return None
         # The data may be on another machine. Otherwise, `load` reports what is wrong with it.
@@ -533,6 +552,14 @@ class Data(Part):
             return False
         return bool(old.dataset_metadata and old.dataset_metadata.two_readings)
 
+    def _with_column_settings(self, overrides: Mapping[str, Any]) -> Self:
+        """Return an unvalidated copy with the column settings among a run's dotted `overrides`."""
+        names = [
+            name for name in self._base_settings(_COLUMN_SETTINGS) if f"data.{name}" in overrides
+        ]
+        values = {name: _column_names(overrides[f"data.{name}"]) for name in names}
+        return self.model_copy(update=values)
+
     def with_unseen_clients(self) -> Self:
         """Return these settings with the unseen clients counted among `clients`."""
         if not (unseen := self.client_splits.unseen_clients):
@@ -591,8 +618,11 @@ class Data(Part):
             DataUnavailableError: the dataset cannot be found or downloaded.
         """
         dataset = self._load_unprocessed()
+        test = dataset.test
         if self._global_validation:  # A part of the training set replaces the test set.
             dataset = dataset.validating(self.validation)
+        if not self.client_splits.local_test:
+            dataset = with_overlap_warnings(dataset, test)
         dataset = self.client_shift.apply_to_test_set(dataset)
         if self.scale == "center":
             return dataset._centered()
@@ -654,7 +684,18 @@ class Data(Part):
         partition_split = self.of if is_overridden else self._partition_split
 
         def divide(train: catalogue.Split) -> Partition:
-            return Partition.of(partition_split(train, seed))
+            if train._groups is None or self._keeps_natural_clients:
+                return Partition.of(partition_split(train, seed))
+            chosen = _groups.representatives(train._groups, train.labels)
+            try:
+                parts = Partition.of(partition_split(train.at(chosen), seed))
+            except ValueError as error:
+                raise ValueError(
+                    f"data.group_by={self.group_by}: each of the {len(chosen):,} training groups "
+                    f"counts as one sample in the partition: {error}"
+                ) from None
+            parts = Partition(chosen[parts.indices], parts.offsets)
+            return _groups.with_whole_groups(parts, train._groups)
 
         # For most data, this is simply `divide(split)`. A split of tokenized texts calls `divide`
         # with its original texts instead, so that all sequences of a text stay on one client.

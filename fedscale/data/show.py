@@ -22,6 +22,7 @@ from fedscale.data._client_splits import (
 )
 from fedscale.data._partition_plots import draw_bubbles, draw_heat_map, label_clients, label_groups
 from fedscale.data._partition_warnings import sample_warnings
+from fedscale.data._run_overlap import overlap_warnings
 from fedscale.data._unused_samples import unused_sample_warnings
 from fedscale.data.base import Data, Natural
 from fedscale.data.catalogue import Dataset
@@ -90,6 +91,9 @@ class PartitionSummary:
         labels = shift_training_set(data, dataset, parts, seed).train.labels
         counts = partitioning.count_labels(labels, parts, dataset.num_classes)
         unused = unused_sample_warnings(data, dataset, parts, seed)
+        for warning in overlap_warnings(dataset, parts, is_tuning=bool(data.validation)):
+            if loading.omit_reported(warning):
+                unused.append(warning)
         return PartitionSummary(data, dataset, counts, dataset.class_names, parts, tuple(unused))
 
     @property
@@ -164,8 +168,8 @@ class PartitionSummary:
         try:
             count = self.data._inspect(validation_files=True)._validation
         except ValueError as error:  # Only the runs that use these files are refused.
-            return f"the validation files cannot be read: {error}"
-        return f"samples in the validation files: {count:,}"
+            return f"the validation set cannot be read: {error}"
+        return f"samples in the validation set: {count:,}"
 
     def _class_line(self) -> str:
         """List the first classes and the last one, or say that the samples have no labels."""

@@ -114,7 +114,7 @@ class GlobalTestEvaluator:
         model_scores = self._mean_score(sample_scores)  # from (models, samples) to (models,)
         model_losses = loss.double().numpy()
         model_metrics |= task.extra_measures(model_scores, model_losses, self.dataset)  # e.g. RMSE
-        model_metrics |= task.pooled_measures(raw_scores.numpy())  # e.g. mean IoU
+        model_metrics |= task._sample_measures(raw_scores.numpy(), self.dataset)  # e.g. mean IoU
 
         if self.sample_weights is None:
             local_scores = self._local_scores(ids, sample_scores, model_indices)

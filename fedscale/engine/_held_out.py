@@ -87,7 +87,7 @@ class HeldOutEvaluator:
                 for name, value in self._custom_metric(labels, logits[0]).items():
                     further_metrics[name][position] = value
             # Pooled measures, such as the mean IoU, are computed from all samples at once.
-            for name, values in task.pooled_measures(raw_scores.numpy()).items():
+            for name, values in task._sample_measures(raw_scores.numpy(), self.dataset).items():
                 further_metrics[name][position] = values[0]
 
         # The remaining measures follow from the score or the loss, as RMSE and perplexity do.

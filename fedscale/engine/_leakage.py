@@ -11,15 +11,22 @@ from typing import Any, cast
 
 import numpy as np
 
-from fedscale.data import _sample_hashes
 from fedscale.data._client_splits import ClientPartition
-from fedscale.data._sample_hashes import Overlap, sorted_hashes
+from fedscale.data._overlap import Overlap, overlap
+from fedscale.data._sample_hashes import sorted_hashes
 from fedscale.data.catalogue import CATALOGUE, Split
 from fedscale.engine._warm_start import StartingWeights
 from fedscale.engine.context import RunContext
 from fedscale.records._trained_samples import TrainedSamples
 
-_NOT_SPLIT_KEYS = ("name", "validation", "eval_size", "eval_clients", "split_sha256")
+_NOT_SPLIT_KEYS = (
+    "name",
+    "validation",
+    "eval_size",
+    "eval_clients",
+    "split_sha256",
+    "use_validation",
+)
 """The data settings that do not determine which samples a client is tested on."""
 _SUBSET_OF = {"fashion": "fmnist"}
 """Maps a built-in dataset to the one from which its samples are taken."""
@@ -123,7 +130,7 @@ class LeakCheck:
         if not trained:
             return Overlap(0, 0, exceeds_chance=False)
         splits = self.dataset.train, self.dataset.test
-        return _sample_hashes.overlap(trained, sorted_hashes(split, indices), splits)
+        return overlap(trained, sorted_hashes(split, indices), splits)
 
     def _tokenizes_differently(self) -> bool:
         """Return whether the same text may become other token sequences in the two runs."""
@@ -140,7 +147,10 @@ class LeakCheck:
         splits = self.run.data.client_splits
         if splits.local_test:
             return self._client_split_keys()
-        return ["data.test_client"] if splits.test_client else []
+        if splits.test_client:
+            return ["data.test_client"]
+        metadata = self.run.data.dataset_metadata
+        return ["data.group_by"] if metadata and metadata._has_drawn_test_set else []
 
     def _client_split_keys(self) -> list[str]:
         """Return the settings that decide which samples each client gets and holds out."""

@@ -27,6 +27,7 @@ from fedscale import machine, metrics
 from fedscale.algorithms._runtime import backward
 from fedscale.algorithms._runtime.entries import WEIGHTS
 from fedscale.config import RunConfig
+from fedscale.data._run_overlap import overlap_warnings
 from fedscale.data.partitioning import Partition
 from fedscale.engine import blocks, devices
 from fedscale.engine._algorithms import batched_training
@@ -247,6 +248,10 @@ class ClientWorker:
                 context.warnings.update(starting_weights.warnings())
                 if 0 in context.clients:  # One worker's check covers all clients.
                     context.warnings.update(LeakCheck(starting_weights).check())
+            if 0 in context.clients:
+                dataset = context.problem.dataset
+                is_tuning = bool(context.run.data.validation)
+                context.warnings.update(overlap_warnings(dataset, context.partition, is_tuning))
             initial_tensors = self.initial.shared  # those of client 0, the default for all clients
             sent_names = self._sent_names(initial_tensors)
             # `model_entries` keeps the parameters and buffers, and drops the algorithm state.

@@ -127,8 +127,11 @@ def _by_number(content: list[Line] | str, clients: int) -> _Edges:
         return _parse(TextTable(header=[], rows=rows, notes=[]), to_clients, "edge")
     # The preferred header is a line with the sender's and the receiver's title.
     table = split_header(content, is_header=_end_columns)
-    if table.rows or _is_header_alone(table):
+    if table.rows:
         return _parse(table, to_clients, "line")
+    if _is_header_alone(table):
+        edges, _ = _parse(table, to_clients, "line")
+        return edges, ["the file has only a header, so it links no clients; add one line per edge"]
     raise ValueError(
         f"no line has two client IDs from 0 to {clients - 1}; number the clients, or set "
         "data.partition=natural to use their names"

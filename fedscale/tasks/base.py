@@ -191,6 +191,10 @@ class Task(Part):
         """
         return {}
 
+    def _sample_measures(self, scores: np.ndarray, data: Any) -> dict[str, np.ndarray]:
+        """Return `pooled_measures`. A built-in task may add some that need the `Dataset`."""
+        return self.pooled_measures(scores)
+
     def extra_measures(
         self, scores: np.ndarray, losses: np.ndarray, data: Any
     ) -> dict[str, np.ndarray]:

@@ -1,4 +1,4 @@
-"""Regression with one target per sample: `task.name=regression`.
+"""Regression with one or several targets per sample: `task.name=regression`.
 
 `data` is the run's `Dataset`, and a split's `targets` are its labels on their original scale.
 """
@@ -20,6 +20,7 @@ class Regression(Task):
 
     Targets are standardized with the mean and standard deviation of the training labels. R² is 1 −
     Σ (prediction − label)² / Σ (label − mean test label)². RMSE is in the labels' original unit.
+    Several targets are standardized separately, and the loss, R² and RMSE are their plain means.
 
     Examples:
         >>> import fedscale as fs
@@ -35,14 +36,14 @@ class Regression(Task):
     measures: Literal["r2 rmse"] = "r2 rmse"
 
     def outputs(self, data: Any) -> int:
-        """Return 1: the model predicts one value per sample."""
-        return 1
+        """Return the number of targets per sample."""
+        return int(data.train.targets.shape[1]) if _has_several_targets(data) else 1
 
     def check_data(self, data: Any) -> None:
         """Reject a training or test split whose labels are constant."""
         train = data.train.targets
         test = data.test.targets
-        if min(train.std(), test.std()) == 0:
+        if not (np.ptp(train, axis=0).all() and np.ptp(test, axis=0).all()):
             raise ValueError(
                 f"the labels of the {len(train):,} training samples or the {len(test):,} test "
                 "samples are all the same, so R² is undefined; check data.label, or raise "
@@ -55,36 +56,60 @@ class Regression(Task):
         return ((split.targets - mean) / deviation).astype(np.float32)
 
     def losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the squared error."""
-        return (outputs[..., 0] - labels).square()
+        """Return the squared error, averaged over a sample's targets."""
+        errors = _squared_errors(outputs, labels)
+        return errors.mean(-1) if errors.ndim == outputs.ndim else errors
 
     def scores(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return each sample's negative squared error, from which R² is later computed."""
-        return -(outputs[..., 0] - labels).square()
+        return -_squared_errors(outputs, labels)
 
     def final_scores(self, scores: np.ndarray, labels: np.ndarray) -> np.ndarray:
         """Rescale the negative squared errors in `scores` so that their test mean is R²."""
-        return 1 + scores / labels.var(dtype=np.float64)
+        by_target: np.ndarray = 1 + scores / labels.var(axis=0, dtype=np.float64)
+        return by_target.mean(-1) if labels.ndim == 2 else by_target
+
+    def _sample_measures(self, scores: np.ndarray, data: Any) -> dict[str, np.ndarray]:
+        measures = self.pooled_measures(scores)
+        if not _has_several_targets(data):
+            return measures
+        _, deviations = self.unit(data)
+        rmse_by_target = np.sqrt(-scores.mean(axis=1, dtype=np.float64)) * deviations
+        return {"rmse": rmse_by_target.mean(-1), **measures}
 
     def extra_measures(
         self, scores: np.ndarray, losses: np.ndarray, data: Any
     ) -> dict[str, np.ndarray]:
         """Return the root mean squared error, given each client's `scores` and `losses`."""
+        if _has_several_targets(data):  # Their mean R² does not determine their mean RMSE.
+            return {}
         # `scores` holds each client's R², so (1 − R²) · variance is its standardized squared error.
         variance = self.targets(data.test, data).var(dtype=np.float64)
         deviation = self.unit(data)[1]
         return {"rmse": deviation * np.sqrt((1 - scores) * variance)}
 
-    def unit(self, data: Any) -> tuple[float, float]:
+    def unit(self, data: Any) -> tuple[Any, Any]:
         """Return mean and standard deviation of the training labels, or a warm start's."""
         if saved := getattr(data, "_target_scale", None):
             return saved[0], saved[1]
         targets = data.train.targets
         if (validates := getattr(data.train, "_validates", None)) is not None:
             targets = targets[~validates]
-        return float(targets.mean()), float(targets.std())
+        return targets.mean(axis=0).tolist(), targets.std(axis=0).tolist()
 
     def in_unit(self, values: Any, unit: Any) -> Any:
         """Undo the standardization of predicted or true `values`, given the statistics `unit`."""
         mean, deviation = unit
+        if isinstance(mean, list) and hasattr(values, "new_tensor"):
+            mean, deviation = values.new_tensor(unit)
         return values * deviation + mean
+
+
+def _has_several_targets(data: Any) -> bool:
+    return data is not None and np.ndim(data.train.targets) == 2
+
+
+def _squared_errors(outputs: Tensor, labels: Tensor) -> Tensor:
+    """Return errors in the shape of `labels`, which have a last axis only with several targets."""
+    predictions = outputs if labels.ndim == outputs.ndim else outputs[..., 0]
+    return (predictions - labels).square()

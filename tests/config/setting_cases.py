@@ -72,6 +72,9 @@ VALUES = {
     "data.name": "scenes",
     "data.label": "topic",
     "data.client": "topic",
+    "data.group_by": "a",
+    "data.keep_columns": "ward_id",
+    "data.exclude_columns": "b",
     "data.layout": "{split}/{client}.csv",
     "data.test_client": "u1",
     "data.text": "title",
@@ -130,6 +133,10 @@ COMPANIONS = {
     "task.name=segmentation": MASKS,
     "data.partition=natural": TABLE | ALL_SAMPLES,
     "data.label": TABLE,
+    "data.group_by": TABLE,
+    "data.keep_columns": TABLE | {"data.name": "splits.csv"},
+    "data.exclude_columns": TABLE,
+    "data.use_validation": TABLE | {"data.name": "splits.csv", "data.validation": 0.2},
     "data.test_client": TABLE | ALL_SAMPLES,
     "data.layout": TABLE | ALL_SAMPLES | {"data.name": "sites", "data.clients": 2},
     "data.client": TABLE | ALL_SAMPLES | {"data.clients": 3},
@@ -349,6 +356,9 @@ def write_files(folder):
     (folder / "texts.csv").write_text("text,title,label,topic,client\n" + "".join(rows))
     rows = [f"{rng.normal(3)},{rng.normal()},{n % 2},{n % 3},u{n % 7}\n" for n in range(120)]
     (folder / "table.csv").write_text("a,b,label,topic,client\n" + "".join(rows))
+    splits = ["train", "train", "train", "val", "test"]
+    marked = [f"{splits[n % 5]},{n % 7},{row}" for n, row in enumerate(rows)]
+    (folder / "splits.csv").write_text("split,ward_id,a,b,label,topic,client\n" + "".join(marked))
     (folder / "sites/train").mkdir(parents=True)
     for site, own in (("north", rows[:60]), ("south", rows[60:])):
         (folder / f"sites/train/{site}.csv").write_text("a,b,label,topic,user\n" + "".join(own))

@@ -5,7 +5,8 @@ import hashlib
 import numpy as np
 import pytest
 
-from fedscale.data._sample_hashes import overlap, sorted_hashes
+from fedscale.data._overlap import overlap
+from fedscale.data._sample_hashes import sorted_hashes
 from fedscale.data.catalogue import Split
 
 

@@ -91,6 +91,13 @@ def test_an_unknown_header_gets_a_warning(tmp_path):
     assert "column 1 is read as the sender" in run.graph._warnings(run, None)[0]
 
 
+def test_a_header_without_edges_gets_a_warning(tmp_path):
+    path = tmp_path / "edges.csv"
+    path.write_text("source,target\n")
+    run = config("dpsgd", 3, **{"graph.name": "edge_list", "graph.file": str(path)})
+    assert "has only a header" in run.graph._warnings(run, None)[0]
+
+
 @pytest.mark.parametrize("method", ["dpsgd", "dfrost", "ssdfl", "adpsgd"])
 @pytest.mark.parametrize("graph", ["directed_ring", "exponential", UNBALANCED, Drawn()])
 def test_symmetric_methods_refuse_directed_graphs(method, graph):

@@ -26,7 +26,8 @@ from fedscale.data.custom._joining import Tables, join_clients
 from fedscale.data.custom._layout import LABEL, Assignment, Entry, Layout
 from fedscale.data.custom._roles import NO_PATH_LABELS, assign_roles, offer, stated_roles
 from fedscale.data.custom._sample_paths import enclosing_pattern
-from fedscale.data.custom.listing import File, choose_splits, paths_of, strip_enclosing_folders
+from fedscale.data.custom._validation_set import SplitNames
+from fedscale.data.custom.listing import File, paths_of, strip_enclosing_folders
 from fedscale.data.custom.table import NO_CLIENTS, BadDataError, Info, RawSplit, join_first
 
 _Groups = dict[str, dict[str, File]]
@@ -68,16 +69,24 @@ def read_folder(
     """
     roles, files_by_group = _group_by_layout(files, layout) if layout else _group_by_folder(files)
     ordered_groups = _training_groups_first(roles, files_by_group)
-    # `choose_splits` returns the names of the two splits to use, such as "train" and "test", and a
-    # note that tells the user about any others, such as "val".
-    train_name, test_name, unused_note = choose_splits({group.split for group in ordered_groups})
-    if roles.validation_files():  # Whether they are used depends on the run.
-        unused_note = ""
+    names = SplitNames.of({group.split for group in ordered_groups})
+    train_name, validation_name, test_name, unused_note = names
     used_groups = [group for group in ordered_groups if group.split in (train_name, test_name)]
     train_by_client, test_by_client = _read_by_client(
         used_groups, train_name, files, label_setting=label, client_setting=client
     )
     train, test = _join_groups(train_by_client, test_by_client, client_setting=client)
+
+    def read_validation(_: object) -> RawSplit:
+        groups = [group for group in ordered_groups if group.split == validation_name]
+        _, by_client = _read_by_client(groups, train_name, files, label, client)
+        _, validation = _join_groups(train_by_client, by_client, client_setting=client)
+        assert validation is not None
+        return validation
+
+    train = roles.with_validation(
+        train, read_validation, f"the {validation_name} split is not used"
+    )
 
     # The training set records which files were read, so that the user can be warned about others.
     paths = paths_of(file for group in files_by_group.values() for file in group.values())

@@ -30,7 +30,7 @@ class ClientForms:
     def has_splits(self, value: Any) -> bool:
         """Return whether a value is like (train, test) or {"train": train, "test": test}.
 
-        A sequence of three splits counts too, so that the caller can reject it with a message.
+        A sequence of three splits is (train, validation, test).
         """
         if isinstance(value, Mapping):
             return any(name in value and self.is_sample_set(value[name]) for name in TRAINS)

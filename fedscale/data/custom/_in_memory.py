@@ -1,28 +1,34 @@
 """Keep the datasets that were passed as Python objects, in every reading that runs ask for.
 
-Python objects are registered before a run's settings are known. The settings may then ask for
-another reading of the same objects, such as integer labels as regression targets. Each reading is
-a separate dataset in `held`, with its own hash. `register` adds the first reading, and `select`
-returns the one that a run asks for.
+Python objects are registered before a run's settings are known. `register` keeps them as a `Source`
+and names it. Each reading of a source, such as one with another label column, is a separate dataset
+in `held` with its own hash.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
-from functools import cache, partial
+from functools import cached_property
 from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom import hashing, objects
-from fedscale.data.custom._mask_encoding import ANY_VALUE, AmbiguousMasksError, MaskEncoding
+from fedscale.data.custom import hashing, hub, objects
+from fedscale.data.custom._chosen_columns import Exclusion
+from fedscale.data.custom._joining import Tables
+from fedscale.data.custom._mask_encoding import ANY_VALUE, AmbiguousMasksError
 from fedscale.data.custom._mask_pixels import fit_masks
 from fedscale.data.custom._masks import are_masks
+from fedscale.data.custom._object_hashes import hash_objects, members
 from fedscale.data.custom._packing import InputLayout
+from fedscale.data.custom._validation_set import apply_setting, read_validation
 from fedscale.data.custom.conversion import convert_splits
 from fedscale.data.custom.decoding import Decoder
 from fedscale.data.custom.metadata import (
+    ARRAYS_PREFIX,
+    DEFAULT_OPTIONS,
     ReadOptions,
     UserData,
 )
@@ -32,120 +38,145 @@ from fedscale.data.custom.values import TEXT_NOT_IMAGES, resize_to_square
 
 held: dict[str, UserData] = {}
 """Datasets that were passed as Python objects, keyed by content hash."""
-raw_splits: dict[str, tuple[RawSplit, RawSplit | None]] = {}
-"""The parsed training and test data of the datasets that this process has registered."""
-
-
-# Registration converts a dataset only once, without any settings. This is its first reading. The
-# keys of the following five dicts are all hashes of first readings.
-#
-# A loader converts the same data again as a setting asks, adds this further reading to `held`, and
-# returns its hash. For example, `_regression_loaders[sha]()` reads the labels 0, 1, 2 as numbers.
-_regression_loaders: dict[str, Callable[[], str]] = {}
-"""The functions that read a dataset's labels as regression targets."""
-_mask_loaders: dict[str, Callable[[MaskEncoding], str]] = {}
-"""The functions that read segmentation masks, given the class that each pixel value stands for."""
-_client_loaders: dict[str, Callable[[str], str]] = {}
-"""The functions that read a dataset with the client IDs from a given column."""
-
-# Some data is valid only with suitable settings. Its error message waits here until a run's
-# settings are known.
-_classification_errors: dict[str, str] = {}
-"""For labels that are invalid as classes, the error to raise unless the task is regression."""
+raw_splits: dict[str, list[RawSplit]] = {}
+"""The parsed splits of the datasets in `held` that this process has read."""
 mask_errors: dict[str, str] = {}
 """For masks with ambiguous pixel values, the error to raise unless the settings explain them."""
+sources: dict[str, Source] = {}
+"""The registered objects, by their value of `data.name`."""
+
+
+class Source:
+    """The objects that a user has passed as data; `clients` has each client's part, if any."""
+
+    def __init__(self, value: Any, clients: objects.Clients | None) -> None:
+        self.value = value
+        self.clients = clients
+        self._parsed: dict[tuple[str, str, str], Tables] = {}
+        self._readings: dict[ReadOptions, UserData] = {}
+
+    def read(self, options: ReadOptions) -> UserData:
+        """Return the reading that `options` ask for, at its original image size."""
+        options = options._replace(side=0, masks=False)
+        as_inferred = self._readings.get(options._replace(amounts=False))
+        if as_inferred and as_inferred.metadata.labels_are in ("numbers", "masks"):
+            options = options._replace(amounts=False)
+        if options not in self._readings:
+            self._readings[options] = self._convert(options)
+        data = self._readings[options]
+        held[data.metadata.sha256] = data
+        return data
+
+    def parse(self, options: ReadOptions) -> Tables:
+        """Return the splits. They are parsed once, because a loader may draw random samples."""
+        key = options.label, options.client, options.exclude_columns
+        if key not in self._parsed:
+            exclusion = Exclusion(options.exclude_columns)
+            chosen = objects._Columns(options.label, options.client, exclusion)
+            if self.clients:  # No column has to name the clients.
+                train, test = objects.read_clients(self.clients, chosen._replace(client=""))
+            else:
+                train, test = objects._read_object(self.value, chosen)
+            exclusion.check()
+            _check_columns(train, options)
+            self._parsed[key] = train, test
+        return self._parsed[key]
+
+    def _convert(self, options: ReadOptions) -> UserData:
+        if options.layout:
+            raise BadDataError(NOT_A_FOLDER.format(options.layout))
+        train, test = self.parse(options)
+        train = apply_setting(train, options.use_validation)
+        validation = read_validation(train, options.validation)
+        encoding = options._encoding
+        explains_masks = any(encoding) and are_masks(train.labels)
+        try:
+            data, _ = convert_splits(
+                train,
+                test,
+                _keep_in_memory,
+                options.text,
+                options.amounts,
+                encoding=encoding,
+                _validation=validation,
+                _options=options,
+            )
+        except AmbiguousMasksError as error:
+            if explains_masks or validation:
+                raise
+            # `data.mask_classes` or `data.mask_ignore` may still explain the pixel values.
+            sha = _register_ambiguous_masks(train, test)
+            mask_errors[sha] = str(error)
+            return held[sha]
+        also_hashed = [np.array(encoding)] if explains_masks else []
+        if any(options._column_choices):
+            also_hashed.append(np.array(options._column_choices))
+        if data._groups is not None:
+            also_hashed.append(data._groups)
+        if train._validation:
+            also_hashed.append(np.array([data.metadata._validation]))
+        sha = _hash_and_hold(data, *also_hashed)
+        raw_splits[sha] = [split for split in (train, test, validation) if split]
+        return held[sha]
+
+    @property
+    def has_columns(self) -> bool:
+        """Whether the objects include tables or named arrays, from which settings can choose."""
+        has_named_arrays = isinstance(self.value, Mapping) and not self.clients
+        parts = members(self.value if self.clients is None else self.clients.train)
+        return has_named_arrays or any(
+            objects._is_table(part) or hub.is_dataset(part) for part in parts
+        )
+
+    @cached_property
+    def fingerprint(self) -> str:
+        """A hash of everything in the objects, including what a reading leaves out."""
+        return hash_objects(self.value)
 
 
 def register(value: Any, clients: objects.Clients | None) -> str:
-    """Add the first reading of a dataset to `held`, and return its hash.
-
-    `clients` has each client's data if `value` is divided among clients.
-    """
-    sha = _register_splits(*_parse_objects(value, clients))
-    # A run may later name a client column in `data.client`. Each column is read at most once.
-    _client_loaders[sha] = cache(partial(_register_with_clients, value, clients))
-    return sha
-
-
-def _parse_objects(
-    value: Any, clients: objects.Clients | None, client_column: str = ""
-) -> tuple[RawSplit, RawSplit | None]:
-    """Return the training split and the test split, if any, of a dataset from Python."""
-    if clients:  # The data was passed client by client, so no column has to name the clients.
-        return objects.read_clients(clients)
-    return objects.read_object(value, client_column)
-
-
-def _register_with_clients(value: Any, clients: objects.Clients | None, column: str) -> str:
-    """Register a dataset again with the client IDs from `column`; return the new hash.
-
-    Other clients make it another dataset, so it gets a first reading and loaders of its own.
-    """
-    train, test = _parse_objects(value, clients, column)
-    # The reader records in `train.client` the column from which it took the client IDs.
-    has_client_column = bool(train.client)
-    # The setting `data.client=none` names no column, but asks for data without clients.
-    has_no_clients_as_asked = column == NO_CLIENTS and train.clients is None
-    if not (has_client_column or has_no_clients_as_asked):
-        raise BadDataError(
-            f"data.client={column}: the data is not a table with such a column; remove the setting"
+    """Keep a dataset from Python, and return its value of `data.name`."""
+    source = Source(value, clients)
+    name = f"{ARRAYS_PREFIX}{_naming_hash(source)[:12]}"
+    earlier = sources.get(name)
+    # Objects with the same usual reading may differ in an ignored column or a validation set.
+    if earlier and earlier.value is not value:
+        may_differ = any(
+            each.has_columns or each.parse(DEFAULT_OPTIONS)[0]._validation
+            for each in (earlier, source)
         )
-    return _register_splits(train, test)
+        if may_differ and earlier.fingerprint != source.fingerprint:
+            name += f"-{source.fingerprint[:8]}"
+    sources[name] = source
+    return name
 
 
-def _register_splits(train: RawSplit, test: RawSplit | None) -> str:
-    """Register the first reading of parsed data and the loaders of the others; return its hash."""
-
-    @cache
-    def as_regression() -> str:
-        sha = _hash_and_hold(_convert(train, test, is_regression=True))
-        raw_splits[sha] = train, test
-        return sha
-
-    @cache
-    def as_masks(encoding: MaskEncoding) -> str:
-        data, _ = convert_splits(train, test, _keep_in_memory, encoding=encoding)
-        return _hash_and_hold(data, np.array(encoding))  # The hash also covers the encoding.
-
-    sha = _register_first_reading(train, test, as_regression)
-    raw_splits[sha] = train, test
-    _regression_loaders[sha] = as_regression
-    if are_masks(train.labels):
-        _mask_loaders[sha] = as_masks
-    return sha
-
-
-def _register_first_reading(
-    train: RawSplit, test: RawSplit | None, as_regression: Callable[[], str]
-) -> str:
-    """Convert parsed data without any settings, add it to `held`, and return its hash.
-
-    The dataset is named after this hash, so it needs one even if it is valid only with settings
-    that are not known yet. In the two such cases, a substitute is registered and the error is kept.
-    """
+def _naming_hash(source: Source) -> str:
+    """Return the hash of the reading without settings, or a substitute if settings are needed."""
     try:
-        return _hash_and_hold(_convert(train, test))
-    except AmbiguousMasksError as error:
-        # `data.mask_classes` or `data.mask_ignore` may still explain the masks' pixel values.
-        sha = _register_ambiguous_masks(train, test)
-        mask_errors[sha] = str(error)
-        return sha
+        return source.read(DEFAULT_OPTIONS).metadata.sha256
     except BadDataError as error:
-        # Labels that are invalid as classes may still suit regression.
-        try:
-            sha = as_regression()
-        except BadDataError:  # No setting can help, so the user gets the original error now.
-            raise error from None
-        _classification_errors[sha] = str(error)
-        return sha
+        has_label_matrix = False
+        if source._parsed:
+            train, _ = source.parse(DEFAULT_OPTIONS)
+            has_label_matrix = isinstance(train.labels, np.ndarray) and train.labels.ndim == 2
+            with suppress(BadDataError):  # Labels that are invalid as classes may suit regression.
+                return source.read(ReadOptions(amounts=True)).metadata.sha256
+        if source.has_columns or has_label_matrix:  # The run's own reading reports any error.
+            return source.fingerprint
+        raise error from None
 
 
-def _convert(train: RawSplit, test: RawSplit | None, is_regression: bool = False) -> UserData:
-    """Validate and encode parsed splits. With `is_regression`, integer labels are not classes."""
-    # `convert_splits` calls regression targets `amounts`. Its second result is a flag that matters
-    # only for cached files.
-    data, _ = convert_splits(train, test, _keep_in_memory, amounts=is_regression)
-    return data
+def _check_columns(train: RawSplit, options: ReadOptions) -> None:
+    """Raise a BadDataError for a label or client column that the reader has not used."""
+    has_no_clients_as_asked = options.client == NO_CLIENTS and train.clients is None
+    is_used = {"label": train.label, "client": train.client or has_no_clients_as_asked}
+    for key, used in is_used.items():
+        if getattr(options, key) and not used:
+            raise BadDataError(
+                f"data.{key}={getattr(options, key)}: the data is not a table with such a column; "
+                "remove the setting"
+            )
 
 
 def _keep_in_memory(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
@@ -189,71 +220,27 @@ def _hash_and_hold(data: UserData, *extra_hashed_arrays: np.ndarray) -> str:
     return sha
 
 
+def read(name: str, options: ReadOptions) -> UserData:
+    """Return the dataset that `register` has named, read and resized as `options` ask."""
+    if name in sources:
+        return select(sources[name].read(options).metadata.sha256, options)
+    # The trials of a search receive `held` without the objects, and can only resize its images.
+    sha = next((sha for sha in held if name.startswith(f"{ARRAYS_PREFIX}{sha[:12]}")), None)
+    is_usual_reading = options._replace(side=0, masks=False, amounts=False) == DEFAULT_OPTIONS
+    if sha is None or not is_usual_reading:
+        raise BadDataError(
+            "this dataset existed only in the memory of another process, so it cannot be "
+            "loaded by name; pass it again in Python with data=(samples, labels)"
+        )
+    return select(sha, options)
+
+
 def select(sha: str, options: ReadOptions) -> UserData:
-    """Return the in-memory dataset with the hash `sha`, read and resized as `options` ask."""
-    selected_sha = _select_reading(sha, options)
-    return _resized(held[selected_sha], selected_sha, options)
-
-
-def _select_reading(sha: str, options: ReadOptions) -> str:
-    """Return the hash of the reading that `options` ask for, adding it to `held` if necessary.
-
-    The client column, the label type and the mask values are applied in turn. Each step takes the
-    hash from the step before. It returns that hash unchanged, or calls a loader to get a new one.
-    """
-    sha_with_clients = _with_client_column(sha, options.client)
-    _reject_file_options(options)
-    # `options.amounts` is true if integer labels are regression targets rather than classes.
-    sha_with_targets = _with_label_type(sha_with_clients, is_regression=options.amounts)
-    return _with_mask_encoding(sha_with_targets, options._encoding)
-
-
-def _with_client_column(sha: str, column: str) -> str:
-    """Return the hash of the reading with the client IDs from `column`, if the user names one."""
-    if column and sha in _client_loaders:
-        return _client_loaders[sha](column)
-    return sha
-
-
-def _reject_file_options(options: ReadOptions) -> None:
-    """Raise BadDataError for the settings that do not apply to Python objects."""
-    if options.layout:
-        raise BadDataError(NOT_A_FOLDER.format(options.layout))
-    if options.label:
-        raise BadDataError(
-            f"data.label={options.label} applies only to files, but the data is a Python object; "
-            "remove the setting, and either name the column 'label' or pass data=(samples, labels)"
-        )
-    if options.text:
-        raise BadDataError(
-            f"data.text={options.text} applies only to files, but the data is a Python object; "
-            "remove the setting, and either pass data=(texts, labels) or name the columns "
-            "'prompt' and 'completion'"
-        )
-
-
-def _with_label_type(sha: str, is_regression: bool) -> str:
-    """Return the hash of the reading whose labels suit the task: classes or regression targets."""
-    if sha in _classification_errors and not is_regression:
-        raise BadDataError(_classification_errors[sha])
-    if is_regression and held[sha].metadata.labels_are == "classes":
-        return _regression_loaders[sha]()
-    return sha
-
-
-def _with_mask_encoding(sha: str, encoding: MaskEncoding) -> str:
-    """Return the hash of the reading that follows `data.mask_classes` and `data.mask_ignore`."""
-    explains_mask_values = bool(encoding.classes or encoding.ignore)
-    if explains_mask_values and sha in _mask_loaders:
-        return _mask_loaders[sha](encoding)
-    return sha
-
-
-def _resized(data: UserData, sha: str, options: ReadOptions) -> UserData:
     """Return an in-memory dataset at the image size `options.side`; 0 keeps the original size.
 
     A resized copy is cached in `held`, under the hash `sha` followed by the size.
     """
+    data = held[sha]
     if options.side and InputLayout.read(data.metadata.preprocessing):
         raise BadDataError(
             f"data.image_size={options.side} does not apply to samples with several inputs; "

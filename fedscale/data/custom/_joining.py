@@ -22,6 +22,7 @@ from fedscale.data.custom.table import (
     BadDataError,
     EncodedImages,
     RawSplit,
+    _ValidationSet,
     ignored_note,
     join_first,
     name_key,
@@ -100,10 +101,37 @@ def _join_splits(by_client: Mapping[Any, RawSplit]) -> RawSplit:
         files=frozenset().union(*(split.files for split in splits)),
         # `client` names the column or folder level that a split's client IDs came from, if any.
         client="",
+        _other_columns=_join_other_columns(splits),
+        _validation=_join_validation_sets(by_client),
     )
     # A client's own data may have had client IDs too. The new IDs replace them, and a note says so.
     id_sources = dict.fromkeys(split.client for split in splits if split.client)
     return joined.with_notes(*notes, ignored_note("client IDs within each client", id_sources))
+
+
+def _join_validation_sets(by_client: Mapping[Any, RawSplit]) -> _ValidationSet | None:
+    sets = {client: split._validation for client, split in by_client.items() if split._validation}
+    if not sets:
+        return None
+
+    def read() -> RawSplit:
+        return _join_splits({client: validation.read() for client, validation in sets.items()})
+
+    notes = dict.fromkeys(validation.unused_note for validation in sets.values())
+    return _ValidationSet(read, "; ".join(notes))
+
+
+def _join_other_columns(splits: Sequence[RawSplit]) -> pa.Table | None:
+    """Concatenate the clients' unused columns, or return None if they do not fit together."""
+    import pyarrow as pa
+
+    tables = [split._other_columns for split in splits]
+    if any(table is None for table in tables):
+        return None
+    try:
+        return pa.concat_tables(tables, promote_options="permissive")
+    except pa.ArrowException:
+        return None
 
 
 def _without_extra_columns(by_client: Mapping[Any, RawSplit]) -> Mapping[Any, RawSplit]:

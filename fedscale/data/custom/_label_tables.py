@@ -22,10 +22,15 @@ from fedscale.data.custom._layout import (
     Entry,
 )
 from fedscale.data.custom._sample_paths import folder_clients
-from fedscale.data.custom.columns import check_client, find_label_and_client
+from fedscale.data.custom._validation_set import SplitNames, with_validation
+from fedscale.data.custom.columns import (
+    _label_columns,
+    _read_labels,
+    check_client,
+    find_label_and_client,
+)
 from fedscale.data.custom.listing import (
     File,
-    choose_splits,
     paths_of,
     split_from_name,
 )
@@ -77,8 +82,7 @@ def read_listed_images(
             )
         by_split[split] = listed_images
 
-    # `choose_splits` prefers "test" to a validation split. Each result is "" if it does not apply.
-    train_name, test_name, unused_note = choose_splits(by_split)
+    train_name, validation_name, test_name, unused_note = SplitNames.of(by_split)
     if not train_name:
         raise BadDataError(
             "no table contains training labels for the images; add a train.csv with the columns "
@@ -86,7 +90,9 @@ def read_listed_images(
         )
     if unused_note:
         notes.append(unused_note)
-    train = by_split[train_name]
+    train = with_validation(
+        by_split[train_name], lambda: by_split[validation_name], validation_name
+    )
     test = by_split.get(test_name)
     num_unlisted = len(images) - sum(len(split.labels) for split in by_split.values())
     if num_unlisted > 0:
@@ -202,7 +208,9 @@ def _read_label_table(
             f"{missing_count:,} rows are ignored because their images are missing ({example})"
         )
     # The nameless column "" holds row numbers, and needs no note.
-    used_columns = "", image_column, label_column, client_column or ""
+    label_columns = _label_columns(cells.column_names, label) or [label_column]
+    used_columns = "", image_column, *label_columns, client_column or ""
+    other_columns = [name for name in cells.column_names if name not in used_columns]
     if note := ignored_note(f"columns of {table_file.name}", cells.column_names, used_columns):
         notes.append(note)
 
@@ -219,14 +227,20 @@ def _read_label_table(
         # Each image's folder at that level is its client, even if the table has a client column.
         client_ids = folder_clients(images, int(client))
         client_source = client
+    if len(label_columns) > 1:
+        labels = _read_labels(cells, label_columns)
+    else:
+        labels = np.array(parsing.parse_labels(cells[label_column]).to_pylist(), object)
     return RawSplit(
         items=EncodedImages(
             len(images), get=lambda n: images[n].path, name=lambda n: images[n].name
         ),
-        labels=np.array(parsing.parse_labels(cells[label_column]).to_pylist(), object)[has_image],
+        labels=labels[has_image],
+        classes=tuple(label_columns) if len(label_columns) > 1 else (),
+        _other_columns=cells.filter(has_image).select(other_columns),
         clients=client_ids,
         note="; ".join(notes),
-        label=label_column,
+        label="+".join(label_columns),
         revision=revision,
         client=client_source,
     )

@@ -17,15 +17,15 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 from unicodedata import normalize
 
-from fedscale.data.custom._split_names import ROLES
+from fedscale.data.custom._split_names import ROLES, validation_name
 from fedscale.data.custom.listing import File, choose_splits
-from fedscale.data.custom.table import BadDataError, Info, RawSplit, join_first
+from fedscale.data.custom.table import BadDataError, RawSplit, _ValidationSet, join_first
 
 CLIENT = "{client}"
 LABEL = "{label}"
@@ -125,31 +125,24 @@ class Assignment:
             [entry for entry in self.entries if test_name and entry.split == test_name],
         )
 
-    def validation_files(self) -> frozenset[str]:
-        """Return the paths of the validation files that a {split} states beside test files."""
-        if not self.stated or not any(entry.split == "test" for entry in self.entries):
-            return frozenset()
-        return frozenset(
-            entry.file.path
-            for entry in self.entries
-            if entry.split == "val" and has_field(entry.pattern, SPLIT)
-        )
-
-    def _validation_hint(self) -> str:
-        """Say how to use the validation files of a guess that also has test files."""
-        if self.stated:
-            return ""
-        names = {entry.split for entry in self.entries if SPLIT in entry.pattern}
-        if names.isdisjoint(ROLES["val"]) or names.isdisjoint(ROLES["test"]):
-            return ""
-        setting = as_settings([self.pattern])
-        return Info(f"to use the validation files for early stopping and tuning, set {setting}")
+    def with_validation(
+        self, train: RawSplit, read: Callable[[list[Entry]], RawSplit], unused_note: str = ""
+    ) -> RawSplit:
+        """Attach the validation files that exist beside test files, which `read` parses."""
+        name = validation_name({entry.split for entry in self.entries})
+        if not name:
+            return train
+        entries = [entry for entry in self.entries if entry.split == name]
+        is_stated = self.stated and any(has_field(entry.pattern, SPLIT) for entry in entries)
+        paths = frozenset(entry.file.path for entry in entries)
+        validation = _ValidationSet(lambda: read(entries), unused_note, is_stated, paths)
+        return replace(train, _validation=validation)
 
     def describe(self, train: RawSplit) -> RawSplit:
         """Return a copy of the parsed training set `train` that also records this assignment."""
         # Only the `RawSplit` reaches the dataset's metadata, so the fields are copied to it.
         return replace(
-            train.with_notes(self.note, self._validation_hint()),
+            train.with_notes(self.note),
             layout=self.pattern,
             client_layouts=self.client_layouts,
             two_readings=self.two_readings,
@@ -157,21 +150,19 @@ class Assignment:
             client=train.client or self.level,  # A table's client column takes precedence.
             revision=max(train.revision, self.revision),
             files=train.files | self.lists,  # the paths of all files that were read
-            _validation_files=self.validation_files(),
         )
 
 
 class Layout:
     """A value of `data.layout`: one or more patterns, separated by |. The first match counts."""
 
-    def __init__(self, text: str, skips_test_files: bool = False) -> None:
+    def __init__(self, text: str) -> None:
         """Parse the patterns.
 
         Raises:
             BadDataError: a pattern is malformed.
         """
         self.text = text
-        self._skips_test_files = skips_test_files
         self._patterns = [_Pattern(part.strip()) for part in text.split("|")]
 
     def has(self, field: str) -> bool:
@@ -189,8 +180,6 @@ class Layout:
                 if entry := pattern.match(file, path):
                     entries.append(entry)
                     break
-        if self._skips_test_files:
-            return [entry for entry in entries if entry.split != "test"]
         return entries
 
     def ambiguity_warning(self, entries: Iterable[Entry]) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from fedscale.data.custom._layout import (
@@ -91,7 +92,11 @@ def read_pairs(
         entry_of_sample = range(len(split_images))  # Each image file gives exactly one sample.
         return split, entry_of_sample
 
-    return read_samples(assignment, read_split)
+    train, test = read_samples(assignment, read_split)
+    if validation := train._validation:
+        paths = validation.files | paths_of(mask_of_image[path] for path in validation.files)
+        train = replace(train, _validation=replace(validation, files=paths))
+    return train, test
 
 
 def _group_by_sample(files: Sequence[File]) -> tuple[_FilesBySample, _FilesBySample]:

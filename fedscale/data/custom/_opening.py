@@ -14,12 +14,15 @@ from typing import NamedTuple
 
 from fedscale.data import sources
 from fedscale.data.custom import _named, cached, hashing, hub, readers
+from fedscale.data.custom._chosen_columns import Exclusion
+from fedscale.data.custom._identities import find_groups
+from fedscale.data.custom._validation_set import read_validation
 from fedscale.data.custom.listing import File, _spot_check, list_files
 from fedscale.data.custom.metadata import (
     HUB_PREFIX,
     ReadOptions,
 )
-from fedscale.data.custom.table import BadDataError
+from fedscale.data.custom.table import _COLUMN_SETTINGS, BadDataError
 
 
 class Source(NamedTuple):
@@ -76,18 +79,23 @@ def open_files(
             "exist and that you have read permission"
         ) from None
     has_masks = options.masks or bool(options.mask_classes or options.mask_ignore)
-    read = partial(
-        readers.read_path,
-        path,
-        files,
-        options.label,
-        options.text,
-        has_masks,
-        options.client,
-        options.layout,
-        natural,
-        options.validation,
-    )
+
+    def read() -> readers.Tables:
+        exclusion = Exclusion(options.exclude_columns)
+        tables = readers.read_path(
+            path,
+            files,
+            options.label,
+            options.text,
+            has_masks,
+            options.client,
+            options.layout,
+            natural,
+            options.use_validation,
+            exclusion,
+        )
+        exclusion.check()
+        return tables
 
     def hash_read(paths: frozenset[str]) -> str:
         used = [file for file in files if file.path in paths]
@@ -103,7 +111,7 @@ def open_files(
 def _open_named(name: str, options: ReadOptions) -> Source:
     """Locate or download a built-in dataset, and hash its files without parsing them."""
     dataset = _named.NAMED[name]
-    for key in ("label", "text", "client"):
+    for key in _COLUMN_SETTINGS:
         if value := getattr(options, key):
             raise BadDataError(
                 f"data.{key}={value}: the columns of a built-in dataset are fixed; remove the "
@@ -126,6 +134,15 @@ def _open_named(name: str, options: ReadOptions) -> Source:
 def _open_hub(path: str, options: ReadOptions) -> Source:
     """Load a Hugging Face dataset and hash it. Unlike files, it has to be parsed to be hashed."""
     started = time.monotonic()
-    tables = hub.read_splits(hub.load(path.removeprefix(HUB_PREFIX)), options.label, options.client)
+    exclusion = Exclusion(options.exclude_columns)
+    dataset = hub.load(path.removeprefix(HUB_PREFIX))
+    tables = hub.read_splits(dataset, options.label, options.client, exclusion)
+    exclusion.check()
     sha = hashing.hash_splits(tables)
+    train, _ = tables
+    if validation := read_validation(train, options.validation):
+        sha = hashing.hash_text(sha + hashing.hash_splits((validation, None)))
+    if options.group_by:
+        _, groups = find_groups([train], options.group_by)
+        sha = hashing.hash_text(sha + hashing.hash_arrays(groups))
     return Source(time.monotonic() - started, sha, lambda: tables)

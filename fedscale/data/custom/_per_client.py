@@ -15,6 +15,7 @@ Sequences of two or three entries could be either splits or clients, and are rea
     [(a, b), (c, d)]            two clients, each with (train, test)
     [[a, b], [c, d], [e, f]]    three clients, each with [train, test]
     ([a, b], [c, d])            two clients, which train on a and b and are tested on c and d
+    ([a, b], [c, d], [e, f])    two clients, with training, validation and test sets
     ([a, b], c)                 two clients, which share the test set c
     [[a, b, c, d], e]           four clients, which share the test set e
     [[a, b], [c, d]]            an error, because both readings are plausible
@@ -24,17 +25,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from fedscale.data.custom._client_data import ClientForms, has_sample_and_label_keys
-from fedscale.data.custom._split_names import split_words, whole_split
+from fedscale.data.custom._split_names import split_words, validation_name, whole_split
+from fedscale.data.custom._validation_set import SplitNames
 from fedscale.data.custom.listing import choose_splits
 from fedscale.data.custom.table import TESTS, TRAINS, BadDataError, join_first
 
 _THREE_CLIENTS = (
     "the three datasets in the list are read as clients; if they are splits, pass "
-    "data=(train, test)"
+    "data=(train, validation, test)"
 )
 
 
@@ -46,27 +48,19 @@ class Clients:
     test: dict[Any, Any] = field(default_factory=dict)
     shared: Any = None
     notes: list[str] = field(default_factory=list)  # Messages for the user; empty ones are ignored.
+    validation: dict[Any, Any] = field(default_factory=dict)
+    shared_validation: Any = None
+    has_triples: bool = False  # A triple asks for its validation set to be used.
 
 
 class _OuterSplits(NamedTuple):
-    """The two splits at the outer level of the user's data. Each may be a collection."""
+    """The splits at the outer level of the user's data. Each may be a collection."""
 
     train: Any
     test: Any
     note: str = ""
-
-
-class _Collection(NamedTuple):
-    """The sample sets in a collection, by client.
-
-    The collection {"north": (a, b), "south": c, "test": d} has the first sets {"north": a,
-    "south": c}, the second sets {"north": b} and the shared test set d.
-    """
-
-    first_sets: dict[Any, Any]
-    second_sets: dict[Any, Any]
-    shared_test: Any
-    notes: list[str]
+    validation: Any = None
+    is_triple: bool = False
 
 
 class ClientFinder:
@@ -86,14 +80,28 @@ class ClientFinder:
             return _from_federated_dataset(value)
         splits = self._outer_splits(value)
         if splits is not None:
-            return self._from_splits_first(splits)
+            clients = self._from_splits_first(splits)
+            if clients and splits.validation is not None:
+                self._add_validation(clients, splits)
+            return clients
         return self._from_clients_first(value)
 
+    def _add_validation(self, clients: Clients, splits: _OuterSplits) -> None:
+        clients.has_triples = splits.is_triple
+        entries = self._collection_entries(splits.validation)
+        if entries is None:
+            clients.shared_validation = splits.validation
+        else:
+            clients.validation = entries
+
     def _outer_splits(self, value: Any) -> _OuterSplits | None:
-        """Return the two splits at a value's outer level, or None if it holds anything else."""
+        """Return the splits at a value's outer level, or None if it holds anything else."""
         if isinstance(value, Mapping):
-            train_key, test_key, note = choose_splits([str(key) for key in value])
-            return _OuterSplits(value[train_key], value.get(test_key), note) if train_key else None
+            names = SplitNames.of([str(key) for key in value])
+            if not names.train:
+                return None
+            validation = value.get(names.validation)
+            return _OuterSplits(value[names.train], value.get(names.test), names.note, validation)
 
         if not isinstance(value, tuple | list) or len(value) not in (2, 3):
             return None
@@ -102,12 +110,14 @@ class ClientFinder:
             return None
         if len(value) == 2:
             return _OuterSplits(train=value[0], test=value[1])
-        if all(self._collection_entries(split) for split in value):
-            raise BadDataError(
-                "three splits were passed for the clients, but only two are supported; pass "
-                "data=(train, test), and set data.validation if you need a validation set"
-            )
-        return None
+        train, validation, test = value
+        has_splits = self._collection_entries(train) and all(
+            self._collection_entries(split) or self._forms.is_sample_set(split)
+            for split in (validation, test)
+        )
+        if not has_splits:
+            return None
+        return _OuterSplits(train, test, validation=validation, is_triple=True)
 
     def _list_holds_splits(self, value: list[Any]) -> bool:
         """Return whether a list of two or three entries starts with a training collection."""
@@ -118,8 +128,8 @@ class ClientFinder:
             return False
         if not self._forms.is_client(first):
             return True
-        # The first entry, such as [a, b], is either two clients or one client's [train, test]. Only
-        # two splits are supported, so three such entries must be clients.
+        # The first entry, such as [a, b], is either two clients or one client's [train, test].
+        # Three splits are passed as a tuple, so three such entries in a list are clients.
         if len(value) == 3:
             return False
         raise BadDataError(
@@ -138,12 +148,12 @@ class ClientFinder:
         test_entries = self._collection_entries(splits.test)
         if test_entries is None:
             if splits.test is None or self._forms.is_sample_set(splits.test):
-                return Clients(training.first_sets, training.second_sets, splits.test, notes)
+                return replace(training, shared=splits.test, notes=notes)
             return None
 
         testing = self._unpack_collection(test_entries)
         # Within one split, a client must not have a (train, test) pair of its own.
-        has_nested_pairs = bool(training.second_sets or testing.second_sets)
+        has_nested_pairs = bool(training.test or testing.test)
         # Two lists are matched by position, so they must be equally long.
         are_lists = isinstance(splits.train, list) and isinstance(splits.test, list)
         if has_nested_pairs or (are_lists and len(train_entries) != len(test_entries)):
@@ -152,7 +162,7 @@ class ClientFinder:
                 f"of {len(test_entries):,} test clients; pass a dictionary of (train, test) pairs "
                 "by client"
             )
-        return Clients(training.first_sets, testing.first_sets, training.shared_test, notes)
+        return Clients(training.train, testing.train, training.shared, notes)
 
     def _from_clients_first(self, value: Any) -> Clients | None:
         """Return the clients at a value's outer level, or None if it is not a collection."""
@@ -164,11 +174,10 @@ class ClientFinder:
         entries = self._collection_entries(value)
         if entries is None:
             return None
-        collection = self._unpack_collection(entries)
-        notes = collection.notes
-        if isinstance(value, list) and len(value) == 3 and not collection.second_sets:
-            notes = [*notes, _THREE_CLIENTS]
-        return Clients(collection.first_sets, collection.second_sets, collection.shared_test, notes)
+        clients = self._unpack_collection(entries)
+        if isinstance(value, list) and len(value) == 3 and not clients.test:
+            clients.notes.append(_THREE_CLIENTS)
+        return clients
 
     def _collection_entries(self, value: Any) -> dict[Any, Any] | None:
         """Return a collection's entries by key or position, or None for any other value.
@@ -205,37 +214,37 @@ class ClientFinder:
             raise BadDataError(f"client {names} has no samples; leave it out of the data")
         return None
 
-    def _unpack_collection(self, entries: Mapping[Any, Any]) -> _Collection:
-        """Take the sample sets out of a collection's entries."""
-        first_sets: dict[Any, Any] = {}
-        second_sets: dict[Any, Any] = {}
-        shared_test: Any = None
-        notes = []
+    def _unpack_collection(self, entries: Mapping[Any, Any]) -> Clients:
+        """Take the sample sets out of entries such as {"north": (a, b), "south": c, "test": d}."""
+        clients = Clients()
+        validation_key = validation_name([str(key) for key in entries])
         for key, entry in entries.items():
             is_named_test = whole_split(str(key)) in TESTS
-            if is_named_test and shared_test is None and self._forms.is_sample_set(entry):
-                shared_test = entry
+            if is_named_test and key == validation_key:
+                clients.shared_validation = entry
+            elif is_named_test and clients.shared is None and self._forms.is_sample_set(entry):
+                clients.shared = entry
             elif _splits_in(key) & set(TESTS):  # as in "a_test"
                 raise BadDataError(
                     f"{key} could be a client or a split; pass a dictionary of (train, test) pairs "
                     "by client"
                 )
             elif self._forms.is_sample_set(entry):
-                first_sets[key] = entry
+                clients.train[key] = entry
             elif isinstance(entry, Mapping):  # as in {"train": a, "test": b}
-                train_key, test_key, note = choose_splits([str(name) for name in entry])
-                first_sets[key] = entry[train_key]
-                if test_key:
-                    second_sets[key] = entry[test_key]
-                notes.append(note)
+                names = SplitNames.of([str(name) for name in entry])
+                clients.train[key] = entry[names.train]
+                if names.test:
+                    clients.test[key] = entry[names.test]
+                if names.validation:
+                    clients.validation[key] = entry[names.validation]
+                clients.notes.append(names.note)
             elif len(entry) == 2:
-                first_sets[key], second_sets[key] = entry
+                clients.train[key], clients.test[key] = entry
             else:
-                raise BadDataError(
-                    f"client {key} has three splits, but only two are supported; pass (train, "
-                    "test), and set data.validation if you need a validation set"
-                )
-        return _Collection(first_sets, second_sets, shared_test, notes)
+                clients.train[key], clients.validation[key], clients.test[key] = entry
+                clients.has_triples = True
+        return clients
 
 
 def _splits_in(key: Any) -> set[str]:

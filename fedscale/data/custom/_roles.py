@@ -330,8 +330,12 @@ def read_samples(assignment: Assignment, reader: Reader) -> Tables:
         clients = client_ids(names) if assignment.numeric_clients else np.array(names)
         return replace(split, clients=clients[file_of_sample])
 
+    def read_validation(entries: Sequence[Entry]) -> RawSplit:
+        check_complete(entries, CLIENT)
+        return read_split(entries)
+
     train, test = assignment.splits()
     # `describe` attaches the assignment's pattern and its note for the user to the training set.
     train_split = assignment.describe(read_split(train))
     test_split = read_split(test) if test else None
-    return train_split, test_split
+    return assignment.with_validation(train_split, read_validation), test_split

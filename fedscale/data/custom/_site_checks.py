@@ -101,7 +101,7 @@ def compare_sites(
             )
     # Only the samples of a table have feature `names`, and `items` of shape (samples, features).
     if samples.names and isinstance(samples.items, np.ndarray) and samples.items.ndim == 2:
-        yield from _compare_columns(samples, site_rows)
+        yield from _compare_columns(samples, site_rows, train.items._kept)
 
 
 def _rows_by_site(clients: np.ndarray, client_names: np.ndarray) -> dict[str, np.ndarray]:
@@ -141,7 +141,9 @@ def _different_codes(codes_by_site: dict[str, frozenset[str]]) -> str:
     return ""
 
 
-def _compare_columns(samples: Samples, site_rows: dict[str, np.ndarray]) -> Iterator[str]:
+def _compare_columns(
+    samples: Samples, site_rows: dict[str, np.ndarray], kept: tuple[str, ...]
+) -> Iterator[str]:
     """Yield warnings about a table's columns that identify rows or clients, or differ in coding."""
     site_features = {}  # For each site, the features of at most `_MAX_ROWS` of its samples
     for site, rows in site_rows.items():
@@ -166,14 +168,14 @@ def _compare_columns(samples: Samples, site_rows: dict[str, np.ndarray]) -> Iter
         is_constant_per_site = all(len(found) == 1 for found in findings.distinct)
         differs_at_every_site = len(set(findings.distinct)) == len(site_rows)
         identifies_sites = is_constant_per_site and differs_at_every_site
-        if findings.is_id or identifies_sites:
+        if (findings.is_id or identifies_sites) and encoder_fields["name"] not in kept:
             identifiers.append(encoder_fields["name"])
         elif findings.difference:
             differences.append(f"{encoder_fields['name']} ({findings.difference})")
     if identifiers:
         yield (
             f"these columns identify rows or clients, but are used as features: "
-            f"{join_first(identifiers)}; remove them, or end their names with _id"
+            f"{join_first(identifiers)}; list them in data.exclude_columns or data.group_by"
         )
     if differences:
         listed = join_first(differences)

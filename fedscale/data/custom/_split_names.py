@@ -78,6 +78,13 @@ def whole_split(name: str) -> str:
     return next((word.split for word in split_words(name) if word.is_whole), "")
 
 
+def validation_name(names: Collection[str]) -> str:
+    """Return the validation split among `names`, or "" if it is absent or must serve as test."""
+    if not any(name in names for name in ROLES["test"]):
+        return ""
+    return next((name for name in ROLES["val"] if name in names), "")
+
+
 def twins_within_words(names: Collection[str]) -> list[str]:
     """Return two names that differ only in a training and a test word, or [] if there are none.
 

@@ -1,8 +1,8 @@
 """Check a converted dataset, and bundle its arrays with their metadata and notes.
 
 This is the last step of `conversion.convert_splits`, and it changes no sample or label. All arrays
-cover both splits, with the training split first, and `testing` marks the test samples. A note is a
-message for the user; an empty one is ignored.
+cover the training, test and validation splits in that order, and `testing` marks the samples that
+do not train. A note is a message for the user; an empty one is ignored.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 
+from fedscale.data._overlap import split_warnings
 from fedscale.data.custom import labels
 from fedscale.data.custom._layout import as_settings
 from fedscale.data.custom._site_checks import compare_sites, dropped_clients_note
@@ -25,7 +26,7 @@ from fedscale.data.custom.table import (
     ignored_note,
 )
 from fedscale.data.custom.texts import TEXT, Texts
-from fedscale.data.custom.validation import find_duplicates, find_problems, subsample
+from fedscale.data.custom.validation import find_problems, subsample
 from fedscale.data.custom.values import Concatenation, Samples
 from fedscale.data.scaling import FeatureStatistics
 
@@ -42,6 +43,8 @@ def build_dataset(
     *,
     owners: np.ndarray | None,
     clients: np.ndarray | None,
+    validation: RawSplit | None,
+    identities: dict[str, np.ndarray],
 ) -> UserData:
     """Check the clients, and bundle the converted samples and labels with their metadata.
 
@@ -49,6 +52,8 @@ def build_dataset(
     dropped some clients. Both are None if the dataset has no client IDs.
     """
     notes = [_test_clients_note(train, test, clients), _test_columns_note(train, test)]
+    if validation:
+        notes.append(validation.note)
     client_names: Any = ()
     if clients is not None and owners is not None:
         client_names = _client_names(train, clients)
@@ -61,12 +66,15 @@ def build_dataset(
     train_with_notes = train.with_notes(*notes) if any(notes) else train
     splits = [train_with_notes] if test is None else [train_with_notes, test]
     metadata = _metadata(splits, samples, encoded, testing)
+    if validation:
+        count = len(validation.labels)
+        metadata = replace(metadata, test=metadata.test - count, _validation=count)
     if clients is not None:
         metadata = replace(metadata, clients=int(clients.max()) + 1)
     # Each step reports the number of the latest bug fix that changed how it reads this data. The
     # largest number enters the dataset's hash, so that results from before a fix are not reused.
     revision = max(samples.revision, encoded.revision, *(split.revision for split in splits))
-    return UserData(
+    data = UserData(
         metadata,
         items=samples.items,
         labels=encoded.numbers,
@@ -76,6 +84,20 @@ def build_dataset(
         revision=revision,
         client_names=client_names,
     )
+    return _with_identities(data, identities) if identities else data
+
+
+def _with_identities(data: UserData, identities: dict[str, np.ndarray]) -> UserData:
+    """Add the samples' identities, and messages about the splits that share some.
+
+    The messages are only printed, because each run stores those about the splits that it uses.
+    """
+    values = np.stack(list(identities.values()), axis=1)
+    trains, validates, tests = data._uses()
+    splits = {"training": values[trains], "validation": values[validates], "test": values[tests]}
+    notes = (*data.metadata.notes, *split_warnings(splits, list(identities)))
+    metadata = replace(data.metadata, notes=notes, _identity_names=tuple(identities))
+    return replace(data, metadata=metadata, _identities=values)
 
 
 def _test_clients_note(train: RawSplit, test: RawSplit | None, clients: np.ndarray | None) -> str:
@@ -84,7 +106,7 @@ def _test_clients_note(train: RawSplit, test: RawSplit | None, clients: np.ndarr
         return ""
     if clients is None:
         return "the test set's client IDs are ignored, because the training set has none"
-    test_clients = clients[len(train.labels) :]
+    test_clients = clients[len(train.labels) :][: len(test.labels)]
     is_unknown = test_clients < 0
     if is_unknown.all() and len(is_unknown):
         cause = (
@@ -142,6 +164,8 @@ def _metadata(
     about = _describe_columns(train, samples)
     in_scale = _is_in_scale(items, testing, is_regression=encoded_labels.labels_are == "numbers")
     preprocessing = {"sample": train.sample, **train.preprocessing, **samples.preprocessing}
+    if encoded_labels.labels_are == "numbers" and train.labels.ndim == 2 and train.classes:
+        preprocessing["targets"] = train.classes
     return DatasetMetadata(
         sha256="",
         classes=encoded_labels.names,
@@ -165,7 +189,7 @@ def _metadata(
         client_layouts=train.client_layouts,
         two_readings=train.two_readings,
         _has_drawn_test_set=len(splits) == 1,
-        _has_validation_files=bool(train._validation_files),
+        _has_validation_files=bool(train._validation),
     )
 
 
@@ -189,7 +213,6 @@ def _all_notes(
         # A built-in dataset is not checked for mistakes in its names and values. Such checks would
         # report FEMNIST's classes "A" and "a" as a typing error, for example.
         notes += map(Info, samples.notes)
-        notes += find_duplicates(samples.items, testing)
     else:
         notes += [*samples.notes, *encoded_labels.notes, labels.similar_clients(train.clients)]
         notes += find_problems(samples.items, label_values, testing, samples.names)

@@ -8,46 +8,56 @@ from __future__ import annotations
 
 import numpy as np
 
+from fedscale.data._groups import hold_out_groups
 from fedscale.data.custom import conversations, labels
 from fedscale.data.custom.frame import Frame
 from fedscale.data.custom.table import (
+    BadDataError,
     RawSplit,
 )
 
 
 def choose_test_set(
-    train: RawSplit, test: RawSplit | None, classes: np.ndarray, owners: np.ndarray | None
+    train: RawSplit,
+    test: RawSplit | None,
+    classes: np.ndarray,
+    owners: np.ndarray | None,
+    groups: np.ndarray | None,
 ) -> np.ndarray:
-    """Return a boolean mask over all samples that marks the test set.
+    """Return a boolean mask over all samples that marks those that do not train.
 
     If the dataset has no test split, a fifth of each class is held out, or a fifth of each client
     for unlabelled data. `classes` and `owners` have each sample's class index and client index.
     """
     if test is not None:
-        return np.repeat([False, True], [len(train.labels), len(test.labels)])
+        return np.arange(len(classes)) >= len(train.labels)
     is_unlabelled = bool(train.lacks)  # `lacks` is the reader's error about missing labels.
-    if owners is not None and is_unlabelled:
-        return _hold_out_by_group(train, groups=owners)
-    return _hold_out_by_group(train, groups=classes)
+    strata = owners if owners is not None and is_unlabelled else classes
+    if groups is None:
+        return _hold_out_samples(train, strata)
+    try:
+        return hold_out_groups(groups, strata, 1 / labels.HELD_OUT)
+    except ValueError as error:
+        raise BadDataError(str(error)) from None
 
 
-def _hold_out_by_group(train: RawSplit, groups: np.ndarray) -> np.ndarray:
-    """Return a mask that selects a fifth of each group; `groups` has each sample's group index."""
-    # `labels.hold_out` fails if every group has fewer than `HELD_OUT` (5) samples. In that case,
-    # unlabelled data and conversations are treated as a single group.
+def _hold_out_samples(train: RawSplit, strata: np.ndarray) -> np.ndarray:
+    """Return a mask that selects a fifth of each stratum, which is a class or a client."""
+    # `labels.hold_out` fails if every stratum has fewer than `HELD_OUT` (5) samples. In that case,
+    # unlabelled data and conversations are treated as a single stratum.
     items = train.items
     is_dialogue = isinstance(items, Frame) and conversations.has_conversations(items.columns)
     is_unlabelled = bool(train.lacks)
-    may_merge_groups = is_unlabelled or is_dialogue
-    if may_merge_groups and np.bincount(groups).max(initial=0) < labels.HELD_OUT:
-        groups = np.zeros_like(groups)
+    may_merge_strata = is_unlabelled or is_dialogue
+    if may_merge_strata and np.bincount(strata).max(initial=0) < labels.HELD_OUT:
+        strata = np.zeros_like(strata)
     # `indices` identifies each sample in its source dataset, if a sampler has repeated some.
     if train.indices is None:
-        return labels.hold_out(groups)
+        return labels.hold_out(strata)
     # All copies of a repeated sample must end up in the same split. The choice is therefore made
     # among the first copies, and `inverse` passes it on to every copy.
     _, first_copies, inverse = np.unique(train.indices, return_index=True, return_inverse=True)
-    is_held_out = labels.hold_out(groups[first_copies])
+    is_held_out = labels.hold_out(strata[first_copies])
     return is_held_out[inverse]
 
 
@@ -67,3 +77,11 @@ def training_clients(owners: np.ndarray, testing: np.ndarray) -> np.ndarray:
     clients = np.full(len(testing), -1)
     clients[:num_with_owner] = new_index[owners]
     return clients
+
+
+def clients_of(train: RawSplit, split: RawSplit) -> np.ndarray:
+    """Return the training client of each sample of `split`, or −1 where it has none."""
+    owners = labels.encode_clients(train.clients, split.clients)
+    assert owners is not None
+    is_in_split = np.repeat([False, True], [len(train.labels), len(split.labels)])
+    return training_clients(owners, is_in_split)[is_in_split]

@@ -7,11 +7,14 @@ An array's name consists of a word for its role and, optionally, its split. The 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 
+from fedscale.data.custom._split_names import validation_name
 from fedscale.data.custom.table import (
     CLIENTS,
     LABELS,
@@ -22,6 +25,7 @@ from fedscale.data.custom.table import (
     TOKENS,
     BadDataError,
     RawSplit,
+    _ValidationSet,
     client_keys,
     ignored_note,
     join_first,
@@ -58,6 +62,12 @@ def read_named_arrays(
     train = arrays.read_split("train", read)
     test = arrays.read_split(test_name, read)
     assert train is not None
+
+    if name := validation_name([split for split in TESTS if arrays.has_split(split)]):
+        keys = [arrays._use(role, name)[0] for role in ARRAY_NAMES]
+        read_validation: Any = partial(arrays.read_split, name, read)
+        note = ignored_note("arrays", filter(None, keys))
+        train = replace(train, _validation=_ValidationSet(read_validation, note))
 
     train = train.with_notes(ignored_note("arrays", _data_names(by_name), arrays.used_names))
     # Earlier releases read only "test" arrays, and ignored those such as x_val. A nonzero revision
@@ -107,7 +117,25 @@ class _NamedArrays:
         raw_split = RawSplit(
             read(samples), read(labels), None if clients is None else read(clients)
         )
-        return replace(raw_split, label=label_key, tokens=are_tokens, client=client_key)
+        others = self._other_columns(split, len(raw_split.labels))
+        return replace(
+            raw_split, label=label_key, tokens=are_tokens, client=client_key, _other_columns=others
+        )
+
+    def _other_columns(self, split: str, count: int) -> Any:
+        """Return a table of the split's unused vectors, such as `groups` for groups_train."""
+        import pyarrow as pa
+
+        vectors = {}
+        for key, name in self.name_of_key.items():
+            column = key.removesuffix(f"_{split}").removeprefix(f"{split}_")
+            is_in_split = column != key or split == "train"
+            value = self.by_name[name]
+            is_vector = isinstance(value, list) or getattr(value, "ndim", 0) == 1
+            if is_in_split and is_vector and len(value) == count and name not in self.used_names:
+                with suppress(pa.ArrowException, TypeError, ValueError, RuntimeError):
+                    vectors[column] = pa.array(np.asarray(value), from_pandas=True)
+        return pa.table(vectors) if vectors else None
 
     def _key(self, role: str, split: str) -> str:
         """Return the key of the array with a role in a split, or "" if there is none."""

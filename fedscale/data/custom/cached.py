@@ -28,7 +28,7 @@ import numpy as np
 from fedscale.data import sources
 from fedscale.data._process_memory import address_space
 from fedscale.data.custom import hashing
-from fedscale.data.custom._validation_files import mark_validation
+from fedscale.data.custom._validation_set import apply_setting, read_validation
 from fedscale.data.custom.conversion import convert_splits
 from fedscale.data.custom.decoding import Decoder
 from fedscale.data.custom.mapped import map_array
@@ -39,7 +39,7 @@ from fedscale.data.custom.values import TEXT_NOT_IMAGES, resize_to_square
 
 log = logging.getLogger(__name__)
 
-CACHE_VERSION = "19"
+CACHE_VERSION = "20"
 """Cache version. Increment it whenever the same files would be read differently."""
 MANY_IMAGES = 5_000
 """Number of images above which decoding is announced, and grayscale is stored as one channel."""
@@ -77,6 +77,10 @@ def _other_options_tag(options: ReadOptions) -> str:
         tag += f"client{hashing.hash_text(options.client)[:8]}"
     if options.layout:
         tag += f"layout{hashing.hash_text(options.layout)[:16]}"
+    if any(options._column_choices):
+        tag += f"columns{hashing.hash_text(repr(options._column_choices))[:12]}"
+    if options.use_validation:
+        tag += "stated"
     if options.validation:
         tag += "validation"
     return tag
@@ -112,11 +116,14 @@ def ensure_cached(
         return _link_and_read_metadata(existing, options)
 
     train, test = read()
+    train = apply_setting(train, options.use_validation)
+    validation = read_validation(train, options.validation)
     folder = natural_entry if natural and train.two_readings else usual_entry
     # A folder may contain files that the parser skips, which must not affect `data.sha256`.
     sha_of_read_files = sha
     if hash_read:
-        read_paths = (train.files | test.files) if test else train.files
+        splits = filter(None, (train, test, validation))
+        read_paths = frozenset(path for split in splits for path in split.files)
         sha_of_read_files = hash_read(read_paths)
     _reject_unused_options(options, train)
     try:
@@ -130,6 +137,7 @@ def ensure_cached(
                         options,
                         train,
                         test,
+                        validation=validation,
                         sha_of_read_files=sha_of_read_files,
                         sha_of_all_files=sha,
                     )
@@ -208,6 +216,7 @@ def _write(
     train: RawSplit,
     test: RawSplit | None,
     *,
+    validation: RawSplit | None,
     sha_of_read_files: str,
     sha_of_all_files: str,
 ) -> None:
@@ -238,9 +247,9 @@ def _write(
         amounts=options.amounts,
         side=options.side,
         encoding=options._encoding,
+        _validation=validation,
+        _options=options,
     )
-    if test and test._parts:
-        data = mark_validation(data, train, test)
     # New runs store `sha` as their `data.sha256`. Runs of earlier releases stored a hash that also
     # covered the skipped files, so the metadata keeps that one too if it differs.
     sha = _corrected_hash(sha_of_read_files, corrected, data.revision)
@@ -252,6 +261,8 @@ def _write(
         sample_arrays |= {"clients": data.clients, "client_names": data.client_names}
     if data.targets is not None:  # regression targets, multi-label indicators or masks
         sample_arrays["targets"] = data.targets
+    if data._identities is not None:
+        sample_arrays["identities"] = data._identities
     np.savez(folder / "rows.npz", **sample_arrays)
     metadata = replace(
         data.metadata, sha256=sha, earlier_sha256="" if earlier_sha == sha else earlier_sha
@@ -333,4 +344,5 @@ def read(folder: Path) -> UserData:
         testing=sample_arrays["testing"],
         targets=sample_arrays.get("targets"),
         client_names=sample_arrays.get("client_names", ()),
+        _identities=sample_arrays.get("identities"),
     )

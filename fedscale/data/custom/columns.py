@@ -17,6 +17,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -30,8 +31,10 @@ from fedscale.data.custom._arrow_columns import (
     scalar_values,
     stack_lists,
 )
+from fedscale.data.custom._chosen_columns import require_columns
 from fedscale.data.custom._nested_instances import flatten_instances
-from fedscale.data.custom.frame import Frame, is_prose
+from fedscale.data.custom._split_names import validation_name
+from fedscale.data.custom.frame import Frame, _infer_type, is_prose
 from fedscale.data.custom.labels import match_classes
 from fedscale.data.custom.parsing import FileFormat
 from fedscale.data.custom.table import (
@@ -44,6 +47,7 @@ from fedscale.data.custom.table import (
     BadDataError,
     EncodedImages,
     RawSplit,
+    _ValidationSet,
     client_keys,
     ignored_note,
     join_first,
@@ -66,6 +70,7 @@ def to_splits(
     """Divide a table into training and test splits by its `split` column, if it has one.
 
     Rows marked "test" form the test split. If there are none, validation rows are used instead.
+    Otherwise, these are attached to the training split.
 
     Raises:
         BadDataError: no row belongs to the training split.
@@ -96,6 +101,14 @@ def to_splits(
     train = to_split(columns.filter(is_train), label, client)
     test = None if is_test is None else to_split(columns.filter(is_test), label, client)
     is_unused = ~is_train if is_test is None else ~(is_train | is_test)
+    if is_unused.any() and (
+        name := validation_name([word for word in TESTS if word in row_splits])
+    ):
+        is_validation = row_splits == name
+        is_unused &= ~is_validation
+        note = f"{is_validation.sum():,} rows are ignored ({split_column}={name})"
+        read = partial(to_split, columns.filter(is_validation), label, client)
+        train = replace(train, _validation=_ValidationSet(read, note))
     if is_unused.any():
         other_splits = ", ".join(sorted(set(row_splits[is_unused]))[:3])
         train = train.with_notes(
@@ -125,7 +138,8 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     label_name, client_name, no_label_error = find_optional_label(
         columns.select(regular_names), label, client
     )
-    input_names = [name for name in regular_names if name not in (label_name, client_name)]
+    label_names = _label_columns(regular_names, label) or [label_name]
+    input_names = [name for name in regular_names if name not in (*label_names, client_name)]
 
     # The sample column is "" if the inputs are separate columns, as they are in unlabelled chats.
     is_unlabelled = bool(no_label_error)
@@ -146,10 +160,11 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     clients = None if client_name is None else scalar_values(columns[client_name])
     split = RawSplit(
         items=items,
-        labels=_read_labels(columns, label_name),
+        labels=_read_labels(columns, label_names),
+        classes=tuple(label_names) if len(label_names) > 1 else (),
         clients=clients,
         note=note,
-        label=label_name,
+        label="+".join(label_names),
         sample=sample_name,
         tokens=are_tokens,
         lacks=no_label_error,  # This error is raised later, unless the samples are read as texts.
@@ -157,6 +172,9 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     # The user is told about ignored index columns, except for plain row numbers.
     if named_index := [name for name in index_names if not name.startswith(_ROW_NUMBERS)]:
         split = split.with_notes(ignored_note("index columns", named_index))
+    unused = [name for name in input_names if name != sample_name] if sample_name else []
+    if unused or named_index:
+        split = replace(split, _other_columns=columns.select([*unused, *named_index]))
     # The file's parser has recorded a revision number in the table. It is nonzero if earlier
     # releases parsed the file differently, and then changes the data's hash.
     return replace(split, revision=FileFormat.of(columns).revision, client=client_name or "")
@@ -234,8 +252,11 @@ def read_samples(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray | Encod
     return stack_lists(column, name)
 
 
-def _read_labels(columns: pa.Table, label_name: str) -> Any:
-    """Return the labels or segmentation masks, or zeros as placeholders if `label_name` is ""."""
+def _read_labels(columns: pa.Table, label_names: Sequence[str]) -> Any:
+    """Return the labels or segmentation masks, or zeros as placeholders for the name ""."""
+    if len(label_names) > 1:
+        return np.stack([_read_target(columns[name], name) for name in label_names], axis=1)
+    [label_name] = label_names
     if not label_name:
         return np.zeros(len(columns), np.int64)
     column = columns[label_name]
@@ -243,6 +264,25 @@ def _read_labels(columns: pa.Table, label_name: str) -> Any:
         masks, _ = read_samples(column, label_name)
         return masks
     return scalar_values(column)
+
+
+def _read_target(column: pa.ChunkedArray, name: str) -> np.ndarray:
+    """Return one of several label columns as floats, with NaN for missing values."""
+    import pyarrow as pa
+
+    try:
+        values: np.ndarray = _infer_type(name, column).cast(pa.float64(), safe=False).to_numpy()
+    except pa.ArrowException:
+        raise BadDataError(
+            f"column {name} is not numeric, which each of several targets must be; correct its "
+            "values, or remove it from data.label"
+        ) from None
+    return values
+
+
+def _label_columns(names: Sequence[str], label: str) -> list[str]:
+    """Return the columns of a `data.label` such as "a+b", or [] if it has no plus sign."""
+    return require_columns("data.label", label, names) if "+" in label else []
 
 
 def select_features(columns: pa.Table) -> Frame:
@@ -326,6 +366,8 @@ def find_label_and_client(
         BadDataError: there is no label column.
     """
     label_name = find_column(names, (name_key(label),) if label else LABELS)
+    if targets := _label_columns(names, label):  # The first one stands for all.
+        label_name = targets[0]
     if label_name is None:
         column_names = join_first([normalize_name(name) for name in names], 30)
         if label:
@@ -335,14 +377,13 @@ def find_label_and_client(
             )
         raise BadDataError(
             f"no label column was found (looked for {', '.join(LABELS)}); the columns are "
-            f"{column_names}; set data.label=NAME if the data is a file, or rename the label "
-            "column to 'label'"
+            f"{column_names}; set data.label=NAME"
         )
     if client and name_key(client) == name_key(label_name):
         raise BadDataError(
             f"data.client={client}: this is the label column; name another one, or set data.label"
         )
-    others = [name for name in names if name != label_name]
+    others = [name for name in names if name not in (label_name, *targets)]
     return label_name, find_column(others, client_keys(client))
 
 

@@ -1,8 +1,8 @@
-"""Convert parsed training and test data to arrays of samples, class indices and client indices.
+"""Convert a dataset's parsed splits to arrays of samples, class indices and client indices.
 
 A reader returns each split as a `RawSplit`. The entry point, `convert_splits`, encodes the labels,
 chooses the test set, converts the inputs and summarizes the result. All the arrays that it builds
-cover both splits, with the training split first.
+cover the training, test and validation splits in that order, as far as they exist.
 
 A split's samples, its `items`, are an array or one of four containers: undecoded image files
 (`EncodedImages`), a table's input columns (`Frame`), one array per model input (`InputArrays`), or
@@ -16,21 +16,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import reduce
 from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom import _next_character, conversations, labels
+from fedscale.data._overlap import GROUPS
+from fedscale.data.custom import _identities, _next_character, conversations, labels
+from fedscale.data.custom._chosen_columns import require_columns
 from fedscale.data.custom._mask_encoding import UNSTATED, MaskEncoding
 from fedscale.data.custom._masks import are_masks, encode_masks, match_images
 from fedscale.data.custom._packing import InputArrays, common_layout
 from fedscale.data.custom._summary import build_dataset
-from fedscale.data.custom._test_set import choose_test_set, training_clients
+from fedscale.data.custom._test_set import choose_test_set, clients_of, training_clients
 from fedscale.data.custom.decoding import Decoder
 from fedscale.data.custom.frame import Frame, _check_text_sizes, format_ignored, is_prose
-from fedscale.data.custom.metadata import UserData
+from fedscale.data.custom.metadata import DEFAULT_OPTIONS, ReadOptions, UserData
 from fedscale.data.custom.parsing import FileFormat
 from fedscale.data.custom.table import (
+    _SPLIT_NAMES,
     BadDataError,
     EncodedImages,
     RawSplit,
@@ -38,7 +42,14 @@ from fedscale.data.custom.table import (
     name_key,
 )
 from fedscale.data.custom.texts import Texts
-from fedscale.data.custom.values import PAD, Concatenation, Samples, read_array
+from fedscale.data.custom.values import (
+    PAD,
+    Concatenation,
+    Samples,
+    _check_finite,
+    _feature_samples,
+    read_array,
+)
 
 StoreSamples = Callable[[Any], Any]
 """Stores an array, `Texts` or the output of a `Decoder`, and returns the stored samples."""
@@ -57,6 +68,9 @@ def convert_splits(
     amounts: bool = False,
     side: int = 0,
     encoding: MaskEncoding = UNSTATED,
+    *,
+    _validation: RawSplit | None = None,
+    _options: ReadOptions = DEFAULT_OPTIONS,
 ) -> tuple[UserData, bool]:
     """Validate parsed training and test data and convert it to one model-ready dataset.
 
@@ -70,8 +84,13 @@ def convert_splits(
         amounts: whether integer labels are regression targets.
         side: side length to which image files are resized; 0 keeps their size.
         encoding: the stated meaning of the values in segmentation masks.
+        _validation: the validation split of a dataset that also has a test split.
+        _options: supplies `group_by` and `keep_columns`.
     """
-    for split in _existing_splits(train, test):
+    splits, groups = _choose_inputs(_existing_splits(train, test, _validation), _options)
+    train = splits[0]
+    test = splits[1] if test else None
+    for split in splits:
         if isinstance(split.items, Frame):
             _check_text_sizes(split.items.columns, text)  # It rejects texts that are too long.
 
@@ -79,20 +98,30 @@ def convert_splits(
     # and masks are also kept, as `targets`.
     has_masks = are_masks(train.labels)
     if has_masks:
-        encoded_labels = encode_masks(_existing_splits(train, test), side, encoding)
+        encoded_labels = _encode_masks(splits, side, encoding)
     else:
-        encoded_labels = _encode_labels(train, test, regression=amounts)
+        encoded_labels = _encode_labels(splits, regression=amounts)
 
     # Choose the test set. It may take all samples of a client, so the clients that train are
     # renumbered. Both arrays have each sample's client index, or are None without client IDs.
     original_clients = labels.encode_clients(train.clients, None if test is None else test.clients)
-    is_test = choose_test_set(train, test, encoded_labels.numbers, original_clients)
+    is_test = choose_test_set(train, test, encoded_labels.numbers, original_clients, groups)
     clients = None if original_clients is None else training_clients(original_clients, is_test)
+    if _validation and clients is not None:
+        clients[-len(_validation.labels) :] = clients_of(train, _validation)
 
     # Convert the inputs. A table's encoders are fitted only to the training rows.
-    samples = convert_samples(train, test, ~is_test, text)
+    if _are_windows(splits, encoded_labels):
+        samples = _join_windows(splits)
+    else:
+        samples = convert_samples(train, test, ~is_test, text, _validation)
+    if _options.keep_columns and not samples.names:
+        raise BadDataError(
+            f"data.keep_columns={_options.keep_columns}: the inputs are texts, which cannot be "
+            "combined with features; remove the setting"
+        )
     if not isinstance(samples.items, Texts):  # Only texts can be trained on without labels.
-        _require_labels(train, test)
+        _require_labels(splits)
     if encoded_labels.targets is not None and has_masks and isinstance(samples.items, np.ndarray):
         # `match_images` checks that the masks have the images' size, and resizes them to `side`.
         encoded_labels = replace(
@@ -100,102 +129,175 @@ def convert_splits(
         )
     samples = _decode_and_store(samples, store=keep, side=side)
 
+    identities = _identities.repeating_identities(splits, samples, is_grouped=groups is not None)
+    if groups is not None:
+        identities[GROUPS] = groups
     data = build_dataset(
-        train, test, samples, encoded_labels, is_test, owners=original_clients, clients=clients
+        train,
+        test,
+        samples,
+        encoded_labels,
+        is_test,
+        owners=original_clients,
+        clients=clients,
+        validation=_validation,
+        identities=identities,
     )
     # A conversion step sets `corrected` if the earliest releases read its data differently.
     was_misread = samples.corrected or encoded_labels.corrected or train.corrected
     return data, was_misread
 
 
-def _existing_splits(train: RawSplit, test: RawSplit | None) -> list[RawSplit]:
-    return [train] if test is None else [train, test]
+def _existing_splits(*splits: RawSplit | None) -> list[RawSplit]:
+    return [split for split in splits if split is not None]
 
 
-def _have_labels(train: RawSplit, test: RawSplit | None = None) -> bool:
-    """Return whether the training split, and the test split if one is given, have labels."""
-    # A reader that finds no labels stores an error message in `lacks`, which is otherwise "".
-    return not any(split.lacks for split in _existing_splits(train, test))
+def _choose_inputs(
+    splits: list[RawSplit], options: ReadOptions
+) -> tuple[list[RawSplit], np.ndarray | None]:
+    """Apply `data.keep_columns` and `data.group_by`; return the splits and the samples' groups."""
+    train, *others = splits
+    inputs = train.items.columns.column_names if isinstance(train.items, Frame) else []
+    if train.client and name_key(train.client) in name_key(options.keep_columns).split("+"):
+        raise BadDataError(
+            f"data.keep_columns={options.keep_columns}: column {train.client} names the clients; "
+            "set data.client to another column or to none"
+        )
+    kept = require_columns("data.keep_columns", options.keep_columns, inputs)
+    if kept:
+        splits = [replace(train, items=replace(train.items, _kept=tuple(kept))), *others]
+    if not options.group_by:
+        return splits, None
+    names, groups = _identities.find_groups(splits, options.group_by)
+    dropped = [name for name in names if name not in kept]
+    return [_identities.without_inputs(split, dropped) for split in splits], groups
 
 
-def _require_labels(train: RawSplit, test: RawSplit | None) -> None:
+def _require_labels(splits: Sequence[RawSplit]) -> None:
     """Raise the error that the reader has stored for a split without labels, if there is one."""
-    for split in _existing_splits(train, test):
+    for split in splits:
         if split.lacks:
             raise BadDataError(split.lacks)
 
 
-def _encode_labels(
-    train: RawSplit, test: RawSplit | None, regression: bool
+def _encode_masks(
+    splits: Sequence[RawSplit], side: int, encoding: MaskEncoding
 ) -> labels.EncodedLabels:
-    """Encode the training and test labels so that a class name has the same index in both."""
-    if not _have_labels(train, test):
-        return labels.encode_unlabelled(train.labels, None if test is None else test.labels)
-    if test is None:
-        return labels.encode_labels(train.labels, None, train.classes, regression)
-    if not train.classes:  # The reader has no list of class names by which to match the splits.
-        return labels.encode_labels(train.labels, test.labels, (), regression)
-    # The test set may number its classes differently, so translate its labels by class name.
-    names, new_indices, note = labels.match_classes(train.classes, test.classes)
-    test_labels = labels.renumber(test.labels, new_indices, len(names))
-    encoded = labels.encode_labels(train.labels, test_labels, names, regression)
-    return replace(encoded, notes=(note, *encoded.notes))
+    """Encode masks. Float labels that fail as masks may be meant as regression targets."""
+    try:
+        return encode_masks(splits, side, encoding)
+    except BadDataError as error:
+        masks = splits[0].labels
+        if isinstance(masks, np.ndarray) and masks.dtype.kind == "f":
+            error.args = (f"{error} (reshape regression targets to (samples, targets))",)
+        raise
+
+
+def _encode_labels(splits: Sequence[RawSplit], regression: bool) -> labels.EncodedLabels:
+    """Encode the labels so that a class name has the same index in all splits."""
+    train, *others = splits
+    if any(split.lacks for split in splits):
+        return labels.encode_unlabelled(np.empty(sum(len(split.labels) for split in splits)), None)
+    has_label_columns = train.label and train.classes and labels._is_matrix(train.labels)
+    if has_label_columns and not labels._is_binary_matrix(train.labels):
+        regression = True
+    names = train.classes
+    notes = []
+    held_out: list[np.ndarray | None] = [None, None]
+    for position, split in enumerate(others):
+        held_out[position] = split.labels
+        if names:  # The split may number its classes differently, so they are matched by name.
+            names, new_indices, note = labels.match_classes(names, split.classes)
+            held_out[position] = labels.renumber(split.labels, new_indices, len(names))
+            notes.append(note)
+    test, validation = held_out
+    encoded = labels.encode_labels(train.labels, test, names, regression, validation)
+    return replace(encoded, notes=(*notes, *encoded.notes))
+
+
+def _are_windows(splits: Sequence[RawSplit], encoded: labels.EncodedLabels) -> bool:
+    """Return whether float samples (N, steps, features) have several regression targets.
+
+    Values that are scaled to [0, 1] would otherwise be rounded to 8-bit images.
+    """
+    if encoded.labels_are != "numbers" or not labels._is_matrix(splits[0].labels):
+        return False
+    arrays = [split.items for split in splits]
+    if not all(isinstance(array, np.ndarray) and array.dtype.kind == "f" for array in arrays):
+        return False
+    return arrays[0].ndim == 3 and len({array.shape[1:] for array in arrays}) == 1
+
+
+def _join_windows(splits: Sequence[RawSplit]) -> Samples:
+    windows = np.concatenate([split.items for split in splits])
+    _check_finite(windows)
+    return _feature_samples(windows)
 
 
 def convert_samples(
-    train: RawSplit, test: RawSplit | None, training: np.ndarray, text: str = ""
+    train: RawSplit,
+    test: RawSplit | None,
+    training: np.ndarray,
+    text: str = "",
+    _validation: RawSplit | None = None,
 ) -> Samples:
-    """Convert raw training and test samples to model inputs, concatenated in that order.
+    """Convert the raw samples of the splits to model inputs, concatenated in their order.
 
     Args:
-        train, test: the raw splits.
+        train, test, _validation: the raw splits.
         training: (N,) mask of the training samples.
         text: name of the text column; empty to detect it.
 
     Raises:
         BadDataError: the splits differ in sample type or shape, or a value is missing.
     """
-    container_types = {type(split.items) for split in (train, test) if split is not None}
-    if len(container_types) > 1 and container_types & {EncodedImages, Frame, InputArrays, Texts}:
-        raise BadDataError(
-            "the training and test samples have different types, such as images and table rows; "
-            "store both sets in the same format"
-        )
+    splits = _existing_splits(train, test, _validation)
+    items = [split.items for split in splits]
+    for name, split in zip(_SPLIT_NAMES, splits, strict=False):
+        types = {type(train.items), type(split.items)}
+        if len(types) > 1 and types & {EncodedImages, Frame, InputArrays, Texts}:
+            raise BadDataError(
+                f"the training and {name} samples have different types, such as images and table "
+                "rows; store both sets in the same format"
+            )
     if text and not isinstance(train.items, Frame):
         raise BadDataError(f"data.text={text}: this dataset has no text column; remove the setting")
     if isinstance(train.items, Texts):
-        test_items: Any = test.items if test else ()
-        return _texts([*train.items, *test_items])
+        return _texts([sample for texts in items for sample in texts])
     if isinstance(train.items, InputArrays):
-        inputs_by_split = [split.items for split in (train, test) if split is not None]
         # The layout packs all inputs of a sample into one row.
-        layout = common_layout(inputs_by_split)
-        packed_rows = np.concatenate([layout.pack(split.arrays) for split in inputs_by_split])
+        layout = common_layout(items)
+        packed_rows = np.concatenate([layout.pack(inputs.arrays) for inputs in items])
         # `about` has lines for the dataset's summary, and `preprocessing` has the settings that are
         # needed to convert new inputs in the same way.
         return Samples(
             packed_rows, about=(f"inputs {layout}",), preprocessing={"layout": layout.entries}
         )
     if isinstance(train.items, EncodedImages):
-        return Samples(_join_images(train.items, test.items) if test else train.items)
+        return Samples(reduce(_join_images, items))
     if isinstance(train.items, Frame):
-        return _convert_table(train, test, training, text)
+        return _convert_table(train, _join_tables(splits), training, text)
     # `read_array` infers from an array's dtype, shape and range whether it holds images, token IDs
     # or features, and converts it. `tokens` says that it is known to hold token IDs.
-    return _join_arrays(train, test) if test else read_array(train.items, train.tokens)
+    return _join_arrays(splits) if test else read_array(train.items, train.tokens)
 
 
-def _convert_table(
-    train: RawSplit, test: RawSplit | None, training: np.ndarray, text: str
-) -> Samples:
+def _join_tables(splits: Sequence[RawSplit]) -> Frame:
+    """Return the rows of all splits, with the input columns of the training split."""
+    frame: Frame = splits[0].items
+    for name, split in zip(_SPLIT_NAMES[1:], splits[1:], strict=False):
+        frame = frame.joined(split.items, name)
+    return frame
+
+
+def _convert_table(train: RawSplit, frame: Frame, training: np.ndarray, text: str) -> Samples:
     """Convert table rows to conversations, texts or features, as `convert_samples` describes."""
-    frame = train.items.joined(test.items) if test else train.items
     # These preprocessing settings let a new file be read with the same columns and CSV format.
     table_settings = {
         "inputs": frame.columns.column_names,
         "file": vars(FileFormat.of(frame.columns)),
     }
-    has_labels = _have_labels(train)
+    has_labels = not train.lacks
     # Prompts with responses and sentence pairs also count as conversations.
     if conversation_columns := conversations.choose_columns(frame, text, labelled=has_labels):
         return _conversations(frame, conversation_columns, table_settings)
@@ -292,40 +394,40 @@ def _join_images(train: EncodedImages, test: Any) -> EncodedImages:
     return EncodedImages(count + len(test), get, name, side=train.side)
 
 
-def _join_arrays(train: RawSplit, test: RawSplit) -> Samples:
-    """Concatenate the training and test arrays, converted to images, token IDs or features.
+def _join_arrays(splits: Sequence[RawSplit]) -> Samples:
+    """Concatenate the splits' arrays, converted to images, token IDs or features.
 
-    If both have the same dtype and a similar value range, they are converted together, so that
+    If all have the same dtype and a similar value range, they are converted together, so that
     their pixels are rescaled identically.
     """
-    arrays = [np.asarray(train.items), np.asarray(test.items)]
-    are_token_sequences = train.tokens and all(array.ndim == 2 for array in arrays)
-    train_items, test_items = _pad_to_longest(arrays) if are_token_sequences else arrays
-    same_format = _have_same_format(train_items, test_items)
+    tokens = splits[0].tokens
+    arrays = [np.asarray(split.items) for split in splits]
+    if tokens and all(array.ndim == 2 for array in arrays):
+        arrays = _pad_to_longest(arrays)
+    first = arrays[0]
+    same_format = all(_have_same_format(first, array) for array in arrays)
 
     # Large feature matrices are not copied, because a `Concatenation` only refers to both.
-    are_features = same_format and train_items.dtype == np.float32 and train_items.ndim == 2
-    if are_features and train_items.nbytes > MAX_COPIED_BYTES:
-        train_samples = read_array(train_items)
-        test_samples = read_array(test_items)
-        return replace(train_samples, items=Concatenation(train_samples.items, test_samples.items))
+    are_features = same_format and first.dtype == np.float32 and first.ndim == 2
+    if are_features and first.nbytes > MAX_COPIED_BYTES and len(arrays) == 2:
+        train, test = map(read_array, arrays)
+        return replace(train, items=Concatenation(train.items, test.items))
 
-    if same_format and _have_similar_range([train_items, test_items]):
-        return read_array(np.concatenate([train_items, test_items]), train.tokens)
+    if same_format and _have_similar_range(arrays):
+        return read_array(np.concatenate(arrays), tokens)
 
     # Otherwise, each split is converted alone, and the results must have the same format.
-    train_samples = read_array(train_items, train.tokens)
-    test_samples = read_array(test_items, train.tokens)
-    if not _have_same_format(train_samples.items, test_samples.items):
-        raise BadDataError(
-            f"training samples are {train_samples.items.dtype} {train_samples.items.shape[1:]} but "
-            f"test samples are {test_samples.items.dtype} {test_samples.items.shape[1:]}; give "
-            "both sets the same dtype and sample shape"
-        )
-    joined = np.concatenate([train_samples.items, test_samples.items])
-    return replace(
-        train_samples, items=joined, corrected=train_samples.corrected or test_samples.corrected
-    )
+    converted = [read_array(array, tokens) for array in arrays]
+    train = converted[0]
+    for name, samples in zip(_SPLIT_NAMES, converted, strict=False):
+        if not _have_same_format(train.items, samples.items):
+            raise BadDataError(
+                f"training samples are {train.items.dtype} {train.items.shape[1:]} but {name} "
+                f"samples are {samples.items.dtype} {samples.items.shape[1:]}; give both sets the "
+                "same dtype and sample shape"
+            )
+    joined = np.concatenate([samples.items for samples in converted])
+    return replace(train, items=joined, corrected=any(samples.corrected for samples in converted))
 
 
 def _pad_to_longest(token_arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
@@ -342,14 +444,14 @@ def _have_same_format(first: np.ndarray, second: np.ndarray) -> bool:
 
 
 def _have_similar_range(splits: Sequence[np.ndarray]) -> bool:
-    """Return whether two numeric arrays' largest absolute values differ by a factor of at most 4.
+    """Return whether numeric arrays' largest absolute values differ by a factor of at most 4.
 
     A larger factor suggests different ranges, such as 0 to 1 and 0 to 255.
     """
     if not all(split.size and split.dtype.kind in "uif" for split in splits):
         return False
-    smaller, larger = sorted(max(float(split.max()), -float(split.min())) for split in splits)
-    return larger <= 4 * smaller
+    magnitudes = [max(float(split.max()), -float(split.min())) for split in splits]
+    return max(magnitudes) <= 4 * min(magnitudes)
 
 
 def _decode_and_store(samples: Samples, store: StoreSamples, side: int) -> Samples:

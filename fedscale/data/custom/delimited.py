@@ -26,10 +26,11 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from fedscale.data.custom import conversations, parsing
+from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
 from fedscale.data.custom._csv_body import any_cell_matches, parse_body
 from fedscale.data.custom._csv_header import Structure, detect_structure, is_numbering
 from fedscale.data.custom._csv_non_data_rows import drop_non_data_rows
-from fedscale.data.custom.columns import find_column, find_optional_label
+from fedscale.data.custom.columns import _label_columns, find_column, find_optional_label
 from fedscale.data.custom.table import (
     _PATH_LABEL,
     LABELS,
@@ -69,7 +70,11 @@ _LITERAL_QUOTES_REVISION = 7
 
 
 def read(
-    place: str, label: str = "", text: str = "", client: str = ""
+    place: str,
+    label: str = "",
+    text: str = "",
+    client: str = "",
+    _exclusion: Exclusion = NO_EXCLUSION,
 ) -> tuple[pa.Table, list[str]]:
     """Read a CSV or TSV file and infer its column types; return the table and any warnings.
 
@@ -78,6 +83,7 @@ def read(
         label: name of the label column; empty to use the recognized names.
         text: the value of `data.text`. Prompts and responses are never parsed as numbers or dates.
         client: name of the client column; empty to use the recognized names.
+        _exclusion: drops the columns of `data.exclude_columns`.
 
     Raises:
         BadDataError: the file is empty, has no label column, or contains an ambiguous value.
@@ -85,6 +91,7 @@ def read(
     import pyarrow as pa
 
     table, notes, separator = read_cells(place, label)
+    table = _exclusion.apply(table)
     # `label_name` is "" if the table has no labels, and `client_name` is None if it has no IDs.
     # The third result is an error message for callers that need labels, which this one does not.
     if label == _PATH_LABEL:  # The caller adds this column.
@@ -101,7 +108,7 @@ def read(
         # `ids_revision` is 1 if earlier releases misread these IDs, and otherwise 0.
         typed_columns[client_name], ids_revision = parsing.parse_clients(table[client_name])
         file_format.revision = max(file_format.revision, ids_revision)
-    if label_name:
+    if label_name and len(_label_columns(table.column_names, label)) <= 1:
         if parsing.has_decimal_labels(table[label_name]):
             # Such labels are converted below, like the other numbers. The note warns if that will
             # merge two labels, such as 1.1 and 1.10.
@@ -198,9 +205,9 @@ def _find_structure(text: str, label: str, feature_names: Sequence[str]) -> tupl
     """
     # The header is recognized by a column name that is expected in it.
     feature_keys = {name_key(name) for name in feature_names if name and not name.isdecimal()}
-    structure = detect_structure(
-        text, known=_label_keys(label, feature_names) | feature_keys, sniff_length=SNIFF_LENGTH
-    )
+    target_keys = {name_key(name) for name in label.split("+") if name and not name.isdecimal()}
+    known = _label_keys(label, feature_names) | feature_keys | target_keys
+    structure = detect_structure(text, known, SNIFF_LENGTH)
 
     # A `label` such as "3" may be the position of a column instead of its name. The search above
     # has still expected the name "3", and may thus have taken a data row such as "7,3,1" for the

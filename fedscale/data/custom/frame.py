@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 MAX_CATEGORIES = 100
 """Maximum number of distinct strings in a categorical column."""
+_MAX_KEPT_CATEGORIES = 1000
+"""The same limit for a column in `data.keep_columns`."""
 _ID = re.compile(r"(^|[\W_])(id|uid|uuid|guid)$|^(index|idx|nr|no|row|rows|#)\.?$", re.I)
 _CAMEL_CASE_ID = re.compile(r"[a-z](ID|Id)$")
 """Together with `_ID`, matches names of identifier columns: PassengerId, customer_id, index."""
@@ -108,10 +110,12 @@ class Frame:
     Attributes:
         columns: the table without its label and client columns.
         train: number of leading training rows, which decide how a column is used; 0 means all.
+        _kept: the columns that `data.keep_columns` makes features.
     """
 
     columns: pa.Table
     train: int = field(default=0)
+    _kept: tuple[str, ...] = ()
 
     def __len__(self) -> int:
         """Return the number of rows."""
@@ -135,8 +139,8 @@ class Frame:
         for name, column in zip(self.columns.column_names, columns, strict=True):
             yield np.array([name, *map(str, column.to_pylist())], object)
 
-    def joined(self, test: Frame) -> Frame:
-        """Append the test rows to these training rows, matching columns by name.
+    def joined(self, test: Frame, _split_name: str = "test") -> Frame:
+        """Append the rows of another split to these rows, matching columns by name.
 
         Raises:
             BadDataError: a column is missing from the test set or has an incompatible type.
@@ -146,8 +150,8 @@ class Frame:
         names = self.columns.column_names
         if missing := [name for name in names if name not in test.columns.column_names]:
             raise BadDataError(
-                f"the test set lacks column {join_first(missing)}, which the training set has; use "
-                "the same columns in both sets"
+                f"the {_split_name} set lacks column {join_first(missing)}, which the training set "
+                "has; use the same columns in both sets"
             )
         try:
             both = pa.concat_tables(
@@ -155,16 +159,24 @@ class Frame:
             )
         except pa.ArrowException as error:
             raise BadDataError(
-                "column types differ between the training and test sets "
+                f"column types differ between the training and {_split_name} sets "
                 f"({str(error).splitlines()[0][:90]}); give each column the same type in both sets"
             ) from None
-        return Frame(both, len(self))
+        return Frame(both, self.train or len(self), self._kept)
+
+    def _why_ignored(self, name: str, column: pa.ChunkedArray) -> str:
+        """Return why a typed column is not a feature, or ""."""
+        training_rows = self._training_rows(column)
+        if name not in self._kept:
+            return _reason_to_ignore(name, column, training_rows)
+        _check_keepable(name, training_rows)
+        return ""
 
     def has_features(self) -> bool:
         """Return whether any column is usable as a numeric or categorical feature."""
         for name in self.columns.column_names:
             column = _infer_type(name, self.columns[name])
-            if not _reason_to_ignore(name, column, self._training_rows(column)):
+            if not self._why_ignored(name, column):
                 return True
         return False
 
@@ -205,7 +217,7 @@ class Frame:
         for name, raw in zip(names, self.columns.columns, strict=True):
             column = _infer_type(name, raw)
             training_rows = self._training_rows(column)
-            if not _reason_to_ignore(name, column, training_rows):
+            if not self._why_ignored(name, column):
                 return ""
             if _is_string(column) and not _is_id(name) and _has_high_cardinality(training_rows):
                 text_names.append(name)
@@ -239,7 +251,7 @@ class Frame:
         date_formats = parsing.FileFormat.of(self.columns).dates  # by column, where known
         for name, raw in zip(self.columns.column_names, self.columns.columns, strict=True):
             column = _infer_type(name, raw)
-            if reason := _reason_to_ignore(name, column, self._training_rows(column)):
+            if reason := self._why_ignored(name, column):
                 ignored[name or "an unnamed column"] = reason
                 continue
             encoder = ColumnEncoder.fit(name, column, training)
@@ -367,7 +379,6 @@ def _has_high_cardinality(training_rows: pa.ChunkedArray) -> bool:
 def _reason_to_ignore(name: str, column: pa.ChunkedArray, training_rows: pa.ChunkedArray) -> str:
     """Return why a table column is unusable as a feature, such as "an ID"; otherwise ""."""
     import pyarrow.compute as pc
-    import pyarrow.types as kinds
 
     if training_rows.null_count == len(training_rows):
         return "empty"
@@ -385,13 +396,40 @@ def _reason_to_ignore(name: str, column: pa.ChunkedArray, training_rows: pa.Chun
         # An empty cell counts as another value.
         varies = num_distinct > 1 or training_rows.null_count > 0
         return "" if varies else "constant"
-    if kinds.is_timestamp(column.type) or kinds.is_date(column.type):
-        return ""
-    if kinds.is_boolean(column.type):
-        return ""
-    if not (kinds.is_integer(column.type) or kinds.is_floating(column.type)):
+    if not _converts_to_floats(column):
         return f"{column.type}"  # The reason is the unsupported type itself.
-    return "row numbers" if _is_row_number(training_rows) else ""
+    return "row numbers" if _is_number(column) and _is_row_number(training_rows) else ""
+
+
+def _is_number(column: pa.ChunkedArray) -> bool:
+    import pyarrow.types as kinds
+
+    return bool(kinds.is_integer(column.type) or kinds.is_floating(column.type))
+
+
+def _converts_to_floats(column: pa.ChunkedArray) -> bool:
+    import pyarrow.types as kinds
+
+    is_date = kinds.is_timestamp(column.type) or kinds.is_date(column.type)
+    return bool(_is_number(column) or is_date or kinds.is_boolean(column.type))
+
+
+def _check_keepable(name: str, training_rows: pa.ChunkedArray) -> None:
+    """Raise a BadDataError if a column in `data.keep_columns` cannot be encoded."""
+    if training_rows.null_count == len(training_rows):
+        problem = "is empty"
+    elif _converts_to_floats(training_rows):
+        return
+    elif not _is_string(training_rows):
+        problem = f"has the type {training_rows.type}"
+    elif len(training_rows.unique()) > _MAX_KEPT_CATEGORIES:
+        problem = f"has more than {_MAX_KEPT_CATEGORIES:,} categories"
+    else:
+        return
+    raise BadDataError(
+        f"data.keep_columns: column {name} {problem}, so it cannot be a feature; convert it to "
+        "numbers, or remove it from the setting"
+    )
 
 
 def _is_row_number(column: pa.ChunkedArray) -> bool:

@@ -18,6 +18,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fedscale.data.custom import columns
+from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
+from fedscale.data.custom._split_names import ROLES, validation_name
+from fedscale.data.custom._validation_set import with_validation
 from fedscale.data.custom.table import (
     LABELS,
     TESTS,
@@ -112,7 +115,7 @@ def _from_cache_if_offline() -> Iterator[None]:
 
 
 def read_splits(
-    dataset: Any, label: str = "", client: str = ""
+    dataset: Any, label: str = "", client: str = "", _exclusion: Exclusion = NO_EXCLUSION
 ) -> tuple[RawSplit, RawSplit | None]:
     """Return the training and test splits of a Hugging Face `Dataset` or `DatasetDict`.
 
@@ -122,8 +125,20 @@ def read_splits(
         BadDataError: there is no training split, or the dataset is streamed.
     """
     splits = _splits_by_name(dataset)
-    train_table = to_arrow(splits["train"], client)
+    train_table = _exclusion.apply(to_arrow(splits["train"], client))
     columns.check_client(train_table.column_names, client)
+
+    def read_aligned(name: str) -> tuple[RawSplit, dict[str, tuple[str, ...]], list[str]]:
+        """Read a split with its classes numbered like those of the training split."""
+        (_, table), classes_by_column, notes = columns.align_class_columns(
+            tables=[train_table, _exclusion.apply(to_arrow(splits[name], client))],
+            names=[class_names(splits["train"]), class_names(splits[name])],
+        )
+        return _to_raw_split(table, classes_by_column, label, client), classes_by_column, notes
+
+    def read_validation() -> RawSplit:
+        split, _, notes = read_aligned(validation_name(splits))
+        return split.with_notes(*notes)
 
     # Try the evaluation splits in order of preference, until one has public labels.
     examined_names = ["train"]  # A note lists all other splits as ignored.
@@ -132,16 +147,12 @@ def read_splits(
         if name not in splits:
             continue
         examined_names.append(name)
-        # The two splits may number their classes differently, so the test table is renumbered to
-        # match the training table.
-        (_, test_table), classes_by_column, class_notes = columns.align_class_columns(
-            tables=[train_table, to_arrow(splits[name], client)],
-            names=[class_names(splits["train"]), class_names(splits[name])],
-        )
-        test = _to_raw_split(test_table, classes_by_column, label, client)
+        test, classes_by_column, class_notes = read_aligned(name)
         if _has_public_labels(test):
-            unused_note = ignored_note("splits", splits, examined_names)
+            validation = validation_name(splits) if name in ROLES["test"] else ""
+            unused_note = ignored_note("splits", splits, [*examined_names, validation])
             train = _to_raw_split(train_table, classes_by_column, label, client)
+            train = with_validation(train, read_validation, validation)
             return train.with_notes(hidden_note, *class_notes, unused_note), test
         hidden_note = f"the {name} split is ignored because its labels are not public"
 
@@ -232,7 +243,9 @@ def _to_raw_split(
     if isinstance(split.labels, EncodedImages):  # The labels are segmentation masks.
         return split
     are_class_indices = split.labels.dtype.kind in "iu" and split.labels.min(initial=0) >= 0
-    if are_class_indices:  # `split.label` is the name of the label column.
+    if (
+        are_class_indices and split.labels.ndim == 1
+    ):  # `split.label` is the name of the label column.
         return replace(split, classes=classes_by_column.get(split.label, ()))
     return split
 

@@ -23,7 +23,14 @@ from unicodedata import normalize
 import numpy as np
 
 from fedscale.data import partitioning
-from fedscale.data.custom.table import BadDataError, Info, join_first, name_key, normalize_name
+from fedscale.data.custom.table import (
+    _SPLIT_NAMES,
+    BadDataError,
+    Info,
+    join_first,
+    name_key,
+    normalize_name,
+)
 
 HELD_OUT = 5
 """Without a test set, one in this many samples of each class is held out."""
@@ -49,8 +56,8 @@ class EncodedLabels:
         names: the class names.
         numbers: (N,) the class index of each sample.
         notes: messages for the user.
-        targets: regression targets (N,), multi-label indicators (N, K) or masks (N, H, W); None for
-            classification.
+        targets: float64 regression targets (N,) or (N, K), float32 multi-label indicators (N, K) or
+            masks (N, H, W); None for classification.
         revision: the number of the latest bug fix that changed how these labels are read, or 0 if
             none did. It enters the dataset's hash, so results from before the fix are not reused.
         corrected: whether one of the earliest fixes, which have no number, changed how these labels
@@ -69,19 +76,24 @@ class EncodedLabels:
         """The label type: "classes", "numbers" (regression), "several" (multi-label) or "masks"."""
         if self.targets is None:
             return "classes"
-        # Targets with 1, 2 and 3 axes are regression targets, multi-label indicators and masks.
-        return ("numbers", "several", "masks")[self.targets.ndim - 1]
+        if self.targets.ndim == 3:
+            return "masks"
+        return "numbers" if self.targets.dtype == np.float64 else "several"
 
 
 def encode_labels(
-    train: np.ndarray, test: np.ndarray | None, known: Sequence[str] = (), amounts: bool = False
+    train: np.ndarray,
+    test: np.ndarray | None,
+    known: Sequence[str] = (),
+    amounts: bool = False,
+    _validation: np.ndarray | None = None,
 ) -> EncodedLabels:
     """Convert a dataset's raw labels to class indices, regression targets or multi-label targets.
 
     Fractional labels imply regression, and a matrix of zeros and ones implies multi-label data.
 
     Args:
-        train, test: the labels of each split.
+        train, test, _validation: the labels of each split.
         known: the class names of the integer labels 0, 1, …
         amounts: whether integer labels are regression targets too.
 
@@ -89,9 +101,14 @@ def encode_labels(
         BadDataError: labels are missing, negative or constant, a class occurs only in the test
             set, or a regression target is not a number.
     """
-    splits = [train] if test is None else [train, test]
+    splits = [split for split in (train, test, _validation) if split is not None]
+    if amounts and _is_matrix(train):
+        return _encode_several_targets(splits, known)
     # A one-hot matrix is not multi-label data; `_to_label_vector` converts it to class indices.
     if all(map(_is_binary_matrix, splits)) and not all(map(_is_one_hot, splits)):
+        if _validation is not None:
+            _check_same_width(splits)
+            test = np.concatenate(splits[1:])
         return encode_multilabel(train, test, known)
     all_labels = np.concatenate([_to_label_vector(split) for split in splits])
     if amounts:
@@ -100,7 +117,35 @@ def encode_labels(
         is_whole = np.isfinite(all_labels) & (all_labels == np.rint(all_labels))
         if not is_whole.all():
             return encode_regression(all_labels, len(train), notes=(REGRESSION_NOTE,))
-    return _encode_classes(all_labels, len(train), known)
+    return _encode_classes(all_labels, [len(split) for split in splits], known)
+
+
+def _is_matrix(labels: np.ndarray) -> bool:
+    return labels.ndim == 2 and labels.shape[1] > 1
+
+
+def _check_same_width(splits: Sequence[np.ndarray]) -> None:
+    for name, split in zip(_SPLIT_NAMES, splits, strict=False):
+        if split.shape[1:] != splits[0].shape[1:]:
+            raise BadDataError(
+                f"the training labels have shape {splits[0].shape} but the {name} labels have "
+                f"shape {split.shape}; give them the same number of columns"
+            )
+
+
+def _encode_several_targets(splits: Sequence[np.ndarray], names: Sequence[str]) -> EncodedLabels:
+    """Encode regression targets (N, K). The first target gives the bins for partitioning."""
+    _check_same_width(splits)
+    values = np.concatenate(splits)
+    targets = np.empty(values.shape, np.float64)
+    for index in reversed(range(values.shape[1])):
+        try:
+            encoded = encode_regression(_to_label_vector(values[:, index]), len(splits[0]))
+        except BadDataError as error:
+            name = names[index] if len(names) == values.shape[1] else index + 1
+            raise BadDataError(f"target {name}: {error}") from None
+        targets[:, index] = encoded.targets
+    return replace(encoded, targets=targets)
 
 
 def _to_label_vector(column: Any) -> np.ndarray:
@@ -121,7 +166,8 @@ def _to_label_vector(column: Any) -> np.ndarray:
     if labels.ndim != 1:
         raise BadDataError(
             f"the labels have shape {labels.shape}; use one label per sample, or an (N, K) matrix "
-            "of zeros and ones for multi-label data (pass several inputs as ((a, b), labels))"
+            "of zeros and ones for multi-label data, or set task.name=regression for several "
+            "numeric targets (pass several inputs as ((a, b), labels))"
         )
     return _with_supported_dtype(labels)
 
@@ -180,10 +226,12 @@ def count_missing(column: np.ndarray) -> int:
 # The encoders for each kind of labels
 
 
-def _encode_classes(all_labels: np.ndarray, train_size: int, known: Sequence[str]) -> EncodedLabels:
+def _encode_classes(
+    all_labels: np.ndarray, sizes: Sequence[int], known: Sequence[str]
+) -> EncodedLabels:
     """Map class labels to indices 0, 1, …, merging labels that are spellings of the same name.
 
-    The first `train_size` labels belong to the training set. `known` names the integer labels.
+    `sizes` has the number of labels in each split. `known` names the integer labels.
     """
     if all_labels.dtype.kind == "f":
         all_labels = _to_integers(all_labels)
@@ -199,7 +247,7 @@ def _encode_classes(all_labels: np.ndarray, train_size: int, known: Sequence[str
 
     names = _class_names(classes, known, are_integers, is_plus_minus_one=bool(has_negatives))
     merged = _merge_duplicate_classes(names, indices, are_strings=all_labels.dtype.kind == "U")
-    _check_classes(merged.names, merged.numbers[:train_size])
+    _check_classes(merged.names, np.split(merged.numbers, np.cumsum(sizes)[:-1]))
     return replace(
         merged,
         names=tuple(normalize_name(name) for name in merged.names),
@@ -294,18 +342,19 @@ def _dotted_duplicates(names: list[str]) -> list[str]:
     return [name for name in names if name.endswith(".") and name.rstrip(".") in present]
 
 
-def _check_classes(names: Sequence[str], training_indices: np.ndarray) -> None:
+def _check_classes(names: Sequence[str], splits: Sequence[np.ndarray]) -> None:
     """Raise `BadDataError` unless there are two or more classes, each with a training sample."""
     if len(names) < 2:
         raise BadDataError(
             f"the dataset has {len(names)} class ({join_first(names)}); at least 2 are needed for "
             "classification, so check that the right labels were selected"
         )
-    unseen = np.flatnonzero(np.bincount(training_indices, minlength=len(names)) == 0)
+    unseen = np.flatnonzero(np.bincount(splits[0], minlength=len(names)) == 0)
     if len(unseen):
+        split_name = "test" if unseen[0] in splits[1] else "validation"
         raise BadDataError(
-            f"class {names[unseen[0]]} is in the test set but not in the training set; check its "
-            "spelling or remove its samples"
+            f"class {names[unseen[0]]} is in the {split_name} set but not in the training set; "
+            "check its spelling or remove its samples"
         )
 
 
@@ -502,7 +551,8 @@ def hold_out(labels: np.ndarray) -> np.ndarray:
     if not is_test.any():
         raise BadDataError(
             f"no class has {HELD_OUT} samples or more, so a test set cannot be held out "
-            "automatically; add more samples or provide a separate test set"
+            "automatically; add more samples or provide a separate test set, or set "
+            "task.name=regression if the labels are quantities"
         )
     return is_test
 

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedscale.data.custom import _next_character, delimited
-from fedscale.data.custom._layout import CLIENT, LABEL, Layout
+from fedscale.data.custom._layout import CLIENT, LABEL, Entry, Layout
 from fedscale.data.custom._leaf_splits import STAGES, folders_of, guess_splits, split_of
 from fedscale.data.custom._roles import NO_PATH_LABELS, assign_roles
 from fedscale.data.custom.listing import (
@@ -100,7 +100,11 @@ def read(
     if test_files:
         test, _ = _read_split(test_files, images, hold_out=False)
 
-    train_with_layout = assignment.describe(train)
+    def read_validation(entries: Sequence[Entry]) -> RawSplit:
+        validation, _ = _read_split([entry.file for entry in entries], images, hold_out=False)
+        return validation
+
+    train_with_layout = assignment.describe(assignment.with_validation(train, read_validation))
     # A positive revision changes the dataset's hash, so that results from the releases that misread
     # the folder are not reused. They misread every LEAF folder with images.
     revision = LAYOUT_REVISION if images else assignment.revision

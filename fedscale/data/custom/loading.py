@@ -98,15 +98,14 @@ def register_dataset(value: Any) -> str:
 
     Args:
         value: arrays, a table, a dataset or a data loader; one of these per client; or a
-            (train, test) pair of these.
+            tuple (train, test) or (train, validation, test) of these.
 
     Raises:
         BadDataError: the data is invalid or of an unsupported type.
     """
     # This is each client's data if `value` is divided among clients, and otherwise None.
     clients = objects.find_clients(value)
-    sha = _in_memory.register(value, clients)
-    name = f"{ARRAYS_PREFIX}{sha[:12]}"
+    name = _in_memory.register(value, clients)
     if clients:
         divided.add(name)
     else:
@@ -171,16 +170,8 @@ def _location(name: str) -> str:
 
 def _inspect_in_memory(name: str, options: ReadOptions) -> DatasetMetadata:
     """Return the metadata of a dataset that `register_dataset` has named, and log its notes."""
-    # The name ends with the first 12 digits of the hash. The key of a resized copy starts with the
-    # same digits, but the original was added to `held` earlier, and so is found first.
-    sha = next((sha for sha in held if name == f"{ARRAYS_PREFIX}{sha[:12]}"), None)
-    if sha is None:
-        raise BadDataError(
-            "this dataset existed only in the memory of another process, so it cannot be "
-            "loaded by name; pass it again in Python with data=(samples, labels)"
-        )
-    metadata = _in_memory.select(sha, options).metadata
-    report_once("given in Python", held[sha].metadata, *metadata.notes)
+    metadata = _in_memory.read(name, options).metadata
+    report_once("given in Python", metadata, *metadata.notes)
     return metadata
 
 

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedscale.data._client_names import NameIndex
+from fedscale.data._overlap import GROUPS
 from fedscale.data.catalogue import Dataset, Domain, Split
 from fedscale.data.custom._float_images import channel_axis
 from fedscale.data.custom._mask_encoding import MaskEncoding
@@ -39,7 +40,8 @@ class ReadOptions(NamedTuple):
         mask_ignore: the values of the mask pixels that have no label.
         client: the column or folder level of the client IDs; empty to detect it.
         layout: the pattern of a folder's paths; empty to detect it.
-        validation: whether to read the validation files that `layout` states beside test files.
+        validation: whether the run needs the samples of the validation set.
+        use_validation, group_by, keep_columns, exclude_columns: the data settings of these names.
     """
 
     label: str = ""
@@ -52,6 +54,14 @@ class ReadOptions(NamedTuple):
     client: str = ""
     layout: str = ""
     validation: bool = False
+    use_validation: bool = False
+    group_by: str = ""
+    keep_columns: str = ""
+    exclude_columns: str = ""
+
+    @property
+    def _column_choices(self) -> tuple[str, str, str]:
+        return self.group_by, self.keep_columns, self.exclude_columns
 
     @property
     def _encoding(self) -> MaskEncoding:
@@ -91,8 +101,9 @@ class DatasetMetadata:
         earlier_sha256: the hash that earlier releases computed, which also covered the files that
             are not read; "" if there is no such other hash.
         _has_drawn_test_set: whether the data has no test set, so that a fifth was held out.
-        _has_validation_files: whether `data.layout` states validation files beside the test files.
-        _validation: the number of samples that were read from those files. They come last.
+        _has_validation_files: whether the data has a validation set that the user has asked for.
+        _validation: the number of samples that were read from that set. They come last.
+        _identity_names: what each column of `UserData._identities` stands for.
     """
 
     sha256: str
@@ -117,6 +128,7 @@ class DatasetMetadata:
     _has_drawn_test_set: bool = False
     _has_validation_files: bool = False
     _validation: int = 0
+    _identity_names: tuple[str, ...] = ()
 
     @property
     def _hashes(self) -> tuple[str, ...]:
@@ -183,6 +195,7 @@ class UserData:
         revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
             It enters the dataset's hash, so that runs on misread data are not reused.
         client_names: for each client index, the name that the client has in the user's data.
+        _identities: (N, K) the values that the overlap check compares, or None.
     """
 
     metadata: DatasetMetadata
@@ -193,6 +206,14 @@ class UserData:
     targets: np.ndarray | None = None
     revision: int = 0
     client_names: Any = ()
+    _identities: np.ndarray | None = None
+
+    @property
+    def _groups(self) -> np.ndarray | None:
+        names = self.metadata._identity_names
+        if self._identities is None or GROUPS not in names:
+            return None
+        return self._identities[:, names.index(GROUPS)]
 
     def _combined(self) -> Split:
         """Return the training and test samples as one split."""
@@ -205,6 +226,8 @@ class UserData:
             domains=np.zeros(len(self.labels), np.int64),
             clients=self.clients,
             targets=self.targets,
+            _groups=self._groups,
+            _identities=self._identities,
         )
 
     def _split(self, train: bool) -> Split:
@@ -226,6 +249,8 @@ class UserData:
             domains=np.zeros(len(samples), np.int64),
             clients=None if self.clients is None else self.clients[rows],
             targets=None if self.targets is None else self.targets[rows],
+            _groups=None if self._groups is None else self._groups[rows],
+            _identities=None if self._identities is None else self._identities[rows],
         )
 
     def _select_from_both_splits(self, is_selected: np.ndarray) -> Split:
@@ -313,6 +338,7 @@ class UserData:
             preprocessing=self.metadata.preprocessing,
             client_names=data.client_names,
             layout=self.metadata.layout,
+            _identity_names=self.metadata._identity_names,
             _left_out=len(self.labels) - train_count - validation_count - test_count,
         )
 

@@ -9,18 +9,21 @@ The module `hub` reads Hugging Face datasets, and `torch_datasets` reads those o
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from fedscale.data.custom import arrays, columns, hub, torch_datasets
+from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
 from fedscale.data.custom._client_data import as_dataset
 from fedscale.data.custom._joining import join_clients
 from fedscale.data.custom._packing import InputArrays
 from fedscale.data.custom._per_client import ClientFinder, Clients
+from fedscale.data.custom._split_names import whole_split
+from fedscale.data.custom._validation_set import SplitNames, with_validation
 from fedscale.data.custom.frame import Frame
-from fedscale.data.custom.listing import choose_splits
 from fedscale.data.custom.table import NO_CLIENTS, BadDataError, RawSplit, client_keys
 from fedscale.data.custom.texts import Texts
 from fedscale.data.custom.torch_loaders import are_columns
@@ -29,8 +32,19 @@ from fedscale.data.custom.values import pad_tokens
 SUPPORTED_OBJECTS = (
     "(samples, labels), (samples, labels, clients), a DataFrame, a Dataset or DataLoader of "
     "(sample, label) items, a Hugging Face dataset, a list or dictionary with one of these per "
-    "client, or a (train, test) pair of these"
+    "client, or (train, test) or (train, validation, test) of these"
 )
+
+
+class _Columns(NamedTuple):
+    """The settings that choose the columns of a table."""
+
+    label: str = ""
+    client: str = ""
+    exclusion: Exclusion = NO_EXCLUSION
+
+
+_USUAL_COLUMNS = _Columns()
 
 
 def find_clients(value: Any) -> Clients | None:
@@ -49,12 +63,16 @@ def _is_table(value: Any) -> bool:
     return library in ("pandas", "polars", "pyarrow") and kind in ("DataFrame", "Table")
 
 
-def read_clients(clients: Clients) -> tuple[RawSplit, RawSplit | None]:
+def read_clients(
+    clients: Clients, _chosen: _Columns = _USUAL_COLUMNS
+) -> tuple[RawSplit, RawSplit | None]:
     """Read each client's data, and join it into a training split and a test split or None."""
     # `clients.train` and `clients.test` map client IDs to data. `clients.shared` is a test set that
     # belongs to no client, or None.
     shared = [] if clients.shared is None else [clients.shared]
-    split_pairs = _read_together([*clients.train.values(), *clients.test.values(), *shared])
+    split_pairs = _read_together(
+        [*clients.train.values(), *clients.test.values(), *shared], _chosen
+    )
 
     # The pairs are consumed in the same order: training sets, test sets, the shared test set.
     remaining_pairs = iter(split_pairs)
@@ -68,20 +86,33 @@ def read_clients(clients: Clients) -> tuple[RawSplit, RawSplit | None]:
         test_by_client[client_id], _ = next(remaining_pairs)
     shared_test = next(remaining_pairs)[0] if shared else None
     train, test = join_clients(train_by_client, test_by_client, shared_test)
+
+    def read_validation() -> RawSplit:
+        if not clients.validation:
+            [(split, _)] = _read_together([clients.shared_validation], _chosen)
+            return replace(split, clients=None)
+        splits = [split for split, _ in _read_together([*clients.validation.values()], _chosen)]
+        validation, _ = join_clients(dict(zip(clients.validation, splits, strict=True)), {})
+        return validation
+
+    if clients.validation or clients.shared_validation is not None:
+        train = with_validation(train, read_validation, "validation", clients.has_triples)
     return train.with_notes(*clients.notes), test
 
 
-def _read_together(sample_sets: list[Any]) -> list[tuple[RawSplit, RawSplit | None]]:
+def _read_together(
+    sample_sets: list[Any], chosen: _Columns
+) -> list[tuple[RawSplit, RawSplit | None]]:
     """Return two splits for each sample set: its rows, and those marked as test rows or None."""
     # `as_dataset` turns a list of (sample, label) pairs into a dataset. `simplify` replaces a
     # `DataLoader` over a Hugging Face dataset by the rows that it samples.
     sources = [torch_datasets.simplify(as_dataset(sample_set)) for sample_set in sample_sets]
     if all(map(_is_plain_hub_dataset, sources)):
-        return [hub.read_splits(source) for source in sources]
+        return [hub.read_splits(source, *chosen) for source in sources]
     if all(map(torch_datasets.is_dataset, sources)):
         # PyTorch datasets are read in one call, so that their classes and image sizes agree.
         return [(split, None) for split in torch_datasets.read_splits(sources, disjoint=True)]
-    return [read_object(source) for source in sources]
+    return [_read_object(source, chosen) for source in sources]
 
 
 def read_object(value: Any, client: str = "") -> tuple[RawSplit, RawSplit | None]:
@@ -93,26 +124,35 @@ def read_object(value: Any, client: str = "") -> tuple[RawSplit, RawSplit | None
     Raises:
         BadDataError: the object is invalid or of an unsupported type.
     """
+    return _read_object(value, _Columns(client=client))
+
+
+def _read_object(value: Any, chosen: _Columns) -> tuple[RawSplit, RawSplit | None]:
     if (table := to_arrow(value)) is not None:
-        return columns.to_splits(table, client=client)
+        return columns.to_splits(chosen.exclusion.apply(table), chosen.label, chosen.client)
     if isinstance(value, Mapping):
-        return _from_mapping(value, client)
-    # A short sequence is (train, test) if each member has both samples and labels. Otherwise, it is
+        return _from_mapping(value, chosen)
+    # A short sequence holds splits if each member has both samples and labels. Otherwise, it is
     # (samples, labels) with optional client IDs.
     if isinstance(value, tuple | list) and len(value) in (2, 3):
-        if all(map(_is_split, value)):
-            if len(value) == 3:
-                raise BadDataError(
-                    "three splits were passed as the data, but only two are supported; pass "
-                    "data=(train, test), and set data.validation if you need a validation set"
-                )
-            return _from_splits(*value, client=client)
-        return _from_arrays(value, client), None
+        if not all(map(_is_split, value)) or _are_inputs_and_targets(*value[:2]):
+            return _from_arrays(value, chosen), None
+        if len(value) == 2:
+            return _from_splits(*value, chosen=chosen)
+        return _from_triple(value, chosen)
     if _is_split(value):
-        return _from_splits(value, client=client)
+        return _from_splits(value, chosen=chosen)
     raise BadDataError(
         f"this {type(value).__name__} is not a supported dataset; pass {SUPPORTED_OBJECTS}"
     )
+
+
+def _are_inputs_and_targets(first: Any, second: Any) -> bool:
+    """Return whether two values are tables with equally many rows but no common column."""
+    if not (_is_table(first) and _is_table(second) and len(first) == len(second)):
+        return False
+    inputs = columns.select_features(to_arrow(first)).columns
+    return set(inputs.column_names).isdisjoint(to_arrow(second).column_names)
 
 
 def _is_split(value: Any) -> bool:
@@ -134,12 +174,15 @@ def _is_plain_hub_dataset(value: Any) -> bool:
     return hub.is_dataset(value) and not hub.is_transformed(value)
 
 
-def _from_arrays(value: Any, client: str) -> RawSplit:
+def _from_arrays(value: Any, chosen: _Columns) -> RawSplit:
     """Read (samples, labels) or (samples, labels, client IDs)."""
     samples, labels, *id_columns = value  # There is one column of client IDs, or none.
     for column in (labels, *id_columns):
         _check_order(samples, column)
     frame = _to_frame(samples)  # It is None unless the samples are a table.
+    if frame is not None:
+        frame = Frame(chosen.exclusion.apply(frame.columns))
+    client = chosen.client
     names_client_column = client not in ("", NO_CLIENTS)
     if frame is not None and names_client_column and not id_columns:
         return _with_client_column(frame, to_array(labels), client)
@@ -169,7 +212,7 @@ def _with_client_column(frame: Frame, labels: np.ndarray, client: str) -> RawSpl
     return RawSplit(Frame(table.drop_columns([name])), labels, client_ids, client=name)
 
 
-def _from_mapping(value: Mapping[Any, Any], client: str) -> tuple[RawSplit, RawSplit | None]:
+def _from_mapping(value: Mapping[Any, Any], chosen: _Columns) -> tuple[RawSplit, RawSplit | None]:
     """Read the training and test splits from a dictionary.
 
     The dictionary holds whole splits ({"train": …, "test": …}) or sample and label arrays, as in
@@ -180,38 +223,67 @@ def _from_mapping(value: Mapping[Any, Any], client: str) -> tuple[RawSplit, RawS
         for key, member in value.items()
     }
     if by_name and all(map(_is_plain_hub_dataset, by_name.values())):
-        return hub.read_splits(by_name, client=client)
-    # `choose_splits` returns the keys of the training and the test split, each "" if it is absent,
-    # and a note for the user that lists the other keys.
-    train_name, test_name, note = choose_splits(by_name)
-    if train_name and _is_split(by_name[train_name]):
-        splits = [by_name[name] for name in (train_name, test_name) if name]
-        train, test = _from_splits(*splits, client=client)
-        return train.with_notes(note), test
-    # The members are not whole splits, so they are separate arrays of samples and labels.
-    return arrays.read_named_arrays(by_name, read=to_array, client=client)
+        return hub.read_splits(by_name, *chosen)
+    names = SplitNames.of(by_name)
+    if not (names.train and _is_split(by_name[names.train])):
+        return arrays.read_named_arrays(by_name, chosen.label, to_array, chosen.client)
+
+    def read_validation() -> RawSplit:
+        # The training set tells the reader the size of the images and the numbers of the classes.
+        return _read_splits([by_name[names.train], by_name[names.validation]], chosen)[1]
+
+    splits = [by_name[name] for name in (names.train, names.test) if name]
+    train, test = _from_splits(*splits, chosen=chosen)
+    return with_validation(train.with_notes(names.note), read_validation, names.validation), test
 
 
-def _from_splits(*splits: Any, client: str = "") -> tuple[RawSplit, RawSplit | None]:
+def _from_triple(splits: Sequence[Any], chosen: _Columns) -> tuple[RawSplit, RawSplit]:
+    train, validation, test = _read_splits(splits, chosen)
+    return with_validation(train, lambda: validation, "validation", is_stated=True), test
+
+
+def _from_splits(*splits: Any, chosen: _Columns) -> tuple[RawSplit, RawSplit | None]:
     """Extract samples and labels from a training set and an optional test set given in Python."""
     splits = tuple(map(torch_datasets.simplify, splits))
     if all(map(_is_plain_hub_dataset, splits)):
-        return hub.read_splits(dict(zip(("train", "test"), splits, strict=False)), client=client)
+        return hub.read_splits(dict(zip(("train", "test"), splits, strict=False)), *chosen)
+    train, *others = _read_splits(splits, chosen)
+    return train, others[0] if others else None
+
+
+def _read_splits(splits: Sequence[Any], chosen: _Columns) -> list[RawSplit]:
+    """Read objects that each hold one split, starting with the training set."""
+    splits = [torch_datasets.simplify(split) for split in splits]
+    if all(map(_is_plain_hub_dataset, splits)):
+        pairs = [_from_splits(splits[0], other, chosen=chosen) for other in splits[1:]]
+        held_out = [split for _, split in pairs if split]
+        if len(held_out) < len(pairs):
+            raise BadDataError("the labels of a split are not public; pass only labelled splits")
+        return [pairs[-1][0], *held_out]
     if all(map(torch_datasets.is_dataset, splits)):
-        raw_splits = torch_datasets.read_splits(splits)
-    else:
-        raw_splits = []
-        for split in splits:
-            # The caller has said which split this is, so test rows that a table marks are dropped.
-            raw_split, marked_test = read_object(split, client)
-            if marked_test:
-                raw_split = raw_split.with_notes(
-                    "a table passed as one split has a split column; "
-                    f"{len(marked_test.labels):,} rows marked as test are ignored"
-                )
-            raw_splits.append(raw_split)
-    test = raw_splits[1] if len(raw_splits) > 1 else None
-    return raw_splits[0], test
+        return torch_datasets.read_splits(splits)
+    raw_splits = []
+    for split in splits:
+        # The caller has said which split this is, so test rows that a table marks are dropped.
+        raw_split, marked_test = _read_object(_without_constant_split(split), chosen)
+        if marked_test:
+            raw_split = raw_split.with_notes(
+                "a table passed as one split has a split column; "
+                f"{len(marked_test.labels):,} rows marked as test are ignored"
+            )
+        raw_splits.append(raw_split)
+    return raw_splits
+
+
+def _without_constant_split(value: Any) -> Any:
+    """Drop the column by which a table such as `rows[rows.split == "val"]` was selected."""
+    table = to_arrow(value)
+    if table is None:
+        return value
+    name = columns.find_column(table.column_names, ["split"])
+    if name and len(table[name].unique()) == 1 and whole_split(str(table[name][0].as_py())):
+        return table.drop_columns([name])
+    return table
 
 
 def to_arrow(value: Any) -> Any:

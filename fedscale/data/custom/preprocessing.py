@@ -54,6 +54,7 @@ class Preprocessor:
     - `columns`: the fields of a `ColumnEncoder` for each feature column.
     - `file`: the fields of the table's `FileFormat`.
     - `sample`, `text`: the column that held whole samples, or texts.
+    - `targets`: the label columns, if there are several.
     - `parts`: the columns of a sentence pair or a conversation.
     - `layout`, `stacked`: how a sample's several inputs were packed, or that they were stacked.
     - `shift`, `shrink`: the arguments with which image files were decoded.

@@ -33,11 +33,11 @@ from fedscale.data.custom import (
 )
 from fedscale.data.custom import arrays as named_arrays
 from fedscale.data.custom._array_folders import load_npz
+from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
 from fedscale.data.custom._fitting_layouts import Kind
 from fedscale.data.custom._layout import CLIENT, Layout
 from fedscale.data.custom._mask_pairs import read_pairs
 from fedscale.data.custom._roles import offer
-from fedscale.data.custom._validation_files import append_validation
 from fedscale.data.custom.listing import (
     IMAGE_EXTENSIONS,
     File,
@@ -73,7 +73,8 @@ class _Settings(NamedTuple):
     client: str
     layout: str
     natural: bool
-    validation: bool
+    use_validation: bool
+    exclusion: Exclusion
 
 
 def read_path(  # noqa: PLR0917 (released signature)
@@ -85,7 +86,8 @@ def read_path(  # noqa: PLR0917 (released signature)
     client: str = "",
     layout: str = "",
     natural: bool = False,
-    _validation: bool = False,
+    _use_validation: bool = False,
+    _exclusion: Exclusion = NO_EXCLUSION,
 ) -> Tables:
     """Read a dataset from a file or folder.
 
@@ -100,16 +102,18 @@ def read_path(  # noqa: PLR0917 (released signature)
             {client}/{split}/{label}/*.
         natural: whether the run asks for natural clients, which the data itself identifies. This
             decides whether the outer folder in a path A/B/FILE is a client or a class.
-        _validation: whether to append the validation files that `layout` states to the test split.
+        _use_validation: the value of `data.use_validation`.
+        _exclusion: drops the columns of `data.exclude_columns`.
 
     Raises:
         BadDataError: the format is unsupported or the content is invalid.
     """
-    settings = _Settings(label, text, masks, client, layout, natural, _validation)
+    settings = _Settings(label, text, masks, client, layout, natural, _use_validation, _exclusion)
     if os.path.isdir(place):
         train, test = _read_folder(files, settings)
         read_paths = (train.files | test.files) if test else train.files
-        read_paths |= train._validation_files  # A run that does not use them says so.
+        if train._validation and (train._validation.is_stated or _use_validation):
+            read_paths |= train._validation.files  # A run that does not use them says so.
         return train.with_notes(unread_note(files, read_paths)), test  # Warn of the other files.
     extension = delimited.file_extension(place)
     if extension in (".zip", ".tar", ".tgz"):
@@ -127,31 +131,17 @@ def read_path(  # noqa: PLR0917 (released signature)
     if extension == ".json" and leaf.is_leaf(place):  # the format of the LEAF benchmark
         # The file's size and change time are placeholders.
         return leaf.read([File(os.path.basename(place), place, size=0, changed=0)])
-    table, notes = table_files.read_table(place, label, text, client)
+    table, notes = table_files.read_table(place, label, text, client, _exclusion)
     train, test = columns.to_splits(table, label, client)
     return train.with_notes(*notes), test
 
 
 def _read_folder(listed_files: Sequence[File], settings: _Settings) -> Tables:
-    """Read a dataset folder, including its validation files if the settings ask for them."""
+    """Read a folder as LEAF files, images, tables, texts or arrays, in this order."""
     layout = Layout(settings.layout) if settings.layout else None
     # Excel keeps a lock file such as ~$north.csv beside an open table. Such files are dropped.
     all_files = [file for file in listed_files if "/~$" not in f"/{file.name}"]
     selected = _match_layout(all_files, settings, layout) if layout else all_files
-    train, test = _read_files(all_files, selected, settings, layout)
-    if not (settings.validation and train._validation_files and test):
-        return train, test
-    without_test = Layout(settings.layout, skips_test_files=True)
-    train_again, validation = _read_files(all_files, selected, settings, without_test)
-    assert validation is not None
-    train = replace(train, files=train.files | train_again.files)
-    return train, append_validation(train, test, validation)
-
-
-def _read_files(
-    all_files: list[File], selected: list[File], settings: _Settings, layout: Layout | None
-) -> Tables:
-    """Read the `selected` files as LEAF files, images, tables, texts or arrays, in this order."""
     has_images = any(file.name.lower().endswith(IMAGE_EXTENSIONS) for file in selected)
     non_images = [file for file in selected if not file.name.lower().endswith(IMAGE_EXTENSIONS)]
     json_files = _with_extension(non_images, ".json")
@@ -236,7 +226,7 @@ def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | No
         raise
     note = (
         "every image has a mask of the same name, but the masks are read as samples; for "
-        "segmentation, set task.name=segmentation (data.masks=true in `fedscale data show`)"
+        "segmentation, set task.name=segmentation"
     )
     return train.with_notes(note if segmentation_splits else ""), test
 
@@ -308,7 +298,7 @@ def _read_tables_or_arrays(
     """
     try:
         return table_folders.read_folder(
-            tables, settings.label, settings.text, settings.client, layout
+            tables, settings.label, settings.text, settings.client, layout, settings.exclusion
         )
     except BadDataError:
         tables_may_describe_arrays = arrays and tables == _with_extension(files, ".json")
@@ -364,6 +354,9 @@ def _read_archive(place: str, settings: _Settings) -> Tables:
     # An archive with a single file is read as that file, and any other as a folder.
     unpacked = files[0].path if len(files) == 1 else scratch.name
     train, test = read_path(unpacked, list_files(unpacked), *settings)
+    if validation := train._validation:
+        kept = replace(validation, read=lambda: _keep_alive(validation.read(), scratch))
+        train = replace(train, _validation=kept)
     return _keep_alive(train, scratch), None if test is None else _keep_alive(test, scratch)
 
 

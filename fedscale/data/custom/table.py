@@ -54,6 +54,8 @@ CLIENTS = (
     "hospital",
 )  # fmt: skip
 """Recognized names of the client column or array, in order of preference."""
+_COLUMN_SETTINGS = ("label", "text", "client", "group_by", "keep_columns", "exclude_columns")
+"""The data settings that name columns."""
 NO_CLIENTS = "none"
 """The value of `data.client` that reads no column or folder as clients."""
 _PATH_LABEL = "label (from the file names)"
@@ -63,6 +65,8 @@ NOT_A_FOLDER = (
     "data.name to one"
 )
 """The error message if `data.layout` is set, but the data is neither a folder nor an archive."""
+_SPLIT_NAMES = ("training", "test", "validation")
+"""What messages call the splits, in the order in which their samples are stored."""
 TRAINS = ("train", "training")
 """Recognized names of the training split."""
 TESTS = ("test", "testing", "validation", "valid", "val", "dev", "eval")
@@ -143,10 +147,10 @@ class RawSplit:
     two_readings: bool = False
     """Whether a folder is read in two ways: its outer subfolders are clients in a run that asks for
     natural clients, and classes in any other run."""
-    _validation_files: frozenset[str] = frozenset()
-    """The paths of the validation files that `data.layout` states beside the test files."""
-    _parts: tuple[RawSplit, ...] = ()
-    """The test and the validation split, if this split joins them."""
+    _validation: _ValidationSet | None = None
+    """In a training split, the validation set that the dataset has besides its test set."""
+    _other_columns: Any = None
+    """An Arrow table of the columns that are neither inputs, labels nor clients, or None."""
 
     def __post_init__(self) -> None:
         """Check that every sample has exactly one label and one client."""
@@ -165,6 +169,18 @@ class RawSplit:
         # A note is a warning unless it is an `Info`. One warning makes the joined note a warning.
         are_all_info = all(isinstance(note, Info) for note in distinct)
         return replace(self, note=Info(joined) if are_all_info else joined)
+
+
+@dataclass(frozen=True)
+class _ValidationSet:
+    """A validation set, which is parsed only for the runs that use it."""
+
+    read: Callable[[], RawSplit]
+    unused_note: str = ""
+    """The warning to give unless `is_stated`."""
+    is_stated: bool = False
+    """Whether the user has asked for it, by `data.use_validation`, `data.layout` or a triple."""
+    files: frozenset[str] = frozenset()
 
 
 def ignored_note(kind: str, found: Iterable[str], used: Container[str] = ()) -> str:

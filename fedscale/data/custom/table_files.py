@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedscale.data.custom import delimited, json_tables
+from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
 from fedscale.data.custom.table import BadDataError
 
 if TYPE_CHECKING:
@@ -19,7 +20,11 @@ SUPPORTED_FILES = (
 
 
 def read_table(
-    path: str, label: str = "", text: str = "", client: str = ""
+    path: str,
+    label: str = "",
+    text: str = "",
+    client: str = "",
+    _exclusion: Exclusion = NO_EXCLUSION,
 ) -> tuple[pa.Table, list[str]]:
     """Read a CSV, JSON, Parquet or Arrow file; return an Arrow table and any warnings.
 
@@ -30,7 +35,7 @@ def read_table(
     """
     extension = delimited.file_extension(path)
     if extension in DELIMITED:
-        return delimited.read(path, label, text, client)
+        return delimited.read(path, label, text, client, _exclusion)
     if extension in (".json", *JSON_LINES):
         table, notes = json_tables.read(path, extension in JSON_LINES, text)
     elif extension in (".parquet", ".arrow", ".feather"):
@@ -44,7 +49,7 @@ def read_table(
         raise BadDataError(
             "several columns have the same name; give every column of the table a unique name"
         )
-    return table, notes
+    return _exclusion.apply(table), notes
 
 
 def _read_binary(path: str, parquet: bool) -> pa.Table:

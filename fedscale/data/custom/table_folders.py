@@ -22,11 +22,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from fedscale.data.custom import columns, delimited, parsing, table_files
+from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
 from fedscale.data.custom._client_level import LEVELS
 from fedscale.data.custom._guess_tables import guess_tables, without_clients
 from fedscale.data.custom._joining import client_ids, extra_columns
 from fedscale.data.custom._layout import CLIENT, LABEL, Assignment, Layout, LayoutError
 from fedscale.data.custom._roles import assign_roles
+from fedscale.data.custom._validation_set import SplitNames
 from fedscale.data.custom.listing import File, choose_splits, paths_of
 from fedscale.data.custom.table import (
     _PATH_LABEL,
@@ -73,6 +75,7 @@ def read_folder(
     text: str = "",
     client: str = "",
     layout: Layout | None = None,
+    _exclusion: Exclusion = NO_EXCLUSION,
 ) -> tuple[RawSplit, RawSplit | None]:
     """Combine table files into a training and an optional test split, matching columns by name.
 
@@ -94,17 +97,41 @@ def read_folder(
 
     # 2. Read the files. If the user has stated the clients, no column of a file holds client IDs.
     client_setting_for_files = NO_CLIENTS if clients_are_stated else client
-    shards, file_notes = _read_shards(to_shards(roles), label, text, client_setting_for_files)
-    # Of the splits "train", "val" and "test", for example, "val" is left out with a note.
-    train_name, test_name, unused_note = choose_splits({shard.split for shard in shards})
+    shards, file_notes = _read_shards(
+        to_shards(roles), label, text, client_setting_for_files, _exclusion
+    )
     # Unusable files have been skipped, so the paths alone do not show which splits exist.
-    has_validation_files = bool(unused_note and roles.validation_files())
-    if has_validation_files:  # Whether they are used depends on the run.
-        unused_note = ""
-    shards = [shard for shard in shards if shard.split in (train_name, test_name)]
+    names = SplitNames.of({shard.split for shard in shards})
+
+    def combine(held_out: str) -> tuple[RawSplit, RawSplit | None]:
+        selected = [shard for shard in shards if shard.split in (names.train, held_out)]
+        return _combine(selected, roles, label, client, clients_are_stated, file_notes)
+
+    def read_validation(_: object) -> RawSplit:
+        _, validation = combine(names.validation)
+        assert validation is not None
+        return validation
+
+    train, test = combine(names.test)
+    if names.validation:
+        unused_note = f"the {names.validation} split is not used"
+        train = roles.with_validation(train, read_validation, unused_note)
+    return train.with_notes(names.note), test
+
+
+def _combine(
+    shards: list[_Shard],
+    roles: Assignment,
+    label: str,
+    client: str,
+    clients_are_stated: bool,
+    file_notes: list[str],
+) -> tuple[RawSplit, RawSplit | None]:
+    """Join the tables of the training split, and those of at most one other split."""
+    train_name, test_name, _ = choose_splits({shard.split for shard in shards})
     shards, revision, class_notes = _align_classes(_unify_types(shards, label))
     shards, extra_column_notes = _drop_extra_columns(shards)
-    file_notes += extra_column_notes
+    file_notes = [*file_notes, *extra_column_notes]
 
     # 3. Add a column of client IDs. `client_note` tells the user where the IDs come from.
     if clients_are_stated:
@@ -125,12 +152,10 @@ def read_folder(
     if has_files_per_client and _needs_held_out_texts(train, test):
         revision = max(revision, _HELD_OUT_TEXTS_REVISION)
     # `join_first` lists the first six notes, and only counts any others.
-    train = train.with_notes(client_note, join_first(file_notes, 6), *class_notes, unused_note)
+    train = train.with_notes(client_note, join_first(file_notes, 6), *class_notes)
     read_paths = paths_of(entry.file for entry in roles.entries)
     # `describe` returns a copy of the training split that also records the files' pattern.
     train = roles.describe(replace(train, revision=revision, files=read_paths))
-    if not has_validation_files:
-        train = replace(train, _validation_files=frozenset())
     return train, test
 
 
@@ -194,7 +219,7 @@ def to_shards(roles: Assignment) -> list[_Shard]:
 
 
 def _read_shards(
-    shards: Sequence[_Shard], label: str, text: str, client: str
+    shards: Sequence[_Shard], label: str, text: str, client: str, exclusion: Exclusion
 ) -> tuple[list[_Shard], list[str]]:
     """Read each table file; return the loaded files and warnings about how they were read.
 
@@ -209,7 +234,7 @@ def _read_shards(
     class_by_name = dict(zip(class_names, client_ids(class_names).tolist(), strict=True))
 
     def read(shard: _Shard) -> tuple[pa.Table, list[str]]:
-        table, file_notes = table_files.read_table(shard.file.path, label, text, client)
+        table, file_notes = table_files.read_table(shard.file.path, label, text, client, exclusion)
         if shard.label:
             table = _with_class(table, class_by_name[shard.label])
         return table, file_notes
@@ -339,6 +364,10 @@ def _unify_types(shards: Sequence[_Shard], label: str) -> list[_Shard]:
         if to_reread and delimited.file_extension(shard.file.path) in table_files.DELIMITED:
             # `cells` is the same table, with every cell as a string.
             cells, _, _ = delimited.read_cells(shard.file.path, label)
+            not_excluded = set(map(name_key, table.column_names))
+            cells = cells.select(
+                [name for name in cells.column_names if name_key(name) in not_excluded]
+            )
             for index, name in to_reread:
                 table = table.set_column(index, name, cells[index])
         unified.append(replace(shard, rows=table))

@@ -11,13 +11,14 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
+from fedscale.data._overlap import TOLERATED_SHARE
 from fedscale.data.custom.mapped import stored_channels
 from fedscale.data.custom.table import join_first
 from fedscale.data.custom.texts import Texts
 
 MAX_SEARCHED_BYTES = 2**31
 """Largest dataset, in bytes, that is searched for test samples in the training set."""
-TOLERATED_DUPLICATES = 0.01
+TOLERATED_DUPLICATES = TOLERATED_SHARE
 """Fraction of duplicated test samples that is tolerated as coincidence."""
 _MAX_VALUES = 1 << 23
 """Approximate number of values per split from which feature statistics are computed."""
@@ -28,15 +29,14 @@ _NEARLY_BLACK = 16
 def find_problems(
     items: np.ndarray | Texts, labels: np.ndarray, testing: np.ndarray, names: Sequence[str] = ()
 ) -> Iterator[str]:
-    """Yield warnings about duplicated test samples, label leakage, outliers and similar problems.
+    """Yield warnings about label leakage, outliers and similar problems.
 
     Args:
         items: (N, …) the converted samples.
-        labels: (N,) class indices, or float64 regression targets.
+        labels: (N,) class indices, or float64 regression targets (N,) or (N, K).
         testing: (N,) mask of the test samples.
         names: the feature names of a table.
     """
-    yield from find_duplicates(items, testing)
     items = stored_channels(items)
     if isinstance(items, Texts):
         return
@@ -94,42 +94,13 @@ def subsample(mask: np.ndarray, limit: int) -> np.ndarray:
     return np.sort(np.random.default_rng(0).choice(rows, limit, replace=False))
 
 
-def find_duplicates(items: np.ndarray | Texts, testing: np.ndarray) -> Iterator[str]:
-    """Warn if test samples also occur in the training set."""
-    items = stored_channels(items)
-    if items.nbytes > MAX_SEARCHED_BYTES:
-        return
-    hashes = np.fromiter(map(hash, _contents(items)), np.int64, len(items))
-    train_hashes = np.sort(hashes[~testing])
-    test_hashes = np.sort(hashes[testing])
-    # A binary search looks up each test hash among the training hashes. Leaving out the last of
-    # these keeps every position a valid index of `train_hashes`.
-    positions = np.searchsorted(train_hashes[:-1], test_hashes)
-    num_duplicates = int((train_hashes[positions] == test_hashes).sum())
-    if num_duplicates > TOLERATED_DUPLICATES * len(test_hashes):
-        yield (
-            f"{num_duplicates:,} of {len(test_hashes):,} test samples are among the training "
-            "samples too, which may inflate test scores"
-        )
-
-
-def _contents(items: np.ndarray | Texts) -> Iterator[str | bytes]:
-    """Yield each sample as a string or as bytes, so that duplicates can be found by hashing."""
-    if isinstance(items, Texts):
-        yield from items
-        return
-    sample_bytes = items[:1].nbytes
-    samples_per_chunk = max(1, 4 * 2**20 // sample_bytes)  # 4 MiB at a time
-    for start in range(0, len(items), samples_per_chunk):
-        chunk = items[start : start + samples_per_chunk].tobytes()
-        yield from np.frombuffer(chunk, f"V{sample_bytes}").tolist()  # one `bytes` per sample
-
-
 def _leaks_label(train: np.ndarray, labels: np.ndarray) -> np.ndarray:
     """Return a mask of the features that reveal the label (target leakage).
 
     Such a feature is determined by the class, or is a linear function of the regression target.
     """
+    if labels.ndim == 2:
+        return np.asarray(np.any([_leaks_label(train, target) for target in labels.T], axis=0))
     if labels.dtype.kind == "f":
         # In regression, a leaking feature's correlation, `products / norms`, is 1 up to rounding.
         centred_features = train - train.mean(0)

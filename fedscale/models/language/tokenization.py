@@ -366,6 +366,8 @@ def _packing_groups(split: Split) -> list[np.ndarray]:
     # Each distinct (client, label) pair is a group. For example, the group numbers [1, 0, 1] sort
     # the texts as [1, 0, 2], which is then cut into [1] and [0, 2].
     keys = [clients, split.labels]
+    if split._groups is not None:
+        keys.append(split._groups)
     if split._validates is not None:  # Validation texts form groups of their own, which come last.
         keys.insert(0, split._validates.astype(np.int64))
     _, inverse = np.unique(np.stack(keys, 1), axis=0, return_inverse=True)
@@ -427,7 +429,12 @@ def _split_from_sequences(sources: Split, sequences: Sequence[np.ndarray], lengt
     for row, sequence in enumerate(sequences):
         tokens[row, : len(sequence)] = sequence
     return Split(
-        (tokens,), sources.labels, sources.domains, sources.clients, _validates=sources._validates
+        (tokens,),
+        sources.labels,
+        sources.domains,
+        sources.clients,
+        _validates=sources._validates,
+        _groups=sources._groups,
     )
 
 

@@ -17,6 +17,7 @@ from fedscale.records import _caveats, _current, _stability, files
 from fedscale.records.tuning import Selection
 from fedscale.report._notes import _effort, _merged
 from fedscale.report._notes._lucky_leads import lucky_leads
+from fedscale.report._notes._overlap import overlapping_splits
 
 
 @dataclass(frozen=True, eq=False)
@@ -98,6 +99,7 @@ def _stale_code(evidence: Evidence) -> dict[str, str]:
 CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [
     _stale_code,
     _merged.conflicts,
+    overlapping_splits,
     _unstable_winners,
     lucky_leads,
     _failed_trials,

@@ -121,8 +121,6 @@ def test_unclear_collections_are_refused_or_reported():
     for value, message in (
         ([a, b], "two in a list are a training and a test set"),
         ([[a, b], [a, c]], "could be clients or splits"),
-        (([a, b], [a, b], [a, b]), "three splits"),
-        ([(a, b, c), (a, b, c)], "client 0 has three splits"),
         (([a, b, c], [a, b]), "3 training clients cannot be paired"),
         ([a, b, c, None], "client 3 has no samples"),
         ({"a": a, "a_test": b, "c": c}, "a_test could be a client or a split"),

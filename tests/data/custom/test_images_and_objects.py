@@ -288,7 +288,6 @@ def test_supported_python_objects(caplog):
     assert "the test split is ignored because its labels are not public" in caplog.text
     for data, match in (
         (rows.to_iterable_dataset(), "streaming datasets are not supported"),
-        ((tensors, tensors, tensors), "three splits were passed as the data"),
         (frame.rename(columns={"label": "kind"}), "no label column"),
     ):
         with pytest.raises(fs.ConfigError, match=match):

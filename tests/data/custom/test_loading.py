@@ -668,7 +668,7 @@ def test_impossible_partitions_are_rejected(tmp_path):
     ],
 )
 def test_invalid_objects_give_a_one_line_error(given, text):
-    with pytest.raises(fs.ConfigError, match=rf"^data: .*{text}"):
+    with pytest.raises(fs.ConfigError, match=rf"^data(\.name=arrays:\w+)?: .*{text}"):
         fs.preset("fedavg", data=given)
 
 

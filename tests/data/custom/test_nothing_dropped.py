@@ -85,7 +85,8 @@ def test_arrays():
     data = convert("split.npz")
     assert (data.metadata.test, warnings_of(data), is_corrected("split.npz")) == (10, "", True)
     more = arrays | {"x_test": X[20:25], "y_test": Y[20:25], "table": X}
-    assert "these arrays are ignored: x_val, y_val, table" in warnings_of(convert(more))
+    for names in ("table", "x_val, y_val"):
+        assert f"these arrays are ignored: {names}" in warnings_of(convert(more))
     assert "ignored" not in warnings_of(convert(load_iris()))
 
 

@@ -213,7 +213,7 @@ def test_a_run_with_the_earlier_split_opens_unchanged_and_is_superseded(splits, 
 
 def test_the_summary_counts_validation_samples():
     run = config(write())
-    assert "samples in the validation files: 18" in PartitionSummary.of(run.data, 0).lines()
+    assert "samples in the validation set: 18" in PartitionSummary.of(run.data, 0).lines()
     tuning = PartitionSummary.of(run.replace({"data.validation": 0.2}).data, 0)
     assert tuning.lines()[0].endswith("for training, 18 for validation")
 

@@ -311,5 +311,7 @@ def test_common_data_mistakes_give_warnings(caplog):
         ((numbers, np.where(np.arange(120) % 3, "Cat", "cat")), "'Cat', 'cat' are different"),
         (((numbers, labels), (numbers / 1e4 - 9, labels)), "on different scales"),
     ):
-        assert message in " ".join(loading.inspect_dataset(loading.register_dataset(data)).warnings)
+        metadata = loading.inspect_dataset(loading.register_dataset(data))
+        # An overlap is a note of the dataset, because each run warns about its own splits.
+        assert message in " ".join(metadata.notes if data is same else metadata.warnings)
         assert message in caplog.text, message

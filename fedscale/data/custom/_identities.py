@@ -1,0 +1,140 @@
+"""Find what ties samples together: a stated group, equal inputs, or an ID that is not a feature.
+
+`splits` lists the training split first, and the arrays cover all splits in that order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedscale.data._overlap import INPUTS, TOLERATED_SHARE
+from fedscale.data._sample_hashes import byte_hashes
+from fedscale.data.custom._chosen_columns import require_columns
+from fedscale.data.custom.frame import Frame, _has_high_cardinality, _is_id, _is_string, is_prose
+from fedscale.data.custom.mapped import stored_channels
+from fedscale.data.custom.table import BadDataError, RawSplit
+from fedscale.data.custom.texts import Texts
+from fedscale.data.custom.validation import MAX_SEARCHED_BYTES
+from fedscale.data.custom.values import Samples
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+
+def find_groups(splits: Sequence[RawSplit], group_by: str) -> tuple[list[str], np.ndarray]:
+    """Return the columns that `data.group_by` names, and the group number of each sample."""
+    train = splits[0]
+    available = [*_columns(train), train.client] if train.client else _columns(train)
+    names = require_columns("data.group_by", group_by, available)
+    groups = np.zeros(1, np.int64)
+    for name in names:
+        codes, is_missing = _encode(splits, name)
+        if count := np.count_nonzero(is_missing[: len(train.labels)]):
+            raise BadDataError(
+                f"data.group_by={group_by}: {count:,} rows have no value in column {name}; fill "
+                "them in or remove those rows"
+            )
+        _, groups = np.unique(groups * (codes.max() + 1) + codes, return_inverse=True)
+    return names, groups
+
+
+def without_inputs(split: RawSplit, names: Sequence[str]) -> RawSplit:
+    """Return the split without these input columns."""
+    if not isinstance(split.items, Frame):
+        return split
+    table = split.items.columns
+    dropped = [name for name in names if name in table.column_names]
+    return replace(split, items=replace(split.items, columns=table.drop_columns(dropped)))
+
+
+def repeating_identities(
+    splits: Sequence[RawSplit], samples: Samples, is_grouped: bool
+) -> dict[str, np.ndarray]:
+    """Return the hashes of the inputs and the codes of each ignored ID, if some are equal."""
+    train = splits[0]
+    identities = {}
+    items = stored_channels(samples.items)
+    if isinstance(items, Texts):
+        identities[INPUTS] = np.fromiter(map(hash, items), np.int64, len(items))
+    elif items.nbytes <= MAX_SEARCHED_BYTES:
+        identities[INPUTS] = byte_hashes(items).view(np.int64)
+    if not (is_grouped or train.built_in):
+        for name in _ignored_ids(train, samples):
+            identities[name], _ = _encode(splits, name)
+    # Users cannot remove the few duplicates of a built-in dataset.
+    tolerated = TOLERATED_SHARE * len(splits[-1].labels) if train.built_in else 0
+    return {name: codes for name, codes in identities.items() if _repeats(codes) > tolerated}
+
+
+def _repeats(codes: np.ndarray) -> int:
+    ordered = np.sort(codes)
+    return int(np.count_nonzero(ordered[1:] == ordered[:-1]))
+
+
+def _ignored_ids(train: RawSplit, samples: Samples) -> Iterator[str]:
+    settings = samples.preprocessing
+    inputs = {encoder["name"] for encoder in settings.get("columns", ())}
+    inputs |= {settings.get("text"), *settings.get("parts", ())}
+    for name, column in _columns(train).items():
+        if not name or name in inputs:
+            continue
+        has_codes = _is_string(column) and not is_prose(name, column)
+        if _is_id(name) or (has_codes and _has_high_cardinality(column)):
+            yield name
+
+
+def _columns(split: RawSplit) -> dict[str, pa.ChunkedArray]:
+    """Return a split's columns of single values, apart from its labels and clients."""
+    import pyarrow as pa
+
+    tables = [split.items.columns] if isinstance(split.items, Frame) else []
+    if split._other_columns is not None:
+        tables.append(split._other_columns)
+    return {
+        name: table[name]
+        for table in tables
+        for name in table.column_names
+        if not pa.types.is_nested(table[name].type)
+    }
+
+
+def _encode(splits: Sequence[RawSplit], name: str) -> tuple[np.ndarray, np.ndarray]:
+    """Number a column's values by first appearance; also return a mask of the missing ones.
+
+    Each missing value gets a number of its own.
+    """
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    parts = [_values(split, name, is_client=name == splits[0].client) for split in splits]
+    if len({part.type for part in parts}) > 1 or not pa.types.is_integer(parts[0].type):
+        parts = [_as_strings(part) for part in parts]
+    values = pa.concat_arrays([chunk for part in parts for chunk in part.chunks])
+    codes = pc.dictionary_encode(values).indices.fill_null(-1).to_numpy().astype(np.int64)
+    is_missing = codes < 0
+    codes[is_missing] = len(codes) + np.flatnonzero(is_missing)
+    return codes, is_missing
+
+
+def _values(split: RawSplit, name: str, is_client: bool) -> pa.ChunkedArray:
+    import pyarrow as pa
+
+    if is_client and split.clients is not None:
+        return pa.chunked_array([pa.array(split.clients, from_pandas=True)])
+    return _columns(split).get(name, pa.chunked_array([pa.nulls(len(split.labels))]))
+
+
+def _as_strings(column: pa.ChunkedArray) -> Any:
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    try:
+        strings = pc.utf8_trim_whitespace(column.cast(pa.string()))
+    except pa.ArrowException:  # Arrow cannot print binary IDs, such as UUIDs.
+        strings = pa.chunked_array([[str(value) for value in column.to_pylist()]], pa.string())
+    is_missing = pc.or_kleene(pc.is_null(column, nan_is_null=True), pc.equal(strings, ""))
+    return pc.if_else(is_missing, None, strings)
