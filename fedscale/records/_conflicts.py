@@ -15,6 +15,7 @@ from fedscale.records._versions import SHORT_HASH
 if TYPE_CHECKING:
     import pandas as pd
 
+_RUN_ID = re.compile(r"\w+-s\d+-[0-9a-f]{12}")
 _NUMBERED_PACK = re.compile(r"pack-\d{5}\.parquet")
 """The names that releases before 0.9 gave to the result files of every sweep."""
 
@@ -73,7 +74,7 @@ def losses(sweep: StoredSweep, saved: Collection[str] | None = None) -> list[str
             listed = {run_id for each in COMMANDS.read(sweep.folder) for run_id in each.run_ids}
             is_complete = listed <= sweep.versions.keys()
             saved = () if is_complete else checkpoint.saved_runs(sweep.root, sweep.name)
-        lost = {run_id for run_id in set(saved) - sweep.versions.keys() if run_id[:1].isalpha()}
+        lost = set(filter(_RUN_ID.fullmatch, set(saved) - sweep.versions.keys()))
     if not lost or lock.is_locked(sweep.folder):
         return []
     return [

@@ -13,11 +13,11 @@ SECRET_NAME = (
 )
 """The endings of the names of options and URI parameters whose values are secret."""
 
+# A URI that was mistaken for a path has lost one of its two slashes.
 _LOGIN = re.compile(
     r"""
-    (?<=://)
-    (?: (?<=s3://) | (?![^\s/:@]*:\d{2,5}[/?,]) )  # HOST:PORT is no login, and S3 has no port.
-    [^\s"/?\#:\[]* : (?!//) [^\s"@]* @             # AWS's secret keys contain slashes.
+    (?: (?<=s3://) | (?<=s3:/) | (?<=://) (?![^\s/:@]*:\d{2,5}[/?,]) )  # HOST:PORT is no login.
+    [^\s"/?\#:\[]* : (?!//) [^\s"@]* @  # AWS's secret keys contain slashes.
     (?: [^\s"/?\#]* @ )?
     """,
     re.VERBOSE,
@@ -30,7 +30,7 @@ _PARAMETER = re.compile(rf"({SECRET_NAME})=[^&,]*[^&,:;)]", re.IGNORECASE)
 
 def without_credentials(value: Value) -> Value:
     """Return a text without the logins and secret parameters of its URIs; keep other values."""
-    if not isinstance(value, str) or "://" not in value:
+    if not isinstance(value, str) or ":/" not in value:
         return value
     text = _TOKEN.sub(r"\1", _LOGIN.sub("", value))
     text = _AFTER_SCHEME.sub(lambda uri: _PARAMETER.sub(rf"\1={HIDDEN}", uri[0]), text)

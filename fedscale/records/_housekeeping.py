@@ -11,6 +11,7 @@ import json
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import cache
 
 from fedscale.records import (
     _checkpoint_files,
@@ -36,9 +37,6 @@ from fedscale.records.keys import RUNS
 from fedscale.records.listing import folder_of, list_results
 from fedscale.records.schemas import update_run_row
 from fedscale.records.tables import read_file, write
-
-RunKey = tuple[str, str]
-"""The name of a sweep, and the ID of one of its runs."""
 
 
 def folder_size(folder: files.Place) -> int:
@@ -82,26 +80,24 @@ def unneeded_checkpoints(sweep: StoredSweep) -> set[str]:
     return (unneeded & checkpoint_sizes(sweep.folder).keys()) - possibly_active(sweep)
 
 
-def needed_by_warm_starts(root: str, removed: Collection[RunKey] = ()) -> dict[RunKey, str]:
-    """Return the runs whose weights a shown run needs, directly or not, each with one such run."""
-    sweeps = [StoredSweep(files.join(root, name)) for name in reading.sweeps(root)]
-    pending = [
-        (sweep, run_id)
-        for sweep in sweeps
-        if WARM_START in sweep._stored.runs
-        for run_id in sweep.runs.loc[sweep.runs[COLUMN] != SUPERSEDED, "run_id"]
-        if (sweep.name, run_id) not in removed
-    ]
-    needed: dict[RunKey, str] = {}
-    visited = set()
-    for sweep, run_id in pending:
-        for version in sweep.dependencies[run_id]:
-            if (sweep.name, version) in visited:
-                continue
-            visited.add((sweep.name, version))
-            for source, source_ids in sweep.warm_start_sources(version):
-                needed |= {(source.name, source_id): run_id for source_id in source_ids}
-                pending += [(source, source_id) for source_id in source_ids]
+def needed_by_warm_starts(root: str, removed: Collection[str] = ()) -> dict[str, str]:
+    """Return the runs whose weights a kept run needs, directly or not, each with one such run."""
+    sources: dict[str, set[str]] = {}
+    pending = []
+    for name in reading.sweeps(root):
+        sweep = StoredSweep(files.join(root, name))
+        sources_of = cache(sweep.possible_sources)
+        for run_id, versions in sweep.dependencies.items():
+            for version in (each for each in versions if each.slot == WARM_START):
+                sources.setdefault(run_id, set()).update(sources_of(version))
+        if not sources.keys().isdisjoint(sweep.versions):
+            kept = sweep.runs.loc[sweep.runs[COLUMN] != SUPERSEDED, "run_id"]
+            pending += [run_id for run_id in kept if run_id not in removed]
+    needed: dict[str, str] = {}
+    for run_id in pending:
+        for source_id in sources.pop(run_id, ()):
+            needed.setdefault(source_id, run_id)
+            pending.append(source_id)
     return needed
 
 

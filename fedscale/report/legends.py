@@ -21,7 +21,7 @@ import pandas as pd
 from matplotlib.colors import is_color_like
 
 from fedscale.config import ConfigError
-from fedscale.records import _baselines, files
+from fedscale.records import _baselines, _revisions, files
 from fedscale.report._export import citations
 from fedscale.report._results import _order
 
@@ -159,12 +159,12 @@ def update_legend(place: files.Place, labels: Mapping[str, str], colors: Mapping
     non_empty = {}
     for section, entries in saved.items():
         non_empty[section] = {key: text for key, text in entries.items() if text}
-    files.write_bytes(place, NAME, json.dumps(non_empty, ensure_ascii=False, indent=1).encode())
+    _revisions.write(place, NAME, json.dumps(non_empty, ensure_ascii=False, indent=1).encode())
 
 
 def _read(place: files.Place) -> dict[str, dict[str, str]]:
     """Return the saved "labels" and "colors", which are empty if the file does not exist."""
-    content = files.read_bytes(place, NAME)
+    content = _revisions.read(place, NAME)
     try:
         saved = json.loads(content or "{}")
         return {section: {**saved.get(section, {})} for section in ("labels", "colors")}

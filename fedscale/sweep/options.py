@@ -15,6 +15,7 @@ from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, scales
 from fedscale.config.overrides import COMMON_KEY_NAMES, normalize_flag, normalize_value
 from fedscale.placement import output
+from fedscale.records._credentials import without_credentials
 from fedscale.records.files import StoreError
 from fedscale.sweep.interrupt import STOPPED, build_resume_command, qualify_commands
 from fedscale.sweep.request import MAX_RUNS, MAX_SEEDS, PRUNING_RULES
@@ -321,7 +322,8 @@ def _run_reporting_errors(command: click.Command, arguments: Sequence[str] | Non
         print(error.format_message())
         return BAD_INPUT
     except click.ClickException as error:
-        print(f"error: {' '.join(error.format_message().split())}", file=sys.stderr)
+        message = without_credentials(" ".join(error.format_message().split()))
+        print(f"error: {message}", file=sys.stderr)
         return BAD_INPUT
     except (ConfigError, StoreError) as error:
         message = qualify_commands(f"error: {' '.join(str(error).splitlines())}")

@@ -265,7 +265,9 @@ def test_stored_rows_equal_trained_rows_and_appear_in_figures(lab):
     assert own.get_zorder() > baseline.get_zorder()
     alone = fs.Sweep("local_only", benchmark=lab, seeds=[3, 5], name="mixed")
     alone.run()
-    assert alone.table()["name"].tolist() == ["local_only"]
+    assert alone.table()["stored"].tolist() == [True, False]
+    Path("results/mixed/_baselines.jsonl").unlink()
+    assert fs.compare("results", "mixed").to_frame().shape[0] == 1
     assert "tuned values come from the benchmark" in fs.compare("results", "mixed").to_markdown()
 
 

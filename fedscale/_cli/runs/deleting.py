@@ -34,9 +34,9 @@ def clean(folder: str, *, yes: bool, dry_run: bool) -> None:
         root = reopened[0].root
         needed = _housekeeping.needed_by_warm_starts(root) if any(unneeded.values()) else {}
         for sweep, candidates in unneeded.items():
-            sources = {run_id for run_id in candidates if (sweep.name, run_id) in needed}
+            sources = candidates & needed.keys()
             for run_id in sorted(sources):
-                listing.echo(f"kept {run_id}, because {needed[sweep.name, run_id]} started from it")
+                listing.echo(f"kept {run_id}, because {needed[run_id]} started from it")
             if run_ids := candidates - sources:
                 runs = selecting.table_of(sweep)
                 chosen[sweep] = runs[runs["run_id"].isin(run_ids)]
@@ -73,12 +73,12 @@ def remove(folder: str, selectors: Sequence[str], *, yes: bool, dry_run: bool) -
 
 
 def _warn_of_warm_starts(chosen: selecting.Chosen) -> None:
-    removed = {(sweep.name, run_id) for sweep, runs in chosen.items() for run_id in runs["run_id"]}
+    removed = {run_id for runs in chosen.values() for run_id in runs["run_id"]}
     needed = {}
     with suppress(files.StoreError):  # Damage in another sweep must not prevent a removal.
         needed = _housekeeping.needed_by_warm_starts(next(iter(chosen)).root, removed)
-    for name, run_id in sorted(removed & needed.keys()):
-        dependent = needed[name, run_id]
+    for run_id in sorted(removed & needed.keys()):
+        dependent = needed[run_id]
         listing.echo(f"warning: {dependent} started from {run_id}, and cannot be rerun without it")
 
 

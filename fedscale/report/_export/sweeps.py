@@ -22,8 +22,9 @@ from fedscale.config import ConfigError
 from fedscale.config._matching import matches
 from fedscale.config._own_data import is_own_data
 from fedscale.records import _baselines, files, loading, store
+from fedscale.records._current import split_folder
 from fedscale.records._nested import leaves
-from fedscale.records._trials import VALIDATION
+from fedscale.records._trials import without_trial_folders
 from fedscale.records.keys import OPTIONAL_SLOTS, fill_added_settings, selector_key
 from fedscale.records.tuning import Selection
 from fedscale.report import _objective, differences, dispatch, legends, sequential, tables, tuning
@@ -188,6 +189,9 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
         StoreError: A sweep does not exist.
         ConfigError: `where` matches nothing, or no run has completed.
     """
+    if not names and store.is_sweep(results):
+        results, name = split_folder(results)
+        names = [name]
     names = _sweep_names(results, names)
     folders = [store.join(results, name) for name in names]
     # Each sweep's pair consists of its rounds and its runs.
@@ -236,9 +240,7 @@ def _sweep_names(results: files.Place, requested: Sequence[str]) -> list[str]:
     names = [dispatch.find_sweeps(str(results), name)[0] for name in dict.fromkeys(requested)]
     if names:
         return names
-    found = dispatch.find_sweeps(str(results))
-    trial_folders = {name + VALIDATION for name in found}
-    return [name for name in found if name not in trial_folders]
+    return without_trial_folders(results, dispatch.find_sweeps(str(results)))
 
 
 def _completed_rounds(
