@@ -22,6 +22,7 @@ from typing import Any
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import BASES, LAYOUT_KEYS, ConfigError, RunConfig
 from fedscale.part import Part
+from fedscale.records._credentials import without_credentials
 from fedscale.records.keys import OPTIONAL_SLOTS, RUNS
 from fedscale.records.schemas import check_names
 from fedscale.sweep.request import MAX_RUNS
@@ -192,15 +193,16 @@ def check_name(sweep: str) -> None:
 def label(value: Any) -> Any:
     """Represent a swept value as a number or string, for display and for Optuna.
 
-    A component object becomes text such as `Trimmed(trim=1)`; plain values are unchanged.
+    A component object becomes text such as `Trimmed(trim=1)`, and a URI loses its credentials.
     """
     if isinstance(value, type):
         return value.__name__
     if not isinstance(value, Part):
-        return value
+        return without_credentials(value)
     # `model_fields_set` has the names of the settings that were given explicitly.
     settings = ", ".join(
-        f"{name}={getattr(value, name)}" for name in sorted(value.model_fields_set)
+        f"{name}={without_credentials(getattr(value, name))}"
+        for name in sorted(value.model_fields_set)
     )
     return f"{value.display_name}({settings})" if settings else value.display_name
 

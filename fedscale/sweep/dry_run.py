@@ -19,6 +19,7 @@ from fedscale.config import ConfigError, RunConfig, gpu_share
 from fedscale.placement import sessions
 from fedscale.placement.capacity import Machine
 from fedscale.records import files, reading
+from fedscale.records._credentials import without_credentials
 from fedscale.sweep import downloads, duration
 from fedscale.sweep._estimates.schedule import Wave
 from fedscale.sweep._execution.gpu_sharing import plan_gpus
@@ -263,7 +264,7 @@ def _settings(plan: Plan) -> Iterator[str]:
     # A reference is a baseline that is run in addition to the grid.
     for label, (method, overrides) in sweep.references.items():
         changes = "".join(f", {key}={value}" for key, value in overrides.items())
-        yield f"  reference {label!r}: {method}{changes}"
+        yield f"  reference {label!r}: {method}{without_credentials(changes)}"
 
 
 def _describe_axis(axis: Axis, is_search: bool) -> str:
