@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import TYPE_CHECKING
 
 from fedscale import machine
@@ -21,6 +22,10 @@ if TYPE_CHECKING:
 
 ORCHESTRATOR_BYTES = 300 * 2**20
 """Allowance for the process that coordinates a run's Ray workers."""
+
+
+def _without_seed(run: RunConfig) -> list[object]:
+    return [getattr(run, name) for name in RunConfig.model_fields if name != "seed"]
 
 
 @dataclass(frozen=True)
@@ -55,7 +60,9 @@ class MemoryBudget:
         estimates = []
         run_bytes = []
         worker_bytes = []
-        for run in counted(runs, "estimating memory"):
+        # A grid lists the seeds of a configuration in a row, and they need the same memory.
+        distinct_runs = [next(seeds) for _, seeds in groupby(runs, _without_seed)]
+        for run in counted(distinct_runs, "estimating memory"):
             with no_breakpoints():  # The estimate calls the hooks that initialize the clients.
                 estimate = memory.estimate(run, load(run))
             estimates.append(estimate)
