@@ -19,6 +19,7 @@ from matplotlib.figure import Figure
 
 from fedscale.records import files
 from fedscale.report import _objective, scores, tuning
+from fedscale.report._papers import equal_cost
 from fedscale.report._papers.networks import topology_figure
 from fedscale.report._table.model import Cell, TextTable
 from fedscale.report.axes import set_integer_axis, split_label
@@ -39,6 +40,7 @@ from fedscale.tasks.measures import Measure
 
 THRESHOLD_FRACTIONS = (0.8, 0.95)
 """Score thresholds, as fractions of the best method's final score."""
+_PERIODS = ("regime.tau_a", "regime.tau_r")
 
 
 def _score(rounds: pd.DataFrame) -> tuple[pd.Series, Measure]:
@@ -189,6 +191,8 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
     _, measure = _score(rounds)
     rendered = _render(table, keys, measure, scores.split_name(rounds))
     paths += _show(results, f"{sweep}_cycles", rendered, rounds)
+    if key in _PERIODS:
+        paths += _equal_cost_report(results, f"{sweep}_equal_cost", rounds, keys)
 
     for case in cases(rounds)[1:]:  # The main figure shows the first scenario.
         # Runs that belong to no scenario have the case "", and their file is named "others".
@@ -197,6 +201,28 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
         paths += save(cycles_curve(rounds, key, case=case), stem)
     stem = files.join(results, "figures", f"{sweep}_network")
     return paths + save(topology_figure(files.join(results, sweep)), stem)
+
+
+def _equal_cost_report(
+    results: str, name: str, rounds: pd.DataFrame, keys: Sequence[str]
+) -> list[str]:
+    """Compare the values of the first key at equal cost, and plot one method in one scenario."""
+    key, *other_keys = keys
+    row_keys = [*other_keys, "method"]
+    row_scores, measure = _score(rounds)
+    done = rounds.assign(score=row_scores)[rounds["status"] == "completed"]
+    values = equal_cost.scores_at_equal_cost(done, key, row_keys)
+    if values.empty:
+        return []
+    paths = _show(results, name, equal_cost.table(values, key, row_keys, measure), rounds)
+
+    case = cases(done)[0]
+    shown = done[done["case"] == case]
+    method = "ssdfl" if (shown["method"] == "ssdfl").any() else shown["method"].iloc[0]
+    shown = shown[shown["method"] == method]
+    title = " · ".join(filter(None, (describe(shown), case)))
+    figure = equal_cost.figure(shown, key, measure, title)
+    return paths + save(figure, files.join(results, "figures", name))
 
 
 def _render(
