@@ -24,7 +24,7 @@ from fedscale._papers import PAPERS, tuned
 from fedscale._papers.declaration import Item, Paper
 from fedscale.config import ConfigError
 from fedscale.records import files
-from fedscale.report._reproduction import tables, trials
+from fedscale.report._reproduction import tables, trials, verdict_tables
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import MEASURES, Results
 from fedscale.report._reproduction.selection import with_columns
@@ -127,7 +127,7 @@ def _tuned_values(paper: Paper) -> Iterator[str]:
         search = searches.get(tuning.rows[0], {})
         if "value" in search:
             tried = sorted({trial["value"] for trial in search["trials"].values()})
-            edge = "" if tried[0] < search["value"] < tried[-1] else ", at the end of the range"
+            edge = "" if tuned.is_bracketed(search) else ", with no worse value on one side"
             yield (
                 f"- {tuning.rows[0]}: `{tuning.key}={search['value']:g}` was chosen on validation "
                 f"data from {', '.join(f'{value:g}' for value in tried)}{edge}.\n"
@@ -151,7 +151,10 @@ def _section(summary: Summary) -> Iterator[str]:
         f"The results are the recorded part of `{command}`. "
         f"Hardware: {'; '.join(summary.hardware)}.\n"
     )
-    yield markdown(tables.verdict_table(results, items))
+    yield markdown(verdict_tables.verdict_table(results, items))
+    rivals = verdict_tables.rival_table(results, items)
+    if rivals.rows:
+        yield markdown(rivals)
     yield from _value_tables(results, items)
 
 

@@ -36,6 +36,10 @@ NEVER = math.inf
 POSITIVE = (0.0, math.inf)
 """The range of a claim that one cell is better than another. Other ranges include their ends."""
 NOT_POSITIVE = (-math.inf, 0.0)
+FROZEN_ROW = "Frozen prompts"
+"""The row that we add to a headline table on prompt tuning, which a trained row must beat."""
+FROZEN_PROMPTS: Settings = {"local.prompt_lr": 1e-20}
+"""Steps of this size vanish in rounding. A rate of 0 would select the rate of the head."""
 
 
 @dataclass(frozen=True)
@@ -50,6 +54,8 @@ class Claim:
     pairs: Sequence[Pair] = ()
     lead: float | None = None
     """The published lead, with the paper's digits, unless it follows from published cells."""
+    named_rivals: Sequence[str] = ()
+    """The rows over which the paper states `lead`, if it names them."""
     lead_applies_to_all: bool = False
     """Whether the paper gives `lead` as the size of every difference, and not only the smallest."""
     between: tuple[float, float] | None = POSITIVE
@@ -168,6 +174,10 @@ class Paper:
     host: str
     """The built-in method whose protocol and settings a user's `Algorithm` gets."""
     scales: Mapping[str, Scale]
+    models: Mapping[str, str] = field(default_factory=dict)
+    """The printed name of each `backbone.name` that appears in a label."""
+    prompt_rows: Sequence[str] = ()
+    """The rows of the headline table that are compared with `FROZEN_ROW`."""
 
     @property
     def headline_claim(self) -> Claim:

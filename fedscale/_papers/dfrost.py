@@ -11,6 +11,8 @@ from __future__ import annotations
 import math
 
 from fedscale._papers.declaration import (
+    FROZEN_PROMPTS,
+    FROZEN_ROW,
     NOT_POSITIVE,
     Claim,
     Item,
@@ -73,14 +75,15 @@ CLIENTS = "number of clients"
 SAMPLED = "share of clients per round"
 
 
-def _leads(id: str, partition: str, lead: float) -> Claim:
+def _leads(id: str, partition: str, lead: float, rivals: tuple[str, ...] = ()) -> Claim:
     """Return the claim that D-FROST beats all baselines on a partition, by `lead` points."""
     # A cell is addressed as (row label, *column heading). `versus(row, others, *headings)` pairs
     # the cell of `row` with the cell of every different row in `others`, in each given column.
     pairs = versus(OURS, METHODS, (partition,))
     # A claim has an ID, such as "F1", and says that the first cell of each pair is the better one.
     # `lead` is the smallest of these margins according to the paper.
-    return Claim(id, f"D-FROST beats every baseline ({partition})", pairs, lead=lead)
+    text = f"D-FROST beats every baseline ({partition})"
+    return Claim(id, text, pairs, lead=lead, named_rivals=rivals)
 
 
 def _widens_with_skew(id: str) -> Claim:
@@ -122,7 +125,7 @@ ITEMS = (
     Item(
         "table2",
         "Test accuracy on FiveDataset",
-        rows=WITH_CONTROL,
+        rows={**WITH_CONTROL, FROZEN_ROW: {**WITH_CONTROL[CONTROL], **FROZEN_PROMPTS}},
         columns=PARTITIONS,
         published={  # section 6.2 and appendix F
             (OURS, "α = 0.5"): 81.95,
@@ -153,9 +156,9 @@ ITEMS = (
             (DFEDAVGM, "extreme"): 46.05,
         },
         claims=(
-            _leads("F4", "α = 0.5", lead=5.78),
-            _leads("F5", "α = 0.1", lead=4.22),
-            _leads("F6", "extreme", lead=12.19),
+            _leads("F4", "α = 0.5", lead=5.78, rivals=(DFEDAVGM,)),
+            _leads("F5", "α = 0.1", lead=4.22, rivals=(DFEDAVGM,)),
+            _leads("F6", "extreme", lead=12.19, rivals=(DFEDAVGM,)),
             _widens_with_skew("F25"),
             *_controls("F26"),
         ),
@@ -482,6 +485,7 @@ CPU = Scale(
         Tuning([DFEDAVGM, f"{DFEDAVGM}+"], start=0.0003),
         Tuning([DFEDSAM, f"{DFEDSAM}+"], start=0.001),
         Tuning([DPSGD, f"{DPSGD}+"], start=0.003),
+        Tuning([FROZEN_ROW], start=0.0003),
     ),
     trial_settings={"data.validation": 0.25, "eval_every": 20},
 )
@@ -527,10 +531,20 @@ PAPER = Paper(
         "All clients start from the same prompts, which favours aligned indices; "
         "prompts.init=per_client draws them independently.",
         "The paper names no checkpoint. ViT-B/32 is timm's augreg_in21k_ft_in1k.",
+        "The head is linear, training masks no logits, and Adam has PyTorch's defaults. PFPT's "
+        "code has a two-layer head on the ImageNet logits, masks the classes of other domains, and "
+        "sets β2 = 0.98 and eps = 1e-6. We do not know whether the paper does the same.",
     ),
     items=ITEMS,
-    datasets={"five": "FiveDataset", "four": "FourDataset", "fmnist": "Fashion-MNIST"},
+    datasets={
+        "five": "FiveDataset",
+        "four": "FourDataset",
+        "fmnist": "Fashion-MNIST",
+        "cifar10": "CIFAR-10",
+    },
     headline="F3",
     host="davg_adam_pt",
     scales={"cpu": CPU, "offline": OFFLINE},
+    models=BACKBONES,
+    prompt_rows=[*WITH_CONTROL],
 )

@@ -11,6 +11,8 @@ import math
 from itertools import combinations
 
 from fedscale._papers.declaration import (
+    FROZEN_PROMPTS,
+    FROZEN_ROW,
     Claim,
     Item,
     Paper,
@@ -86,7 +88,7 @@ ITEMS = (
     Item(
         "table2",
         "Test accuracy of methods with pretrained backbones",
-        rows={**BASELINES, OURS: {}, CONTROL: {"method": "afl"}},
+        rows={**BASELINES, OURS: {}, CONTROL: {"method": "afl"}, FROZEN_ROW: FROZEN_PROMPTS},
         columns=cross(DATASETS, ALPHAS),
         # The key of a cell is its row's label, followed by its column's heading.
         published={(OURS, "DTD", "α = 0.1"): 64, ("FedCGS", "DTD", "α = 0.1"): 2.13},
@@ -98,6 +100,7 @@ ITEMS = (
                 "FedOPAL beats every baseline (CIFAR-100, α = 0.01)",
                 versus(OURS, BASELINES, HEADLINE),
                 lead=10.17,  # the published difference, in percentage points
+                named_rivals=["FedCGS"],
             ),
             Claim(
                 "O3", "FedOPAL beats FedCGS on DTD", versus(OURS, ["FedCGS"], ("DTD", "α = 0.1"))
@@ -294,4 +297,6 @@ PAPER = Paper(
     headline="O2",
     host="fedavg_oneshot",
     scales={"cpu": CPU, "offline": OFFLINE},
+    models={"clip_b16": "CLIP", "timm:resnet18": "ResNet"},
+    prompt_rows=[OURS],
 )

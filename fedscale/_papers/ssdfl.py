@@ -176,7 +176,8 @@ def _beats(id: str, others: Iterable[str], *heading: str, lead: float | None = N
     text = f"SSD-FL beats {rivals} ({', '.join(heading)})"
     # `versus` pairs the cell of one row with those of the other rows, in each given column. By
     # default, a `Claim` says that the first cell of each pair is better.
-    return Claim(id, text, versus(OURS, others, heading), lead=lead)
+    named_rivals = [] if others == METHODS else [*others]
+    return Claim(id, text, versus(OURS, others, heading), lead=lead, named_rivals=named_rivals)
 
 
 def _leads_throughout(id: str, other: str, dataset: str, lead: float | None = None) -> Claim:
@@ -258,7 +259,9 @@ ITEMS = (
             _beats("S6", METHODS, "τr = 3", "mild", "72 %"),
             _beats("S7", METHODS, "τr = 3", "extreme", "40 %"),
             _beats("S8", ["sDFL", "pDFL", "STC"], "τr = 3", "extreme", "45 %"),
-            _beats("S11", METHODS, "τr = 5", "mild", "72 %", lead=0.67),
+            replace(
+                _beats("S11", METHODS, "τr = 5", "mild", "72 %", lead=0.67), named_rivals=["pDFL"]
+            ),
             Claim(
                 "S25",
                 "The lead over the best baseline shrinks from τr = 3 to 5 (mild, 72 %)",

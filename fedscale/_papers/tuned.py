@@ -46,6 +46,15 @@ def store(paper: Paper, row: str, search: Search) -> None:
         files.write_bytes(str(FILE.parent), FILE.name, f"{text}\n".encode())
 
 
+def is_bracketed(search: Search) -> bool:
+    """Return whether a smaller and a larger value both scored differently from the chosen one."""
+    chosen = search["value"]
+    trials = search["trials"].values()
+    best_scores = {trial["score"] for trial in trials if trial["value"] == chosen}
+    others = [trial["value"] for trial in trials if trial["score"] not in best_scores]
+    return min(others, default=chosen) < chosen < max(others, default=chosen)
+
+
 def fixed_values(paper: Paper) -> dict[str, float]:
     """Return the result of each finished tuning, by the label of its first row."""
     return {row: search["value"] for row, search in searches(paper).items() if "value" in search}

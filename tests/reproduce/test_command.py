@@ -74,7 +74,7 @@ def test_the_cost_includes_the_nodes_of_the_autoscaler(reproduce, without_ray, m
     monkeypatch.setattr(sessions, "resolve", lambda address: "the head node")
     monkeypatch.setattr(capacity, "autoscaler_nodes", lambda _: [capacity.Machine(16, 4)] * 2)
     status, output = reproduce("dfrost table2 --dry-run")
-    assert status == 0 and "on 8 GPUs" in output and "20 hours" in output
+    assert status == 0 and "on 8 GPUs" in output and "23 hours" in output
     assert "svhn: " in output and not Path("results").exists()
 
 

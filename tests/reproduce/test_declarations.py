@@ -88,10 +88,10 @@ def test_tables_share_their_runs_and_spend_little_on_evaluation():
     names = ("table2", "table4", "figure1", "figure2", "figure9")
     runs = experiments.runs(item for item in experiments.paper.items if item.name in names)
     configs = [config.replace({"seed": seed}) for config, seed in runs.values()]
-    assert len(runs) == 15 and [config.run_id for config in configs] == [*runs]
+    assert len(runs) == 18 and [config.run_id for config in configs] == [*runs]
     training = sum(map(cost.training_passes, configs))
-    # 3 partitions, 40 rounds, 100,000 images, 1 + 5 + 2 × 5 + 5 + 5 epochs, forward and backward
-    assert training == 3 * 40 * 100_000 * 26 * 2
+    # 3 partitions, 40 rounds, 100,000 images, 1 + 5 + 2 × 5 + 3 × 5 epochs, forward and backward
+    assert training == 3 * 40 * 100_000 * 31 * 2
     assert sum(map(cost.evaluation_passes, configs)) < 0.03 * training
 
 

@@ -1,7 +1,6 @@
 """Tuning the cpu scale, recording its runs in pieces, and the generated pages."""
 
 import math
-import re
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -34,14 +33,6 @@ def test_the_manual_shows_the_recorded_results(paper):
     advice = "Run: python -m analysis.reproductions render"
     assert reproductions.render_page(paper, text) == text, advice
     assert publish.render_page(text) == text, "Run: python -m analysis.theory.publish"
-
-
-def test_the_overview_adds_up_the_claims_of_the_papers_pages():
-    pages = "".join((reproductions.PAGES / f"{paper}.md").read_text() for paper in PAPERS)
-    judged = sum(map(int, re.findall(r"judged: (\d+)", pages)))
-    decided = sum(map(int, re.findall(r"decided: (\d+)", pages)))
-    overview = (reproductions.PAGES / "index.md").read_text()
-    assert f"judge {judged} of the papers' claims and decide {decided}," in overview
 
 
 @pytest.mark.parametrize(("optimum", "found"), [(1, 1), (1000, 1000), (1e-9, 1e-5)])

@@ -9,15 +9,19 @@ import pytest
 from scipy import stats
 
 from fedscale._papers import PAPERS
-from fedscale.report._reproduction import figures, tables, verdicts
+from fedscale.report._reproduction import figures, tables, verdict_tables, verdicts
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.intervals import Evidence, Mean
 from fedscale.report._reproduction.results import Results, first_crossing
 from fedscale.report._reproduction.selection import Selection
 from fedscale.report._table.typesetting import markdown
 
-TABLE2 = [[40, 75.28, 70, 81.95, 99], [30, 70.88, 66.74, 79.36, 99], [20, 51.89, 45, 70.46, 99]]
-"""The columns of D-FROST's table 2. The weaker baselines and the control are invented."""
+TABLE2 = [
+    [40, 75.28, 70, 81.95, 99, 10],
+    [30, 70.88, 66.74, 79.36, 99, 10],
+    [20, 51.89, 45, 70.46, 99, 10],
+]
+"""The columns of D-FROST's table 2. The weaker baselines and the controls are invented."""
 
 
 def invent(values, paper="dfrost", name="table2", noise=0.1, **options):
@@ -60,14 +64,15 @@ AGREES = "direction holds, published lead compatible"
         (5, {}, f"direction holds, {verdicts.SMALLER}"),
         (25, {}, f"direction holds, {verdicts.LARGER}"),
         (18.57, {"seeds": (0, 1)}, "the seeds do not decide (at least 3 needed)"),
-        (18.57, {"scale": "offline"}, f"at reduced scale: {AGREES}"),
-        (0, {"scale": "cpu"}, f"at reduced scale: direction undecided, {verdicts.SMALLER}"),
+        (18.57, {"scale": "offline"}, "at reduced scale: direction holds"),
+        (-5, {"scale": "offline"}, "at reduced scale: does not hold"),
+        (5, {"overrides": {"backbone.name": "deit_b16"}}, "with changed settings: direction holds"),
         (18.57, {"overrides": {"rounds": "5"}}, f"with changed settings: {AGREES}"),
         (18.57, {"overrides": {"data.name": "cifar10"}}, "none: another dataset"),
     ],
 )
 def test_verdicts_follow_the_results(lead, options, verdict):
-    results, item = invent([*TABLE2[:2], [20, 51.89, 45, 51.89 + lead, 99]], **options)
+    results, item = invent([*TABLE2[:2], [20, 51.89, 45, 51.89 + lead, 99, 10]], **options)
     assert judged(results, item)["F3"] == verdict
     has_paper_setting = ":" not in verdict
     assert (r"\[81.95\]" in markdown(tables.item_table(results, item))) == has_paper_setting
@@ -75,12 +80,12 @@ def test_verdicts_follow_the_results(lead, options, verdict):
 
 def test_controls_are_marked_and_not_counted():
     results, item = invent(TABLE2)
-    text = markdown(tables.verdict_table(results, [item]))
+    text = markdown(verdict_tables.verdict_table(results, [item]))
     assert text.count("Table 2, ours") == 3 and "judged: 4; decided: 4" in text
 
 
 def test_a_missing_or_diverged_rival_cannot_confirm_a_claim_but_another_can_refute_it():
-    results, item = invent([[40, 90, 70, 81.95, 99], *TABLE2[1:]])
+    results, item = invent([[40, 90, 70, 81.95, 99, 10], *TABLE2[1:]])
     diverged = results.experiments.cell(item, ("D-FROST", "extreme")).run_ids[0]
     results.failures[diverged] = "diverged"
     for column in ("α = 0.5", "α = 0.1"):
@@ -94,7 +99,7 @@ def test_a_missing_or_diverged_rival_cannot_confirm_a_claim_but_another_can_refu
 
 def test_hiding_a_row_does_not_remove_a_rival():
     selection = Selection(rows=["dfrost,D-PSGD-PT"], columns=["alpha=0.5"])
-    results, _ = invent([[40, 90, 70, 81.95, 99], *TABLE2[1:]], selection=selection)
+    results, _ = invent([[40, 90, 70, 81.95, 99, 10], *TABLE2[1:]], selection=selection)
     (item,) = results.experiments.reported_items
     assert item.positions == [("D-PSGD-PT", "α = 0.5"), ("D-FROST", "α = 0.5")]
     assert judged(results, item)["F1"].startswith("does not hold")
@@ -131,13 +136,13 @@ def test_a_seed_that_never_reaches_the_target_counts():
     ],
 )
 def test_the_end_of_training_neither_makes_a_tie_nor_limits_a_lead(ours, sdfl, verdict):
-    results, item = invent(None, "ssdfl", "table1", scale="cpu", seeds=(0, 1, 2))
+    results, item = invent(None, "ssdfl", "table1", overrides={"local.lr": 0.02})
     for row in item.rows:
         cell = results.experiments.cell(item, (row, "τr = 3", "extreme", "40 %"))
         for seed, cycles in enumerate({"SSD-FL": ours, "sDFL": sdfl}.get(row, [None] * 3)):
             results.values[cell.run_ids[seed]][cell.quantity] = cycles
     # The published lead is 2.03 cycles.
-    assert judged(results, item)["S7"].removeprefix("at reduced scale: ") == verdict
+    assert judged(results, item)["S7"].removeprefix("with changed settings: ") == verdict
 
 
 @pytest.mark.parametrize(
@@ -268,7 +273,7 @@ def test_a_true_published_lead_is_excluded_in_at_most_one_report_in_twenty(gap):
 
 
 def test_the_suggested_seeds_give_a_t_test_a_power_of_80_percent():
-    results, item = invent([0, 0, 0, 50, 50] * 3, noise=0)
+    results, item = invent([0, 0, 0, 50, 50, 0] * 3, noise=0)
     cell = results.experiments.cell(item, ("D-FROST", "extreme"))
     for seed, accuracy in enumerate((50, 51, 52)):  # The lead equals its standard deviation.
         results.values[cell.run_ids[seed]][cell.quantity] = accuracy

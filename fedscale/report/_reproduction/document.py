@@ -16,7 +16,7 @@ from itertools import groupby
 
 from fedscale._papers.declaration import Item
 from fedscale.records import files
-from fedscale.report._reproduction import figures, tables, trials
+from fedscale.report._reproduction import figures, tables, trials, verdict_tables
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import Results
 from fedscale.report._reproduction.verdicts import RULE
@@ -70,10 +70,12 @@ def write(
     title = f"Reproduction of {paper.title} ({paper.source})"
     # A verdict says whether one of the paper's claims holds. `RULE` is the paragraph that explains
     # how the verdicts are decided.
-    verdicts = tables.verdict_table(results, items)
+    verdicts = verdict_tables.verdict_table(results, items)
+    rivals = verdict_tables.rival_table(results, items)
     sections = [
         _Section("setup", "Setup", [*_setup(results.experiments)]),
         _Section("verdicts", "Verdicts", [*results.notes, RULE], verdicts),
+        *([_Section("rivals", "Leads by rival", [], rivals)] if rivals.rows else []),
         *(_item_section(results, item) for item in track(items)),
         _Section("choices", "Our choices at the paper's scale", [*_choices(results.experiments)]),
     ]
@@ -93,8 +95,7 @@ def _setup(experiments: Experiments) -> Iterator[str]:
     if experiments.reduction:
         yield (
             "This is a reduced scale, which says nothing about the paper's own setting. "
-            f"{experiments.reduction.summary} Labels are the paper's, and each caption says what "
-            "was run instead."
+            f"{experiments.reduction.summary} Each caption says what differs from the paper."
         )
     if untuned := trials.untuned_rows(experiments.paper, experiments.scale):
         yield f"The settings of {', '.join(untuned)} have not been fixed on validation data yet."

@@ -17,7 +17,17 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
 from fedscale._papers import tuned
-from fedscale._papers.declaration import SEEDS, Claim, Item, Paper, Position, Settings, Value
+from fedscale._papers.declaration import (
+    FROZEN_PROMPTS,
+    FROZEN_ROW,
+    SEEDS,
+    Claim,
+    Item,
+    Paper,
+    Position,
+    Settings,
+    Value,
+)
 from fedscale.config import ConfigError, RunConfig, preset
 from fedscale.config._paper_rows import added_rows
 from fedscale.config.run import run_id_of
@@ -54,6 +64,8 @@ class Cell:
     """Whether, in addition, the declared model is the paper's."""
     matches_dataset: bool
     """Whether the dataset is the paper's or, at a reduced scale, its substitute."""
+    has_paper_problem: bool
+    """Whether the dataset and the model are the paper's own, whatever the other settings."""
 
     @property
     def quantity(self) -> str:
@@ -165,6 +177,25 @@ class Experiments:
             return cells
         return {position: replace(cell, measure=claim.measure) for position, cell in cells.items()}
 
+    def control_cells(self, item: Item, claim: Claim) -> list[dict[str, Cell]]:
+        """Return the cells with trained and with frozen prompts, in each column that a claim uses.
+
+        Claims on other items than the headline table rely on the main claim's column. The paper's
+        own setting needs no control, because a failure there is a finding about the paper.
+        """
+        cells = self.claim_cells(item, claim).values()
+        if not self.paper.prompt_rows or all(cell.is_full_scale for cell in cells):
+            return []
+        table = self.paper.items[0]
+        if item.name != table.name:
+            claim = self.paper.headline_claim
+        headings = dict.fromkeys(position[1:] for position in claim.positions)
+        rows = [*self.paper.prompt_rows, FROZEN_ROW]
+        try:
+            return [{row: self.cell(table, (row, *column)) for row in rows} for column in headings]
+        except ConfigError:  # The overrides suit only another item, so no control can have run.
+            return [{}]
+
     def reported_cells(self) -> list[Cell]:
         """Return every cell that the report shows or judges."""
         cells = []
@@ -172,6 +203,8 @@ class Experiments:
             cells += [self.cell(item, position) for position in item.positions]
             for claim in item.claims:
                 cells += self.claim_cells(item, claim).values()
+                for column in self.control_cells(item, claim):
+                    cells += column.values()
         return cells
 
     def runs(self, items: Iterable[Item]) -> dict[str, tuple[RunConfig, int]]:
@@ -227,23 +260,30 @@ class Experiments:
         # The overrides leave the experiment as declared if they only choose resources, such as
         # `cpus_per_worker` (the `LAYOUT_KEYS`), or if the configuration is the same without them.
         changes_only_layout = all(key in LAYOUT_KEYS for key in overrides)
-        is_as_declared = changes_only_layout or content == self._config(settings).content()
+        declared = config if changes_only_layout else self._config(settings)
+        is_as_declared = changes_only_layout or content == declared.content()
         is_own_data = bool(config.data.sha256)  # Only data that the user supplies has a hash.
         is_full_scale = self.scale == "paper" and is_as_declared
+        matches_dataset = config.data.name in valid_datasets and not is_own_data
+        declares_paper_model = self.scale == "paper" and row not in item.rows_with_another_model
+        has_paper_model = declares_paper_model and config.backbone == declared.backbone
         return Cell(
             config=config,
             run_ids={seed: run_id_of({**content, "seed": seed}) for seed in self.seeds},
             measure=str(settings["measure"]),
             threshold=float(settings.get("threshold", 0)),
             is_full_scale=is_full_scale,
-            matches_paper=is_full_scale and row not in item.rows_with_another_model,
-            matches_dataset=config.data.name in valid_datasets and not is_own_data,
+            matches_paper=is_full_scale and declares_paper_model,
+            matches_dataset=matches_dataset,
+            has_paper_problem=matches_dataset and has_paper_model,
         )
 
     def _row_settings(self, item: Item, row: str) -> Settings:
         """Return the settings of a row that take precedence over the scale's."""
         if row in self.added_rows:
             return {**self._tuned.get(self.host_row, {}), **self.added_rows[row]}
+        if row == FROZEN_ROW:
+            return {**self._tuned.get(row, {}), **FROZEN_PROMPTS}
         # A row that names no method varies a setting of the paper's own.
         return self._tuned.get(row if "method" in item.rows[row] else self.paper.title, {})
 

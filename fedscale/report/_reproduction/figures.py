@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from textwrap import fill
 
 import numpy as np
 import pandas as pd
@@ -24,6 +25,7 @@ from matplotlib.transforms import Transform
 
 from fedscale._papers.declaration import Heading, Item, Position
 from fedscale.report._export.citations import method_title
+from fedscale.report._reproduction import labels
 from fedscale.report._reproduction.results import MEASURES, Results
 from fedscale.report._reproduction.tables import published, sample
 from fedscale.report.canvas import mean_band
@@ -51,9 +53,10 @@ def draw(results: Results, item: Item) -> Figure:
     panel_rows = math.ceil(len(panels) / panels_per_row)
     # The legend takes 0.8 inches.
     figure = Figure(figsize=(10, 0.8 + 2.6 * panel_rows), layout="constrained")
+    correct = labels.corrector(results.experiments, item)
     for index, (title, headings) in enumerate(panels.items(), start=1):
         axes = figure.add_subplot(panel_rows, panels_per_row, index)
-        axes.set_title(", ".join(title), fontsize="medium")
+        axes.set_title(fill(correct(", ".join(title)), 36), fontsize="medium", parse_math=False)
         axes.spines[["top", "right"]].set_visible(False)
         _PLOTS[item.kind](axes, results, item, headings)
         axes.set_ylabel(_label(results, item, headings[-1]))
@@ -191,7 +194,8 @@ def _draw_finals(axes: Axes, results: Results, item: Item, headings: Sequence[He
             )
         for x, heading in zip(x_positions, headings, strict=True):
             _mark_published(axes, results, item, (row, *heading), x=x)
-    axes.set_xticks(ticks, [heading[-1] for heading in headings])
+    correct = labels.corrector(results.experiments, item)
+    axes.set_xticks(ticks, [fill(correct(heading[-1]), 36) for heading in headings])
     axes.set(xlabel=item.x_label, xlim=(-0.5, len(headings) - 0.5))
 
 

@@ -73,7 +73,7 @@ class Results:
     """The values of each completed run, by run ID and quantity. None is a non-finite value.
 
     A cell's `quantity` is the name of its measure plus its threshold, if any: "cycles to 80".
-    Every run also has its duration in "seconds".
+    Every run also has its duration in "seconds" and, if it trains, its "bytes_sent".
     """
     failures: dict[str, str] = field(default_factory=dict)
     """The status of each run that diverged or failed."""
@@ -206,6 +206,8 @@ class Results:
                     run_values = self.values.setdefault(run_id, {})
                     run_values[cell.quantity] = value if math.isfinite(value) else None
                     run_values["seconds"] = float(finals["seconds"][run_id])
+                    if cell.config.rounds:
+                        run_values.setdefault("bytes_sent", float(finals["bytes_sent"][run_id]))
 
     def _measure(self, cell: Cell, run_id: str, finals: Mapping[str, pd.Series]) -> float:
         """Return a cell's value in one run, which may be infinite or NaN."""

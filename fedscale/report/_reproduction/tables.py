@@ -1,23 +1,22 @@
-"""Lay out a paper's tables and the verdicts on its claims.
+"""Lay out a paper's tables.
 
 `fedscale reproduce` reruns a paper's experiments. `item_table` shows the measured values for one
 `Item`, that is, one of the paper's tables or figures, with the published values in square brackets.
-`verdict_table` lists whether the paper's claims hold.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from fedscale._papers.declaration import Heading, Item, Position
 from fedscale.report._export.citations import method_title
 from fedscale.report._notes import _footnotes
+from fedscale.report._reproduction import labels
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.listing import format_published
 from fedscale.report._reproduction.results import MEASURES, Results
-from fedscale.report._reproduction.verdicts import NOT_RUN, Verdict, judge_all
 from fedscale.report._table import samples
 from fedscale.report._table.cells import Style, format_column
 from fedscale.report._table.markup import plain
@@ -64,7 +63,10 @@ def item_table(results: Results, item: Item) -> TextTable:
     cells = samples.with_differences(cells, baselines, len(baselines))
     columns = [_column(results, item, heading, cells) for heading in item.columns]
     efforts = [row.effort for row in _whole_rows(results, item).values()]
-    names, footnotes = _footnotes.marked_names(efforts, [*map(method_title, item.rows)])
+    correct = labels.corrector(results.experiments, item)
+    headings = [tuple(plain(correct(label)) for label in heading) for heading in item.columns]
+    titles = [plain(correct(method_title(row))) for row in item.rows]
+    names, footnotes = _footnotes.marked_names(efforts, titles)
     rows = [
         [Cell(name), *(column[row] for column in columns)]
         for row, name in zip(item.rows, names, strict=True)
@@ -76,7 +78,7 @@ def item_table(results: Results, item: Item) -> TextTable:
             f" In parentheses: the paired difference from {results.experiments.host_row}, with its "
             f"95 % confidence interval{corrected}."
         )
-    return TextTable(stubs=[""], headings=[*item.columns], rows=rows, caption=text, notes=footnotes)
+    return TextTable(stubs=[""], headings=headings, rows=rows, caption=text, notes=footnotes)
 
 
 def _baselines(
@@ -164,7 +166,8 @@ def _column(
 def caption(results: Results, item: Item) -> str:
     """Return an item's caption, with the changes from the paper and the number of missing runs."""
     experiments = results.experiments
-    sentences = [f"{item.caption}."]
+    correct = labels.corrector(experiments, item)
+    sentences = [f"{correct(item.caption)}."]
     if changes := _changes(experiments, item):
         sentences.append(f"Changed from the paper: {'; '.join(changes)}.")
     sentences += _caveats(experiments, item)
@@ -221,47 +224,3 @@ def _changes(experiments: Experiments, item: Item) -> list[str]:
                 if change not in changes:
                     changes.append(change)
     return [f"{key} {', '.join(changes)}" for key, changes in changes_by_key.items()]
-
-
-def verdict_table(results: Results, items: Iterable[Item]) -> TextTable:
-    """Return one row for each claim of the items that has results."""
-    verdicts = judge_all(results, items)
-    rows = []
-    for item, claim, verdict in verdicts:
-        if verdict.direction == NOT_RUN:
-            continue
-        source = f"{item.title}, ours" if claim.is_ours else item.title
-        texts = (source, claim.text, verdict.text, _lead_text(verdict), str(verdict.seeds or "–"))
-        rows.append([Cell(plain(text)) for text in texts])
-    of_paper = [verdict for _, claim, verdict in verdicts if not claim.is_ours]
-    judged = sum(verdict.is_judged for verdict in of_paper)
-    decided = sum(verdict.is_decided for verdict in of_paper)
-    text = (
-        f"Published claims on these items: {len(of_paper)}; judged: {judged}; decided: {decided}. "
-        "The lead is the claim's least favourable difference or value, with "
-        "its 95 % interval in parentheses and the published lead in square brackets."
-    )
-    return TextTable(
-        stubs=["source", "claim", "verdict"],
-        headings=[("lead",), ("seeds",)],
-        rows=rows,
-        caption=text,
-    )
-
-
-def _lead_text(verdict: Verdict) -> str:
-    estimate, low, high = verdict.interval
-    text = "–" if math.isnan(estimate) else _signed(estimate)
-    if low == high:
-        text += " (every seed)"
-    elif math.isfinite(low) or math.isfinite(high):
-        text += f" ({_signed(low)} to {_signed(high)})".replace("inf", "∞")
-    if verdict.published_lead is not None:
-        text += f" [{_signed(verdict.published_lead, digits=4)}]"
-    return text
-
-
-def _signed(value: float, digits: int = 3) -> str:
-    # Rounding first keeps a tie from being printed as a tiny floating-point error.
-    value = round(value, 10) or 0.0
-    return f"{value:+.{digits}g}".replace("-", "−")

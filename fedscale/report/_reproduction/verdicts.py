@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from fedscale._papers.declaration import POSITIVE, Claim, Item, Pair, Position
+from fedscale.report._reproduction import positive_control
 from fedscale.report._reproduction.experiments import Cell
 from fedscale.report._reproduction.intervals import Evidence, Interval, Mean
 from fedscale.report._reproduction.results import MEASURES, Results
@@ -15,13 +16,16 @@ from fedscale.report.differences import MIN_SEEDS
 RULE = (
     "A claim compares cells seed by seed, and its lead is the advantage over the best of its "
     "rivals. The direction holds if the lead's 95 % interval lies on the claimed side, and does "
-    "not hold if it lies on the other. The size is judged separately, with intervals that are "
+    "not hold if it lies on the other. The size is judged only on the paper's own dataset and "
+    "model, with intervals that are "
     "Bonferroni-corrected for all published leads that the report tests. A published lead is "
     "excluded if it lies outside its interval even after allowing for the paper's rounding, and "
     "compatible if the interval contains it but not zero. A run that never reaches a target counts "
     "as one cycle after the last, but a published lead is not excluded if training that run longer "
     "could produce it. A verdict at a reduced scale or with changed settings says nothing about "
-    "the paper's own setting."
+    "the paper's own setting. There, a claim on prompt tuning also needs a positive control: a row "
+    "with trained prompts must beat frozen prompts, and no tuned rate may lie at the end of its "
+    "range."
 )
 HOLDS = "holds"
 DIRECTION_HOLDS = "direction holds"
@@ -29,6 +33,7 @@ FAILS = "does not hold"
 UNDECIDED = "the seeds do not decide"
 NOT_RUN = "not run"
 NEEDS_SCALE = "none: needs the paper's scale"
+UNTESTABLE = "none: this scale cannot test the claim"
 NOT_REACHED = "none: threshold not reached"
 NO_LIMIT = "none: the paper gives no limit"
 
@@ -46,6 +51,8 @@ class PublishedLead(NamedTuple):
 
     value: float
     rounding: float
+    rivals: Sequence[str] = ()
+    """The rows over which the paper has this lead, if they are known."""
 
 
 @dataclass(frozen=True)
@@ -63,6 +70,8 @@ class Verdict:
     seeds_needed: str = ""
     scope: str = ""
     """How the runs differ from the paper's, such as "at reduced scale"."""
+    objection: str = ""
+    """Why the positive control fails."""
 
     @property
     def lead(self) -> float:
@@ -102,6 +111,16 @@ class Verdict:
         return self.size if self.direction == NO_LIMIT else f"direction undecided, {self.size}"
 
 
+class RivalLead(NamedTuple):
+    """A method's lead over one of a claim's rivals, with an uncorrected 95 % interval."""
+
+    pair: Pair
+    interval: Interval
+    is_best: bool
+    published: float | None
+    """The published lead, if the paper states it over this rival."""
+
+
 def judge(results: Results, item: Item, claim: Claim) -> Verdict:
     """Apply `RULE` to one claim of a report."""
     return _judge(results, item, claim, _count_tested_leads(results))
@@ -117,13 +136,39 @@ def judge_all(results: Results, items: Iterable[Item]) -> list[tuple[Item, Claim
     ]
 
 
+def rival_leads(results: Results, item: Item, claim: Claim) -> list[RivalLead]:
+    """Return the leads over the rivals that the paper names and over our best one.
+
+    The list is empty unless the claim has a published lead and several rivals in one column.
+    """
+    cells = results.experiments.claim_cells(item, claim)
+    has_one_column = len({position[1:] for position in cells}) == 1
+    published = _published_lead(item, claim, cells)
+    has_several_rivals = has_one_column and len(claim.pairs) > 1
+    if not (published and has_several_rivals) or _obstacle(results, claim, cells):
+        return []
+    (means,) = _evidence(results, claim, cells).groups
+    measured = {pair: mean for pair, mean in zip(claim.pairs, means, strict=True) if mean.seeds}
+    best = min(measured, key=lambda pair: measured[pair].value, default=None)
+    leads = []
+    for pair, mean in measured.items():
+        _, (rival, *_) = pair
+        is_named = rival in published.rivals
+        if is_named or pair == best:
+            stated = published.value if is_named else None
+            leads.append(RivalLead(pair, mean.interval(1), pair == best, stated))
+    return leads
+
+
 def _count_tested_leads(results: Results) -> int:
     """Return how many published leads the report compares with measured ones, and at least 1."""
     count = 0
     for item in results.experiments.reported_items:
         for claim in item.claims:
             cells = results.experiments.claim_cells(item, claim)
-            if _published_lead(item, claim, cells) and not _obstacle(results, claim, cells):
+            if not _testable_lead(item, claim, cells) or _obstacle(results, claim, cells):
+                continue
+            if not positive_control.objection(results, item, claim):
                 count += not _evidence(results, claim, cells).is_empty
     return max(count, 1)
 
@@ -133,9 +178,13 @@ def _judge(results: Results, item: Item, claim: Claim, tested_leads: int) -> Ver
     if obstacle := _obstacle(results, claim, cells):
         return Verdict(obstacle)
     evidence = _evidence(results, claim, cells)
-    published = _published_lead(item, claim, cells)
+    published = _testable_lead(item, claim, cells)
     verdict = decide(evidence, claim, published, tested_leads)
     verdict = replace(verdict, scope=_scope(results.experiments.scale, [*cells.values()]))
+    if stated := _published_lead(item, claim, cells):
+        verdict = replace(verdict, published_lead=stated.value)
+    if not evidence.is_empty and (objection := positive_control.objection(results, item, claim)):
+        return replace(verdict, direction=UNTESTABLE, size="", objection=objection)
     # One rival can refute a claim, even if the others have no results.
     if verdict.is_decided:
         return verdict
@@ -236,12 +285,21 @@ def _evidence(results: Results, claim: Claim, cells: Mapping[Position, Cell]) ->
     return Evidence(groups)
 
 
+def _testable_lead(
+    item: Item, claim: Claim, cells: Mapping[Position, Cell]
+) -> PublishedLead | None:
+    """Return the published lead, if the runs have the dataset and the model that it is for."""
+    if all(cell.has_paper_problem for cell in cells.values()):
+        return _published_lead(item, claim, cells)
+    return None
+
+
 def _published_lead(
     item: Item, claim: Claim, cells: Mapping[Position, Cell]
 ) -> PublishedLead | None:
     """Return the lead that the paper states, or that follows from its values of the best rival."""
     if claim.lead is not None:
-        return PublishedLead(claim.lead, _rounding(claim.lead))
+        return PublishedLead(claim.lead, _rounding(claim.lead), claim.named_rivals)
     # A claim with its own range already states a size, and the cells give no other quantity.
     if claim.between not in (POSITIVE, None) or claim.measure or claim.exceeds:
         return None
@@ -254,7 +312,8 @@ def _published_lead(
     for pair in pairs:
         first, second = (item.published[position] for position in pair)
         rounding = _rounding(first) + _rounding(second)
-        leads.append(PublishedLead(_sign(cell) * (first - second), rounding))
+        _, (rival, *_) = pair
+        leads.append(PublishedLead(_sign(cell) * (first - second), rounding, [rival]))
     return min(leads)
 
 
@@ -272,8 +331,7 @@ def decide(
     verdict = Verdict(outcome, interval=interval, seeds=evidence.seeds)
     if published is None:
         return verdict
-    size = _size(evidence, claim, published, tested_leads)
-    return replace(verdict, size=size, published_lead=published.value)
+    return replace(verdict, size=_size(evidence, claim, published, tested_leads))
 
 
 def _direction(evidence: Evidence, between: tuple[float, float] | None) -> tuple[str, Interval]:

@@ -15,7 +15,7 @@ from functools import partial
 from fedscale.config import ConfigError, RunConfig
 from fedscale.placement import sessions
 from fedscale.records import files
-from fedscale.report._reproduction import document, tables, trials
+from fedscale.report._reproduction import document, tables, trials, verdict_tables
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import Results
 from fedscale.report._table.typesetting import for_terminal
@@ -227,9 +227,11 @@ class Reproduction:
                 for part in tables.split(tables.item_table(results, item)):
                     self.console.print(item.title, for_terminal(part))
         # A verdict says whether the results support one of the paper's claims.
-        verdicts = tables.verdict_table(results, self.items)
-        if verdicts.rows:
-            self.console.print(for_terminal(verdicts))
+        verdicts = verdict_tables.verdict_table(results, self.items)
+        rivals = verdict_tables.rival_table(results, self.items)
+        for table in (verdicts, rivals):
+            if table.rows:
+                self.console.print(for_terminal(table))
         track = partial(counted, activity="writing the report", unit="items")
         return document.write(results, files.join(self.folder, self.experiments.report_name), track)
 

@@ -1,0 +1,56 @@
+"""Decide whether reduced experiments on prompt tuning could have confirmed a paper's claim.
+
+If training the prompts gains nothing, a comparison of methods that train them says nothing either.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from fedscale._papers import tuned
+from fedscale._papers.declaration import FROZEN_ROW, Claim, Item
+from fedscale.report._reproduction.experiments import Cell
+from fedscale.report._reproduction.intervals import Evidence, Mean
+from fedscale.report._reproduction.results import Results
+from fedscale.report.differences import MIN_SEEDS
+
+_RATES = ("local.lr", "local.prompt_lr")
+
+
+def objection(results: Results, item: Item, claim: Claim) -> str:
+    """Return why the runs cannot test a claim, or "" if they can or need no control."""
+    experiments = results.experiments
+    columns = experiments.control_cells(item, claim)
+    if not columns:
+        return ""
+    tunings = experiments.reduction.tunings if experiments.reduction else ()
+    searches = tuned.searches(experiments.paper) if tunings else {}
+    for tuning in tunings:
+        if tuning.key not in _RATES:
+            continue
+        row = tuning.rows[0]
+        if "value" not in searches.get(row, {}):
+            return f"{row} has no tuned rate"
+        if not tuned.is_bracketed(searches[row]):
+            return f"the best rates of {row} reach the end of the searched range"
+    for cells in columns:
+        if reason := _column_objection(results, cells):
+            return reason
+    return ""
+
+
+def _column_objection(results: Results, cells: Mapping[str, Cell]) -> str:
+    # A cell with a failed run is left out, because its other seeds would look too good.
+    scores = {
+        row: results.counted(cell) for row, cell in cells.items() if not results.failure(cell)
+    }
+    frozen = scores.pop(FROZEN_ROW, {})
+    gains = [
+        Mean.of(trained[seed] - frozen[seed] for seed in trained if seed in frozen)
+        for trained in scores.values()
+    ]
+    if all(gain.seeds < MIN_SEEDS for gain in gains):
+        return f"the comparison with frozen prompts needs {MIN_SEEDS} seeds"
+    if Evidence([gains]).largest().low <= 0:
+        return "no trained row beats frozen prompts"
+    return ""

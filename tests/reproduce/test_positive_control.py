@@ -1,0 +1,108 @@
+"""Only experiments that could confirm a claim judge it, and their tables say what ran."""
+
+import json
+
+import numpy as np
+import pytest
+from scipy import stats
+
+import fedscale as fs
+from analysis.published import resolve_command
+from analysis.reproductions import Summary
+from fedscale._papers import PAPERS, tuned
+from fedscale._papers.declaration import FROZEN_PROMPTS, FROZEN_ROW
+from fedscale.report._reproduction import tables, verdict_tables, verdicts
+from fedscale.report._reproduction.experiments import Experiments
+from fedscale.report._table.typesetting import markdown
+from tests.reproduce.test_verdicts import TABLE2, invent, judged
+
+
+def headline_verdict(results):
+    paper = results.experiments.paper
+    return verdicts.judge(results, paper.items[0], paper.headline_claim)
+
+
+@pytest.mark.parametrize("paper", ["dfrost", "fedopal"])
+def test_the_recorded_runs_whose_prompts_hardly_move_get_no_verdict(paper):
+    results = Summary.load(paper, "cpu").results()
+    outcomes = verdicts.judge_all(results, results.experiments.reported_items)
+    assert {verdict.text for *_, verdict in outcomes} == {verdicts.UNTESTABLE}
+
+
+@pytest.mark.parametrize("options", [{"scale": "offline"}, {"overrides": {"rounds": "5"}}])
+def test_frozen_prompts_must_lose_in_the_column_of_the_claim(options):
+    results, item = invent([*TABLE2[:2], [20, 30, 40, 60, 50, 60]], **options)
+    assert "direction holds" in judged(results, item)["F1"]
+    verdict = headline_verdict(results)
+    assert verdict.text == verdicts.UNTESTABLE and verdict.lead == pytest.approx(20, abs=0.3)
+    assert "no trained row beats frozen" in markdown(verdict_tables.verdict_table(results, [item]))
+
+
+def test_the_papers_own_setting_needs_no_control():
+    results, _ = invent([*TABLE2[:2], [20, 30, 40, 30, 50, 60]])
+    assert headline_verdict(results).direction == verdicts.FAILS
+
+
+@pytest.mark.parametrize(
+    ("scores", "is_testable"),
+    [((40, 50, 45), True), ((40, 50, None), True), ((50, 50, 45), False), ((40, 50), False)],
+    ids=["peak", "divergence above", "plateau", "edge"],
+)
+def test_every_rate_needs_a_worse_one_on_both_sides(scores, is_testable, tmp_path, monkeypatch):
+    rates = zip((0.001, 0.01, 0.1), scores, strict=False)
+    trials = {str(rate): {"value": rate, "score": score} for rate, score in rates}
+    rows = [tuning.rows[0] for tuning in PAPERS["dfrost"].scales["cpu"].tunings]
+    searches = {row: {"value": 0.01, "trials": trials} for row in rows}
+    monkeypatch.setattr(tuned, "FILE", tmp_path / "tuning.json")
+    tuned.FILE.write_text(json.dumps({"dfrost": searches}))
+    results, _ = invent(TABLE2, scale="cpu")
+    expected = "at reduced scale: direction holds" if is_testable else verdicts.UNTESTABLE
+    assert headline_verdict(results).text == expected
+
+
+@pytest.mark.parametrize("scale", ["paper", "cpu", "offline"])
+@pytest.mark.parametrize("name", ["dfrost", "fedopal"])
+def test_neither_a_scale_nor_an_override_lets_frozen_prompts_train(name, scale):
+    table = PAPERS[name].items[0]
+    experiments = Experiments(PAPERS[name], scale, overrides={"local.prompt_lr": 0.1})
+    cell = experiments.cell(table, (FROZEN_ROW, *next(iter(table.columns))))
+    assert FROZEN_PROMPTS.items() <= cell.config.flat().items()
+
+
+def test_the_reference_of_the_mu_sweep_stays_frozen():
+    plan = resolve_command("fedscale sweep fedopal_mu local.prompt_lr=0.1 --seeds 0")
+    (reference,) = [run for run, label in plan.grid if label]
+    assert FROZEN_PROMPTS.items() <= reference.flat().items()
+
+
+def test_frozen_prompts_stay_in_place_while_the_head_trains(small_transformers):
+    paper = PAPERS["dfrost"]
+    experiments = Experiments(paper, "offline", overrides={"data.name": "fashion"})
+    rounds = fs.run(experiments.cell(paper.items[0], (FROZEN_ROW, "α = 0.5")).config).rounds
+    np.testing.assert_allclose(rounds["prompt_norm"], rounds["prompt_norm"].iloc[0], rtol=1e-6)
+    assert rounds["loss"].iloc[-1] < rounds["loss"].iloc[0]
+
+
+def test_a_table_names_the_data_and_model_that_ran():
+    results = Summary.load("fedopal", "cpu").results()
+    text = markdown(tables.item_table(results, results.experiments.reported_items[0]))
+    assert "| CIFAR-10 in place of CIFAR-100, α = 0.01 |" in text
+    assert "FedAvg (dinov2-small in place of CLIP)" in text and "FedAvg (ResNet)" in text
+
+
+def test_the_papers_rival_stands_beside_our_best():
+    results = Summary.load("ssdfl", "cpu").results()
+    paper = results.experiments.paper
+    table = paper.items[0]
+    best, named = verdicts.rival_leads(results, table, paper.headline_claim)
+    assert (best.pair[1][0], best.published) == ("sDFL", None)
+    assert (named.pair[1][0], named.published) == ("pDFL", pytest.approx(0.95))
+
+    ours, rival = (results.experiments.cell(table, position) for position in named.pair)
+    test = stats.ttest_rel([*results.counted(rival).values()], [*results.counted(ours).values()])
+    assert named.interval[1:] == pytest.approx(test.confidence_interval())
+
+    for cell, sent in ((ours, 3000), (rival, 1500)):
+        for run_id in cell.run_ids.values():
+            results.values[run_id]["bytes_sent"] = sent
+    assert r"\[+0.95\] | 3.0 / 1.5 |" in markdown(verdict_tables.rival_table(results, [table]))
