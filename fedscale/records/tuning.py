@@ -12,6 +12,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, TypedDict
 
 from fedscale.records import _revisions, files
+from fedscale.records._baseline_check import BaselineCheck
 from fedscale.records._credentials import without_credentials
 
 NAME = "_tuning.json"
@@ -30,18 +31,6 @@ class Finalist(TypedDict):
     """The mean validation score over all seeds; None if a run has failed or diverged."""
     stable: bool
     """Whether all of its runs have completed without a spike in the training loss."""
-
-
-class _BaselineCheck(TypedDict):
-    """How a race's winner compares with its baseline when both have the winner's values."""
-
-    search: str
-    """The `search_id` of the baseline's selection."""
-    keys: list[str]
-    """The settings whose values the baseline has taken from the winner."""
-    difference: float
-    """The winner's mean validation score minus that of the baseline."""
-    mode: str
 
 
 @dataclass(frozen=True)
@@ -82,7 +71,7 @@ class Selection:
     """The chosen keys that had one value in all trials. Releases before 0.8.0 did not store it."""
     failed_trials: int = 0
     """The number of trials in which a run raised an exception. Divergence does not count."""
-    baseline_check: _BaselineCheck | None = None
+    baseline_check: BaselineCheck | None = None
     """None unless a race's baseline has completed runs with other values than its own winner's."""
 
     @property

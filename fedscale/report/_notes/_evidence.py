@@ -101,7 +101,7 @@ CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [
     _merged.conflicts,
     overlapping_splits,
     _unstable_winners,
-    lucky_leads,
+    lambda evidence: lucky_leads(evidence.rounds, evidence.runs, evidence.selections),
     _failed_trials,
 ]
 """Each function returns a sentence of plain text for every run that it concerns."""

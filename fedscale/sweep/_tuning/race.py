@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from fedscale.config import ConfigError, RunConfig
 from fedscale.records import _stability, files, journal, reading
+from fedscale.records._baseline_check import BaselineCheck
 from fedscale.records._run_ids import search_id
-from fedscale.records.tuning import Finalist, Selection, _BaselineCheck
+from fedscale.records.tuning import Finalist, Selection
 from fedscale.sweep._tuning import baseline_check
 from fedscale.sweep._tuning.race_log import RaceLog
 from fedscale.sweep._tuning.race_space import RaceSpace
@@ -286,7 +287,7 @@ class Race(Search):
         _, selection = self._winner
         return self.space.run({key: selection.chosen[key] for key in self.space.axes})
 
-    def _check_result(self, winner: Selection) -> _BaselineCheck | None:
+    def _check_result(self, winner: Selection) -> BaselineCheck | None:
         """Compare the winner with the check's runs, on the seeds that the winner has completed."""
         if not (self._check.runs and self._baseline_winner):
             return None
@@ -299,7 +300,7 @@ class Race(Search):
             if baseline_score is None:  # The baseline cannot train with these values.
                 return None
             differences.append(score - baseline_score)
-        return _BaselineCheck(
+        return BaselineCheck(
             search=search_id(self._baseline_winner),
             keys=list(self._check.keys),
             difference=fmean(differences),
