@@ -34,6 +34,7 @@ from fedscale.sweep._tuning.race import Race
 from fedscale.sweep._tuning.search import FIRST_SEED, Search
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.tuning_plan import TuningPlan
+from fedscale.sweep.tuning_space import TuningSpace
 
 RATE = "local.lr"
 STARTS = {"near": (1, 3), "30 times off": (30, 1.5), "300 times off": (300, 1.5)}
@@ -153,7 +154,17 @@ def replay(
         if isinstance(search, Race):
             search.baseline = searches[0]
     unstable: set[str] = set()
+    built: dict[tuple[Any, ...], fs.RunConfig] = {}
+    build = TuningSpace.run
+
+    def build_once(space: TuningSpace, point: Settings, seed: int | None = None) -> fs.RunConfig:
+        key = (id(space.base), seed, *point.items())
+        if key not in built:
+            built[key] = build(space, point, seed)
+        return built[key]
+
     with (
+        mock.patch.object(TuningSpace, "run", build_once),
         mock.patch("fedscale.records.journal.write", lambda *_: None),
         mock.patch("fedscale.sweep._tuning.race_log.RaceLog.write", lambda *_: None),
         mock.patch("fedscale.records.reading.load", lambda *_: None),

@@ -108,13 +108,19 @@ class TuningSpace(EqualTrainingSpace):
         return [key for key, _ in self._near_ends(point)]
 
     def _keys_rising_at_edge(
-        self, winner: Mapping[str, Any], trials: Sequence[tuple[Mapping[str, Any], float]]
+        self, winner: int, trials: Sequence[tuple[Mapping[str, Any], float]]
     ) -> list[str]:
-        """Return the winner's `keys_at_edge` towards whose bound the trials' merits rise."""
+        """Return the `keys_at_edge` of trial `winner` towards whose bound the merits rise."""
         keys = []
-        for key, end in self._near_ends(winner):
-            distances = [(abs(self._position(key, point) - end), merit) for point, merit in trials]
-            if edges.rises_towards_end(distances):
+        winning_point, _ = trials[winner]
+        for key, end in self._near_ends(winning_point):
+            axis = self.axes[key]
+            width = self._on_scale(key, axis.high) - self._on_scale(key, axis.low)
+            seen = [
+                edges.Trial(abs(self._position(key, point) - end) / width, merit)
+                for point, merit in trials
+            ]
+            if edges.rises_towards_end(seen[winner], seen):
                 keys.append(key)
         return keys
 

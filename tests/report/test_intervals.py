@@ -117,7 +117,7 @@ def test_one_search_gets_a_caveat_and_a_star_only_beyond_the_margin(tmp_path):
         on_board = _with_stored_baselines(table, replace(board, margin=margin), pd.DataFrame())
         shown = layout.render(on_board.to_frame())
         assert cell in [str(text) for column in shown.columns for text in column.cells]
-        assert f"differ by up to {100 * margin:.2f} points" in str(shown.caption)
+        assert f"spanned {100 * margin:.2f} points" in str(shown.caption)
         assert "for the chosen values only" in str(shown.caption)
 
 

@@ -10,7 +10,7 @@ import pytest
 import fedscale as fs
 from fedscale.records import tuning
 from fedscale.report._notes._lucky_leads import is_explained
-from fedscale.sweep._tuning import edges, race
+from fedscale.sweep._tuning import edges, race, widening
 from fedscale.sweep.tuning_stage import adopt_winners
 from tests.support.simulated_cluster import simulate
 from tests.sweep.test_race import SMALL, no_stored_losses, plan_of, rate, selections  # noqa: F401
@@ -110,15 +110,31 @@ def test_the_default_range_surrounds_the_default_effective_rate(tmp_path):
 @pytest.mark.parametrize(
     "merits, rises",
     [
-        ([9, 8, 7, 6], True),
-        ([9, 6, 7, 8], False),
-        ([1, 9, 8, 7], False),
-        ([5, 5], False),
-        ([5], False),
+        ({0.02: 90, 0.05: 89.9, 0.3: 80}, True),
+        ({0.02: 90, 0.3: 70, 0.8: 89.9}, False),  # The setting hardly matters.
+        ({0.08: 90, 0.01: -math.inf, 0.3: 80}, False),  # The peak lies inside.
+        ({0.02: 90}, False),
     ],
 )
 def test_an_edge_needs_scores_that_rise_towards_it(merits, rises):
-    assert edges.rises_towards_end(list(enumerate(merits))) == rises
+    trials = [edges.Trial(*trial) for trial in merits.items()]
+    assert edges.rises_towards_end(trials[0], trials) == rises
+
+
+@pytest.mark.parametrize(
+    "merits, last_rate",
+    [
+        ([9, 1, 5, 5, 1, 1], None),
+        ([1, 1, 1, 1, 1, 1], 600),
+        ([1, 1, 1, 1, None, None], 0.002),
+        ([None, 1, 2, 1, None, None], 0.001),
+    ],
+)
+def test_scores_at_chance_lead_away_from_instability(merits, last_rate):
+    points = [{"lr": value} for value in (1, 0.06, 0.2, 3, 10, 20)]
+    results = list(map(widening.Result, points, merits))
+    probes = widening.probes(results, {"lr": fs.Axis(low=0.03, high=30, log=True)})
+    assert (probes[-1]["lr"] if probes else None) == pytest.approx(last_rate)
 
 
 @pytest.mark.parametrize("tuner, enough", [("race", 7), ("tpe", 3)])

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from itertools import cycle
-
 import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from fedscale.report import legends, scores
+from fedscale.report import legends, lines, scores
 from fedscale.report._pareto.front import TradeOff
 from fedscale.report._results._problems import DATASET
-from fedscale.report.canvas import COLORS, canvas, finish
+from fedscale.report.canvas import canvas, finish
 from fedscale.report.titles import describe
 
 _LOG_SCALE_RATIO = 30
@@ -46,7 +44,8 @@ def _displayed(trade_off: TradeOff, rows: pd.DataFrame) -> pd.DataFrame:
 
 def _draw(axes: Axes, trade_off: TradeOff, rows: pd.DataFrame) -> None:
     points = _displayed(trade_off, rows)
-    for name, usual_color in zip(sorted(set(trade_off.rows["name"])), cycle(COLORS)):
+    names = sorted(set(trade_off.rows["name"]))
+    for name, usual_color in zip(names, lines._colors(names), strict=True):
         own = points[points["name"] == name]
         if own.empty:
             continue

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from fedscale.records import files
-from fedscale.report import build, scores, tables, tuning
+from fedscale.report import build, legends, scores, tables, tuning
 from fedscale.report._notes._evidence import Evidence
 from fedscale.report._pareto.figure import pareto_figure
 from fedscale.report._pareto.front import RUN_IDS, TradeOff, trade_off
@@ -28,7 +28,8 @@ def _table(compared: TradeOff, evidence: Evidence, sweep: str) -> TextTable:
     rows = []
     for number, row in enumerate(compared.front.to_dict("records"), start=1):
         caveats = evidence.caveats(row[RUN_IDS].split())
-        cells = [Cell(str(number)), Cell(tables.format_value(row["name"]), caveats=caveats)]
+        name = legends._printed(tables.format_value(row["name"]))
+        cells = [Cell(str(number)), Cell(name, caveats=caveats)]
         cells += [Cell(tables.format_cell(row[key])) for key in compared.keys]
         cells.append(Cell(str(row["runs"])))
         for objective in compared.objectives:

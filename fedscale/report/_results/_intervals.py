@@ -75,8 +75,8 @@ def margin_caveats(margin: float | None, is_percent: bool) -> list[str]:
         return []
     amount = f"{100 * margin:.2f} points" if is_percent else f"{margin:.2g}"
     return [
-        f"Repeated searches on this benchmark differ by up to {amount}, so a difference counts "
-        "only if its interval clears that margin."
+        f"A few searches of the simplest stored method spanned {amount}. A difference counts "
+        "only if its interval clears that margin, although other searches can differ by more."
     ]
 
 

@@ -3,29 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import combinations
+from typing import NamedTuple
 
-MIN_TRIALS = 4
-"""The trend is taken over the half of the trials that is nearest to the end, or over this many."""
-MIN_CORRELATION = 0.5
-"""The rank correlation, Kendall's τ, above which the scores count as rising."""
+MIN_GAIN = 0.01
+"""Scores count as equal if they differ by less than this fraction of the winner's."""
+MIN_DISTANCE = 0.05
+"""Trials within this fraction of the range from the winner say little about the trend."""
 
 
-def rises_towards_end(trials: Sequence[tuple[float, float]]) -> bool:
-    """Return whether the trials near an end of a range improve as they approach it.
+class Trial(NamedTuple):
+    """A trial as seen from one end of a range."""
 
-    Each trial is its distance from that end and its merit, which is higher for better scores.
-    """
-    distances = sorted(distance for distance, _ in trials)
-    further = [distance for distance in distances if distance > distances[0]]
-    if not further:
-        return False
-    # Many trials may share the last value of an integer setting, so the next value counts too.
-    limit = max(further[0], *distances[: max(MIN_TRIALS, len(trials) // 2)])
-    nearest = sorted(trial for trial in trials if trial[0] <= limit)
-    signs = [
-        (outer_merit > inner_merit) - (outer_merit < inner_merit)
-        for (outer, outer_merit), (inner, inner_merit) in combinations(nearest, 2)
-        if outer < inner
-    ]
-    return sum(signs) > MIN_CORRELATION * len(signs)
+    distance: float
+    """Its distance from that end, as a fraction of the range."""
+    merit: float
+    """Its score, negated if that is minimized; −∞ if it has none."""
+
+
+def rises_towards_end(winner: Trial, trials: Sequence[Trial]) -> bool:
+    """Return whether the winner clearly beats all trials further inside, but not those beyond."""
+    clearly_worse = winner.merit - MIN_GAIN * abs(winner.merit)
+    inner = [merit for distance, merit in trials if distance > winner.distance + MIN_DISTANCE]
+    outer = [merit for distance, merit in trials if distance < winner.distance]
+    has_passed_peak = bool(outer) and max(outer) < clearly_worse
+    return bool(inner) and max(inner) < clearly_worse and not has_passed_peak

@@ -291,7 +291,7 @@ class Search:
             name=self.name,
             condition=self.condition,
             chosen=chosen,
-            at_edge=self._searched_space._keys_rising_at_edge(winning_values, merits),
+            at_edge=self._searched_space._keys_rising_at_edge(number, merits),
             metric=self.final.metric,
             best=self._best_so_far([score for _, score in trials]),
             defaults=defaults,

@@ -34,7 +34,8 @@ class Result(NamedTuple):
 
 def probes(results: Sequence[Result], rates: Mapping[str, Axis]) -> list[dict[str, Any]]:
     """Return the next batch's probes, given the ranges of the `rates`, the main one first."""
-    if _is_too_high(results, next(iter(rates))):
+    main_key = next(iter(rates))
+    if _is_too_high(results, main_key):
         # Any of the rates may be the cause, so they take turns over the batches.
         key = min(rates, key=lambda key: round(math.log10(rates[key].high / rates[key].low)))
         lowest = min(results, key=lambda result: result.point[key])
@@ -42,15 +43,25 @@ def probes(results: Sequence[Result], rates: Mapping[str, Axis]) -> list[dict[st
 
     stable = [(merit, point) for point, merit in results if merit is not None]
     _, leader = max(stable, key=lambda trial: trial[0])
-    for index, (key, axis) in enumerate(rates.items()):
+    if len(stable) >= MIN_TRIALS and len({merit for merit, _ in stable}) == 1:
+        # No trial has learned anything. Instability tells in which direction the rates are off.
+        outermost = max if len(stable) == len(results) else min
+        _, leader = outermost(stable, key=lambda trial: trial[1][main_key])
+    for key, axis in rates.items():
         rate = leader[key]
         tried = [point[key] for point, _ in results]
         position = math.log(rate / axis.low) / math.log(axis.high / axis.low)
-        outer_part = 1 if index == 0 and len(results) >= MIN_TRIALS else OUTER_PART
+        outer_part = 1 if key == main_key and len(results) >= MIN_TRIALS else OUTER_PART
         if rate < SIMILAR * min(tried) and position <= outer_part:
             return _spaced(leader, key, rate, min(rate / REACH, axis.low / OVERSHOOT))
         if SIMILAR * rate > max(tried) and 1 - position <= outer_part:
             return _spaced(leader, key, rate, max(rate * REACH, axis.high * OVERSHOOT))
+
+    # If even the default is unstable, the scores of the other trials may be mere noise.
+    if results[0].merit is None and len(results) >= max(MIN_TRIALS, 2 * len(stable)):
+        low = rates[main_key].low
+        if leader[main_key] < OVERSHOOT * low:
+            return _spaced(leader, main_key, low, low / REACH)
     return []
 
 
