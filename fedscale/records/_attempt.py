@@ -74,6 +74,7 @@ class Attempt:
             return
         index, copy = found
         if copy.status == "completed" and copy.steps == saved.round:
+            files.remove(own_files.folder, own_files.marker)
             self.id = copy.attempt
             self._writes = False  # Nothing is left to train, so the stored result stays as it is.
         else:

@@ -52,6 +52,11 @@ class CheckpointFiles(NamedTuple):
         """The path or URI of the folder with the shards."""
         return files.join(self.folder, f"{self._stem}.shards")
 
+    @property
+    def marker(self) -> str:
+        """The name of the attempt's marker."""
+        return f"{_MARKERS}/{self.run_id}/{self.attempt}"
+
     def _has(self, name: str) -> bool:
         return files._is_file(*files.locate(files.join(self.folder, name)))
 
@@ -70,7 +75,7 @@ class CheckpointFiles(NamedTuple):
     def register(self) -> None:
         """Write the attempt's marker, which must precede its other files."""
         if self.attempt:
-            self._put(f"{_MARKERS}/{self.run_id}/{self.attempt}", b"")
+            self._put(self.marker, b"")
 
     def take_over(self, source: CheckpointFiles, main_file: bytes, shards: Iterable[str]) -> None:
         """Make a copy of another attempt's checkpoint this attempt's interim checkpoint."""

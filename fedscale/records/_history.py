@@ -17,8 +17,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fedscale.records import files, packs, reading
-from fedscale.records._index import COLUMNS, Copy, RunIndex
+from fedscale.records._index import Copy, RunIndex
 from fedscale.records._nested import leaves
+from fedscale.records._read_cache import ReadCache
 from fedscale.records.listing import (
     Listing,
     RunFile,
@@ -56,6 +57,7 @@ class History:
     def __init__(self, root: str, sweep: str) -> None:
         self.system, self.folder = folder_of(root, sweep)  # `system` is a PyArrow file system.
         self._index = RunIndex(Listing(self.system, self.folder), {})
+        self._records = ReadCache()
         self._cached_tables: dict[RunFile, pa.Table] = {}
         """The tables of the pack that was read last."""
 
@@ -85,13 +87,8 @@ class History:
 
     def _update_index(self) -> None:
         """List the sweep's files again, and read the records that have changed."""
-        listing = list_results(self.system, self.folder)
-        listed = [*listing.packs["runs"].values(), *listing.run_files["runs"]]
-        known = self._index.records
-        changed = [file for file in listed if file not in known]
-        records = {file: known[file] for file in listed if file in known}
-        records.update(zip(changed, read(self.system, "runs", changed, COLUMNS), strict=True))
-        self._index = RunIndex(listing, records)
+        with self._records.refreshing():
+            self._index = RunIndex.read(list_results(self.system, self.folder))
 
     def _read_once(self, run_id: str, after: int) -> StoredRun:
         if run_id not in self._index.chosen:

@@ -17,7 +17,7 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 
 from fedscale.compat.decorators import backward_compatible
-from fedscale.records import files
+from fedscale.records import _read_cache, files
 from fedscale.records.files import StoreError
 from fedscale.records.listing import ALL_COLUMNS, DamagedFileError, RunFile
 from fedscale.records.schemas import SCHEMAS, all_columns, unify_schemas
@@ -43,6 +43,14 @@ def read(
         DamagedFileError: A file is corrupt.
         StoreError: A file cannot be read, or belongs to another table or run.
     """
+    if cache := _read_cache.active.get():
+        return cache.get(paths, columns, lambda changed: _read_all(system, table, changed, columns))
+    return _read_all(system, table, paths, columns)
+
+
+def _read_all(
+    system: fs.FileSystem, table: str, paths: Sequence[RunFile], columns: Sequence[str]
+) -> list[pa.Table]:
     if len(paths) <= (8 if system.type_name == "local" else 1):  # Threads would only add time.
         return [read_file(system, table, file, columns) for file in paths]
     with ThreadPoolExecutor(min(READERS.get(system.type_name, 16), len(paths))) as pool:

@@ -20,7 +20,9 @@ from rich.text import Text
 
 from fedscale.records import files, lock
 from fedscale.records._commands import COMMANDS
-from fedscale.records._current import COLUMN, STALE, load
+from fedscale.records._current import COLUMN, IN_TABLES, STALE
+from fedscale.records._read_cache import ReadCache
+from fedscale.records._snapshot import runs_and_rounds
 from fedscale.records.keys import RUNS
 from fedscale.report import _objective, scores
 from fedscale.report._notes import _subsets
@@ -34,6 +36,8 @@ MAX_ROWS = 8
 """Maximum number of rows in each status table."""
 _AFTER_ALL_DATES = "9"
 """Start times are compared as ISO text, such as "2025-01-31", and this text sorts last."""
+_SCORE_SETTINGS = ("task.measures", "early_stopping.name")
+"""The settings that say which column and which round hold a run's score."""
 
 
 def watch(results: files.Place, names: Sequence[str], every: float, once: bool) -> None:
@@ -48,12 +52,16 @@ def watch(results: files.Place, names: Sequence[str], every: float, once: bool) 
     if once or not console.is_terminal:
         console.print(render_status(results, names))
         return
-    with Live(
-        render_status(results, names), console=console, auto_refresh=False, screen=True
-    ) as live:
+    cache = ReadCache()
+
+    def refreshed() -> RenderableType:
+        with cache.refreshing():
+            return render_status(results, names)
+
+    with Live(refreshed(), console=console, auto_refresh=False, screen=True) as live:
         while console.is_terminal:  # This becomes false when the terminal is closed.
             time.sleep(every)
-            live.update(render_status(results, names), refresh=True)
+            live.update(refreshed(), refresh=True)
 
 
 def render_status(results: files.Place, names: Sequence[str]) -> RenderableType:
@@ -65,16 +73,14 @@ def render_status(results: files.Place, names: Sequence[str]) -> RenderableType:
 
 def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     """Return a sweep's run counts and its running, best and failed runs, ready to print."""
-    # `runs` has one row per run, and `rounds` one per run and round. Columns with dotted names,
-    # such as `local.lr`, hold the run's settings. `replaced=True` also includes the runs that a
-    # rerun has superseded.
-    runs = load(place, "runs")
-    rounds = load(place, replaced=True)
+    # These tables also include the runs that a rerun has superseded.
+    all_runs, rounds = runs_and_rounds(place, _SCORE_SETTINGS)
+    runs = all_runs[all_runs[COLUMN].isin(IN_TABLES)]
     current = runs[runs[COLUMN] != STALE]
     plan = _plan(place)
-    running = load(place, "runs", {"status": "running"}, replaced=True)
+    running = all_runs[all_runs["status"] == "running"]
     # A rerun with other evaluation settings becomes current only when it has completed.
-    running = running[running["run_id"].isin(current["run_id"]) | _is_trained(running, plan)]
+    running = running[running.index.isin(current.index) | _is_trained(running, plan)]
     # A sweep locks its folder while it runs. The folder `RUNS` collects the runs that belong to no
     # sweep. They take no lock, so that folder always counts as active.
     is_active = name == RUNS or lock.is_locked(place)
@@ -171,8 +177,9 @@ def _run_tables(
     # The tables show the first three swept settings, because more would not fit a terminal.
     setting_keys = varying_keys(runs)[:3]
     score_heading = " or ".join(map(scores.title, scores.primary_metrics(runs)))
-    curves = evaluated.groupby("run_id")["score"].agg(list)
-    last_rounds = rounds.groupby("run_id")["round"].max()
+    shown_ids = [name for group in runs_by_title.values() for name in group["run_id"][:MAX_ROWS]]
+    curves = evaluated[evaluated["run_id"].isin(shown_ids)].groupby("run_id")["score"].agg(list)
+    last_rounds = rounds[rounds["run_id"].isin(shown_ids)].groupby("run_id")["round"].max()
     tables: list[RenderableType] = []
     for title, shown_runs in runs_by_title.items():
         if len(shown_runs) == 0:

@@ -2,9 +2,14 @@
 
 import json
 from datetime import datetime, timedelta, timezone
+from types import SimpleNamespace
+
+import pytest
+from rich.console import Console
 
 from fedscale.cli import cli
-from fedscale.records import files, lock, provenance, store
+from fedscale.records import files, lock, packs, provenance, store, tables
+from fedscale.report import watch
 from fedscale.report.watch import sparkline
 from fedscale.sweep.options import run_command
 from tests.support import records
@@ -26,6 +31,32 @@ def test_status_lists_running_best_and_failed_runs(tmp_path, capsys):
     files.write_bytes(tmp_path / "eps", "_plan.json", plan.encode())
     assert run_command(cli, ["watch", str(tmp_path), "--sweep", "eps", "--once"]) == 0
     assert "eps: 8 of 20 runs" in capsys.readouterr().out
+
+
+def test_a_refresh_reads_only_the_files_that_changed(tmp_path, monkeypatch, capsys):
+    records.write(tmp_path, "s", records.config(0))
+    packs.pack(tmp_path, "s")
+    name = records.write(tmp_path, "s", records.config(1), status="running", upto=4)
+    read, opened, changed = tables._read_parquet, [], []
+
+    def finish_the_run(seconds):
+        if changed:
+            raise KeyboardInterrupt
+        rows = [records.round_row(5), records.round_row(6, 0.987)]
+        changed.append(store.write_rows(tmp_path, "s", name, "rounds", rows))
+        changed.append(store.write_run(tmp_path, "s", records.run_record(records.config(1))))
+        opened.clear()
+
+    monkeypatch.setattr(
+        tables, "_read_parquet", lambda *args: opened.append(args[1]) or read(*args)
+    )
+    monkeypatch.setattr(watch, "time", SimpleNamespace(sleep=finish_the_run))
+    monkeypatch.setattr(watch, "Console", lambda: Console(force_terminal=True, width=120))
+    monkeypatch.setenv("TERM", "xterm")
+    with pytest.raises(KeyboardInterrupt):
+        watch.watch(tmp_path, ["s"], every=1, once=False)
+    output = capsys.readouterr().out
+    assert sorted(opened) == sorted(changed) and "2 completed" in output and "98.7" in output
 
 
 def test_time_estimate_excludes_rounds_before_resume(tmp_path, capsys):
