@@ -12,6 +12,7 @@ import time
 import urllib.error
 import urllib.request
 from contextlib import contextmanager
+from datetime import timedelta
 from pathlib import Path
 from urllib.parse import quote
 
@@ -208,11 +209,22 @@ def lease_lost() -> None:
 
 @pytest.mark.slow
 def test_lease_excludes_other_writers_until_it_expires(root, monkeypatch):
-    monkeypatch.setattr(lock, "RENEW_SECONDS", 0.3)
-    monkeypatch.setattr(lock, "LEASE_SECONDS", 3.0)
+    monkeypatch.setattr(lock, "RENEW_SECONDS", 0.1)
+    monkeypatch.setattr(lock, "LEASE_SECONDS", 3600.0)
+    monkeypatch.setattr(lock, "MAX_CONTESTED_RENEWALS", 10**6)
+    lease_times = lock._lease_times
+
+    def long_after_the_death(*args):
+        times = lease_times(*args).items()
+        return {path: when - timedelta(hours=2 * path.endswith("-dead")) for path, when in times}
+
     sweep = files.join(root, "s")
     with lock.hold_lock(sweep, lease_lost), lock.hold_lock(files.join(root, "other"), lease_lost):
-        time.sleep(4)
+        written = lease_times(*files.locate(sweep))
+        deadline = time.monotonic() + 120
+        while lease_times(*files.locate(sweep)) == written:
+            assert time.monotonic() < deadline, "the lease is not renewed"
+            time.sleep(0.1)
         assert lock.is_locked(sweep)
         with (
             pytest.raises(
@@ -226,7 +238,7 @@ def test_lease_excludes_other_writers_until_it_expires(root, monkeypatch):
     files.write_bytes(root, "s/_writer-dead", b"")
     with pytest.raises(lock.SweepLockedError), lock.hold_lock(sweep, lease_lost):
         pass
-    time.sleep(4)
+    monkeypatch.setattr(lock, "_lease_times", long_after_the_death)
     with lock.hold_lock(sweep, lease_lost):
         assert len(names(root)) == 1 and names(root) != ["s/_writer-dead"]
     assert names(root) == []
