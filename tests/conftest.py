@@ -3,6 +3,7 @@
 import os
 import sys
 import zlib
+from contextlib import suppress
 from functools import lru_cache
 
 # Set before NumPy and PyTorch load: thread contention makes parallel tests ten times slower.
@@ -22,7 +23,6 @@ from fedscale.lazy import quick_imports
 from fedscale.models import registry, weights
 from fedscale.models.registry import VisionModelSpec
 from fedscale.sweep import duration
-from tests.support.cpus import single_cpu
 
 pytest_plugins = ["tests.support.selection"]
 
@@ -129,8 +129,16 @@ def one_cpu():
 
     A local sweep then starts one trial process instead of one per CPU, each importing PyTorch.
     """
-    with single_cpu():
+    if not hasattr(os, "sched_setaffinity"):
         yield
+        return
+    allowed = sorted(os.sched_getaffinity(0))
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
+    os.sched_setaffinity(0, {allowed[worker % len(allowed)]})
+    yield
+    for thread in os.listdir("/proc/self/task"):  # New threads have inherited the restriction.
+        with suppress(ProcessLookupError):
+            os.sched_setaffinity(int(thread), allowed)
 
 
 @pytest.fixture

@@ -21,7 +21,6 @@ from fedscale.sweep import Request, Sweep, tune_runner
 from fedscale.sweep.interrupt import StopHandler, build_resume_command, qualify_commands
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.running import run as run_plan
-from tests.support.cpus import single_cpu
 from tests.support.inline_tune import inline_tune
 from tests.support.tiny_run import ONE_DOMAIN, config, finish, orchestrator, untimed, words
 
@@ -57,8 +56,7 @@ def run_in_process(monkeypatch, capsys):
 @pytest.fixture(scope="module")
 def grid(tmp_path_factory):
     results = tmp_path_factory.mktemp("a folder with spaces") / "results"
-    with single_cpu():
-        return results, run(results)
+    return results, run(results)
 
 
 def test_grid_produces_table_figure_and_results(grid):
