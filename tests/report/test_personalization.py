@@ -1,5 +1,7 @@
 """The summary table and figure of runs with `data.local_test`."""
 
+from pathlib import Path
+
 import numpy as np
 import pytest
 
@@ -64,7 +66,8 @@ def test_clients_are_paired_with_local_only_by_data_seed_and_client(results):
 def test_the_report_shows_the_columns_and_draws_the_clients(results, capsys):
     written = build.report(results[0], "runs", over_rounds=False)
     text = " ".join(capsys.readouterr().out.split())
-    assert "on the per-client test set" in text and "Beat local_only" in text
+    assert "on the per-client test set" in text and "local_only" in text
+    assert r"Beat local\_only: the clients" in Path(written[1]).read_text()
     assert any(path.endswith("runs_clients.png") for path in written)
 
 
