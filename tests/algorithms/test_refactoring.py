@@ -101,7 +101,7 @@ def config(source, keys, file):
     return tabular.config(f"{file}:Mine", 4, 16, **settings, **keys, **{"regime.participation": 1})
 
 
-@pytest.mark.slow_except("own loop", "scoring", "rounds", "own weights")
+@pytest.mark.slow_except("own loop")
 @pytest.mark.parametrize("case", CASES)
 def test_refactoring_a_method_changes_nothing(case, tmp_path):
     *parts, keys, expected = CASES[case]
@@ -120,6 +120,7 @@ def test_refactoring_a_method_changes_nothing(case, tmp_path):
         assert run.summary["warnings"] == runs[0].summary["warnings"]
 
 
+@pytest.mark.slow_except("calls0")
 @pytest.mark.parametrize("calls", [(4,), (2, 2), (1, 1, 1, 1)])
 def test_a_deadline_allows_the_same_steps_however_the_epochs_are_divided(calls):
     class Divided(fs.Algorithm):
@@ -186,6 +187,7 @@ def test_the_built_in_algorithms_declare_the_features_that_they_use():
             assert features.is_declared(kind(), feature) == bool(re.search(pattern, source)), name
 
 
+@pytest.mark.slow_except("own loop-*")
 @pytest.mark.parametrize(
     ("case", "cause"),
     [

@@ -153,6 +153,7 @@ def test_a_row_whose_loss_exploded_is_named():
     assert "spiked or diverged in 5 of 5 test runs" in " ".join(output.split())
 
 
+@pytest.mark.slow_except("fmnist-ring")
 @pytest.mark.parametrize("name", ["fmnist-ring", "fmnist-server", "fmnist-personal"])
 def test_every_row_of_a_successor_searches_the_learning_rate_and_a_momentum(name):
     benchmark = _benchmarks.find(f"{name}-v2")._without_stored()

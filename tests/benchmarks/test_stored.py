@@ -187,6 +187,7 @@ def test_an_own_method_joins_untuned_baselines(lab):
 CHANGED = "has changed since the results of local_only were stored; add them to --only"
 
 
+@pytest.mark.slow_except("--only fedprox-*", "--only fedavg-edit6-*")
 @pytest.mark.parametrize(
     ("arguments", "edit", "message"),
     [
@@ -212,6 +213,7 @@ def test_baselines_that_the_full_command_would_not_give_are_not_kept(lab, argume
     assert lab.file.read_text() == before and not Path("results").exists()
 
 
+@pytest.mark.slow
 def test_only_the_own_method_is_trained_and_paired_with_the_stored_ones(lab, monkeypatch):
     for module in (build, tuning):  # The figures are drawn, but rendering them takes seconds.
         monkeypatch.setattr(module, "save", lambda *_: [])
@@ -271,6 +273,7 @@ def test_stored_rows_equal_trained_rows_and_appear_in_figures(lab):
     assert "tuned values come from the benchmark" in fs.compare("results", "mixed").to_markdown()
 
 
+@pytest.mark.slow_except("rounds=4-*", "eval_every=1-*")
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -328,11 +331,13 @@ def test_a_refusal_says_that_the_data_has_changed(tmp_path, monkeypatch, cache):
         fs.Sweep("fedprox", benchmark=new, baselines="stored").run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fmnist-server", "fmnist-ring", "fmnist-personal"])
 def test_a_board_marks_the_methods_that_train_longer(name):
     assert "2.0 times the gradient computations" in command(f"benchmarks {name}")[1]
 
 
+@pytest.mark.slow
 def test_a_board_states_its_budget_and_how_its_baselines_were_tuned():
     _, output = command("benchmarks fmnist-server")
     assert "The budget is 200 rounds." in output and "converged" not in output
@@ -424,6 +429,7 @@ def assert_follows_from_its_command(benchmark):
         assert is_within_rounding(config, rounds, row["loss"], expected["loss"]), method
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", ["loss", "bytes_sent", "accuracy_mean"])
 def test_a_changed_result_no_longer_follows_from_its_command(lab, column):
     assert_follows_from_its_command(lab)
@@ -451,6 +457,7 @@ def test_the_leaderboard_shows_the_stored_results(lab):
     assert axes.containers[1].lines[0].get_xdata() == pytest.approx([scores.mean()])
 
 
+@pytest.mark.slow
 def test_the_page_of_leaderboards_is_current():
     shown, text = leaderboards.load(), leaderboards.PAGE.read_text()
     advice = "Run: python -m analysis.leaderboards"

@@ -33,6 +33,7 @@ def test_binary_rows_have_distinct_hashes():
     assert len(np.unique(sorted_hashes(split(rows)))) == len(rows)
 
 
+@pytest.mark.slow_except("50-3", "2000-3")
 @pytest.mark.parametrize("values", [3, 100, 3_000, 100_000, 10**7])
 @pytest.mark.parametrize("size", [50, 2_000])
 def test_repeated_rows_are_no_evidence_of_a_leak(values, size):

@@ -141,7 +141,7 @@ def assert_same_tables(actual, expected):
         pd.testing.assert_frame_equal(*frames, atol=1e-4)
 
 
-@pytest.mark.slow_except("scaffold", "tracking", "fedavg ByLoss")
+@pytest.mark.slow_except("scaffold")
 @pytest.mark.parametrize("case", CASES)
 def test_small_chunks_on_three_workers_equal_the_dense_layout(case, monkeypatch, tmp_path):
     method, keys = CASES[case]
@@ -163,6 +163,7 @@ def test_small_chunks_on_three_workers_equal_the_dense_layout(case, monkeypatch,
     assert same(checkpoint.read(tmp_path / "resumed/tiny", run.run_id).payload, resumed.payload())
 
 
+@pytest.mark.slow_except("Noisy")
 @pytest.mark.parametrize("kind", [Noisy, MarksFirst, MarksAtRandom, SlicingOptimizer])
 def test_hooks_that_depend_on_their_chunk_get_all_clients(kind, monkeypatch):
     run = config(**COHORT, **{kind.slot: kind()})
@@ -183,6 +184,7 @@ def test_random_layers_and_cohort_aware_noise_stay_chunked():
         assert not finish(start(config(**COHORT, **keys))).past["dense"]
 
 
+@pytest.mark.slow_except("AgesInTrain-fedavg")
 @pytest.mark.parametrize("method", ["fedavg", "dpsgd"])
 @pytest.mark.parametrize("kind", [AgesInTrain, AgesInMerge])
 def test_in_place_updates_reach_every_client(method, kind):
@@ -190,7 +192,7 @@ def test_in_place_updates_reach_every_client(method, kind):
     assert run.payload()["kept.age"].tolist() == [4] * 12
 
 
-@pytest.mark.slow_except("dfrost-keys0")
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_transformers")
 @pytest.mark.parametrize(
     "method, keys",

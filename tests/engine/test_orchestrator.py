@@ -64,6 +64,7 @@ def test_bytes_are_what_neighbours_exchange():
     assert row["bytes_sent"] == row["bytes_prompts"] + clients * degree * head
 
 
+@pytest.mark.slow
 def test_training_improves_on_the_untrained_state():
     few = {"rounds": 6, "eval_every": 6, "data.partition": "iid", "local.epochs": 4}
     run = finish(orchestrator(config(**few)))
@@ -161,7 +162,7 @@ class JitteredTogether(Jittered):
     batched = True
 
 
-@pytest.mark.slow_except("merge0")
+@pytest.mark.slow
 @pytest.mark.parametrize("merge", [Jittered(), JitteredTogether()])
 def test_global_random_draws_are_reproducible_and_isolated(merge, tmp_path):
     c = config(rounds=3, eval_every=1, merge=merge)
@@ -185,6 +186,7 @@ def test_checkpoint_preserves_the_order_of_entries(tmp_path):
     assert list(result.payload) == list(state)
 
 
+@pytest.mark.slow
 def test_resumed_run_keeps_its_start_time_and_duration(tmp_path):
     c = config(rounds=2, eval_every=1)
     orchestrator(c, str(tmp_path)).advance()
@@ -198,6 +200,7 @@ def test_resumed_run_keeps_its_start_time_and_duration(tmp_path):
     assert row["start"] == "2026-01-01T00:00:00+00:00" and 1000 < row["seconds"] < 1100
 
 
+@pytest.mark.slow
 def test_changed_precision_restarts_the_run(tmp_path, monkeypatch):
     """On the machine that resumes, precision=auto may resolve to another dtype."""
     c = config(rounds=2, eval_every=1, precision="auto")
@@ -239,7 +242,7 @@ def test_the_record_of_a_run_is_written_at_its_start_and_its_end(tmp_path):
     assert row["status"] == "completed" and row["seconds"] > prepared
 
 
-@pytest.mark.slow_except("rounds")
+@pytest.mark.slow
 @pytest.mark.parametrize("table", ["rounds", "clients"])
 def test_checkpoint_without_results_restarts_the_run(tmp_path, table):
     c, root = config(rounds=3, eval_every=1), str(tmp_path)
@@ -353,6 +356,7 @@ def test_run_returns_tables_payload_and_summary(monkeypatch):
     assert result.summary["accuracy_mean"] == result.rounds["accuracy_mean"].iloc[-1]
 
 
+@pytest.mark.slow
 def test_later_runs_leave_the_garbage_collector_as_it_is():
     """Only the first run's imports are frozen, so the garbage of later runs is collected."""
     finish(orchestrator(config(rounds=1)))

@@ -119,6 +119,7 @@ def test_a_failed_write_leaves_the_old_file_and_nothing_else(tmp_path, monkeypat
     assert everything(tmp_path) == ["x"]
 
 
+@pytest.mark.slow
 def test_file_size_limit_is_reported(tmp_path):
     code = f"""
 from fedscale.records import files

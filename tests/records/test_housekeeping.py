@@ -44,12 +44,14 @@ def test_lists_show_state_and_size(run_ids, capsys):
     assert row.split() == expected.split()
 
 
+@pytest.mark.slow_except("sed=0")
 @pytest.mark.parametrize("selectors", ["", "sed=0", "seed=7", "a", "dfrost", "aaaa unknown"])
 def test_a_wrong_selector_removes_nothing(run_ids, tmp_path, capsys, selectors):
     assert fedscale(f"runs remove results {selectors} --yes") == 2
     assert capsys.readouterr().err.count("\n") == 1 and len(checkpoint_files(tmp_path)) == 8
 
 
+@pytest.mark.slow_except("clean results-4")
 @pytest.mark.parametrize(("command", "left"), [("clean results", 4), ("remove results aaaa", 2)])
 def test_deleting_asks_and_respects_the_lock(run_ids, tmp_path, monkeypatch, capsys, command, left):
     def answer(text, options=""):
@@ -70,6 +72,7 @@ def test_deleting_asks_and_respects_the_lock(run_ids, tmp_path, monkeypatch, cap
     assert len(fs.load("results/s", "runs", replaced=True)) == left
 
 
+@pytest.mark.slow
 def test_an_unfinished_single_run_is_removed_only_by_its_id(run_ids):
     run_id = records.write("results", "runs", records.config(), status="running", upto=2)
     assert fedscale("runs remove results status=running --yes") == 2

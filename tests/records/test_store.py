@@ -82,6 +82,7 @@ def test_pandas_alone_reads_every_table(results):
     assert sorted(joined["merge.epsilon"].unique()) == [0.001, 0.01, 0.1, 1.0]
 
 
+@pytest.mark.slow
 def test_each_file_stores_its_run_id(live):
     for path in (live / "eps" / "_live").rglob("*.parquet"):
         assert set(pd.read_parquet(path)["run_id"]) == {path.parent.name}
@@ -332,7 +333,7 @@ def test_a_reader_between_a_write_and_its_clean_up(tmp_path):
         reading.load(tmp_path / "s")
 
 
-@pytest.mark.slow_except("7-<lambda>", "7-to_legacy_layout")
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [lambda root: root, to_legacy_layout])
 @pytest.mark.parametrize("packed", [0, 7, 15])
 def test_restarting_runs_deletes_only_their_rows(live, packed, change):
@@ -349,6 +350,7 @@ def test_restarting_runs_deletes_only_their_rows(live, packed, change):
     assert reading.completed_run_ids(live, "eps") == packs.clean_up(live, "eps") == set()
 
 
+@pytest.mark.slow
 def test_resumed_run_is_unpacked(results):
     before = {table: reading.load(results / "eps", table) for table in TABLES}
     name = before["runs"]["run_id"][0]
@@ -508,6 +510,7 @@ def test_folders_of_runs_without_a_record_mean_nothing_is_completed(tmp_path):
     assert reading.completed_run_ids(tmp_path, "s") == frozenset()
 
 
+@pytest.mark.slow
 def test_temporary_files_are_ignored(results):
     before = reading.load(results / "eps")
     folder = results / "eps" / "rounds"
@@ -531,7 +534,7 @@ def damage(data, how):
     }[how]
 
 
-@pytest.mark.slow_except("runs-truncated", "rounds-one bit", "clients-foreign")
+@pytest.mark.slow_except("runs-truncated")
 @pytest.mark.parametrize("how", ["empty", "truncated", "foreign", "footer", "pages", "one bit"])
 @pytest.mark.parametrize("table", TABLES)
 def test_a_damaged_file_is_named_in_one_line(live, table, how):
@@ -549,6 +552,7 @@ def test_a_damaged_file_is_named_in_one_line(live, table, how):
             path.write_bytes(damage(path.read_bytes(), how))
 
 
+@pytest.mark.slow
 def test_foreign_files_are_reported(live):
     results = to_legacy_layout(live)
     path = next((results / "eps" / "rounds").rglob("*.parquet"))
@@ -590,6 +594,7 @@ def test_invalid_folder_table_or_column_raises(results, monkeypatch):
         reading.load("eps", where={"epsilon": 1})
 
 
+@pytest.mark.slow
 def test_failed_rerun_keeps_the_completed_run(tmp_path):
     def pack(**how):
         packs.pack(tmp_path, "s", [records.write(tmp_path, "s", records.config(), **how)], True)
@@ -733,6 +738,7 @@ def test_other_readers_see_the_settings_of_all_runs(tmp_path, methods):
     assert set.union(*keys_of.values()) <= {*pd.read_parquet(tmp_path / "s").columns}
 
 
+@pytest.mark.slow_except("first0")
 @pytest.mark.parametrize("first", [{}, {"mine": 0.5}])
 def test_other_readers_see_custom_columns(tmp_path, first):
     for seed, more in enumerate((first, {"mine": 1.5}, {"other": 2.5}, {})):
@@ -750,7 +756,7 @@ def test_other_readers_see_custom_columns(tmp_path, first):
         assert result["other"].dropna().tolist() == [2.5] and result["rho"].notna().sum() == 8
 
 
-@pytest.mark.slow_except("True-1-values0-read0", "False-1-values1-read1")
+@pytest.mark.slow_except("True-1-values0-read0")
 @pytest.mark.parametrize(
     ("values", "read"),
     [
@@ -793,6 +799,7 @@ def test_records_of_an_earlier_version_have_the_new_keys(tmp_path, capsys):
 # Kills and imports
 
 
+@pytest.mark.slow
 def test_a_killed_writer_leaves_whole_files_only(tmp_path):
     code = f"""
 import sys

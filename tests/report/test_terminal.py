@@ -67,6 +67,7 @@ def test_all_formats_but_csv_rank_and_name_the_methods(results, monkeypatch, cap
     assert "Compared with FedAvg" in latex
 
 
+@pytest.mark.slow
 def test_printing_leaves_the_table_unchanged(table):
     before = table.copy(deep=True)
     printed(table)
@@ -79,6 +80,7 @@ def test_labels_take_priority_and_stored_baselines_keep_their_mark(table):
     assert cells(printed(table, labels=labels), 0) == ["Theirs ᵃ", "Mine ᵇ", "FedAvg (stored)"]
 
 
+@pytest.mark.slow
 def test_a_minimized_objective_puts_the_lowest_value_first(results):
     with _objective.use("fairness:min"):
         table = summary(results)
@@ -91,6 +93,7 @@ def test_references_and_rows_with_lost_seeds_come_last(table):
         assert cells(printed(changed), 0) == ["Mine ᵃ", "FedAvg", "SCAFFOLD ᵇ"]
 
 
+@pytest.mark.slow
 def test_rows_are_ranked_within_each_condition(tmp_path):
     scores = {("fedavg", 0.1): 0.3, ("fedprox", 0.1): 0.4, ("fedavg", 1): 0.9, ("fedprox", 1): 0.8}
     for (method, alpha), score in scores.items():
@@ -99,6 +102,7 @@ def test_rows_are_ranked_within_each_condition(tmp_path):
     assert cells(text, 0, 1) == ["FedProx 0.1", "FedAvg 0.1", "FedAvg 1", "FedProx 1"]
 
 
+@pytest.mark.slow
 def test_one_methods_settings_are_ranked_unless_the_sweep_orders_them(tmp_path):
     for lr, score in ((0.1, 0.5), (0.2, 0.7), (0.3, 0.6)):
         write(tmp_path, "s", "fedavg", 0, score, rounds=1, changes={"local.lr": lr})
@@ -107,6 +111,7 @@ def test_one_methods_settings_are_ranked_unless_the_sweep_orders_them(tmp_path):
     assert cells(printed(table, ordered_key="local.lr"), 1) == ["0.1", "0.2", "0.3"]
 
 
+@pytest.mark.slow
 def test_one_methods_settings_are_ranked_within_each_case(tmp_path):
     scores = {("a", 0.1): 0.2, ("a", 0.2): 0.3, ("b", 0.1): 0.9, ("b", 0.2): 0.8}
     for (case, lr), score in scores.items():
@@ -114,6 +119,7 @@ def test_one_methods_settings_are_ranked_within_each_case(tmp_path):
     assert cells(printed(summary(tmp_path)), 1, 2) == ["a 0.2", "a 0.1", "b 0.1", "b 0.2"]
 
 
+@pytest.mark.slow
 def test_only_columns_that_apply_are_shown(table):
     text = printed(table, width=200)
     assert "fairness" in text and "local accuracy" in text and "drift" not in text
@@ -132,6 +138,7 @@ def test_a_privacy_budget_is_shown_even_if_only_one_method_has_it(table):
     assert "privacy_epsilon" in printed(private, width=200)
 
 
+@pytest.mark.slow_except("40")
 @pytest.mark.parametrize("width", [40, 60, 80, 110])
 def test_no_number_is_broken_or_cut_off(table, width):
     table = table.assign(consensus_error=0.00123, consensus_error_std=0.0001)
@@ -142,6 +149,7 @@ def test_no_number_is_broken_or_cut_off(table, width):
     assert "…" not in text and not re.search("± +│|│ +±", text)
 
 
+@pytest.mark.slow
 def test_a_table_without_a_completed_run_is_printed(tmp_path):
     write(tmp_path, "s", "fedavg", 0, 0.5, status="diverged", rounds=1)
     table = summary(tmp_path)

@@ -44,6 +44,7 @@ def report(paper, results="results", extension="md"):
     return path.read_text()
 
 
+@pytest.mark.slow_except("fedavg-*", "dfrost -*")
 @pytest.mark.parametrize(
     ("line", "message"),
     [

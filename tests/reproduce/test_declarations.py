@@ -53,6 +53,7 @@ def parse(text):
     return dict(word.split("=") for word in text.split())
 
 
+@pytest.mark.slow_except("dfrost")
 @pytest.mark.parametrize("name", PAPERS)
 def test_every_cell_has_the_stated_settings(name, monkeypatch):
     monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("used the network"))
@@ -104,6 +105,7 @@ def test_the_miniature_has_enough_data_for_every_partition(name):
         check_partition(config.replace({"seed": seed}), data.load())
 
 
+@pytest.mark.slow
 def test_sweeps_that_name_a_table_run_its_methods():
     def runs(name):
         plan = resolve_command(f"fedscale sweep {name} --scale paper --seeds 0")
@@ -157,6 +159,7 @@ def test_the_cost_counts_the_operations_of_the_model():
     assert flops("afl", {}) == pytest.approx(2 * 17.6e9, rel=0.02)
 
 
+@pytest.mark.slow_except("dfrost")
 @pytest.mark.parametrize("name", PAPERS)
 def test_the_cpu_scale_tests_the_headline_claim_with_fresh_seeds(name):
     paper = PAPERS[name]

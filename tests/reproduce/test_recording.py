@@ -27,6 +27,7 @@ def empty_manual(tmp_path, monkeypatch):
     (tmp_path / "ssdfl.md").write_text("<!-- reproductions -->\n<!-- end -->")
 
 
+@pytest.mark.slow_except("dfrost")
 @pytest.mark.parametrize("paper", PAPERS)
 def test_the_manual_shows_the_recorded_results(paper):
     text = (reproductions.PAGES / f"{paper}.md").read_text()
@@ -81,6 +82,7 @@ def test_a_rate_that_was_chosen_for_other_settings_is_not_tuned(empty_manual, mo
     assert trials.untuned_rows(replace(paper, scales={"cpu": wider}), "cpu") == ["SSD-FL"]
 
 
+@pytest.mark.slow_except("1")
 @pytest.mark.parametrize("slow_seeds", [1, 6])
 def test_tuning_counts_a_missed_target_as_the_table_does(slow_seeds, empty_manual, monkeypatch):
     paper = PAPERS["ssdfl"]

@@ -105,6 +105,7 @@ def test_hiding_a_row_does_not_remove_a_rival():
     assert judged(results, item)["F1"].startswith("does not hold")
 
 
+@pytest.mark.slow_except("sDFL")
 @pytest.mark.parametrize("winner", ["sDFL", "pDFL", "STC", "cSTC", None])
 def test_any_baseline_with_fewer_cycles_refutes_the_lead(winner):
     def cycles(method, *column):
@@ -125,6 +126,7 @@ def test_a_seed_that_never_reaches_the_target_counts():
     assert "13.00 ± 7.00" in text and "(1 never)" in text and text.count(r"\[never\]") == 3
 
 
+@pytest.mark.slow_except("ours0-*")
 @pytest.mark.parametrize(
     ("ours", "sdfl", "verdict"),
     [
@@ -145,6 +147,7 @@ def test_the_end_of_training_neither_makes_a_tie_nor_limits_a_lead(ours, sdfl, v
     assert judged(results, item)["S7"].removeprefix("with changed settings: ") == verdict
 
 
+@pytest.mark.slow_except("4-holds")
 @pytest.mark.parametrize(
     ("lead", "verdict"), [(4, "holds"), (4.4, "holds"), (30, f"direction holds, {verdicts.LARGER}")]
 )
@@ -219,6 +222,7 @@ def test_stars_show_published_values_on_their_own_axis(paper, name, coordinate, 
     assert [star.get_xydata()[0, coordinate] for star in stars] == expected
 
 
+@pytest.mark.slow
 def test_ties_have_no_limit_and_stars_need_the_scale_of_the_paper():
     for scale, stars in (("paper", 12), ("offline", 0)):
         results, item = invent(None, "ssdfl", "figure6", scale=scale)
@@ -253,6 +257,7 @@ def test_the_bonferroni_correction(rivals, claims):
     assert verdicts.direction(samples) == (verdicts.FAILS if rivals == 1 else verdicts.UNDECIDED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gap", [0, 30], ids=["tied rivals", "one close rival"])
 def test_a_true_published_lead_is_excluded_in_at_most_one_report_in_twenty(gap):
     results, item = invent(TABLE2)

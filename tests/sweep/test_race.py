@@ -84,6 +84,7 @@ def test_the_choice_depends_neither_on_the_cluster_nor_on_kills(tmp_path):
     assert selections(serial) == selections(wide) == selections(killed) and ended == 43
 
 
+@pytest.mark.slow
 def test_the_choice_does_not_depend_on_an_earlier_budget(tmp_path):
     for tune in (4, 7, 8):
         simulate(grown := plan_of(tmp_path, tune=tune), ridge)
@@ -91,6 +92,7 @@ def test_the_choice_does_not_depend_on_an_earlier_budget(tmp_path):
     assert selections(grown) == selections(direct)
 
 
+@pytest.mark.slow_except("request_0-*")
 @pytest.mark.parametrize(
     "request_, options, sizes",
     [
@@ -112,6 +114,7 @@ def test_a_dry_run_predicts_which_runs_wait_and_which_are_reused(
     assert predicted().tuning_seconds(lambda run: 1, 1) == 0
 
 
+@pytest.mark.slow_except("2-1")
 @pytest.mark.parametrize("trials, warnings", [(2, 1), (3, 0)])
 def test_a_setting_that_no_trial_varied_is_reported(tmp_path, trials, warnings):
     plan = plan_of(tmp_path, methods=["fedavg", "fedsam"], tune=trials, grid={})
@@ -122,6 +125,7 @@ def test_a_setting_that_no_trial_varied_is_reported(tmp_path, trials, warnings):
     assert sum("only one value of algorithm.rho" in line for line in findings) == warnings
 
 
+@pytest.mark.slow
 def test_the_effective_rate_and_one_minus_momentum_are_log_uniform(tmp_path):
     plan = plan_of(tmp_path, tune=60, request={"tune_batch": 60})
     runs = simulate(plan, rate, 60)[0]
@@ -131,6 +135,7 @@ def test_the_effective_rate_and_one_minus_momentum_are_log_uniform(tmp_path):
     assert "local.lr" in selections(plan)[0].at_edge
 
 
+@pytest.mark.slow_except("1-0-1.25")
 @pytest.mark.parametrize("steps, factor", [(0, 1.25), (5, 1)])
 @pytest.mark.parametrize("sign", [1, -1])
 def test_the_best_stable_finalist_wins(tmp_path, monkeypatch, steps, factor, sign):
@@ -181,6 +186,7 @@ def test_a_method_tries_the_winner_of_its_baseline_at_the_same_grid_point(tmp_pa
         assert len(own.best) == 3 and own.finalists[-1]["trial"] == 2
 
 
+@pytest.mark.slow
 def test_a_method_that_is_added_later_is_tuned_as_if_it_were_listed_with_its_baseline(tmp_path):
     grid = {**RIDGE, "local.epochs": [1, 2]}
 
@@ -221,6 +227,7 @@ def test_searches_with_the_same_runs_never_train_one_twice_at_once(tmp_path):
     assert first.trial_runs == second.trial_runs
 
 
+@pytest.mark.slow_except("tpe")
 @pytest.mark.parametrize("tuner", ["tpe", "race"])
 def test_repeats_share_no_seed(tmp_path, tuner):
     request = {"tuner": tuner, "tune_repeats": 3, "seeds": (0, 1, 2, 3, 4, 1001)}
@@ -330,6 +337,7 @@ def test_a_search_scores_its_trials_if_a_seed_is_listed_twice(tmp_path):
     assert plan.study.told == {0: 1, 1: 1}
 
 
+@pytest.mark.slow_except("options0")
 @pytest.mark.parametrize(
     "options",
     [

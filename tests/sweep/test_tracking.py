@@ -80,6 +80,7 @@ def wait_until_sent(trackers):
         time.sleep(0.02)
 
 
+@pytest.mark.slow_except("interrupt-KILLED")
 @pytest.mark.parametrize("ending, state", [("crash", "RUNNING"), ("interrupt", "KILLED")])
 def test_a_resumed_run_continues_its_mlflow_run(sweep, client, ending, state):
     with sweep.follow("mlflow") as trackers:
@@ -107,6 +108,7 @@ def test_sweeps_open_an_sqlite_database_one_at_a_time(services, client, monkeypa
     assert not lock._has_lock(str(services))
 
 
+@pytest.mark.slow
 def test_mlflow_shows_how_each_run_ended(sweep, client):
     states = {"pruned": "FINISHED", "diverged": "FAILED", "failed": "FAILED", "running": "KILLED"}
     names = [sweep.write(status, seed, upto=2) for seed, status in enumerate(states)]
@@ -136,6 +138,7 @@ def test_a_request_whose_reply_was_lost_duplicates_nothing(sweep, client, call, 
     assert sweep.messages[0] == "--track mlflow: ConnectionError: no reply; sending will be retried"
 
 
+@pytest.mark.slow
 def test_a_rerun_gets_a_new_tracked_run_only_if_its_results_differ(sweep, client):
     name = sweep.write()
     assert sweep.fill("mlflow")
@@ -368,6 +371,7 @@ def assert_equal(logged, rounds):
     assert logged == {key: pytest.approx(v) for key, v in recorded.items() if pd.notna(v)}
 
 
+@pytest.mark.slow
 def test_tensorboard_matches_the_saved_results(tracked):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
@@ -379,6 +383,7 @@ def test_tensorboard_matches_the_saved_results(tracked):
     assert_equal(logged, tracked[1])
 
 
+@pytest.mark.slow
 def test_mlflow_matches_the_saved_results_in_a_restored_experiment(tracked):
     from mlflow.tracking import MlflowClient
 
@@ -393,6 +398,7 @@ def test_mlflow_matches_the_saved_results_in_a_restored_experiment(tracked):
     assert_equal(logged, tracked[1])
 
 
+@pytest.mark.slow
 def test_wandb_logs_each_run_once_offline(tracked):
     saved = [json.loads(path.read_text()) for path in tracked[0].glob("results/*/_wandb/*/*")]
     assert [run["receipt"][::2] for run in saved] == [[4, "completed"]] * 2
