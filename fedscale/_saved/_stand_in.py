@@ -16,6 +16,7 @@ from fedscale.config import ConfigError, RunConfig
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom._packing import InputLayout
 from fedscale.data.partitioning import Partition
+from fedscale.engine._inherited_weights import load_source
 from fedscale.engine.problems import Problem
 from fedscale.engine.worker import ClientWorker
 from fedscale.models.base import Weights
@@ -47,6 +48,8 @@ def worker_without_data(
     worker = ClientWorker(0, device)
     # A problem is a dataset with pretrained weights. `grey` says that its images are grayscale.
     problem = Problem(dataset, weights, grey=input_format["grey"], model_files=model_files)
+    if config.warm_start and loads_pretrained:
+        problem = replace(problem, saved_weights=load_source(config.warm_start.path, input_format))
     # `setup` builds `worker.learner`. It needs each client's sample indices, which are all empty.
     no_samples = Partition(indices=[], offsets=np.zeros(config.data.clients + 1))
     worker.setup(config, problem, range(config.data.clients), no_samples, client_stats)

@@ -38,6 +38,7 @@ from fedscale.data.custom.preprocessing import Preprocessor
 from fedscale.data.scaling import Scale
 from fedscale.engine.api import Run
 from fedscale.lazy import with_float32_default
+from fedscale.models._saved_weights import FROZEN_SOURCE
 from fedscale.models.base import Backbone
 from fedscale.models.language.component import Language
 from fedscale.models.language.export import adapter_files
@@ -201,6 +202,11 @@ def export_adapter(source: Run | str | Path, folder: str | Path, client: int | s
         raise ConfigError(
             f"{config.backbone.as_setting}: only the LoRA adapters and prompts of language models "
             "can be exported; use fedscale.load_model for other models"
+        )
+    if FROZEN_SOURCE in loaded.input_format:
+        raise ConfigError(
+            "warm_start: these adapters belong to the saved run's fine-tuned model, and PEFT would "
+            "apply them to the pretrained one; use fedscale.load_model"
         )
     _write_adapter(adapter_files(config, loaded.learner, loaded.payload), folder)
 

@@ -241,6 +241,17 @@ def _has_metric_function_on_custom_task(run: RunConfig) -> bool:
 CORRECTIONS = (
     Correction(
         "0.9.0",
+        lambda run: getattr(run.backbone, "batch_norm", False) or _trains_custom_model(run),
+        "a batch normalization layer got one value per channel from a last batch of one sample",
+    ),
+    Correction(
+        "0.9.0",
+        lambda run: run.warm_start,
+        "they started from a method that never trains its shared model, such as local_only",
+        may_affect_stored=lambda stored: _has_warning(stored, "the saved method's own state"),
+    ),
+    Correction(
+        "0.9.0",
         _may_borrow_a_loss,
         "the algorithm builds on FedLC's client_update(), or delegates to another algorithm that "
         "has a client_loss()",

@@ -7,14 +7,20 @@ process.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
+
+import numpy as np
 
 from fedscale.config import ConfigError, RunConfig
 from fedscale.engine import pools
+from fedscale.engine._warm_start import StartingWeights
 from fedscale.engine.errors import ClientFailedError, ComponentError
 from fedscale.engine.problems import Problem, check_data, partition_data
 from fedscale.lazy import with_float32_default
 from fedscale.part import overrides_hook
+from fedscale.payload import Payload
+from fedscale.records.state import Block
 
 
 @with_float32_default
@@ -47,6 +53,8 @@ def check_model(run: RunConfig, problem: Problem) -> Any:
         if saved_weights:
             # This fails if the saved run's seed gave the model different frozen weights.
             saved_weights.check_frozen_weights()
+            if saved_weights.leaves_out_state:
+                saved_weights.check_trained(_cold_start(saved_weights))
         if worker.algorithm and has_model_check:
             worker.algorithm.check_model()
     except (ClientFailedError, ComponentError, ValueError) as error:
@@ -57,3 +65,18 @@ def check_model(run: RunConfig, problem: Problem) -> Any:
             text = f"{run.algorithm.as_setting}: {text}"
         raise ConfigError(text) from None
     return worker.learner
+
+
+def _cold_start(start: StartingWeights) -> Block:
+    """Return the weights with which the saved run would have begun without a warm start."""
+    run = start.run
+    backbone = run.backbone
+    if start.saved.settings.get("backbone.train") == "all":
+        backbone = backbone.model_copy(update={"train": "all"})
+    changes = {"seed": start.saved.seed, "backbone": backbone, "warm_start": None}
+    cold = run.model_copy(update=changes)
+    problem = replace(start.problem, saved_weights=())
+    worker = pools.import_worker()(threads=0, device="cpu")
+    worker.setup(cold, problem, range(run.data.clients), *partition_data(run, problem.dataset))
+    initial = backbone.initial(worker.context.view(np.arange(1), Payload()))
+    return {name: value.numpy(force=True) for name, value in initial.items()}

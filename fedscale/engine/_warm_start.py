@@ -1,6 +1,6 @@
 """Give a run's clients the weights of a saved run, and check that these suit the run.
 
-`load_problem` has preprocessed the data like the saved model. The two `check` methods refuse
+`load_problem` has preprocessed the data like the saved model. The `check` methods refuse
 a model that does not match, and `warnings` names every other reason why the start may predict
 differently from `fedscale.load_model`. The module `_leakage` compares the two runs' samples.
 """
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
+from typing import Any
 
 import numpy as np
 
@@ -18,16 +19,23 @@ from fedscale.data._client_splits import client_names
 from fedscale.data._saved_format import encoding_differences
 from fedscale.data.custom.table import join_first
 from fedscale.data.partitioning import Partition
+from fedscale.engine._inherited_weights import (
+    LORA_PREFIXES,
+    adapted_paths,
+    average_model,
+    for_seed,
+    with_inherited_weights,
+)
 from fedscale.engine.problems import describe_dataset
 from fedscale.heads.base import STATS
+from fedscale.models._inherited import PREFIXES
 from fedscale.models._saved_weights import SavedWeights
 from fedscale.models.problem import Problem
 from fedscale.payload import ROWS
 from fedscale.records.state import Block
 from fedscale.tasks.causal_lm import Tokens
-from fedscale.updates._faulty import faulty_mask
 
-_MODEL_KEYS = ("backbone.train", "backbone.sha256", "lora.alpha", "head.normalise")
+_MODEL_KEYS = ("backbone.sha256", "head.normalise")
 """The settings that always change what equally shaped weights compute."""
 _STATISTICS = {
     "scale": "standardization",
@@ -48,22 +56,38 @@ class StartingWeights:
         is_per_client: whether each client continues from its own model.
     """
 
-    def __init__(self, run: RunConfig, problem: Problem, partition: Partition) -> None:
+    def __init__(
+        self, run: RunConfig, problem: Problem, partition: Partition, learner: Any
+    ) -> None:
         self.run = run
         self.partition = partition
         self.problem = problem
-        # `problem` holds the loaded data, and one saved run for each seed that was saved. This run
-        # takes the one with its own seed. Seeds without a match are spread over the saved runs.
-        candidates = problem.saved_weights
-        with_same_seed = (saved for saved in candidates if saved.seed == run.seed)
-        fallback = candidates[run.seed % len(candidates)]
-        self.saved: SavedWeights = next(with_same_seed, fallback)
+        self.learner = learner
+        self.saved: SavedWeights = for_seed(problem.saved_weights, run.seed)
+        self._saved_train = self.saved.settings.get("backbone.train", "")
+        self._train = getattr(run.backbone, "train", "")
+        self._inherited = getattr(learner, "_inherited_entries", frozenset())
+        built_in = self._built_into_model()
+        self._models = {
+            name: rows for name, rows in self.saved.models.items() if name not in built_in
+        }
         self.input_format = describe_dataset(run, problem)
         self.encoding_differences = encoding_differences(self.saved.input_format, self.input_format)
         self.predicts_tokens = isinstance(run.task, Tokens)
         # In protocols such as FedAvg, a server keeps one global model that all clients adopt.
         may_differ = self.saved.count > 1 and not run.regime._shares_one_model()
+        if any(len(self.saved.models[name]) > 1 for name in built_in):
+            may_differ = False  # A client's own head would not fit the averaged layers below it.
         self.is_per_client = may_differ and bool((self._sources != _AVERAGE).any())
+
+    def _built_into_model(self) -> set[str]:
+        """Return the saved entries that the run has frozen, or merged into their weights."""
+        models = self.saved.models
+        names = models.keys() & getattr(self.learner, "_frozen_entries", ())
+        adapted = {f"body.{path}" for path in adapted_paths(models)}
+        if self._train != "lora" and adapted and adapted <= self._inherited:
+            names |= {name for name in models if name.startswith(LORA_PREFIXES)}
+        return names
 
     @cached_property
     def _names(self) -> list[str]:
@@ -94,8 +118,8 @@ class StartingWeights:
         if not self.is_per_client:
             return dict(self._average)
         sources = self._sources[ids]
-        block = dict(self.saved.models)
-        for name, rows in self.saved.models.items():
+        block = dict(self._models)
+        for name, rows in self._models.items():
             if len(rows) > 1:
                 block[name] = rows[sources]
                 if _AVERAGE in sources:
@@ -104,20 +128,8 @@ class StartingWeights:
 
     @cached_property
     def _average(self) -> Block:
-        """The mean of the honest clients' saved models."""
-        block = dict(self.saved.models)
-        for name, rows in self.saved.models.items():
-            if len(rows) > 1:
-                mean = rows[self._honest()].mean(axis=0, dtype=np.float64, keepdims=True)
-                block[name] = mean.astype(rows.dtype)
-        return block
-
-    def _honest(self) -> np.ndarray:
-        """Return a mask of the saved run's clients that were not attackers."""
-        saved = self.saved
-        fraction = saved.settings.get("attack.fraction", 0)
-        placement = saved.settings.get("attack.placement", "last")
-        return ~faulty_mask(saved.seed, saved.count, fraction, placement)
+        average = average_model(self.saved)
+        return {name: average[name] for name in self._models}
 
     def refusal(self, text: str) -> ConfigError:
         """Return the error that refuses this warm start for the reason `text`."""
@@ -135,16 +147,40 @@ class StartingWeights:
         run = self.run
         if run.seed == self.saved.seed:
             return
+        problem = with_inherited_weights(run, self.problem)
+        if self._train == "all" and self._saved_train != "all":  # The frozen weights now train.
+            backbone = run.backbone.model_copy(update={"train": self._saved_train})
+            run = run.model_copy(update={"backbone": backbone})
         saved_run = run.model_copy(update={"seed": self.saved.seed})
         # `learner` builds the model for each seed, and `fixed` returns its frozen tensors.
-        saved_frozen = run.backbone.learner(saved_run, self.problem, "float32", "cpu").fixed()
-        own_frozen = run.backbone.learner(run, self.problem, "float32", "cpu").fixed()
+        saved_frozen = run.backbone.learner(saved_run, problem, "float32", "cpu").fixed()
+        own_frozen = run.backbone.learner(run, problem, "float32", "cpu").fixed()
         is_equal = all(value.equal(saved_frozen[name]) for name, value in own_frozen.items())
         # With `freeze_a`, LoRA's random matrix A is frozen too, and always depends on the seed.
-        if not is_equal or (run.lora and run.lora.freeze_a):
+        if not is_equal or self.saved.settings.get("lora.freeze_a"):
             raise self.refusal(
                 f"the model's frozen weights depend on the seed, and no saved run has seed "
                 f"{run.seed}; save a run with that seed, or use seed {self.saved.seed}"
+            )
+
+    @property
+    def leaves_out_state(self) -> bool:
+        """Whether the saved method has kept a part of its result outside the saved weights."""
+        saved = self.saved
+        has_state = any(name.startswith((CLIENT, SERVER, STATS)) for name in saved.other_state)
+        return has_state or saved.evaluates_other_models
+
+    def check_trained(self, initial: Block) -> None:
+        """Raise a ConfigError if the saved weights still have their `initial` values."""
+        for name, rows in self.saved.models.items():
+            is_comparable = name in initial and initial[name].shape == rows[:1].shape
+            if not (is_comparable and np.allclose(rows[:1], initial[name], rtol=1e-6, atol=0)):
+                return
+        if self.saved.count == 1 or self.saved.settings.get("backbone.init") == "per_client":
+            raise self.refusal(
+                f"the shared model of {self.saved.settings['method']} is untrained, because the "
+                "method keeps its models in its own state; start from another method, or export "
+                "these models with --save-model if they have the run's architecture"
             )
 
     def _setting_conflicts(self) -> Iterator[str]:
@@ -158,6 +194,10 @@ class StartingWeights:
             keys.append("backbone.name")
         if not own_settings.get("backbone.sha256"):  # The weights do not come from a file.
             keys.append("backbone.weights")
+        if "prompts" in (self._train, self._saved_train):
+            keys.append("backbone.train")
+        if self._train == self._saved_train:
+            keys.append("lora.alpha")
         for key in self.changed_settings([*keys, *_MODEL_KEYS]):
             yield (
                 f"the saved run has {key}={saved_settings.get(key, 'none')}, but this run has "
@@ -172,17 +212,32 @@ class StartingWeights:
 
     def _shape_conflicts(self, shapes: Mapping[str, tuple[int, ...]]) -> Iterator[str]:
         """Yield a message for each way in which the saved tensors do not have the `shapes`."""
-        saved_shapes = {name: rows.shape[1:] for name, rows in self.saved.models.items()}
+        saved_shapes = {name: rows.shape[1:] for name, rows in self._models.items()}
         # If clients' tensors differ in size, they are padded, and `ROWS` entries hold the sizes.
         if any(name.startswith(ROWS) for name in saved_shapes):
             yield "the saved models vary in size; choose a run of another method"
+        if self._saved_train == "all":
+            for path in sorted(getattr(self.learner, "_frozen_fresh_paths", ())):
+                yield (
+                    f"the saved model has no {path} of this run's shape; use the saved run's "
+                    "model settings, and data with the same inputs"
+                )
         for name in {**shapes, **saved_shapes}:
+            if name not in saved_shapes and self._starts_from_model(name):
+                continue
             if saved_shapes.get(name) != shapes.get(name):
                 yield (
                     f"{name} is {saved_shapes.get(name, 'missing')} in the saved model, but "
                     f"{shapes.get(name, 'missing')} in this run's; use the saved run's model "
                     "settings, and data with the same inputs and classes"
                 )
+
+    def _starts_from_model(self, name: str) -> bool:
+        """Return whether a tensor that the saved run did not train has the right value anyway."""
+        if name.startswith(LORA_PREFIXES):  # A new adapter starts without any effect.
+            return self._saved_train != "lora"
+        was_frozen = self._saved_train in ("head", "lora") and name.startswith(PREFIXES)
+        return was_frozen or name in self._inherited
 
     def warnings(self) -> list[str]:
         """Return what a reader of the run's results must know about its start."""
@@ -198,8 +253,7 @@ class StartingWeights:
                 f"a seed without a saved run starts from the weights of seed {saved.seed}, so the "
                 "seeds are not independent"
             )
-        has_state = any(name.startswith((CLIENT, SERVER, STATS)) for name in saved.other_state)
-        if has_state or saved.evaluates_other_models:
+        if self.leaves_out_state:
             yield (
                 "the saved method's own state, such as personal models, is left out, whereas a "
                 "file from --save-model has the models that were evaluated"
@@ -228,6 +282,9 @@ class StartingWeights:
             yield "classes, so that the outputs stand for other classes than before"
         # A model's name and the path of its weights change when their files are moved.
         keys = {*self.run.flat(), *self.saved.settings} - {"backbone.name", "backbone.weights"}
+        if self._train != self._saved_train:  # The start predicts alike, whichever layers train.
+            keys -= {"backbone.train", "backbone.rank"}
+            keys = {key for key in keys if not key.startswith("lora.")}
         model_keys = sorted(key for key in keys if key.startswith(("backbone.", "lora.")))
         for key in self.changed_settings([*model_keys, "task.name"]):
             yield f"setting {key}"

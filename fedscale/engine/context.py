@@ -110,7 +110,7 @@ class RunContext:
         """The saved weights that replace the initial model in a warm start; otherwise None."""
         if not self.problem.saved_weights:
             return None
-        return StartingWeights(self.run, self._unshifted_problem, self.partition)
+        return StartingWeights(self.run, self._unshifted_problem, self.partition, self.learner)
 
     @property
     def ids(self) -> np.ndarray:

@@ -17,6 +17,7 @@ from fedscale.config import ConfigError, RunConfig
 from fedscale.data import _client_splits, _saved_format, catalogue, partitioning
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom import loading
+from fedscale.engine._inherited_weights import load_source, with_inherited_weights, with_sources
 from fedscale.engine._public_data import load_public_dataset
 from fedscale.lazy import with_float32_default
 from fedscale.models._saved_weights import SavedWeights
@@ -52,7 +53,7 @@ def load_problem(
 
     A warm start also needs the saved weights of an earlier run. They are loaded too, unless the
     caller passes them as `saved_weights`. The data is then preprocessed like that of the saved run.
-    A finished warm start needs no such weights, and passes its own `input_format` instead.
+    A finished warm start passes its own `input_format`, and needs only weights that it has frozen.
 
     Raises:
         ConfigError: the data or weights are unavailable, or unsuitable for the task.
@@ -60,8 +61,10 @@ def load_problem(
     if not run.warm_start:
         return _load_in_format(run, {})
     if input_format:
-        return _load_in_format(run, input_format)
-    saved_weights = saved_weights or run.warm_start._load(run.data.client_splits.test_client)
+        source = load_source(run.warm_start.path, input_format)
+        return replace(_load_in_format(run, input_format), saved_weights=source)
+    if not saved_weights:
+        saved_weights = with_sources(run.warm_start._load(run.data.client_splits.test_client))
     problem = _load_in_format(run, saved_weights[0].input_format)
     return replace(problem, saved_weights=saved_weights)
 
@@ -302,7 +305,7 @@ def check_data(run: RunConfig, problem: Problem) -> Any:
 
     on_cpu = run.model_copy(update={"precision": precision_of(run, "cpu")})
     try:
-        learner = run.backbone.check_data(on_cpu, problem)
+        learner = run.backbone.check_data(on_cpu, with_inherited_weights(run, problem))
     except ValueError as error:
         raise ConfigError(_message_with_cause(error)) from None
     if run.metric is not None:  # The metric is tried on made-up predictions.

@@ -39,6 +39,7 @@ from fedscale.engine._algorithms.live_nodes import LiveNodes, Parcel
 from fedscale.engine._algorithms.live_training import LiveTraining
 from fedscale.engine._algorithms.runner import AlgorithmRunner, Inbox
 from fedscale.engine._exchange import Exchange
+from fedscale.engine._inherited_weights import describe_source, with_inherited_weights
 from fedscale.engine._leakage import LeakCheck, trained_samples
 from fedscale.engine._local_result import LocalResult
 from fedscale.engine._validation import Validator
@@ -198,7 +199,7 @@ class ClientWorker:
             "threads": self.threads,
             "precision": precision,
             "warnings": getattr(self.learner, "notes", ()),
-            "samples": describe_dataset(run, problem),
+            "samples": describe_dataset(run, problem) | describe_source(run, problem, self.learner),
             "host": socket.gethostname(),
             "memory": machine.total_memory(),
             "disk": shutil.disk_usage(tempfile.gettempdir()).free,
@@ -229,6 +230,7 @@ class ClientWorker:
         self.test_inputs = None
         devices.release_cache(self.device)
         dtype = "float32" if precision == "tf32" else precision
+        problem = with_inherited_weights(run, problem)
         self.learner = run.backbone.learner(run, problem, dtype, self.device)
         self.key = key
 

@@ -10,7 +10,7 @@ import hashlib
 import json
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -35,6 +35,8 @@ from fedscale.records.state import Block, PopulationPayload
 if TYPE_CHECKING:
     import pandas as pd
 
+FROZEN_SOURCE = "frozen_source"
+"""The entry of an input format that names the run whose weights a warm start has frozen."""
 _NOT_A_MODEL = (
     "this is not a complete fedscale model file; use a file from --save-model or a sweep's folder, "
     "or load other weights with backbone.weights"
@@ -53,6 +55,9 @@ class SavedWeights:
         other_state: the names of the run's non-empty state besides the models.
         evaluates_other_models: whether the run has evaluated other models than these.
         trained_samples: the hashes of the samples that the models have trained on.
+        run_id: the run's ID, or "" for a model file.
+        frozen: a model file's frozen tensors by path, if they come from another run.
+        source: for a run in a folder, the other run from which they come.
     """
 
     models: Block
@@ -61,6 +66,9 @@ class SavedWeights:
     other_state: tuple[str, ...] = ()
     evaluates_other_models: bool = False
     trained_samples: _trained_samples.TrainedSamples = _trained_samples.UNKNOWN
+    run_id: str = ""
+    frozen: Block = field(default_factory=dict)
+    source: SavedWeights | None = None
 
     @property
     def seed(self) -> int:
@@ -160,6 +168,7 @@ def _read_run(folder: str, run_id: str, config: str, hashes: dict[str, np.ndarra
     return replace(
         _to_saved_weights(models, json.loads(config), saved.samples),
         other_state=other_state,
+        run_id=run_id,
         evaluates_other_models=saved.past.get("evaluates_other_models", False),
         trained_samples=_trained_samples.read(folder, saved.past, hashes),
     )
@@ -183,7 +192,11 @@ def _read_file(path: str) -> SavedWeights:
         models = {
             name: value[rows] for name, value in arrays.items() if not name.startswith("fixed.")
         }
-        return _to_saved_weights(models, metadata["config"], metadata["samples"])
+        saved = _to_saved_weights(models, metadata["config"], metadata["samples"])
+        if FROZEN_SOURCE not in saved.input_format:
+            return saved
+        frozen = {name.removeprefix("fixed."): arrays[name] for name in arrays.keys() - models}
+        return replace(saved, frozen=frozen)
     except (SafetensorError, LookupError, ValueError):
         raise StoreError(_NOT_A_MODEL) from None
     except MemoryError:

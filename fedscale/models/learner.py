@@ -66,6 +66,21 @@ class Learner:
         """The size of the smallest training batch that PyTorch accepts for the model."""
         return 1
 
+    @property
+    def _inherited_entries(self) -> frozenset[str]:
+        """The names of the tensors of a warm start that the model was built with."""
+        return self._frozen_entries
+
+    @property
+    def _frozen_entries(self) -> frozenset[str]:
+        """Those of `_inherited_entries` that clients do not train."""
+        return frozenset()
+
+    @property
+    def _frozen_fresh_paths(self) -> set[str]:
+        """The parameters that `backbone.train` freezes, although a warm start lacks them."""
+        return set()
+
     def _describe_path(self) -> str:
         """Return how clients are trained and why, for `--dry-run`."""
         return "the backbone's own training code"

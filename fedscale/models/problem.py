@@ -14,6 +14,7 @@ import numpy as np
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset, Split
+    from fedscale.models._inherited import InheritedWeights
     from fedscale.models._saved_weights import SavedWeights
 
 
@@ -53,6 +54,7 @@ class Problem:
         public: the samples of another dataset that `data.public` names.
         saved_weights: the models of `warm_start.path`, one item per saved seed.
         format_warnings: what the saved model's preprocessing leaves out of the dataset.
+        _inherited: the saved model of one run, while that run's learner is built.
     """
 
     dataset: Dataset
@@ -62,6 +64,7 @@ class Problem:
     public: Split | None = None
     saved_weights: tuple[SavedWeights, ...] = ()
     format_warnings: tuple[str, ...] = ()
+    _inherited: InheritedWeights | None = None
 
     def sent(self, machines: int) -> Problem:
         """Return the dataset and weights in a form that Ray can send to the workers.

@@ -94,7 +94,9 @@ def test_an_unknown_header_gets_a_warning(tmp_path):
 def test_a_header_without_edges_gets_a_warning(tmp_path):
     path = tmp_path / "edges.csv"
     path.write_text("source,target\n")
-    run = config("dpsgd", 3, **{"graph.name": "edge_list", "graph.file": str(path)})
+    run = config(
+        "dpsgd", 3, **{"graph.name": "edge_list", "graph.directed": False, "graph.file": str(path)}
+    )
     assert "has only a header" in run.graph._warnings(run, None)[0]
 
 

@@ -47,10 +47,21 @@ def error(labels, predicted):
     return abs(labels - predicted).mean()
 
 
-def messages(run, versions=OLD, warnings="", planned=None):
+def messages(run, versions=OLD, warnings="", planned=None, last_batch=False):
     row = {"run_id": run.run_id, "config": run.json_text(), **run.flat()}
     stored = pd.DataFrame([row | {"versions": versions, "warnings": warnings}])
-    return match_older_runs("unused", "s", [planned or run], stored)
+    lines = match_older_runs("unused", "s", [planned or run], stored)
+    # Every custom model gets the warning about last batches, which has a test of its own.
+    return [line for line in lines if ("last batch" in line) == last_batch]
+
+
+def test_models_that_may_have_batch_norm_are_reported():
+    versions = json.dumps({"fedscale-sweeps": "0.8.0"})
+    plain = fs.preset("fedavg", backbone="mlp")
+    assert not messages(plain, versions, last_batch=True)
+    for run in (plain.replace({"backbone.batch_norm": True}), fs.preset("fedavg", backbone=model)):
+        assert messages(run, versions, last_batch=True)
+        assert not messages(run, provenance.versions(), last_batch=True)
 
 
 @pytest.mark.slow_except("fedavg-settings0-causes0")

@@ -34,7 +34,7 @@ KEYS = {
     "eval_every": 1,
     "data": tuple((X[rows], Y[rows], SITES[rows]) for rows in (TRAIN, VALIDATION, TEST)),
 }
-RING = {"graph.name": "edge_list", "graph.edges": "0-1 1-2 2-3 3-0"}
+RING = {"graph.name": "edge_list", "graph.directed": False, "graph.edges": "0-1 1-2 2-3 3-0"}
 
 
 def make():

@@ -159,6 +159,8 @@ class StackedModules(ModuleFactory):
         module: nn.Module = backbone.new_module(
             learner._model_inputs, learner.classes, learner.weights
         )
+        if learner._inherited and learner._factory_shares_parameters:
+            module = copy_module(module)  # The user's own layers must not get the saved weights.
         # A user may supply the model as a function, a class or a module. `source` is a tuple with
         # that one object, and is empty for a built-in model. A function or class has just drawn new
         # weights, but a module has only been copied, so the copy is reinitialized.

@@ -195,6 +195,7 @@ class ModuleBackbone(Backbone):
             weights=problem.weights,  # the pretrained weights, if any
             device=device,
             half=precision == "bfloat16",
+            _inherited=problem._inherited,
         )
 
     def check_data(self, run: RunSettings, problem: Problem) -> Any:

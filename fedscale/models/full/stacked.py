@@ -32,6 +32,7 @@ from fedscale.models import passes
 from fedscale.models._aliases import alias
 from fedscale.models._fused_sgd import FusedSGD
 from fedscale.models._group_loss import GroupLoss
+from fedscale.models._inherited import InheritedWeights, entry_names
 from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
 from fedscale.models._state import survives_deepcopy
@@ -148,6 +149,8 @@ class Stacked(Learner):
         weights: Weights,
         device: str,
         half: bool = False,
+        *,
+        _inherited: InheritedWeights | None = None,
     ) -> None:
         """Build the model and test it on a few samples.
 
@@ -159,6 +162,7 @@ class Stacked(Learner):
             weights: the pretrained weights, if the model has any.
             device: the device to train on.
             half: whether to use bfloat16 autocast.
+            _inherited: the saved model of a warm start.
 
         Raises:
             ValueError: the model does not work on the data. Its own exception is chained.
@@ -176,6 +180,12 @@ class Stacked(Learner):
         self.uncut_batches = False
         self.random = False
         self._loaded_paths: set[str] = set()  # `fix` lists the tensors of a saved model here.
+
+        # A saved model gets its frozen weights later, in `fix`, and needs its own layers too.
+        is_warm_start = getattr(run, "warm_start", None) is not None
+        self._inherited = _inherited or (InheritedWeights() if is_warm_start else None)
+        self._inherited_paths: set[str] = set()
+        self._fresh_paths: set[str] = set()  # the trainable parameters that a warm start lacks
 
         self._prepare_trial_samples(run, dataset)
 
@@ -230,6 +240,36 @@ class Stacked(Learner):
         self.labels: Tensor = torch.as_tensor(run.task.targets(subset, dataset), device=self.device)
 
     def _build_module(self, client: int) -> torch.nn.Module:
+        """Return a new module with this client's initial weights, or those of a warm start."""
+        if self._inherited is None:
+            return self._draw_module(client)
+        module = self._draw_module(client=0)
+        if self._factory_shares_parameters:
+            module = copy_module(module)
+        self._inherited_paths = self._inherited.load_into(module)
+        trainable = {path for path, value in module.named_parameters() if value.requires_grad}
+        self._fresh_paths |= trainable - self._inherited_paths
+        return module
+
+    @cached_property
+    def _factory_shares_parameters(self) -> bool:
+        """Whether the factory returns layers that exist outside it, and so must stay unchanged."""
+        first, second = (set(self._draw_module(client=0).parameters()) for _ in range(2))
+        return not first.isdisjoint(second)
+
+    @property
+    def _inherited_entries(self) -> frozenset[str]:
+        return entry_names(self._inherited_paths)
+
+    @property
+    def _frozen_entries(self) -> frozenset[str]:
+        return entry_names(self._inherited_paths - self.network._client_paths)
+
+    @property
+    def _frozen_fresh_paths(self) -> set[str]:
+        return self._fresh_paths - self.network._client_paths
+
+    def _draw_module(self, client: int) -> torch.nn.Module:
         """Return a new module from the backbone's factory, with this client's initial weights."""
         rng = seeds.stream(self.seed, "weights", round=0, client=client)
         # `drawn` builds a module that fits the trial samples, with weights drawn from `rng`.

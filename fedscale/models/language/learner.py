@@ -28,6 +28,7 @@ from torch import Tensor
 from torch.func import functional_call
 
 from fedscale.models._aliases import alias
+from fedscale.models._inherited import InheritedWeights, entry_names
 from fedscale.models._memory import pass_size, retry_with_smaller_passes
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.unwrapping import check_shapes_match
@@ -125,11 +126,34 @@ class LanguageLearner(Learner):
                 self.device,
             )
 
+        self._inherited_names: frozenset[str] = frozenset()
+        if self.lora and problem._inherited and problem._inherited.tensors:
+            self._freeze_inherited(problem._inherited, skeleton)
+
         config = skeleton.config.get_text_config()
         self.width = config.hidden_size
         if self._model_spec.causal:
             self.width = _features_per_sequence(skeleton, problem)
         self._set_memory_limits(config, device)
+
+    def _freeze_inherited(self, inherited: InheritedWeights, skeleton: Any) -> None:
+        """Put a fully fine-tuned model in place of the pretrained one."""
+        tensors = dict(inherited.tensors)
+        head = inherited.head if self._model_spec.causal else {}
+        for name, value in head.items():
+            tensors[full_model_entries(skeleton)[name]] = value
+        self.weights = {path.removeprefix("model."): value for path, value in tensors.items()}
+        self._inherited_names = entry_names(tensors).union(head)
+
+    @property
+    def _frozen_entries(self) -> frozenset[str]:
+        return self._inherited_names
+
+    def fixed(self) -> dict[str, Tensor]:
+        """Return the frozen weights if they come from a warm start, and not from pretraining."""
+        if not self._inherited_names:
+            return {}
+        return {f"model.{name}": torch.tensor(value) for name, value in self.weights.items()}
 
     def _set_memory_limits(self, config: Any, device: str) -> None:
         """Limit the tokens per forward pass, and the tokens whose logits are computed at a time."""
@@ -372,7 +396,7 @@ class LanguageLearner(Learner):
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
         """Restore the fixed (frozen) weights when a saved model is loaded for inference.
 
-        `fixed` holds these weights, but only files saved by older releases contain any. `payload`
+        `fixed` holds these weights, if they come from a warm start or an older release. `payload`
         holds one client's trained parameters. LoRA matrices among them are checked against the
         architecture, and fully fine-tuned weights replace the pretrained ones.
         """
