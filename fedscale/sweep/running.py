@@ -19,15 +19,15 @@ from fedscale.config._subsets import subset_note
 from fedscale.identity.fingerprint import pin_fingerprints
 from fedscale.placement import output
 from fedscale.placement.output import in_notebook
-from fedscale.records import _inherited
+from fedscale.records import _inherited, _retries
 from fedscale.sweep import dry_run
 from fedscale.sweep._boards import stored_baselines
-from fedscale.sweep._execution import unfinished
+from fedscale.sweep._execution import outage, unfinished
 from fedscale.sweep._output import summary
 from fedscale.sweep._planning import code_record, starting_values
 from fedscale.sweep.interrupt import STOPPED, StopHandler
 from fedscale.sweep.options import FAILED
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.plan import ABORTED, Plan
 from fedscale.sweep.tuning_plan import TuningPlan
 
 if TYPE_CHECKING:
@@ -69,8 +69,16 @@ def run(plan: Plan) -> int:
             runs += tuning.every
         fetching.download(runs, console)
         return 0
-    was_interrupted = _train(plan, tuning, baselines, console)
-    return _report(plan, tuning, was_interrupted, console)
+    plan.check_storage()  # A store that is unusable from the start is refused without waiting.
+    stop = StopHandler(console)
+
+    def is_stopping() -> bool:
+        return stop.requested or ABORTED in plan.reasons or ABORTED in (tuning or plan).reasons
+
+    with _retries.retrying(outage.DriverRetries(plan.folder, console.print, is_stopping)):
+        _train(plan, tuning, baselines, console, stop)
+        # While trials run, a signal raises nothing. It sets this flag, and Tune ends the trials.
+        return _report(plan, tuning, stop.requested, console)
 
 
 def _console() -> Console:
@@ -82,19 +90,21 @@ def _console() -> Console:
 
 
 def _train(
-    plan: Plan, tuning: TuningPlan | None, baselines: Baselines | None, console: Console
-) -> bool:
-    """Tune if that was requested, and train the planned runs; return True if interrupted."""
+    plan: Plan,
+    tuning: TuningPlan | None,
+    baselines: Baselines | None,
+    console: Console,
+    stop: StopHandler,
+) -> None:
+    """Tune if that was requested, and train the planned runs."""
     from fedscale.report import _objective
     from fedscale.report._results import _order
     from fedscale.sweep import tune_runner, tuning_stage
 
-    plan.check_storage()
     if plan.request.labels or plan.request.colors:
         from fedscale.report import legends
 
         legends.update_legend(plan.folder, plan.request.labels, plan.request.colors)
-    stop = StopHandler(console)
     try:
         with (
             stop.immediate(),  # In this block, Ctrl-C, SIGTERM and SIGHUP raise KeyboardInterrupt.
@@ -122,8 +132,6 @@ def _train(
                     plan.ledger.pack(console)  # This combines the runs' small result files.
     except KeyboardInterrupt:
         stop.requested = True
-    # While trials run, a signal raises nothing. It sets this flag, and Ray Tune ends the trials.
-    return stop.requested
 
 
 def _declared_values(plan: Plan) -> dict[str, list[object]]:

@@ -90,7 +90,9 @@ def test_run_resumes_after_a_full_disk(disk, baseline):
 def test_sweep_reports_a_full_disk_and_resumes(disk):
     script = str(ROOT / "sweeps" / "dfrost_eps.py")
     flags = ["--results", str(disk), "--address", "local", "--seeds", "0"]
-    command = [sys.executable, script, *flags, *words(eval_every=1)]
+    impatient = "from fedscale.sweep._execution import outage; outage.PATIENCE_S = 12"
+    program = f"{impatient}; import runpy; runpy.run_path({script!r}, run_name='__main__')"
+    command = [sys.executable, "-c", program, *flags, *words(eval_every=1)]
 
     def run(*more):
         return subprocess.run([*command, *more], capture_output=True, text=True, timeout=280)
@@ -98,8 +100,9 @@ def test_sweep_reports_a_full_disk_and_resumes(disk):
     remount(disk, "size=600k")
     done = run()
     assert done.returncode == 1 and done.stderr == ""
-    assert done.stdout.count("No space left on device") == 4  # a reason per run, each tried once
-    assert done.stdout.count("run 4/4") == 1 and "run 5/4" not in done.stdout
+    assert re.search(r"No space left on device; retrying for up to 0.2 minutes", done.stdout)
+    assert re.search(r"the sweep ended early: .*No space left on device", done.stdout)
+    assert "run 5/4" not in done.stdout
     assert re.search(r"resume with: \S*python ", done.stdout)
     remount(disk, "size=20m")
     done = run()

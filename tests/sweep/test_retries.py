@@ -232,3 +232,15 @@ def test_a_cluster_without_a_usable_node_is_refused(cluster, tmp_path, monkeypat
         assert not health.excluded
         with pytest.raises(fs.ConfigError, match=r"node a cannot take runs: it has torch .*1 more"):
             health.admit(replace(check, versions={"torch": "1.0"}))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("without_ray")
+def test_the_driver_loads_the_data_that_a_search_chooses_for_a_cluster(tmp_path, monkeypatch):
+    monkeypatch.setattr(capacity, "max_node_count", lambda address: 2)
+    monkeypatch.setattr("fedscale.sweep.trial.load_problem", None)  # Workers lack the files.
+    grid = {"data.train_size": fs.Axis(low=100, high=400)}
+    sweep = fs.Sweep("fedavg", seeds=1, grid=grid, search=2, overrides=SMALL, report=lambda *_: [])
+    sweep.run(results=f"file://{tmp_path}")
+    assert sweep.runs["status"].tolist() == ["completed"] * 2
+    assert sweep.runs["data.train_size"].between(101, 399).all()

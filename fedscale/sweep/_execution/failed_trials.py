@@ -32,7 +32,8 @@ class FailedTrials:
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
         runs = plan.recorded()
-        self._statuses: dict[str, str] = dict(zip(runs["run_id"], runs["status"], strict=True))
+        self._statuses = dict.fromkeys(plan.reasons, "failed")  # Some runs could store nothing.
+        self._statuses.update(zip(runs["run_id"], runs["status"], strict=True))
 
     def count(self, search: Search) -> int:
         """Count the trials of a finished search that have a failed run, also as finalists."""

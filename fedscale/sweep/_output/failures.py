@@ -22,6 +22,9 @@ from fedscale.sweep.plan import ABORTED, Plan
 if TYPE_CHECKING:
     import pandas as pd
 
+MAX_LISTED = 20
+"""If more runs than this were never started, only their number is printed."""
+
 
 def report(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str) -> int:
     """Print the failures and warnings of a plan's runs, and return the exit status.
@@ -34,7 +37,11 @@ def report(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str
     errors = _divide_errors(plan.reasons, run_ids=missing_ids | set(unsuccessful["run_id"]))
 
     _report_unsuccessful_runs(plan, unsuccessful, errors.by_run_id, console)
-    for run_id in sorted(missing_ids):
+    never_started = missing_ids - errors.by_run_id.keys()
+    is_abridged = len(never_started) > MAX_LISTED
+    if is_abridged:
+        console.print(f"{len(never_started):,} runs were not started")
+    for run_id in sorted(missing_ids - never_started if is_abridged else missing_ids):
         reason = errors.by_run_id.get(run_id) or "not started"
         console.print(f"{run_id}: {reason}")
     for subject, reason in errors.others.items():
