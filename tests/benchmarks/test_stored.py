@@ -5,6 +5,7 @@ import io
 import json
 import shlex
 import shutil
+from functools import lru_cache
 from pathlib import Path
 
 import numpy as np
@@ -16,6 +17,7 @@ import fedscale as fs
 from analysis import leaderboards
 from fedscale.cli import cli
 from fedscale.config import _benchmarks
+from fedscale.data import catalogue
 from fedscale.records import _baselines, _caveats
 from fedscale.records.store import write_rows, write_run
 from fedscale.report import build, dispatch, html_report, legends, tuning
@@ -469,7 +471,8 @@ def test_the_page_of_leaderboards_is_current():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", _benchmarks.names())
-def test_shipped_baselines_follow_from_their_command(name):
+def test_shipped_baselines_follow_from_their_command(name, monkeypatch):
+    monkeypatch.setattr(catalogue, "load", lru_cache(catalogue.load))  # once for all methods
     benchmark = _benchmarks.find(name)
     if (stored := benchmark._stored(with_runs=True)) is None:
         status, output = command(f"sweep fedavg --benchmark {name} --baselines stored")

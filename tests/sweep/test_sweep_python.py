@@ -304,6 +304,7 @@ def test_the_notebook_shows_its_outputs_without_machine_paths():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_ray")
 def test_search_can_vary_the_size_of_in_memory_data(tmp_path):
     x = np.eye(4, dtype=np.float32)[np.arange(200) % 4]
     sweep = Sweep(

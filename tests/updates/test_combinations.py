@@ -89,6 +89,7 @@ def result(method, component=""):
 @pytest.mark.slow_except("fedavg-compression", "dpsgd-compression")
 @pytest.mark.parametrize("component", COMPONENTS)
 @pytest.mark.parametrize("method", REFUSALS)
+@pytest.mark.usefixtures("small_transformers")
 def test_a_pair_has_an_effect_or_is_refused(method, component):
     if reason := REFUSALS[method].get(component):
         with pytest.raises(fs.ConfigError, match=reason):
