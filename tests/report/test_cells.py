@@ -18,6 +18,7 @@ from fedscale._papers import PAPERS
 from fedscale.records import _baselines, _inherited, packs, store
 from fedscale.records.tuning import Selection
 from fedscale.report import build, figures, layout, legends, tables, tuning
+from fedscale.report._export import appendix
 from fedscale.report._notes import _evidence
 from fedscale.report._reproduction import selection
 from fedscale.report._reproduction import tables as paper_tables
@@ -135,9 +136,11 @@ def test_a_row_that_changes_an_inherited_value_is_not_tuned(tmp_path):
 
 
 def test_a_caption_names_every_benchmark(tmp_path):
-    for name in ("one", "two"):
+    for name in ("mnist", "ours"):
         write(tmp_path, name, "fedavg", 0, 0.5, changes={"scale": name, "overridden": ""})
-    assert "*Benchmarks one and two: " in fs.compare(tmp_path, columns="benchmark").to_markdown()
+    comparison = fs.compare(tmp_path, columns="benchmark")
+    assert "*Benchmarks mnist and ours: " in comparison.to_markdown()
+    assert "Benchmark: MNIST, ours." in typesetting.markdown(appendix.table(comparison._grid))
 
 
 @pytest.mark.slow

@@ -50,7 +50,7 @@ def describe_experiment(grid: Arrangement) -> str:
     text = ", ".join(setup)
     # Only a run on a benchmark has the setting "overridden". The others have a scale in its place.
     if all("overridden" in run.settings for run in runs):
-        names = dict.fromkeys(markup.plain(run.settings["benchmark"]) for run in runs)
+        names = dict.fromkeys(markup.plain(run.settings["benchmark"]) for run in grid.sweeps.runs)
         return f"{'Benchmarks' if len(names) > 1 else 'Benchmark'} {' and '.join(names)}: {text}"
     return text
 

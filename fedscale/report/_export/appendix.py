@@ -241,16 +241,28 @@ def _citation_sentences(grid: Arrangement) -> Iterator[str]:
     papers_for = partial(sources, grid.sweeps, grid.runs)
     methods = papers_for(["method"])
     cited = {
-        "Data": papers_for(["data.name"]),
-        "Benchmark": papers_for(["benchmark"]),
+        "Data": _all_sources(grid.sweeps, "data.name"),
+        "Benchmark": _all_sources(grid.sweeps, "benchmark"),
         "Algorithm": [paper for paper in papers_for(["algorithm.name"]) if paper not in methods],
     }
     # If the table has a column for the method, `_name_cells` cites the methods there instead.
     if "method" not in (*grid.row_keys, *grid.column_keys):
         cited["Method"] = methods
     for title, papers in cited.items():
-        if papers:
-            yield f"{title}: {', '.join(paper.title + markup.cite(paper.key) for paper in papers)}."
+        if any(paper.key for paper in papers):
+            names = (markup.plain(paper.title) + markup.cite(paper.key) for paper in papers)
+            yield f"{title}: {', '.join(names)}."
+
+
+def _all_sources(loaded: Sweeps, key: str) -> list[citations.Source]:
+    """Return the runs' datasets or benchmarks, including those without a paper."""
+    found = []
+    for run in loaded.runs:
+        source = loaded.source(key, run.settings.get(key))
+        is_scale = key == "benchmark" and "overridden" not in run.settings  # such as "offline"
+        if source.key or not is_scale:
+            found.append(source)
+    return [*dict.fromkeys(found)]
 
 
 def _unimproved_titles(grid: Arrangement) -> Iterator[str]:

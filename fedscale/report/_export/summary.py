@@ -221,12 +221,24 @@ class Summary:
     def _interval_caveats(self) -> list[str]:
         if not any(cell.difference.half_width > 0 for cell in self._compared.values()):
             return []
-        quantity = self.values[0]
+        margins = [
+            prefix + text
+            for prefix, margin in self._margins.items()
+            for text in _intervals.margin_caveats(margin, self.values[0].percent)
+        ]
         return [
             *_intervals.tuning_caveats(self.grid.evidence.selections.values()),
-            *_intervals.margin_caveats(self.grid.sweeps.margin(quantity.column), quantity.percent),
+            *margins,
             *self._width_caveats(),
         ]
+
+    @cached_property
+    def _margins(self) -> dict[str, float]:
+        """The benchmarks' margins, by a sentence's prefix that names one of several benchmarks."""
+        sweeps = self.grid.sweeps
+        has_several = len({run.settings["benchmark"] for run in sweeps.runs}) > 1
+        margins = sweeps.margins(self.values[0].column).items()
+        return {markup.plain(f"{name}: ") if has_several else "": value for name, value in margins}
 
     def _width_caveats(self) -> list[str]:
         cells = self._compared.values()
@@ -245,8 +257,9 @@ class Summary:
         if any(math.isfinite(cell.difference.mean) for cell in self._compared.values()):
             yield f"In parentheses: paired difference from {self._baseline_title} ± 95 % interval."
             yield from _intervals.tuning_legend(grid.evidence.selections.values())
-            if margin := self.values[0].factor * grid.sweeps.margin(self.values[0].column):
-                yield f"A difference must clear the margin of {margin:.2g}."
+            for prefix, margin in self._margins.items():
+                amount = self.values[0].factor * margin
+                yield f"{prefix}A difference must clear the margin of {amount:.2g}."
         elif self._pairs:
             yield "A difference needs at least 3 common seeds."
 

@@ -98,12 +98,15 @@ class Sweeps:
     def folder_of(self, run: Run) -> files.Place:
         return store.join(self.results, run.settings["sweep"])
 
-    def margin(self, column: str) -> float:
-        """Return the largest margin that the runs' benchmarks have stored for a metric, or 0."""
-        folders = {self.folder_of(run) for run in self.runs}
-        boards = (_baselines.read(folder, with_runs=False) for folder in folders)
-        margins = [board.margin or 0.0 for board in boards if board and board.metric == column]
-        return max(margins, default=0.0)
+    def margins(self, column: str) -> dict[str, float]:
+        """Return the margins that the runs' benchmarks have stored for a metric, by benchmark."""
+        names = {self.folder_of(run): run.settings["benchmark"] for run in self.runs}
+        margins = {}
+        for folder, name in names.items():
+            board = _baselines.read(folder, with_runs=False)
+            if board and board.margin and board.metric == column:
+                margins[name] = board.margin
+        return margins
 
     @cached_property
     def shipped_benchmarks(self) -> list[str]:
