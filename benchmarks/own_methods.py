@@ -129,6 +129,24 @@ def run_child(system: str, case: str, scale: str, rounds: str) -> None:
     print(f"\n{MARKER}{json.dumps({'seconds': seconds, 'peak_gb': peak_gb()})}", flush=True)
 
 
+def compare(
+    script: str, systems: list[str], against: Path | None, case: str, *options: str
+) -> None:
+    """Run a child of `script` for each system and for the checkout `against`; print the results."""
+    checkouts = dict.fromkeys(systems, peers.ROOT)
+    if against:
+        checkouts["checkout"] = against.resolve()
+    commands = [
+        ["env", f"PYTHONPATH={checkout}", sys.executable, script, "--child", system, case, *options]
+        for system, checkout in checkouts.items()
+    ]
+    results = interleave(commands, peers.process_variables(tempfile.gettempdir()))
+    for system, result in zip(checkouts, results, strict=True):
+        ratio = results[0]["seconds"] / result["seconds"]
+        figures = f"{result['seconds']:6.1f} s {result['peak_gb']:5.2f} GB"
+        print(f"{case:10} {system:9}{figures}  fedscale takes {ratio:.2f} of it", flush=True)
+
+
 @click.command(help=__doc__)
 @click.argument("cases", nargs=-1, type=click.Choice([*CASES]))
 @click.option("--against", type=click.Path(exists=True, path_type=Path), help="Another checkout.")
@@ -136,20 +154,8 @@ def run_child(system: str, case: str, scale: str, rounds: str) -> None:
 @click.option("--rounds", type=click.IntRange(0), default=0, help="Shortens the runs.")
 def main(cases: tuple[str, ...], against: Path | None, scale: int, rounds: int) -> None:
     """Print a line for each case and system."""
-    checkouts = {"fedscale": peers.ROOT, "loop": peers.ROOT}
-    if against:
-        checkouts["checkout"] = against.resolve()
     for case in cases or CASES:
-        child = sys.executable, __file__, "--child"
-        commands = [
-            ["env", f"PYTHONPATH={checkout}", *child, system, case, str(scale), str(rounds)]
-            for system, checkout in checkouts.items()
-        ]
-        results = interleave(commands, peers.process_variables(tempfile.gettempdir()))
-        for system, result in zip(checkouts, results, strict=True):
-            ratio = results[0]["seconds"] / result["seconds"]
-            figures = f"{result['seconds']:6.1f} s {result['peak_gb']:5.2f} GB"
-            print(f"{case:10} {system:9}{figures}  fedscale takes {ratio:.2f} of it", flush=True)
+        compare(__file__, ["fedscale", "loop"], against, case, str(scale), str(rounds))
 
 
 if __name__ == "__main__":

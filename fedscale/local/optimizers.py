@@ -30,6 +30,8 @@ PROXIMAL = (5e-5, 1e-4)
 """The proximal coefficients μ from which `Mixed` samples a client's value (SSD-FL, section VI)."""
 MOMENTUM = (0.8, 0.85)
 """The momentum factors ρ from which `Mixed` samples a client's value (SSD-FL, section VI)."""
+_MIN_WEIGHTS_ALONE = 2**16
+"""From this size on, `Mixed` updates one client's parameter at a time, within the CPU's cache."""
 
 Tensors = Mapping[str, "torch.Tensor"]
 Rates = Mapping[str, float]
@@ -306,12 +308,33 @@ class Mixed(Optimizer):
     ) -> None:
         """Take one SGD step with each client's own momentum and proximal coefficients."""
         for name, param in params.items():
+            if param.device.type == "cpu" and param.shape[1:].numel() >= _MIN_WEIGHTS_ALONE:
+                _update_mixed_by_client(name, param, grads[name], moments, rates[name])
+                continue
             mu = per_client(moments["mu"], param)
             rho = per_client(moments["rho"], param)
             grad = grads[name] + mu * (param - moments[f"start.{name}"])
             buffer = moments[f"b.{name}"]
             buffer.mul_(rho).add_(grad)
             param.sub_(buffer, alpha=rates[name])
+
+
+def _update_mixed_by_client(
+    name: str, param: torch.Tensor, grad: torch.Tensor, moments: Payload, rate: float
+) -> None:
+    """Apply `Mixed.update` to one parameter, client by client and without the terms that are 0."""
+    coefficients = zip(moments["mu"].tolist(), moments["rho"].tolist(), strict=True)
+    for client, (mu, rho) in enumerate(coefficients):
+        direction = grad[client]
+        if mu:
+            drift = param[client] - moments[f"start.{name}"][client]
+            direction = drift.mul_(mu).add_(direction)
+        buffer = moments[f"b.{name}"][client]
+        if rho:
+            buffer.mul_(rho).add_(direction)
+        else:
+            buffer.copy_(direction)
+        param[client].sub_(buffer, alpha=rate)
 
 
 def assign_optimizers(seed: int, clients: Sequence[int]) -> list[tuple[str, float, float]]:

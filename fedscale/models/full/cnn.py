@@ -46,6 +46,11 @@ CHUNK_VALUES = {"cpu": 2**20, "cuda": 2**28}
 
 The CPU value was tuned with benchmarks/cnn_cohort.py; the CUDA value limits a pass to a few GB.
 """
+_WHOLE_BATCH_FACTOR = 2
+"""On a CPU, one client's batch may exceed that limit by this factor before it is split.
+
+Every further pass reorders the weights and adds to their gradients, which outweighs cache misses.
+"""
 
 
 @dataclass(frozen=True)
@@ -206,7 +211,7 @@ class Cnn(Learner):
             weight = payload[f"conv{layer}.weight"].flatten(0, 1).to(x.dtype)
             bias = payload[f"conv{layer}.bias"].flatten().to(x.dtype)
             if layer == 1 and num_clients == 1 and x.device.type == "cpu" and not self.half:
-                x = _SingleClientConv.apply(x, weight, bias)
+                x = self._first_conv_of_one_client(x, weight, bias)
             else:
                 x = _conv(x, weight, bias, groups=num_clients)
             # Single-channel inputs have an ambiguous layout and may yield channels-first output.
@@ -219,6 +224,14 @@ class Cnn(Learner):
         heads = payload["head.weight"].transpose(1, 2)
         logits = torch.baddbmm(payload["head.bias"][:, None], features, heads)
         return Outputs(logits, features)
+
+    def _first_conv_of_one_client(self, x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
+        could_share_pass = len(x) <= self._samples_per_pass()
+        if could_share_pass:
+            output: Tensor = _SingleClientConv.apply(x, weight, bias)
+            return output
+        # With one input channel, only the weight's strides can select a channels-last output.
+        return _conv(x, weight.clone(memory_format=torch.channels_last), bias, groups=1)
 
     def gradients(
         self,
@@ -234,7 +247,7 @@ class Cnn(Learner):
 
         `payload` holds the clients' stacked parameters. `inputs` and `labels` concatenate their
         batches, whose sizes are `counts`. A forward pass has at most `chunk` samples. Batches are
-        never padded, so `pad` is ignored.
+        never padded, so `pad` only tells the size of a full batch.
         """
         if self._plain:
             return self._plain.gradients(payload, inputs, labels, counts, chunk)
@@ -257,7 +270,7 @@ class Cnn(Learner):
             pass_grads = torch.autograd.grad(loss.sum(), list(params.values()))
             return clients, Payload(zip(params, pass_grads, strict=True)), loss.detach()
 
-        passes = group_adjacent_batches(counts, chunk or self._samples_per_pass())
+        passes = group_adjacent_batches(counts, chunk or self._samples_per_training_pass(pad))
         for clients, pass_grads, loss in parallel_map(backward, passes, self.device):
             for name, grad in pass_grads.items():
                 grads[name][clients] += grad
@@ -282,6 +295,19 @@ class Cnn(Learner):
         its own activations, so they divide the limit of a pass among them.
         """
         return self._samples_per_pass() // CLIENTS_PER_PASS
+
+    def clients_per_pass(self, clients: int, batch: Tensor) -> int:
+        """Return how many clients share one forward pass; on a GPU, as many as fit into it."""
+        if self.device.type == "cpu":
+            return self.sharing
+        return max(self.sharing, self._samples_per_pass() // max(1, len(batch)))
+
+    def _samples_per_training_pass(self, batch_size: int | None) -> int:
+        """Return the limit of a training pass, given the size of a full mini-batch."""
+        limit = self._samples_per_pass()
+        if self.device.type == "cpu" and batch_size and batch_size <= _WHOLE_BATCH_FACTOR * limit:
+            return max(limit, batch_size)
+        return limit
 
     def _samples_per_pass(self) -> int:
         """Return how many samples fit into one forward pass, counted over all of its clients."""

@@ -52,11 +52,13 @@ the reference GPU, and `pass_size` adapts it to the memory of other GPUs.
 """
 PASSES = 8
 """The preferred number of chunks of a training step on a CPU, where they run in parallel."""
-STEP_VALUES = (2**16, 2**19)
+STEP_VALUES = (2**17, 2**19)
 """The smallest and the largest preferred chunk size for training on a CPU, in activation values.
 
 Small chunks are inefficient. For the bundled backbone `nano`, chunks of 16 images are 13 % slower
 per image than chunks of 128, and chunks of 40 are 4 % slower. ViT-B reaches full speed at 4 images.
+The chunks must not depend on the number of threads: with AVX2, the size of a matrix product affects
+the rounding of its rows.
 """
 
 
