@@ -1,4 +1,4 @@
-"""`Benchmark`, an experiment without a method, and the settings that define an experiment.
+"""`Benchmark`, an experiment without a method, and the settings that it fixes.
 
 A setting's key has the form "slot.name", where the slot is the kind of a component, as in
 "data.clients". A benchmark's baselines are methods whose tuned hyperparameters and results are
@@ -17,23 +17,10 @@ from typing import Any, ClassVar
 from fedscale.benchmarks import _paths
 from fedscale.part import ConfigError, Part
 from fedscale.records import _baselines
+from fedscale.records._experiments import defines_experiment
 
 NAME = r"^[a-z][a-z0-9-]{0,63}$"
 TUNERS = ("tpe", "race")
-_EXPERIMENT_SLOTS = (
-    "task",
-    "data",
-    "backbone",
-    "lora",
-    "graph",
-    "privacy",
-    "attack",
-    "devices",
-    "early_stopping",
-    "warm_start",
-)
-"""The components all of whose settings belong to the experiment."""
-_EXPERIMENT_SETTINGS = ("rounds", "precision", "regime.participation", "regime.clients_per_round")
 _TRAINING_SETTINGS = {
     "local": """epochs steps batch_size random_crop random_flip decay lr_schedule warmup_rounds
         lr_step_rounds lr_step_factor drop_last""",
@@ -50,18 +37,6 @@ _REQUIRED = {
 """What a benchmark must state: either the whole component (the key) or this setting (the value)."""
 _RUN_KEYS = {"method", "seed", "scale", "algorithm", "algorithm.name"}
 """The settings that each run chooses for itself, and that a benchmark must not state."""
-
-
-def defines_experiment(key: str) -> bool:
-    """Return whether runs that differ in a setting belong to different experiments.
-
-    Tables, tuning and benchmarks all use this rule. `key` may name a whole component, like "data".
-    """
-    # `data.eval_size` limits only the intermediate evaluations; the final one uses all samples.
-    if key == "data.eval_size":
-        return False
-    slot, _, name = key.rpartition(".")
-    return (slot or name) in _EXPERIMENT_SLOTS or key in _EXPERIMENT_SETTINGS
 
 
 def is_condition(key: str) -> bool:

@@ -19,7 +19,7 @@ import numpy as np
 import pandas as pd
 from scipy.special import stdtrit
 
-from fedscale.benchmarks._base import defines_experiment
+from fedscale.records._experiments import defines_experiment
 from fedscale.report._results import _problems
 
 TOP_LEVEL_KEYS = ("rounds", "precision", "diagnostics")

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
-from fedscale.benchmarks._base import defines_experiment
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
+from fedscale.records._experiments import defines_experiment
 from fedscale.report._export._titles import MEAN, STORED
 from fedscale.report._export.arrangement import Arrangement, Place, Position
 from fedscale.report._export.sweeps import CLIENT

@@ -24,9 +24,9 @@ from typing import Any
 
 import pandas as pd
 
-from fedscale.benchmarks._base import defines_experiment
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
+from fedscale.records._experiments import defines_experiment
 from fedscale.report._export import citations, sweeps
 from fedscale.report._export._titles import SELECTOR_SUFFIXES, STORED, Titles
 from fedscale.report._export.sweeps import Run, Sweeps

@@ -98,8 +98,8 @@ def _stale_code(evidence: Evidence) -> dict[str, str]:
 
 CHECKS: list[Callable[[Evidence], Mapping[str, str]]] = [
     _stale_code,
-    _merged.conflicts,
-    overlapping_splits,
+    lambda evidence: _merged.conflicts(evidence.runs, evidence.folders),
+    lambda evidence: overlapping_splits(evidence.runs, evidence.selections, evidence.folders),
     _unstable_winners,
     lambda evidence: lucky_leads(evidence.rounds, evidence.runs, evidence.selections),
     _failed_trials,

@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
 
 import pandas as pd
 
 from fedscale.records import _conflicts, _inputs, _versions, files
 from fedscale.records._current import COLUMN, StoredSweep
 
-if TYPE_CHECKING:
-    from fedscale.report._notes._evidence import Evidence
 
-
-def conflicts(evidence: Evidence) -> dict[str, str]:
+def conflicts(runs: pd.DataFrame, folders: Mapping[str, files.Place]) -> dict[str, str]:
     """Find the runs whose name also stands for another up-to-date version of code or data."""
-    runs = evidence.runs
     if COLUMN not in runs:
         return {}
     found = _conflicts.namesakes(runs)
     if any(_versions.of_runs(runs)) or any(_inputs.of_runs(runs)):
-        for folder in set(evidence.folders.values()):
+        for folder in set(folders.values()):
             found |= _conflicts.diverged(StoredSweep(folder))
     return found
 

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import pandas as pd
 
-from fedscale.records import _current, store
+from fedscale.records import _current, files, store
 from fedscale.records._trials import VALIDATION
-
-if TYPE_CHECKING:
-    from fedscale.report._notes._evidence import Evidence
+from fedscale.records.tuning import Selection
 
 _WARNING = re.compile(
     r"(test|validation|early-stopping) samples "
@@ -24,20 +22,22 @@ _TEST = "Test samples overlap with training or validation data, so scores may be
 _VALIDATION = "Validation samples overlap with training data, which may bias model selection."
 
 
-def overlapping_splits(evidence: Evidence) -> dict[str, str]:
+def overlapping_splits(
+    runs: pd.DataFrame, selections: Mapping[str, Selection], folders: Mapping[str, files.Place]
+) -> dict[str, str]:
     """Return a caveat for each run that has warned of an overlap, or whose trials have."""
-    tuned = evidence.selections.keys() & evidence.folders.keys()
+    tuned = selections.keys() & folders.keys()
     trials: dict[str, str] = {}
-    for folder in {str(evidence.folders[run_id]).rstrip("/") for run_id in tuned}:
+    for folder in {str(folders[run_id]).rstrip("/") for run_id in tuned}:
         with suppress(store.StoreError):
             trials |= _caveats(_current.load(folder + VALIDATION, "runs"))
     from_trials = {
         run_id: trials[trial]
         for run_id in tuned
-        for trial in evidence.selections[run_id].trial_runs
+        for trial in selections[run_id].trial_runs
         if trial in trials
     }
-    return from_trials | _caveats(evidence.runs)
+    return from_trials | _caveats(runs)
 
 
 def _caveats(runs: pd.DataFrame) -> dict[str, str]:

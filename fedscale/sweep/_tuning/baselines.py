@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from fedscale.benchmarks._base import defines_experiment
 from fedscale.config import RunConfig
 from fedscale.records import _selection_updates
+from fedscale.records._experiments import defines_experiment
 from fedscale.records.tuning import Selection
 from fedscale.sweep._tuning.race import Race
 from fedscale.sweep.request import Request
