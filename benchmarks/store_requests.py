@@ -1,6 +1,6 @@
 """Count the S3 requests that a sweep makes for each run and for each further evaluation.
 
-Command: python -m benchmarks.store_requests [--runs 128]
+Command: python benchmarks/store_requests.py [--runs 128]
 
 Real runs train in this process and are then packed, as a sweep's workers and driver do it. The
 server is moto, because the number of requests depends only on the client.
@@ -9,7 +9,9 @@ server is moto, because the number of requests depends only on the client.
 from __future__ import annotations
 
 import os
+import sys
 from collections import Counter
+from pathlib import Path
 
 import click
 from rich.progress import track
@@ -19,7 +21,6 @@ from fedscale.engine.orchestrator import RoundOrchestrator, Sink
 from fedscale.engine.pools import InlinePool
 from fedscale.engine.problems import load_problem
 from fedscale.records import listing, packs
-from tests.support.object_stores import s3_bucket
 
 TINY = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2, "eval_every": 1}
 TINY |= {"data.synthetic_samples": 100, "data.partition": "iid"}
@@ -53,6 +54,9 @@ def show(title: str, counts: Counter[str], runs: int) -> None:
 @click.option("--runs", default=packs.SIZE, show_default=True, type=click.IntRange(1))
 def main(runs: int) -> None:
     """Print the requests of workers and of the driver."""
+    sys.path.insert(0, str(Path(__file__).parents[1]))
+    from tests.support.object_stores import s3_bucket
+
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
     with s3_bucket() as (root, requests):
         one_round = count(root, requests, runs, rounds=1)

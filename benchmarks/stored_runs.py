@@ -19,7 +19,9 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import redirect_stdout, suppress
+from multiprocessing import get_context
 from pathlib import Path
 from unittest.mock import patch
 
@@ -37,7 +39,7 @@ SWEEP = "large"
 SEEDS = 4
 STEPS = ("load", "list", "watch", "resume", "report")
 TINY = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2}
-TINY |= {"data.synthetic_samples": 100, "data.partition": "iid", "rounds": 20, "eval_every": 5}
+TINY |= {"data.synthetic_samples": 100, "rounds": 20, "eval_every": 5}
 
 
 def with_column(rows: pa.Table, name: str, values: object) -> pa.Table:
@@ -138,7 +140,9 @@ def main(runs: int, steps: tuple[str, ...], against: str | None, measure: str | 
         return
     with tempfile.TemporaryDirectory() as root:
         print(f"writing {runs:,} runs", flush=True)
-        write_sweep(Path(root), runs)
+        # The steps' processes would inherit this one's peak memory.
+        with ProcessPoolExecutor(1, get_context("spawn")) as writer:
+            writer.submit(write_sweep, Path(root), runs).result()
         for step in steps:
             for python in filter(None, (sys.executable, against)):
                 subprocess.run([python, __file__, "--step", step, "--measure", root], check=True)

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from fedscale.records.keys import SPELLINGS
 from fedscale.records.schemas import SCHEMAS
 
@@ -70,8 +72,10 @@ def filter_rows(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.Data
 
 def with_run_positions(frame: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return `frame` with the column `RUN_POSITION`, which locates each row's run in `runs`."""
-    position_of_run = dict(zip(runs["run_id"], range(len(runs)), strict=True))
-    return frame.assign(**{RUN_POSITION: frame["run_id"].map(position_of_run)})
+    codes, run_ids = frame["run_id"].factorize()  # Many rows repeat one run ID.
+    position_of_run = dict(zip(runs["run_id"].tolist(), range(len(runs)), strict=True))
+    positions = np.array([position_of_run[run_id] for run_id in run_ids.tolist()], int)
+    return frame.assign(**{RUN_POSITION: positions[codes]})
 
 
 def join_runs(frame: pd.DataFrame, runs: pd.DataFrame, columns: list[str]) -> pd.DataFrame:

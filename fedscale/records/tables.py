@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import groupby
+from operator import attrgetter
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -145,16 +147,19 @@ def _cast(values: pa.ChunkedArray, column: pa.Field) -> pa.ChunkedArray:
 def select_runs(rows: pa.Table, run_ids: Iterable[str]) -> pa.Table:
     """Return the rows that belong to the given runs."""
     ids = pa.array(sorted(run_ids), pa.string())
-    return rows.filter(pc.is_in(rows["run_id"].cast(pa.string()), ids))
+    is_selected = pc.is_in(rows["run_id"].cast(pa.string()), ids)
+    return rows if pc.all(is_selected).as_py() else rows.filter(is_selected)
 
 
 def concatenate_tables(tables: Sequence[pa.Table]) -> pa.Table:
     """Concatenate tables, keeping every column and casting conflicting types to a common one."""
-    if all(table.schema == tables[0].schema for table in tables):
-        return pa.concat_tables(tables).replace_schema_metadata().unify_dictionaries()
-    common = unify_schemas([table.schema for table in tables])  # all columns, each with one type
+    # Comparing columns one by one is slow, so neighbours with the same schema are joined first.
+    groups = [pa.concat_tables(group) for _, group in groupby(tables, attrgetter("schema"))]
+    if len(groups) == 1:
+        return groups[0].replace_schema_metadata().unify_dictionaries()
+    common = unify_schemas([table.schema for table in groups])  # all columns, each with one type
     converted = []
-    for table in tables:
+    for table in groups:
         fields = [field.with_type(common.field(field.name).type) for field in table.schema]
         # An unsafe cast may round a large integer to a float. For a run's setting, the exact value
         # remains in the column `config`, which holds the whole configuration as JSON.

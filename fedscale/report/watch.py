@@ -92,7 +92,9 @@ def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     parts: list[RenderableType] = [Text(f"{name}: {headline}")]
 
     # A round's score is the task's primary metric, such as accuracy, or NaN without an evaluation.
-    evaluated = rounds.assign(score=scores.round_scores(rounds)).dropna(subset="score")
+    score_columns = [metric.mean for metric in scores.primary_metrics(all_runs)]
+    evaluated = rounds[rounds.filter(score_columns).notna().any(axis=1)]
+    evaluated = evaluated.assign(score=scores.round_scores(evaluated)).dropna(subset="score")
     runs_by_title = {"running" if is_active else "unfinished": running}
     if (current["status"] == "completed").any():
         runs_by_title |= _best_runs(place, current, rounds, evaluated)
@@ -219,7 +221,7 @@ def _best_runs(
     # A sweep may have stored an objective in its folder: a result column, such as a loss, that
     # ranks its runs in place of the score. Without one, `objective` is None.
     with _objective.use(folder=place):
-        objective = _objective.current(rounds)
+        objective = _objective.current(evaluated if len(evaluated) else rounds)
     # `merits` has each run's final result, signed so that higher is better. With early stopping,
     # the final result is that of the best round, so `until_best` drops the rounds after it.
     if objective and objective.column in rounds:
