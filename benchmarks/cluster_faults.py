@@ -1,6 +1,6 @@
 """Check that one command of a tuned sweep survives seeded schedules of faults on separate hosts.
 
-Command: python -m benchmarks.cluster_faults [--schedules 10] [--first 0]
+Command: python benchmarks/cluster_faults.py [--schedules 10] [--first 0]
 
 Each schedule starts a head, three workers and a store in Linux namespaces without a route to the
 outside. That needs root, and SeaweedFS's `weed` on PATH. One worker is misconfigured. In a seeded
@@ -26,6 +26,8 @@ import click
 import psutil
 
 from fedscale.records.lock import LEASE_SECONDS
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
 from tests.support import hosted_sweep, hosts
 
 OPTIONS = "--tune 8 --tuner race --seeds 0-3"

@@ -1,6 +1,6 @@
 """Measure the driver's serial time per run with a slow S3 store, and simulate a large cluster.
 
-Command: python -m benchmarks.driver_time [--runs 1000] [--python OTHER_RELEASE/.venv/bin/python]
+Command: python benchmarks/driver_time.py [--runs 1000] [--python OTHER_RELEASE/.venv/bin/python]
 
 A grid of one-round runs trains on the hosts of `cluster_faults.py`, with two workers and 30 ms
 added to each request to SeaweedFS. The serial time is what the scheduling thread spends outside
@@ -18,10 +18,12 @@ import shlex
 import subprocess
 import sys
 from itertools import cycle, islice
+from pathlib import Path
 
 import click
 import numpy as np
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
 from tests.support import hosts
 
 PROXY_PORT = 9000

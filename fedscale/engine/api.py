@@ -38,6 +38,7 @@ from fedscale.identity import fingerprint
 from fedscale.lazy import with_float32_default
 from fedscale.payload import ClientStats
 from fedscale.placement import capacity, sessions
+from fedscale.placement._node_check import enter_folder
 from fedscale.placement._unattended import NO_TERMINAL, OutputCapture
 from fedscale.records import checkpoint, files, packs
 from fedscale.records.state import PopulationPayload
@@ -333,6 +334,8 @@ class _Session:
         (self.problem,) = problem
         self.dataset = dataset
         self.pool = pool
+        if isinstance(pool, pools.RayPool):  # This is an actor, which may run on another node.
+            enter_folder(pool._folder)
         self.sink = sink
         self.capture = OutputCapture()
         self.taken_warnings: set[str] = set()

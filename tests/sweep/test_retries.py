@@ -240,7 +240,8 @@ def test_the_driver_loads_the_data_that_a_search_chooses_for_a_cluster(tmp_path,
     monkeypatch.setattr(capacity, "max_node_count", lambda address: 2)
     monkeypatch.setattr("fedscale.sweep.trial.load_problem", None)  # Workers lack the files.
     grid = {"data.train_size": fs.Axis(low=100, high=400)}
-    sweep = fs.Sweep("fedavg", seeds=1, grid=grid, search=2, overrides=SMALL, report=lambda *_: [])
+    iid = SMALL | {"data.partition": "iid", "data.synthetic_samples": 1000}
+    sweep = fs.Sweep("fedavg", seeds=1, grid=grid, search=2, overrides=iid, report=lambda *_: [])
     sweep.run(results=f"file://{tmp_path}")
     assert sweep.runs["status"].tolist() == ["completed"] * 2
     assert sweep.runs["data.train_size"].between(101, 399).all()
