@@ -8,7 +8,8 @@ from collections.abc import Mapping
 
 from fedscale.identity._snapshot import Snapshot
 from fedscale.records import _commands, _invocation, files
-from fedscale.records._commands import SOURCE_FOLDER, Source
+from fedscale.records._commands import Source
+from fedscale.records._current import split_folder
 from fedscale.records._trials import VALIDATION
 
 log = logging.getLogger(__name__)
@@ -50,9 +51,12 @@ def store(folder: files.Place, snapshots: Mapping[str, Snapshot]) -> dict[str, S
 
 
 def _announce(folder: files.Place, paths: list[str]) -> None:
-    system, path = files.locate(folder)
+    root, name = split_folder(folder)
     # The folder of a tuned sweep's trials gets the same files as the sweep itself.
-    if files._list_folder(system, f"{path.removesuffix(VALIDATION)}/{SOURCE_FOLDER}"):
+    if any(
+        _commands.has_source(files.join(root, each))
+        for each in {name, name.removesuffix(VALIDATION)}
+    ):
         return
     log.warning(
         "%s now contains your source code (%s); set %s=0 to store none",

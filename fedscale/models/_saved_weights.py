@@ -19,6 +19,7 @@ from safetensors import SafetensorError
 
 from fedscale.models._entries import is_model_entry
 from fedscale.records import (
+    _checkpoint_files,
     _current,
     _folders,
     _safetensors,
@@ -112,7 +113,10 @@ def completed_runs(folder: str, selected: str, argument: str) -> pd.DataFrame:
         StoreError: there are none. The message calls the selection `argument`.
     """
     runs = _current.load(folder, "runs", {"status": "completed"}, replaced=True)
-    run_ids = selected.split("+")
+    # Programs take IDs from the names of checkpoints, which also name the attempt.
+    run_ids = [
+        _checkpoint_files.owner(name + checkpoint.EXTENSION)[0] for name in selected.split("+")
+    ]
     is_eligible = (runs[_current.COLUMN] != _current.SUPERSEDED) | runs["run_id"].isin(run_ids)
     runs = runs[is_eligible].sort_values(["seed", "run_id"])
     if runs.empty:

@@ -88,6 +88,11 @@ def file_digest(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
+def has_source(folder: files.Place) -> bool:
+    """Return whether a sweep's folder contains any source file."""
+    return bool(files._list_folder(*files.locate(files.join(folder, SOURCE_FOLDER))))
+
+
 def store_files(folder: files.Place, contents: Collection[bytes]) -> None:
     """Store those source files that the sweep's folder does not have yet."""
     for content in contents:

@@ -221,7 +221,9 @@ def test_a_chain_of_warm_starts_is_stale_kept_and_restorable(project, capsys):
         return fs.run(fs.preset(method, **SMALL | start), results="results").config
 
     write_method(1)
-    chain = [train("mine.py:Mine"), train("fedavg", "Mine"), train("fedprox", "fedavg")]
+    chain = [train("mine.py:Mine"), train("fedavg", "Mine")]
+    (saved,) = project.glob("results/runs/_state/fedavg-*")
+    chain.append(train("fedprox", saved.stem))
     write_method(2)
     train("mine.py:Mine")
     shutil.move("results", "moved")
