@@ -39,22 +39,21 @@ def split_warnings(splits: Mapping[str, np.ndarray], names: Sequence[str]) -> It
     for column, name in enumerate(names):
         values = {split: np.sort(rows[:, column]) for split, rows in splits.items() if len(rows)}
         for first, second in combinations(values, 2):
-            found = overlap([values[first]], values[second])
-            if _is_notable(found, name, values[first]):
-                yield _warning(found, name, first, second)
+            matches = len(_shared(values[second], values[first]))
+            if matches and (name == GROUPS or _is_notable(matches, values[first], values[second])):
+                subject = f"{matches:,} of {len(values[second]):,} {second} samples"
+                yield _warning(subject, name, first, second)
 
 
-def _is_notable(found: Overlap, name: str, reference: np.ndarray) -> bool:
-    if not found.matches:
-        return False
-    if name == GROUPS or found.exceeds_chance or found.matches > TOLERATED_SHARE * found.total:
+def _is_notable(matches: int, reference: np.ndarray, values: np.ndarray) -> bool:
+    has_no_repeats = (reference[1:] != reference[:-1]).all()
+    if has_no_repeats or matches > TOLERATED_SHARE * len(values):
         return True
-    return bool((reference[1:] != reference[:-1]).all())  # Nothing else in the data repeats.
+    return overlap([reference], values).exceeds_chance
 
 
-def _warning(found: Overlap, name: str, first: str, second: str) -> str:
+def _warning(subject: str, name: str, first: str, second: str) -> str:
     """Word a finding. `report._notes._overlap` recognizes the first two sentences."""
-    subject = f"{found.matches:,} of {found.total:,} {second} samples"
     effect = f"which may inflate {second} scores"
     if name == INPUTS:
         return f"{subject} are among the {first} samples too, {effect}"

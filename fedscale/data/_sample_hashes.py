@@ -51,14 +51,16 @@ def _hash_rows(samples: np.ndarray) -> np.ndarray:
     """Return the multilinear hash of each sample, to which trailing padding adds nothing."""
     rows = np.ascontiguousarray(samples).reshape(len(samples), -1)
     if rows.dtype == np.uint8:
-        words = np.pad(rows, ((0, 0), (0, -rows.shape[1] % 4))).view(np.uint32)
+        padding = -rows.shape[1] % 4
+        words = (np.pad(rows, ((0, 0), (0, padding))) if padding else rows).view(np.uint32)
     elif rows.dtype.kind == "f":
         words = np.add(rows, 0, dtype=np.float32).view(np.uint32)  # Adding 0 turns -0.0 into 0.0.
     else:  # Token IDs are padded with 0 or -1.
         words = np.maximum(rows, 0).astype(np.uint32)
     # Round numbers differ only in their high bits, which would affect too few bits of the sum.
-    words ^= words >> 16
-    hashes: np.ndarray = np.einsum("ij,j->i", words, _coefficients(words.shape[1]))
+    mixed = words >> 16
+    mixed ^= words
+    hashes: np.ndarray = np.einsum("ij,j->i", mixed, _coefficients(words.shape[1]))
     return hashes
 
 
