@@ -476,6 +476,7 @@ class FirstIsEmpty(fs.Data):
         return [np.arange(0), *np.array_split(np.arange(len(labels)), clients - 1)]
 
 
+@pytest.mark.slow_except("qg_dsgdm", "relaysgd", "dispfl")
 @pytest.mark.parametrize("name", NAMES)
 def test_a_node_without_data_gets_its_neighbours_models_or_is_refused(name):
     run = short_run(name, {"data.partition": FirstIsEmpty, "local.lr": 1})

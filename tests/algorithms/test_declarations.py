@@ -63,6 +63,7 @@ def test_settings_of_other_types_get_a_remedy():
             fs.preset(method)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error::UserWarning")
 def test_members_that_earlier_classes_defined_keep_their_meaning():
     class Namesakes(Plain):

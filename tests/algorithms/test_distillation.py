@@ -48,6 +48,7 @@ def test_feddf_moves_the_average_towards_the_ensemble(public):
     assert divergence(call.model) < 0.2 * divergence(call.with_weights(fs.average(sent)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch_norm", [False, True])
 def test_feddf_warns_of_batch_norm(batch_norm):
     run = config("feddf", **PUBLIC, **{"backbone.batch_norm": batch_norm, "algorithm.steps": 1})

@@ -357,7 +357,7 @@ def test_an_update_that_bypasses_fit_is_not_measured():
     assert session.run_record["ignored_conditions"] is None
 
 
-@pytest.mark.slow_except("given")
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["given", "halved", "own"])
 def test_a_reloaded_optimizer_follows_the_schedule_or_gets_a_warning(style):
     class Reloading(fs.Algorithm):

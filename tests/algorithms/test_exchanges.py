@@ -352,6 +352,7 @@ def test_a_node_that_trains_in_aggregate_keeps_its_momentum(keys):
     assert_equivalent(actual, expected, "gradient_steps")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restored", [False, True])
 def test_momentum_that_restarts_at_every_batch_gets_a_warning(is_restored):
     class OwnMomentum(fs.Algorithm):
@@ -367,6 +368,7 @@ def test_momentum_that_restarts_at_every_batch_gets_a_warning(is_restored):
     assert ("loses its momentum" in "".join(session.warnings)) != is_restored
 
 
+@pytest.mark.slow
 def test_an_attack_that_misses_the_training_in_aggregate_gets_a_warning():
     class Twice(MixFirst):
         client_update = Plain.client_update

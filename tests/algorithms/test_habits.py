@@ -260,7 +260,7 @@ class Tanh(Plain):
         server.model[2] = nn.Tanh()
 
 
-@pytest.mark.slow_except("OnlyParameters-dict-str", "Projector-dict-str1")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "algorithm, keys, warning",
     [
@@ -290,7 +290,7 @@ def test_a_misleading_outcome_gets_a_warning_and_others_get_none(algorithm, keys
     assert len(found) == bool(warning) and all(warning in text for text in found)
 
 
-@pytest.mark.slow_except("local_only-False")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name, is_scored", [("local_only", False), ("fedper", False), ("fedbabu", True), ("apfl", True)]
 )

@@ -87,7 +87,7 @@ def test_a_model_without_a_width_is_refused(method):
         config(method, **TWO, **{"backbone.name": "linear"})
 
 
-@pytest.mark.slow_except("heterofl")
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["heterofl", "fjord"])
 def test_few_full_width_clients_with_skewed_labels_cause_a_warning(method):
     def warns(**keys):

@@ -115,6 +115,7 @@ def test_the_stored_scores_are_those_of_single_runs_with_the_tuned_values(lab):
     assert "With twice the rounds, Local only" in output and "edge of their range" in output
 
 
+@pytest.mark.slow
 def test_the_last_rounds_score_is_stored_even_if_an_earlier_one_is_better(tmp_path):
     settings = {"data.name": "synthetic", "backbone.name": "linear", "local.lr": 0.1, "rounds": 3}
     benchmark = fs.Benchmark("peak", settings)
@@ -174,6 +175,7 @@ def test_ranges_under_a_name_apply_only_to_that_method(lab):
         fs.Benchmark("other", lab.settings, ranges={"fedavg": {"local.epochs": "1..5"}})
 
 
+@pytest.mark.slow
 def test_an_own_method_joins_untuned_baselines(lab):
     untuned = "benchmarks lab.py:OURS --store --tune 0 --seeds 3 --methods fedavg"
     store(".", untuned)
@@ -189,7 +191,7 @@ def test_an_own_method_joins_untuned_baselines(lab):
 CHANGED = "has changed since the results of local_only were stored; add them to --only"
 
 
-@pytest.mark.slow_except("--only fedprox-*", "--only fedavg-edit6-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "edit", "message"),
     [
@@ -275,7 +277,7 @@ def test_stored_rows_equal_trained_rows_and_appear_in_figures(lab):
     assert "tuned values come from the benchmark" in fs.compare("results", "mixed").to_markdown()
 
 
-@pytest.mark.slow_except("rounds=4-*", "eval_every=1-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -301,6 +303,7 @@ def test_an_incomparable_sweep_is_refused(lab, arguments, message):
     assert not Path("results").exists()
 
 
+@pytest.mark.slow
 def test_missing_outdated_and_damaged_baselines_are_refused(lab):
     def refusal():
         status, output = command(f"sweep lab.py:Mine {OURS} --baselines stored")

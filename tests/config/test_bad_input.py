@@ -394,6 +394,7 @@ def test_a_full_output_device_gives_one_line():
 SMALL = ("data.train_size=10", "data.test_size=10")
 
 
+@pytest.mark.slow_except("words0-*", "words5-*", "words10-*")
 @pytest.mark.parametrize(
     ("words", "message"),
     [

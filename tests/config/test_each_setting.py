@@ -84,6 +84,7 @@ def test_a_setting_works_alone(case):
         assert (changed == default) == keeps_id
 
 
+@pytest.mark.slow
 def test_the_cases_cover_the_settings_reference():
     assert {case.key for case in CASES} >= cases.keys_in_reference() and len(CASES) > 350
 

@@ -136,7 +136,7 @@ def test_dtd_has_47_classes_in_one_size(all_datasets):
     assert (CATALOGUE["dtd"][0].train_size, CATALOGUE["dtd"][0].test_size) == (3_760, 1_880)
 
 
-@pytest.mark.slow_except("mnist-arguments0-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "arguments", "there", "size"),
     [
@@ -168,6 +168,7 @@ def test_rare_class_is_kept_in_full_with_a_warning(root, caplog):
         assert "26 of 28" in caplog.text and "2 of class 1 (4 wanted)" in caplog.text
 
 
+@pytest.mark.slow
 def test_empty_class_is_rejected(all_datasets, root):
     for file in (root / "cinic10" / "train" / "frog").iterdir():
         file.unlink()

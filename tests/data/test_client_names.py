@@ -117,6 +117,7 @@ def test_the_caption_states_the_attack():
     assert "flip attack (faulty fraction 0.25, from round 2) in some runs." in text
 
 
+@pytest.mark.slow
 def test_other_partitions_have_no_names():
     run = fs.run(config(**{"data.partition": "iid", "data.clients": 4}))
     assert run.clients["client_name"].isna().all()

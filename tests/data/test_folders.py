@@ -141,7 +141,7 @@ def test_resize_and_crop_match_torchvision(tmp_path):
     assert np.abs(actual.astype(int) - expected).mean() < 1.0  # they round the size before the crop
 
 
-@pytest.mark.slow_except("../../secret.jpg")
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["../../secret.jpg", "a/b/c.jpg", "nothing", "/x.jpg", "a/.."])
 def test_invalid_path_in_a_dtd_list_is_rejected(root, line):
     tiny.dtd(root / "dtd")
@@ -151,6 +151,7 @@ def test_invalid_path_in_a_dtd_list_is_rejected(root, line):
         sources.load("dtd", False)
 
 
+@pytest.mark.slow
 def test_dtd_with_other_classes_is_refused(root):
     tiny.dtd(root / "dtd")
     for file in (root / "dtd" / "labels").iterdir():

@@ -111,6 +111,7 @@ def test_cifar_pickle_cannot_execute_code(root):
     assert not (root / "called").exists()
 
 
+@pytest.mark.slow_except("0-mnist-*", "10-svhn-*", "0.5-cinic10-*")
 @pytest.mark.parametrize(
     ("name", "write", "file"),
     [

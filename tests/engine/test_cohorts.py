@@ -286,6 +286,7 @@ def test_cohorts_are_balanced_by_sample_count():
     assert [share.tolist() for share in shares] == [[1, 2, 3], [0]]
 
 
+@pytest.mark.slow
 def test_a_run_that_cannot_fit_is_refused_with_advice(monkeypatch):
     keys = {"clients": 5000, "per_client": 1, "backbone.name": "mlp", "backbone.width": 50_000}
     gossip, server = config("dpsgd", **keys), config(**keys, **COHORT)

@@ -582,6 +582,7 @@ def test_old_hashes_are_distinguished_from_code_changes(workdir):
     assert output.startswith("1 of these runs were saved by a fedscale version that hashed only")
 
 
+@pytest.mark.slow
 def test_only_the_changed_component_is_reported(workdir):
     def grid():
         parts = {"merge.name": "trimmed.py:Trimmed", "optimizer.name": "sign.py:Sign"}

@@ -144,6 +144,7 @@ def test_every_method_is_listed():
     "ssdfl",
     "stc",
     "fedopal",
+    "fedopal_restat",
     "fedpft",
     "dense",
     "coboosting",
@@ -279,7 +280,7 @@ def test_diagnostics_are_recorded_and_the_bounds_hold():
     assert plain.tables["rounds"][0]["merge_objective"] is None
 
 
-@pytest.mark.slow_except("ssdfl-more0")
+@pytest.mark.slow
 @pytest.mark.parametrize("method, more", [("ssdfl", {}), ("afl", {"regime.restat": True})])
 def test_runs_whose_steps_are_not_rounds_are_complete(method, more, tmp_path):
     c = config(method, **more)

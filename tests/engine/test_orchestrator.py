@@ -320,6 +320,7 @@ def test_errors_outside_of_training_name_round_and_clients(stage, monkeypatch, t
     assert reading.load(tmp_path / "tiny", "runs")["status"].tolist() == ["failed"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [np.nan, np.inf])
 def test_images_that_are_not_finite_make_the_run_diverge_and_name_the_client(value, tmp_path):
     run = orchestrator(config(), str(tmp_path))

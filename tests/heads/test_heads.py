@@ -72,6 +72,7 @@ def test_message_size():
     assert row["bytes_prompts"] == c.data.clients * 4 * n * d
 
 
+@pytest.mark.slow
 def test_restat_recomputes_statistics():
     first = finish(run(config("fedopal")))
     second = finish(run(config("fedopal", **{"regime.restat": True})))

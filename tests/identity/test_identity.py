@@ -300,6 +300,7 @@ def test_user_modules_are_serialized_by_value(tmp_path):
     assert python("-c", ARRIVES, cwd=tmp_path).splitlines() == [f"{name} {name} True", loss]
 
 
+@pytest.mark.slow
 def test_same_named_modules_in_two_folders_stay_separate(tmp_path, reference_id):
     folders = [
         write(tmp_path / "a"),

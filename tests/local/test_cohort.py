@@ -290,6 +290,7 @@ def diverged(fit):
     return ((fit.steps > 0) & ~fit.loss.isfinite()).tolist()
 
 
+@pytest.mark.slow
 def test_a_diverged_client_does_not_affect_others(any_model):
     samples, start = data(any_model), payload()
     expected = train(any_model, start, samples).params

@@ -261,6 +261,7 @@ def test_mixed_magnitudes_match_the_reference():
     assert relative(merged.phi, phi) < 1e-6
 
 
+@pytest.mark.slow
 @given(st.sampled_from([0.0, 1e3, 1e6]), st.integers(0, 1000))
 @settings(deadline=None, max_examples=30)
 def test_a_common_offset_costs_no_accuracy(offset, seed):

@@ -118,6 +118,7 @@ def late(labels, predicted):
 SMALL = {"rounds": 3, "eval_every": 2, "data.train_size": 60, "data.test_size": 40}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_ray")
 def test_nan_metric_is_stored_as_null(tmp_path):
     """A metric can be undefined on a subsample of the test set."""

@@ -343,6 +343,7 @@ def test_error_names_a_missing_file(tmp_path):
     assert "absent.safetensors" in one_line(error)
 
 
+@pytest.mark.slow
 def test_weights_of_another_architecture_are_refused(tmp_path, nano, small):
     file = tmp_path / "nano.safetensors"
     save_file(nano.state_dict(), file)

@@ -111,6 +111,7 @@ def test_every_training_mode_runs(cache, train):
         torch.testing.assert_close(logits, model(white), atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("side", "warns"), [(12, True), (16, False)])
 def test_strong_downscaling_causes_a_warning(cache, side, warns):
     name = cache("tiny/vit", KNOWN["vit"]["config"], drawn(KNOWN["vit"]["shapes"]))

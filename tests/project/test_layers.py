@@ -13,6 +13,8 @@ import pytest
 from fedscale.config.slots import BASES
 from fedscale.models.learner import Learner
 
+pytestmark = pytest.mark.slow  # These tests share the syntax trees of all modules.
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "fedscale"
 LAYERS = [
@@ -245,7 +247,6 @@ def test_ray_is_imported_in_few_places():
     )
 
 
-@pytest.mark.slow
 def test_a_plan_needs_no_heavy_library():
     code = (
         "import sys, fedscale.config\n"

@@ -31,6 +31,7 @@ def test_generated_pages_are_current(page):
     assert is_current, "Run: python -m analysis.reference"
 
 
+@pytest.mark.slow
 def test_the_reference_documents_every_name_hook_and_argument():
     assert not reference.undocumented()
     page = reference.render_api()

@@ -70,6 +70,7 @@ def test_a_skipped_module_fails_in_ci(run_pytest, tmp_path):
     assert run_pytest(ci="true") == "1 error"
 
 
+@pytest.mark.slow
 def test_every_test_is_in_exactly_one_of_the_two_suites(run_pytest, tmp_path):
     (tmp_path / "tests/test_sample.py").write_text(SELECTION)
     assert run_pytest("-m", "not slow") == "4 passed, 4 deselected"

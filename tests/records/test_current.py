@@ -29,7 +29,7 @@ def statuses(folder, *run_ids):
     return runs.loc[list(run_ids), "version_status"].tolist()
 
 
-@pytest.mark.slow_except("rule.py:Rule")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["rule.py:Rule", "rule:Rule", "lab.rule:Rule", "Rule"])
 def test_the_spelling_of_a_class_does_not_matter(tmp_path, name):
     repeated = write(tmp_path, "rule.py:Rule", "old", 1, trim=1)
@@ -115,6 +115,7 @@ def test_pandas_gets_the_runs_that_tuning_has_not_selected(tmp_path):
     assert completed_runs(folder, "fedprox", "run")["run_id"].tolist() == [untuned.run_id]
 
 
+@pytest.mark.slow
 def test_a_filter_finds_the_runs_with_an_earlier_evaluation_setting(tmp_path):
     for interval in (1, 2):
         write_preset(tmp_path, "fedavg", eval_every=interval)

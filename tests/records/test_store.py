@@ -102,6 +102,7 @@ def test_types_do_not_depend_on_the_data(tmp_path):
     assert pd.read_parquet(tmp_path / "s" / "rounds")["accuracy_mean"].dtype == float
 
 
+@pytest.mark.slow
 def test_the_sweep_folder_as_one_dataset_stacks_the_tables(results):
     (results / "eps" / "_state").mkdir()
     (results / "eps" / "_state" / "x.safetensors").write_bytes(b"state")
@@ -238,6 +239,7 @@ def test_where_takes_columns_of_the_table_and_of_the_run(results):
     assert len(reading.load(results / "eps", "runs", where={"label": records.LABEL})) == 3
 
 
+@pytest.mark.slow
 def test_where_does_not_open_the_files_of_other_runs(live):
     name = reading.load(live / "eps", "runs")["run_id"][0]
     for path in (live / "eps" / "_live" / name).glob("rounds-*"):
@@ -289,6 +291,7 @@ def test_a_replay_overwrites(tmp_path):
     assert reading.load(tmp_path / "s")["accuracy_mean"].max() == pytest.approx(0.6)
 
 
+@pytest.mark.slow
 def test_rounds_are_never_duplicated(tmp_path):
     config = records.config()
     name = records.write(tmp_path, "s", config, upto=0)
@@ -534,7 +537,7 @@ def damage(data, how):
     }[how]
 
 
-@pytest.mark.slow_except("runs-truncated")
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["empty", "truncated", "foreign", "footer", "pages", "one bit"])
 @pytest.mark.parametrize("table", TABLES)
 def test_a_damaged_file_is_named_in_one_line(live, table, how):
@@ -578,6 +581,7 @@ def test_foreign_files_are_reported(live):
         reading.load(results / "eps")
 
 
+@pytest.mark.slow
 def test_invalid_folder_table_or_column_raises(results, monkeypatch):
     monkeypatch.chdir(results)
     with pytest.raises(StoreError, match=r"^\.: .*not the folder of a sweep .*sweeps in it: eps$"):

@@ -91,7 +91,7 @@ class Mine(fs.Algorithm):
         return super().client_update(client, message)
 
 
-@pytest.mark.slow_except("fedavg-settings0-*", "cfl-settings5-*")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "settings", "cause"),
     [
@@ -114,6 +114,7 @@ def test_runs_of_the_fifth_release_are_reported(method, settings, cause):
     assert not messages(run, provenance.versions())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("width", "warns"), [(8, True), (16, False)])
 def test_thin_resnets_of_the_sixth_release_are_reported(width, warns):
     run = fs.preset("fedavg", **{"backbone.name": "resnet20", "backbone.width": width})
@@ -137,6 +138,7 @@ def test_a_metric_of_several_outputs_is_reported():
     assert "several regression outputs" in messages(run)[0]
 
 
+@pytest.mark.slow
 def test_resumed_and_extended_runs_are_reported_but_unrelated_ones_are_not():
     run = fs.preset("fedavg", merge=LocalNorm(), rounds=2)
     assert messages(run, provenance.versions(), provenance.changed_versions(OLD))
@@ -195,6 +197,7 @@ def test_a_similar_run_is_reported_only_if_it_has_the_affected_setting(
     assert cause not in str(messages(without, planned=planned))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slot", "reader", "other", "content", "cause"),
     [

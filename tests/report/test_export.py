@@ -102,6 +102,7 @@ def test_the_command_writes_one_table_in_every_format(results, capsys):
     assert not (results / "figures").exists()
 
 
+@pytest.mark.slow
 def test_the_frame_has_the_numbers_in_their_units(stored):
     values = "accuracy,total_bytes_sent,bytes_downloaded,gradient_steps,total_gradient_steps"
     comparison = fs.compare(stored, columns="data.alpha", values=values)

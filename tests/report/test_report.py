@@ -183,6 +183,7 @@ def test_caption_names_methods_without_shared_seeds(tmp_path):
     assert "No difference is given for afl: no seed matches" in output
 
 
+@pytest.mark.slow
 def test_deterministic_methods_have_no_interval(rounds):
     same = rounds.assign(accuracy_mean=np.where(rounds["label"] == "", 0.501, 0.5))
     table = tables.sweep_table(same, "merge.epsilon")
@@ -435,6 +436,7 @@ def grid(tmp_path_factory):
     return reading.load(root / "g")
 
 
+@pytest.mark.slow
 def test_two_keys_are_never_averaged_into_one(grid):
     for keys in (["merge.lam", "graph.name"], "merge.lam"):
         table = tables.sweep_table(grid, keys)
@@ -768,7 +770,7 @@ def test_methods_are_plotted_at_their_ticks(tmp_path):
         assert line(axes, name)[0].tolist() == [place]
 
 
-@pytest.mark.slow_except("names0-True")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "names, slanted",
     [

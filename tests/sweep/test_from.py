@@ -135,6 +135,7 @@ def test_a_benchmark_supplies_its_custom_model():
     assert planned("fedavg --benchmark lab.py:OURS")[0].run_id == winner.run_id
 
 
+@pytest.mark.slow
 def test_stored_names_of_code_are_not_loaded():
     winner = fs.preset("fedavg", **{"algorithm.name": "mine.py:Mine", "algorithm.beta": 0.1})
     store_winners((winner, ["algorithm.beta"], ""))

@@ -114,7 +114,7 @@ def test_a_dry_run_predicts_which_runs_wait_and_which_are_reused(
     assert predicted().tuning_seconds(lambda run: 1, 1) == 0
 
 
-@pytest.mark.slow_except("2-1")
+@pytest.mark.slow
 @pytest.mark.parametrize("trials, warnings", [(2, 1), (3, 0)])
 def test_a_setting_that_no_trial_varied_is_reported(tmp_path, trials, warnings):
     plan = plan_of(tmp_path, methods=["fedavg", "fedsam"], tune=trials, grid={})
@@ -173,6 +173,7 @@ class Child(Parent):
     pass
 
 
+@pytest.mark.slow
 def test_a_method_tries_the_winner_of_its_baseline_at_the_same_grid_point(tmp_path):
     grid = {**RIDGE, "data.alpha": [0.1, 1.0]}
     plan = plan_of(tmp_path, [Child, Parent, "fedavg"], 3, grid=grid)
@@ -220,6 +221,7 @@ def test_a_lost_node_leaves_the_race_open_and_divergence_ends_it(tmp_path):
     assert [(each.remaining, each.select()) for each in plan.searches] == [(0, None)] * 2
 
 
+@pytest.mark.slow
 def test_searches_with_the_same_runs_never_train_one_twice_at_once(tmp_path):
     plan = plan_of(tmp_path, tune=2, grid={**RIDGE, "rounds": [5, 9]}, tune_overrides={"rounds": 2})
     simulate(plan, rate, 64)

@@ -122,6 +122,7 @@ def test_dry_run_starts_and_writes_nothing(tmp_path):
     assert not (tmp_path / "none").exists()
 
 
+@pytest.mark.slow_except("flags0-seeds=0,0", "flags7---seeds 3", "flags14-*")
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
@@ -158,6 +159,7 @@ def test_invalid_flags_are_reported_in_one_line(
     assert captured.err.count("\n") == 1 and message in captured.err
 
 
+@pytest.mark.slow
 def test_rejected_command_deletes_no_results(grid, run_in_process):
     results, _ = grid
     before = fedscale.load(results / "dfrost_eps", "runs")

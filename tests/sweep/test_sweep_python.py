@@ -322,6 +322,7 @@ def test_search_can_vary_the_size_of_in_memory_data(tmp_path):
     assert sweep.runs["data.train_size"].between(40, 120).all()
 
 
+@pytest.mark.slow
 def test_saved_runs_with_other_settings_are_reported():
     def grid(**keys):
         sweep = Sweep("dfrost", grid={"merge.epsilon": (0.1, 1)}, seeds=1, **keys)

@@ -153,6 +153,7 @@ def test_a_rerun_gets_a_new_tracked_run_only_if_its_results_differ(sweep, client
     assert best.info.run_name == name
 
 
+@pytest.mark.slow
 def test_a_run_that_an_earlier_release_tracked_in_part_is_completed(sweep, client):
     name = sweep.write()
     old = client.create_run(client.create_experiment(sweep.name), run_name=name).info.run_id
@@ -255,6 +256,7 @@ def test_a_tracker_that_was_down_catches_up_during_the_sweep(sweep, fake):
     assert fake.steps == {name: [2, 4, 6]} and len(sweep.messages) == 1
 
 
+@pytest.mark.slow
 def test_rejected_runs_do_not_block_the_others_and_the_remedy_is_named(sweep, fake):
     *rejected, last = (sweep.write(seed=seed) for seed in range(delivery.MAX_ERRORS + 1))
     fake.before = lambda run_id: 1 / (run_id not in rejected)

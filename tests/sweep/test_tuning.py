@@ -159,6 +159,7 @@ def test_custom_components_declare_ranges_and_choices(tmp_path):
     assert axes == {"local.pull": fs.Axis((), 0.1, 5, True), "local.repeats": fs.Axis((1, 2, 3))}
 
 
+@pytest.mark.slow
 def test_longer_cycles_buy_no_training(tmp_path):
     plan = plan_of(tmp_path, "sdfl", tune_overrides={"rounds": 10})
     (only,), (points,) = plan.searches, search(plan, lambda run: run.regime.tau_a)
@@ -271,6 +272,7 @@ def test_a_range_for_lora_alpha_starts_at_the_rank(tmp_path, cache):
         plan_of(tmp_path, grid=grid)
 
 
+@pytest.mark.slow
 def test_an_invalid_combination_counts_as_a_failed_trial(tmp_path):
     class Ordered(fs.Local):
         low: float = 0.0

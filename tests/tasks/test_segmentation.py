@@ -237,6 +237,7 @@ def test_grey_levels_become_classes(levels, ending, tmp_path):
     assert np.array_equal(stored(tmp_path)[1], expected[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", ["masks/{}.png", "masks/other{}.png"])
 def test_other_tasks_read_image_and_mask_folders_as_classes(names, tmp_path):
     write(tmp_path, *scenes(), mask=names)

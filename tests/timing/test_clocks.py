@@ -118,7 +118,7 @@ def test_compression_shortens_the_upload(method):
     assert column(session) == approx([10 + share, 20 + 2 * share])
 
 
-@pytest.mark.slow_except("scaffold")
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_transformers")
 @pytest.mark.parametrize("method", ["scaffold", "fedbn", "dfrost", "ssdfl", "fedopal", "afl"])
 def test_clock_changes_no_model(method):

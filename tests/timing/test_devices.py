@@ -49,6 +49,7 @@ def test_spreadsheet_exports_give_the_same_devices(content, tmp_path):
     np.testing.assert_allclose(rows, [[1.5, 2, 20, 0.05, 0.9], [3, 0.5, 8, 0, 1]])
 
 
+@pytest.mark.slow_except("-empty", "speed,bandwidth *", "speed *")
 @pytest.mark.parametrize(
     ("content", "message"),
     [

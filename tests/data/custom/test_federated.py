@@ -302,6 +302,7 @@ def test_sites_keep_their_classes_and_splits(pattern, options):
     assert "val/" in warnings_of(data) and is_corrected("d", natural=True)
 
 
+@pytest.mark.slow
 def test_domain_folders_need_a_statement_that_they_are_not_classes():
     for domain in ("art", "photo"):
         write_images("d/{domain}/{label}", 5, domain=domain)

@@ -155,6 +155,7 @@ def write_images(place, nested=""):
         Image.fromarray(image).save(folder / f"{number:03}.png")
 
 
+@pytest.mark.slow
 def test_enclosing_folders_and_system_files_are_skipped():
     write_images("photos", "photos/all")
     for junk in (

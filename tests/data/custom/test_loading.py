@@ -122,7 +122,7 @@ def test_changed_content_with_equal_size_and_mtime_is_detected(monkeypatch):
     assert names[0] != names[1]
 
 
-@pytest.mark.slow_except("add")
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["add", "remove", "overwrite all"])
 def test_a_large_folder_that_changes_right_after_its_listing_is_read_again(monkeypatch, change):
     monkeypatch.setattr(time, "monotonic", lambda: 0.0)
@@ -625,6 +625,7 @@ BAD = {
 }
 
 
+@pytest.mark.slow_except("no such folder", "an image without a class", "other test samples")
 @pytest.mark.parametrize("name", BAD)
 def test_invalid_files_give_a_one_line_error(name, capsys, monkeypatch):
     make, text = BAD[name]
@@ -735,6 +736,7 @@ def test_image_folder_per_client():
         small_config(**{"data.name": "beds"})
 
 
+@pytest.mark.slow
 def test_suspicious_folder_layouts_are_reported(caplog):
     for client in ("oslo", "bergen"):
         write_images(Path("wards"))

@@ -159,6 +159,7 @@ def test_validation_files_choose_the_round_and_leave_training_unchanged(method):
     assert run.rounds["validation_value"].max() == pytest.approx(np.mean(hits))
 
 
+@pytest.mark.slow
 def test_validation_files_do_not_affect_the_scale_of_regression_targets():
     run = config(write() | STOPPING | {"task.name": "regression", "data.label": "a"})
     targets = table(ids("train"))["a"].to_numpy()
@@ -247,6 +248,7 @@ def test_validation_texts_stay_apart_when_they_are_cut_into_sequences(pack):
             assert {*dataset.train.images[0][rows].ravel()} - {-1, 999} == {*ids(split, [site])}
 
 
+@pytest.mark.slow
 def test_samples_that_a_partition_or_personal_scores_leave_out_are_reported():
     keys = write(splits=["train", "test"])
     one_class = {"data.partition": FirstTen, "data.clients": 2}

@@ -303,7 +303,7 @@ WARNED = {
 }
 
 
-@pytest.mark.slow_except("softmax", "a state")
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WARNED)
 def test_common_mistakes_give_a_warning(name):
     network, message = WARNED[name]
@@ -382,6 +382,7 @@ def test_lazy_initialization_is_seeded_and_keeps_statistics():
     assert not torch.equal(drawn["head.weight"][0], initial[0]["head.weight"][0])
 
 
+@pytest.mark.slow
 def test_default_dtype_does_not_affect_results():
     def network():
         return small()
@@ -396,6 +397,7 @@ def test_default_dtype_does_not_affect_results():
     assert all(np.array_equal(v, expected.payload[k]) for k, v in result.payload.items())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("train", ["all", "head"])
 def test_weights_of_another_architecture_are_rejected(train, tmp_path):
     def make(num_classes, width=8):

@@ -204,6 +204,7 @@ def test_rouge_of_ascii_equals_the_library():
         assert compare_answers([a], [b])[0] == scorer.score(b, a)["rougeL"].fmeasure
 
 
+@pytest.mark.slow
 def test_chat_templates_see_neither_the_clock_nor_the_global_generator():
     tokenizer = languages.tokenizer(True)
     tokenizer.chat_template = (
@@ -217,6 +218,7 @@ def test_chat_templates_see_neither_the_clock_nor_the_global_generator():
     assert chat.render(messages) == text and random.getstate() == state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("messages", "size", "message"),
     [(2, 5_100_000, "example 6 has 10.2 MB"), (2002, 1, "has 2,002 messages")],
