@@ -206,13 +206,13 @@ def critical_value(seeds: Any, count: int) -> Any:
     return stdtrit(seeds - 1, 1 - ERROR / 2 / max(count, 1))
 
 
-def half_width(paired_differences: pd.Series, count: int) -> float:
+def half_width(paired_differences: pd.Series | np.ndarray, count: int) -> float:
     """Return the half-width of the t-interval of a mean difference, one of `count` in a table.
 
     It is NaN for two seeds, where it would span 13 standard errors, and for identical differences,
     because deterministic methods repeat a single measurement.
     """
-    values = paired_differences.to_numpy(float)
+    values = np.asarray(paired_differences, float)
     values = values[~np.isnan(values)]
     if len(values) < MIN_SEEDS:
         return np.nan

@@ -33,7 +33,7 @@ def share_of_stars(lead, searches, count):
     rng = np.random.default_rng(0)
     by_search = np.tile(rng.normal(0, 0.8, (2, count, 5)), 4)
     first, second = by_search + rng.normal(0, 1.2, (2, count, 20))
-    found = [interval(pd.Series(row), searches, 1) for row in lead + first - second]
+    found = [interval(dict(enumerate(row)), searches, 1) for row in lead + first - second]
     return np.mean([abs(mean) > half_width for mean, half_width in found])
 
 
@@ -48,7 +48,7 @@ def test_five_repeats_find_a_lead_of_four_standard_deviations():
 
 
 def test_seeds_that_share_a_search_on_either_side_count_once():
-    values = pd.Series(np.arange(12.0) ** 2)
+    values = dict(enumerate(np.arange(12.0) ** 2))
     assert interval(values, dealt(6, 12) + dealt(3, 12), 1) == interval(values, dealt(3, 12), 1)
     assert np.isnan(interval(values, dealt(4, 12) + dealt(3, 12), 1).half_width)
 

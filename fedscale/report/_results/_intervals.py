@@ -10,7 +10,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
-import pandas as pd
 
 from fedscale.records.tuning import Selection
 from fedscale.report import differences
@@ -37,18 +36,18 @@ def searches_of(selection_by_seed: Mapping[int, Selection]) -> Searches:
     return [*map(frozenset, seeds_by_repeat.values())]
 
 
-def interval(by_seed: pd.Series, searches: Searches, comparisons: int) -> Interval:
+def interval(by_seed: Mapping[int, float], searches: Searches, comparisons: int) -> Interval:
     """Return the t-interval of paired differences, given the `searches` of both sides."""
-    samples = by_seed.dropna().astype(float)
+    samples = np.array([*by_seed.values()], float)
     if searches:
         # Seeds that share a search on either side are dependent, and so form one group.
         group_of = np.arange(len(samples))
         for seeds in searches:
-            joined = group_of[samples.index.isin(seeds)]
+            joined = group_of[[seed in seeds for seed in by_seed]]
             if len(joined):
                 group_of[np.isin(group_of, joined)] = joined.min()
-        samples = samples.groupby(group_of).mean()
-    return Interval(samples.mean(), differences.half_width(samples, comparisons))
+        samples = np.array([samples[group_of == group].mean() for group in np.unique(group_of)])
+    return Interval(float(samples.mean()), differences.half_width(samples, comparisons))
 
 
 def tuning_caveats(selections: Iterable[Selection]) -> list[str]:

@@ -137,20 +137,22 @@ def _difference(
     cell: Sample, baseline: Sample, factor: float, comparisons: int, is_adaptive: bool
 ) -> Interval:
     # `score_resolution` needs accuracies as fractions, so percentages are converted back.
-    scores = pd.Series(cell.by_seed, dtype=float) / factor
-    baseline_scores = pd.Series(baseline.by_seed, dtype=float) / factor
-    by_seed = differences.paired(scores, baseline_scores).dropna()
+    scores = {seed: value / factor for seed, value in cell.by_seed.items()}
+    others = {seed: value / factor for seed, value in baseline.by_seed.items()}
+    by_seed = {seed: score - others[seed] for seed, score in scores.items() if seed in others}
     mean, half_width = interval(by_seed, [*cell.searches, *baseline.searches], comparisons)
     has_enough_seeds = len(by_seed) >= differences.MIN_SEEDS
     if is_adaptive and cell.missing in _LOST:
         half_width = math.nan
     elif is_adaptive and has_enough_seeds:
         worst = pd.Series([run.worst for run in (*cell.runs, *baseline.runs)], dtype=float)
-        resolution = sequential.score_resolution(scores, baseline_scores, worst)
-        verdict = sequential.judge([*by_seed], within=0, count=comparisons, resolution=resolution)
+        resolution = sequential.score_resolution(pd.Series(scores), pd.Series(others), worst)
+        verdict = sequential.judge(
+            [*by_seed.values()], within=0, count=comparisons, resolution=resolution
+        )
         half_width = verdict.half_width or math.nan
     # Identical differences get no interval, which would suggest significance. A tie cannot do so.
-    if has_enough_seeds and math.isnan(half_width) and not by_seed.any():
+    if has_enough_seeds and math.isnan(half_width) and not any(by_seed.values()):
         half_width = 0.0
     return Interval(factor * mean, factor * half_width)
 
