@@ -4,8 +4,9 @@ Command: python benchmarks/paper_runs.py [example] [cnn] [--against CHECKOUT] [-
 
 `example` is D-FROST as `make sweep` runs it, and its time is all of `fs.run`. `cnn` has the model,
 batches and optimizers of SSD-FL's table I, with fewer steps. Its time is that of the rounds that
-train, including their mixing and checks, and it is also compared with a channels-last PyTorch loop.
-Each system has its own process with one thread, and they take turns.
+train, including their mixing and checks. It is also compared with a PyTorch loop, in the default
+layout (`loop`) and channels-last (`nhwc`). Each system has its own process with one thread, and
+they take turns.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from fedscale.local.optimizers import assign_optimizers
 from fedscale.report._reproduction.experiments import Experiments
 
 ONE_THREAD = {"cpus_per_worker": 1, "gpus_per_worker": "0", "workers": 0}
+LOOP_LAYOUTS = {"loop": torch.contiguous_format, "nhwc": CHANNELS_LAST}
 ROUNDS = 2
 """The timed rounds of the CNN."""
 
@@ -59,7 +61,7 @@ def fedscale_rounds(config: RunConfig) -> Callable[[], int]:
     return lambda: system.train(system.sample())
 
 
-def loop_rounds(config: RunConfig) -> Callable[[], int]:
+def loop_rounds(config: RunConfig, layout: torch.memory_format) -> Callable[[], int]:
     """Return the same for a loop with a module and an optimizer per client. It does not mix."""
     problem = load_problem(config)
     cnn = config.backbone.learner(config, problem, "float32", "cpu")
@@ -67,7 +69,7 @@ def loop_rounds(config: RunConfig) -> Callable[[], int]:
     labels = torch.tensor(problem.dataset.train.labels)
     clients = []
     for _, mu, momentum in assign_optimizers(config.seed, range(config.data.clients)):
-        model = Plain(cnn, CHANNELS_LAST).to(memory_format=CHANNELS_LAST)
+        model = Plain(cnn, layout).to(memory_format=layout)
         optimizer = torch.optim.SGD(model.parameters(), config.local.lr, momentum)
         anchors = [(weight, weight.detach().clone()) for weight in model.parameters() if mu]
         clients.append((model, optimizer, mu, anchors))
@@ -100,9 +102,10 @@ def run_child(system: str, case: str, steps: str) -> None:
     """Measure one system, and print the result for `interleave`."""
     if case == "example":
         seconds = time_example()
+    elif system in LOOP_LAYOUTS:
+        seconds = time_rounds(loop_rounds(cnn_config(int(steps)), LOOP_LAYOUTS[system]))
     else:
-        prepare = loop_rounds if system == "loop" else fedscale_rounds
-        seconds = time_rounds(prepare(cnn_config(int(steps))))
+        seconds = time_rounds(fedscale_rounds(cnn_config(int(steps))))
     print(f"\n{MARKER}{json.dumps({'seconds': seconds, 'peak_gb': peak_gb()})}", flush=True)
 
 
@@ -113,7 +116,7 @@ def run_child(system: str, case: str, steps: str) -> None:
 def main(cases: tuple[str, ...], against: Path | None, steps: int) -> None:
     """Print a line for each case and system."""
     for case in cases or ("example", "cnn"):
-        systems = ["fedscale", "loop"] if case == "cnn" else ["fedscale"]
+        systems = ["fedscale", *LOOP_LAYOUTS] if case == "cnn" else ["fedscale"]
         compare(__file__, systems, against, case, str(steps))
 
 
