@@ -13,6 +13,7 @@ from fedscale.algorithms.fedlc import FedLC
 from fedscale.algorithms.fedper import FedPer
 from fedscale.algorithms.fedsam import FedSAM
 from fedscale.compat.suspect_runs import reuse_warnings
+from fedscale.engine.errors import ClientFailedError
 from fedscale.records import provenance
 from tests.algorithms.test_batched import LIVE, assert_same_results, config, trained, with_loss
 from tests.support import tabular
@@ -84,6 +85,14 @@ def test_the_fallback_works_in_gossip_and_with_adam(loss, keys):
 def test_a_loss_that_is_not_finite_still_diverges():
     with pytest.raises(fs.DivergedError):
         trained(with_loss(lambda client, outputs, y: client.loss(outputs, y) / 0))
+
+
+def test_too_few_classes_in_one_hot_still_fail():
+    def loss(client, outputs, y):
+        return F.mse_loss(outputs[:, :2], F.one_hot(y, 2).float())
+
+    with pytest.raises(ClientFailedError, match="num_classes"):
+        trained(with_loss(loss), **EVERYONE, **{"data.partition": "iid"})
 
 
 def test_an_operator_without_a_batching_rule_causes_no_warning():

@@ -71,7 +71,8 @@ class BatchedLoss:
     def __init__(self, hook: Callable[..., Tensor], clients: Sequence[Client]) -> None:
         self._hook = hook
         self._clients = clients
-        self._may_vectorize = True
+        # Under vmap, `one_hot` gives zeros for a label that is out of range, instead of an error.
+        self._may_vectorize = "one_hot" not in _names_in_algorithm(clients[0])
         self._checks_early = not clients[0]._has_one_batch
         self._single_client_members = _SINGLE_CLIENT_MEMBERS
         # Between mini-batches, the state stays on the device. A discarded attempt could change it.
@@ -140,7 +141,11 @@ def reads_label_counts(client: Client) -> bool:
 
     If this overlooks a use, the call under `torch.vmap` fails, and the hook is called per client.
     """
-    return "label_counts" in referenced_names(type(client._environment.run.algorithm))
+    return "label_counts" in _names_in_algorithm(client)
+
+
+def _names_in_algorithm(client: Client) -> Set[str]:
+    return referenced_names(type(client._environment.run.algorithm))
 
 
 def _check_dependence(loss: Tensor, outputs_node: Node | None) -> None:
