@@ -12,6 +12,8 @@ SWEEP = Sweep(
     pretrained={"local.prompt_lr": 0.01},
     paper={"data.name": "cifar100"},
     grid={"local.mu": Axis((0.0, 0.01, 0.1, 0.5, 1.0), low=1e-3, high=10.0, log=True)},
+    # A large μ only freezes the prompts. So does this rate, whose steps vanish in rounding.
+    references={"frozen prompts": ("fedopal", {"local.prompt_lr": 1e-20})},
     report=declare("local.mu", figure="one_shot_curve"),
 )
 
