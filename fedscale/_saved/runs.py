@@ -48,6 +48,7 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
         >>> fs.load_run("results/runs", run.config.run_id).summary["round"]
         2
     """
+    run_id = str(run_id).partition("~")[0]  # A program may take it from a checkpoint's file name.
     saved = None
     if reading.is_sweep(folder):  # The checkpoint is read first, because it is written last.
         saved = _verified_checkpoint.of_results(folder, run_id)

@@ -34,7 +34,7 @@ def test_a_returning_node_leaves_the_final_model(tmp_path):
     successor = finish(orchestrator(run, str(tmp_path), resume=True))
     rows = reading.load(tmp_path / "tiny")
     suspended.advance()
-    loaded = fs.load_run(tmp_path / "tiny", run.run_id)
+    loaded = fs.load_run(tmp_path / "tiny", min(tmp_path.glob("tiny/_state/*")).stem)
     assert loaded.summary["round"] == 3 and same(loaded.payload, successor.payload())
     assert reading.load(tmp_path / "tiny").equals(rows)
 
