@@ -277,6 +277,7 @@ class Frame:
             notes.append(_missing_values_note(missing_counts))
         if ignored:
             notes.append(f"ignored columns: {format_ignored(ignored)}")
+            notes.append(Info("to use such a column as a feature, name it in data.keep_columns"))
         return Features(
             items=np.concatenate(encoded_columns, axis=1),
             names=tuple(feature_names),
