@@ -1,6 +1,6 @@
 """Write the results of one attempt to train a run.
 
-An attempt writes and deletes only files whose names contain its ID. One that resumes a run first
+An attempt writes only files whose names contain its ID. One that resumes a run first
 copies its predecessor's checkpoint and rows. A predecessor that is still alive, for example on a
 node that was suspended, can thus only change files that readers ignore (`_index`).
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import pyarrow.compute as pc
@@ -79,8 +80,15 @@ class Attempt:
             self._writes = False  # Nothing is left to train, so the stored result stays as it is.
         else:
             shards = saved.shards.rows | saved.shards.facts | saved.shards.best
-            own_files.take_over(source, main_file, shards)
-            self._copy_rows(index.read_own_files(copy), saved.round)
+            try:
+                own_files.take_over(source, main_file, shards)
+                self._copy_rows(index.read_own_files(copy), saved.round)
+            except files.StoreError:
+                with suppress(files.StoreError):  # Retries must not fill a disk with copies.
+                    own_files.remove()
+                raise
+            if copy.status == "failed":  # That attempt has certainly ended.
+                source.remove()
         self.resumes = True
 
     def _copy_rows(self, results: packs.Rows, last_round: int) -> None:

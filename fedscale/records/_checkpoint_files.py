@@ -91,6 +91,11 @@ class CheckpointFiles(NamedTuple):
             self._put(self.final, self._get(self.interim))
         files.remove(self.folder, self.interim)
 
+    def remove(self) -> None:
+        """Delete the attempt's checkpoint."""
+        system, folder = files.locate(self.folder)
+        _remove(system, self._replace(folder=folder))
+
     def _get(self, name: str) -> bytes:
         content = files.read_bytes(self.folder, name)
         if content is None:

@@ -100,6 +100,19 @@ def test_an_attempt_that_fails_at_once_keeps_the_progress(tmp_path):
     assert_stored_once(tmp_path)
 
 
+def test_retries_do_not_fill_the_disk_with_checkpoints(tmp_path, monkeypatch):
+    def full(*_):
+        raise fs.StoreError("No space left on device")
+
+    Writer(tmp_path, 1.0).train(2).record("failed")
+    with monkeypatch.context() as patch, pytest.raises(fs.StoreError):
+        patch.setattr(packs, "unpack_run", full)
+        Writer(tmp_path, 2.0)
+    Writer(tmp_path, 3.0)
+    assert result(tmp_path) == ("running", [1, 1], 1)
+    assert len(list(tmp_path.glob("s/_state/*"))) == 1
+
+
 def test_a_pruned_run_can_be_continued_and_pruned_again(tmp_path):
     for value in (1, 2):
         writer = Writer(tmp_path, float(value)).train(value)
