@@ -147,11 +147,15 @@ class Packer:
         self.packed = set[str]()
         """The IDs of the runs in all packs."""
         self._duplicated_ids = set[str]()
-        for run_ids in members(listing).values():
+        ids_by_pack = members(listing)
+        for run_ids in ids_by_pack.values():
             self._duplicated_ids |= self.packed & run_ids
             self.packed |= run_ids
         self.number = last_number(listing.packs["runs"])
         """The highest number of a pack."""
+        numbered = [name for name in ids_by_pack if name.startswith("pack-")]
+        self.last = ids_by_pack[max(numbered)] if numbered else set[str]()
+        """The IDs of the runs in that pack."""
 
     def _read_index(self) -> RunIndex:
         return RunIndex.read_undamaged(list_results(self.system, self.folder))
@@ -192,7 +196,8 @@ class Packer:
                 attempt = index.chosen[run_id].attempt
                 _checkpoint_files.keep_only(self.system, self.folder, run_id, attempt)
         self.packed.update(results_by_run)
-        return write_pack(self.system, self.folder, self._next_prefix(), results_by_run)
+        self.last = set(results_by_run)
+        return _write_new_pack(self.system, self.folder, self._next_prefix(), results_by_run)
 
 
 class _SingleRunPacker(Packer):
@@ -235,7 +240,32 @@ def _numbered_prefix(number: int) -> str:
 
 
 @_exclusive()
-def write_pack(system: fs.FileSystem, folder: str, prefix: str, ended: dict[str, Rows]) -> int:
+def write_pack(
+    system: fs.FileSystem, folder: str, name: str, there: set[str], ended: dict[str, Rows]
+) -> int:
+    """Move the runs `ended` into the pack `name`, which keeps only the runs `there`; count them.
+
+    fedscale no longer calls this function, because a merge can overwrite a pack with a fixed name.
+    """
+    if not ended:
+        return 0
+    for table in ORDER:
+        path = f"{folder}/{table}/{name}"
+        parts = [part for results in ended.values() for part in results[table]]
+        if there and files._is_file(system, path):
+            parts.insert(0, select_runs(read_file(system, table, RunFile(path)), there))
+        if any(map(len, parts)):
+            rows = concatenate_tables(parts)
+            write_columns(system, folder, table, rows.schema)
+            write(system, path, rows)
+        else:
+            files._delete(system, path)
+    _remove(system, (f"{folder}/{LIVE}/{run_id}" for run_id in ended))
+    return len(ended)
+
+
+@_exclusive()
+def _write_new_pack(system: fs.FileSystem, folder: str, prefix: str, ended: dict[str, Rows]) -> int:
     """Move the results of finished runs into a new pack, and return the number of runs.
 
     Args:

@@ -86,7 +86,7 @@ def copy(
                 # `adopt` returns the run's row with this sweep's name, configuration and label.
                 results["runs"] = [adopt(results, sweep, configs[run_id], labels.get(run_id, ""))]
             pack_number += 1
-            packs.write_pack(system, folder, packs._numbered_prefix(pack_number), batch)
+            packs._write_new_pack(system, folder, packs._numbered_prefix(pack_number), batch)
             copied_from |= dict.fromkeys(batch, source)
             missing_ids -= batch.keys()
     return copied_from
