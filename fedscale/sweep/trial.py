@@ -137,8 +137,8 @@ class Trial(tune.Trainable):
         if _check and (problem := _check.prepare_process()):
             raise RuntimeError(f"node {socket.gethostname()} cannot take runs: {problem}")
         output.ignore_write_errors()
-        self._storage_errors = 0
-        """The number of consecutive attempts in this process that have had a storage error."""
+        self._transient_errors = 0
+        """The number of consecutive attempts in this process whose errors may pass with time."""
         self._use_context(shared)
         self.shared_reference: Any = None
         """Ray's object reference to `self.shared`, or None while that is the one passed here."""
@@ -273,7 +273,7 @@ class Trial(tune.Trainable):
         `conclusive` is False after an infrastructure failure, such as a dead worker or a full disk,
         which says nothing about the hyperparameters. Printed output goes to the run's log file.
         """
-        outage.back_off(self._storage_errors)
+        outage.back_off(self._transient_errors)
         config = self.waiting[0]
         self.traceback = ""  # `_advance` sets this if the run fails.
         try:
@@ -318,7 +318,8 @@ class Trial(tune.Trainable):
             if is_conflict or isinstance(error, UnusableGpuError):
                 fatal_error = error
 
-        self._storage_errors = self._storage_errors + 1 if outcome is Outcome.STORAGE_ERROR else 0
+        may_pass = outcome in (Outcome.STORAGE_ERROR, Outcome.SHORTAGE)
+        self._transient_errors = self._transient_errors + 1 if may_pass else 0
         self.conclusive &= outcome.is_scored
         self.failed |= status == "failed"
         run_score = self.shared.penalty if status in ("failed", "diverged") else self.latest

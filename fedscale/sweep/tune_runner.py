@@ -456,6 +456,7 @@ class TuneRunner:
         run, reason = pruned
         store.set_status(plan.request.results, plan.sweep.name, run.run_id, "pruned", reason)
         self.tracking.changed([run.run_id])
+        plan._compaction.add(run.run_id, self.console)
         untrained_rounds = run.total_steps - result["reached"]
         self._started_rounds -= untrained_rounds
         skipped_runs = len(plan.request.seeds) - 1

@@ -98,6 +98,8 @@ def cluster(monkeypatch, clock):
         (ClientFailedError(f"round 1: OSError: {FULL}"), Outcome.STORAGE_ERROR),
         (fs.WorkerLostError("died"), Outcome.MACHINE_ERROR),
         (FileNotFoundError(errno.ENOENT, "No such file"), Outcome.EXCEPTION),
+        (MemoryError(), Outcome.SHORTAGE),
+        (ClientFailedError("round 1, client 0: the GPU ran out of memory"), Outcome.SHORTAGE),
         (NotConnectedError("too sparse"), Outcome.EXCEPTION),
     ],
 )
@@ -142,6 +144,12 @@ def test_a_sweep_without_a_store_stops_after_five_minutes(cluster, clock, names)
     assert 300 < clock.now < 320 and set(sweep.scores.values()) <= {None}
 
 
+def test_a_shortage_is_retried_on_the_only_node_but_does_not_block_a_search(cluster):
+    sweep = cluster("a", 2)
+    sweep.run(lambda _, run: Outcome.RESULT if run and sweep.attempts[2:] else Outcome.SHORTAGE)
+    assert sweep.scores == {0: 0, 1: 1} and sweep.attempts.count(("a", 0)) == 3
+
+
 def test_a_run_that_can_never_be_saved_does_not_block_the_others(cluster):
     sweep = cluster("a")
     sweep.run(lambda node, run: Outcome.RESULT if run else Outcome.STORAGE_ERROR)
@@ -171,7 +179,7 @@ def test_the_driver_waits_only_for_an_outage_and_only_once(tmp_path, clock):
     def num_attempts(message):
         return next(n for n in count(1) if not should_retry(fs.StoreError(message), n))
 
-    assert num_attempts("Permission denied") == 3 and clock.now == 0
+    assert num_attempts("Permission denied") == 5 and clock.now == 0.5 + 1 + 2
     assert num_attempts(FULL.strerror) > 20 and 300 < clock.now < 320
     assert num_attempts(FULL.strerror) == 1
 

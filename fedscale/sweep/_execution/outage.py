@@ -13,7 +13,7 @@ from fedscale.records import files
 PATIENCE_S = 300.0
 """A sweep stops after its store has been unusable for this long."""
 MAX_BACKOFF_S = 15.0
-QUICK_RETRIES = 2
+QUICK_RETRIES = 4
 """How often a request is repeated although the store accepts other requests."""
 
 
@@ -62,8 +62,11 @@ class DriverRetries:
             request.since = time.monotonic()
             request.quick_retries = 0
         if not self._is_outage(error):  # For example, one file may not be readable.
+            if request.quick_retries == QUICK_RETRIES:
+                return False
+            back_off(request.quick_retries)
             request.quick_retries += 1
-            return request.quick_retries <= QUICK_RETRIES
+            return True
         if time.monotonic() - request.since > PATIENCE_S:
             self._has_given_up = True
             return False

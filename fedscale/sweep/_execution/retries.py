@@ -16,7 +16,7 @@ from fedscale.sweep._execution.nodes import Nodes
 from fedscale.sweep._execution.outcomes import Outcome
 
 MAX_PLACEMENTS = 3
-"""A run that fails on this many different sets of nodes is itself the cause."""
+"""A run that fails this often, on different nodes if possible, is itself the cause."""
 URGENT_STORAGE_RETRIES = 2
 """After more storage errors, a run waits behind the new runs, so that it cannot block them."""
 
@@ -85,7 +85,7 @@ class Retries:
         elif result["outcome"] is Outcome.STORAGE_ERROR:
             run.will_retry = self._after_storage_error(run, node_ids[0], result["reason"])
         elif result["fatal"] is None:
-            run.will_retry = self._after_failure(run, node_ids, result["reason"])
+            run.will_retry = self._after_failure(run, node_ids, result["reason"], result["outcome"])
         elif result["outcome"] is Outcome.MACHINE_ERROR:
             run.will_retry = self._after_unusable_gpu(node_ids, result["reason"])
         return run.will_retry
@@ -103,12 +103,15 @@ class Retries:
         is_overdue = time.monotonic() - run.first_storage_error > outage.PATIENCE_S
         return not is_overdue or len(run.storage_errors) <= MAX_WORKER_LOSSES
 
-    def _after_failure(self, run: _OpenRun, node_ids: Sequence[str], reason: str) -> bool:
+    def _after_failure(
+        self, run: _OpenRun, node_ids: Sequence[str], reason: str, outcome: Outcome
+    ) -> bool:
         run.errors |= dict.fromkeys(node_ids, reason)
         run.num_placements += 1
         self.nodes.note_failure(node_ids, run.config.run_id, reason)
         has_other_nodes = self.nodes.has_room(self.nodes.excluded.union(run.errors))
-        return has_other_nodes and run.num_placements < MAX_PLACEMENTS
+        may_succeed = has_other_nodes or outcome is Outcome.SHORTAGE
+        return may_succeed and run.num_placements < MAX_PLACEMENTS
 
     def _after_unusable_gpu(self, node_ids: Sequence[str], reason: str) -> bool:
         if not self.nodes.has_room(self.nodes.excluded.union(node_ids)):

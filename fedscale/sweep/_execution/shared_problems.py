@@ -7,7 +7,7 @@ from typing import Any
 
 import ray
 
-from fedscale.config import ConfigError, RunConfig
+from fedscale.config import RunConfig
 from fedscale.engine.problems import load_problem, problem_key
 
 MAX_KEPT = 4
@@ -30,7 +30,7 @@ class SearchedProblems:
         if key not in self._references:
             try:
                 problem = load_problem(run)
-            except ConfigError:  # The trial fails too, and reports it.
+            except Exception:  # The trial fails too, and reports it.
                 return None
             if len(self._references) == MAX_KEPT:
                 del self._references[next(iter(self._references))]
