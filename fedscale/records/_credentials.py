@@ -9,7 +9,8 @@ Value = TypeVar("Value")
 
 HIDDEN = "HIDDEN"
 SECRET_NAME = (
-    r"(?:token|secret|passw(?:or)?d|credentials?|signature|\bsig|(?:api|[-_.])key(?:_id)?)"
+    r"(?:token|secret|passw(?:or)?d|pwd|credentials?|signature|\bsig"
+    r"|(?:api|access|account|auth|private|secret|subscription)[-_.]?key(?:_?id)?)"
 )
 """The endings of the names of options and URI parameters whose values are secret."""
 
@@ -25,7 +26,9 @@ _LOGIN = re.compile(
 # In other schemes, a name without a password is part of the address, as in abfs://CONTAINER@HOST.
 _TOKEN = re.compile(r"""((?:https?|s3)://)[^\s"/?#]*@""")
 _AFTER_SCHEME = re.compile(r"""://[^\s"']+""")
-_PARAMETER = re.compile(rf"({SECRET_NAME})=[^&,]*[^&,:;)]", re.IGNORECASE)
+# A short value, as in sort_key=name, selects data, and must keep runs apart.
+_LONG_KEY = r"key(?==[\w%+-]{20})"
+_PARAMETER = re.compile(rf"({SECRET_NAME}|{_LONG_KEY})=[^&,]*[^&,:;)]", re.IGNORECASE)
 
 
 def without_credentials(value: Value) -> Value:

@@ -13,6 +13,7 @@ Other sweeps can thus mark a table's numbers as stale, but they never change the
 from __future__ import annotations
 
 import json
+import os
 import posixpath
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -219,6 +220,8 @@ class StoredSweep:
         if source is None:
             return []
         groups = self._recorded_sources(version)
+        if not groups and _is_elsewhere(version.location, source.folder):
+            return []
         if not groups:  # The latest run of each seed is the most likely one.
             runs = self._candidate_sources(source, version).sort_values("start")
             keys = list(runs.filter(["seed", "data.test_client"]))
@@ -367,6 +370,11 @@ def describe(version: Version) -> str:
         return f"the code of {version.class_name}"
     name = posixpath.basename(version.location.partition("?")[0].rstrip("/"))
     return f"the weights from {name}" if version.slot == _inputs.WARM_START else name
+
+
+def _is_elsewhere(location: str, folder: files.Place) -> bool:
+    """Return whether `location` is an existing folder other than `folder`."""
+    return os.path.isdir(location) and os.path.realpath(location) != os.path.realpath(folder)
 
 
 def _renamed(config_text: str, version: Version) -> str:

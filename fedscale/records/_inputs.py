@@ -33,8 +33,13 @@ LOCATION_KEYS = {
 _READ_OPTIONS = (
     *("data.label", "data.text", "data.client", "data.layout", "data.amounts"),
     *("data.masks", "data.mask_classes", "data.mask_ignore"),
+    *("data.use_validation", "data.group_by", "data.keep_columns", "data.exclude_columns"),
 )
-_OPTIONS = {DATA: _READ_OPTIONS, VALIDATION_FILES: _READ_OPTIONS, WARM_START: ("warm_start.run",)}
+_OPTIONS = {
+    DATA: _READ_OPTIONS,
+    VALIDATION_FILES: (*_READ_OPTIONS, "data.test_client"),
+    WARM_START: ("warm_start.run",),
+}
 KEYS = frozenset(
     {*LOCATION_KEYS, *LOCATION_KEYS.values(), *_READ_OPTIONS}
     | {"warm_start.run", "data.partition", "data.test_client"}
@@ -59,7 +64,7 @@ def of_settings(settings: Mapping[str, Any]) -> Iterator[Version]:
 def _is_file_hash(key: str, location: str, settings: Mapping[str, Any]) -> bool:
     """Return whether a hash changes only if the content at `location` does."""
     if key == VALIDATION_FILES:
-        return bool(settings.get("data.layout")) and not settings.get("data.test_client")
+        return bool(settings.get("data.layout") or settings.get("data.use_validation"))
     if key == "backbone.sha256":
         return location != "pretrained"
     return location != "synthetic" and not location.startswith("arrays:")

@@ -11,6 +11,9 @@ from collections.abc import Sequence
 
 from fedscale.records._credentials import HIDDEN, SECRET_NAME, without_credentials
 
+_SECRET = rf"(?:{SECRET_NAME}|[-_.?&]key(?:_id)?)"
+"""A command line identifies no run, so every kind of key can be hidden in it."""
+
 
 def typed_arguments() -> list[str]:
     """Return `sys.argv` without the options that slurm.sh appends for the job's own cluster."""
@@ -40,13 +43,13 @@ def command_line() -> str:
 def _without_credentials(arguments: Sequence[str]) -> list[str]:
     cleaned = []
     for previous, argument in zip(["", *arguments], arguments, strict=False):
-        is_secret = re.fullmatch(rf"-[\w.-]*{SECRET_NAME}", previous, re.IGNORECASE)
+        is_secret = re.fullmatch(rf"-[\w.-]*{_SECRET}", previous, re.IGNORECASE)
         word = without_credentials(argument)
         value = "[^&]*" if "://" in word else ".*"  # Further parameters of a URI are kept.
         # A setting, such as `backbone.cls_token`, is part of the stored configuration anyway.
         is_setting = re.match(r"\w+\.\w+=", word) and "://" not in word
         if not is_setting:
-            word = re.sub(rf"(?i)({SECRET_NAME}|[?&]key)={value}", rf"\1={HIDDEN}", word)
+            word = re.sub(rf"(?i)({_SECRET})={value}", rf"\1={HIDDEN}", word)
         cleaned.append(HIDDEN if is_secret else word)
     return cleaned
 

@@ -13,6 +13,7 @@ from fedscale.config._recording import recording
 from fedscale.records import (
     _current,
     _inherited,
+    _inputs,
     _invocation,
     _revisions,
     _selection_updates,
@@ -115,6 +116,15 @@ def test_a_corrected_file_outdates_its_runs(project):
     kept = fs.preset("fedavg", **TABLE | {"data.name": "faulty.csv"})
     with recording("a/s", [kept], list):  # The old content is now a dataset of its own.
         assert statuses("a/s", old, left, new) == "current current current"
+
+
+def test_validation_files_and_each_reading_of_a_dataset_have_their_own_history():
+    data = {"data.name": "hf:a/b", "data.sha256": "a", "data.split_sha256": "b"}
+    (whole,) = _inputs.of_settings(data)
+    (ablated,) = _inputs.of_settings(data | {"data.exclude_columns": "age"})
+    assert whole.name != ablated.name
+    validated = _inputs.of_settings(data | {"data.use_validation": True})
+    assert [version.code for version in validated] == ["a", "b"]
 
 
 def test_co_authors_may_keep_a_file_in_different_folders(project, monkeypatch):
@@ -247,7 +257,8 @@ def test_a_chain_of_warm_starts_is_stale_kept_and_restorable(project, capsys):
         ("postgres://me:p@ss@host:5432/db", "postgres://host:5432/db"),
         ("https://token@host/x?api_key=abc: denied", "https://host/x?api_key=HIDDEN: denied"),
         ('["abfs://box@host/x?sig=a", "b"]', '["abfs://box@host/x?sig=HIDDEN", "b"]'),
-        ("http://host:8080/model@main?key=train", None),
+        ("http://host:8080/model@main?key=train&sort_key=a", None),
+        (f"https://host?secretKey=a&key={'b' * 20}", "https://host?secretKey=HIDDEN&key=HIDDEN"),
         ('["ray://host:10001","a@b"]', None),
     ],
 )

@@ -79,7 +79,7 @@ def _warn_of_warm_starts(chosen: selecting.Chosen) -> None:
         needed = _housekeeping.needed_by_warm_starts(next(iter(chosen)).root, removed)
     for run_id in sorted(removed & needed.keys()):
         dependent = needed[run_id]
-        listing.echo(f"warning: {dependent} started from {run_id}, and cannot be rerun without it")
+        listing.echo(f"warning: {dependent} started from {run_id}, and may not load without it")
 
 
 @contextmanager
