@@ -114,6 +114,15 @@ def attempts(system: fs.FileSystem, folder: str, run_id: str) -> list[str]:
     return ["", *sorted(name for name in names if re.fullmatch(_ATTEMPT_ID, name))]
 
 
+def restore_markers(folder: files.Place) -> None:
+    """Register the checkpoints that were copied into a sweep's folder without their markers."""
+    system, path = files.locate(folder)
+    marked_ids = {entry.base_name for entry in files._list_folder(system, f"{path}/{_MARKERS}")}
+    for run_id, attempt in map(owner, main_files(system, path)):
+        if run_id not in marked_ids:
+            CheckpointFiles(folder, run_id, attempt).register()
+
+
 def remove_all(system: fs.FileSystem, folder: str, run_id: str) -> None:
     """Delete the checkpoints and markers of all attempts of a run."""
     for attempt in attempts(system, folder, run_id):

@@ -124,6 +124,7 @@ def locked(root: str, names: Collection[str]) -> Iterator[None]:
     with ExitStack() as stack:
         for name in sorted({*names, *owners}):
             stack.enter_context(lock.hold_lock(files.join(root, name), _thread.interrupt_main))
+            _checkpoint_files.restore_markers(files.join(root, name))  # Deleting needs them.
         yield
 
 

@@ -339,6 +339,7 @@ def clean_up(root: Place, sweep: str) -> set[str]:
     index = RunIndex.read_undamaged(listing)
     _drop_uncommitted_rows(index)
     _restore_columns(listing)
+    _checkpoint_files.restore_markers(files.join(root, sweep))
     _discard_replaced(index, index.chosen)
     unpacked_ids = {file.run_id for run_files in listing.run_files.values() for file in run_files}
     return unpacked_ids | index.chosen.keys()

@@ -113,6 +113,14 @@ def test_retries_do_not_fill_the_disk_with_checkpoints(tmp_path, monkeypatch):
     assert len(list(tmp_path.glob("s/_state/*"))) == 1
 
 
+def test_a_checkpoint_that_was_copied_without_its_marker_is_resumed(tmp_path):
+    Writer(tmp_path, 1.0).train(2)
+    shutil.rmtree(tmp_path / "s/_attempts")
+    packs.clean_up(tmp_path, "s")
+    Writer(tmp_path, 2.0).finish()
+    assert result(tmp_path) == ("completed", [1, 1, 2], 2)
+
+
 def test_a_pruned_run_can_be_continued_and_pruned_again(tmp_path):
     for value in (1, 2):
         writer = Writer(tmp_path, float(value)).train(value)
