@@ -52,7 +52,8 @@ def hold_out_per_client(
 ) -> tuple[Partition, Partition]:
     """Return each client's remaining and held-out samples.
 
-    If several clients have samples of a group, the first of them decides for all.
+    If several clients have samples of a group, the first of them decides for all, unless that
+    would leave one of them without training samples.
     """
     if groups is None:
         return partitioning.hold_out_rows(parts, fraction, rng)
@@ -61,6 +62,8 @@ def hold_out_per_client(
     is_first[np.unique(own_groups, return_index=True)[1]] = True
     _, chosen = partitioning.hold_out_rows(_select(parts, is_first), fraction, rng)
     is_held_out = np.isin(own_groups, groups[chosen.indices])
+    is_emptied = (_select(parts, ~is_held_out).sizes == 0) & (parts.sizes > 0)
+    is_held_out &= ~np.isin(own_groups, own_groups[parts.offsets[:-1][is_emptied]])
     return _select(parts, ~is_held_out), _select(parts, is_held_out)
 
 

@@ -53,7 +53,7 @@ def _is_notable(matches: int, reference: np.ndarray, values: np.ndarray) -> bool
 
 
 def _warning(subject: str, name: str, first: str, second: str) -> str:
-    """Word a finding. `report._notes._overlap` recognizes the first two sentences."""
+    """Word a finding. `report._notes._overlap` recognizes these sentences."""
     effect = f"which may inflate {second} scores"
     if name == INPUTS:
         return f"{subject} are among the {first} samples too, {effect}"

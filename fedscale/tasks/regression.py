@@ -43,10 +43,12 @@ class Regression(Task):
         """Reject a training or test split whose labels are constant."""
         train = data.train.targets
         test = data.test.targets
-        if not (np.ptp(train, axis=0).all() and np.ptp(test, axis=0).all()):
+        is_constant = (np.ptp(train, axis=0) == 0) | (np.ptp(test, axis=0) == 0)
+        if is_constant.any():
+            target = f"in target {is_constant.argmax() + 1}, " if is_constant.size > 1 else ""
             raise ValueError(
-                f"the labels of the {len(train):,} training samples or the {len(test):,} test "
-                "samples are all the same, so R² is undefined; check data.label, or raise "
+                f"{target}the labels of the {len(train):,} training samples or the {len(test):,} "
+                "test samples are all the same, so R² is undefined; check data.label, or raise "
                 "data.train_size, data.test_size or data.validation"
             )
 

@@ -8,10 +8,13 @@ import pytest
 
 import fedscale as fs
 from fedscale.data._client_splits import partition_clients, public_rows
+from fedscale.data._groups import hold_out_per_client
 from fedscale.data._overlap import overlap
 from fedscale.data._run_overlap import overlap_warnings
 from fedscale.data._sample_hashes import sorted_hashes
 from fedscale.data.catalogue import Split
+from fedscale.data.partitioning import Partition
+from fedscale.report._notes._overlap import _caveats
 
 pytestmark = pytest.mark.usefixtures("cache")
 KEYS = {"backbone.name": "linear", "data.partition": "iid", "data.clients": 3, "rounds": 1}
@@ -58,6 +61,15 @@ def test_no_group_crosses_a_split(seed):
     assert data.dataset_metadata.shape == (8,)
 
 
+def test_a_client_whose_groups_others_hold_out_still_trains():
+    groups = np.tile(np.arange(4), 2)
+    parts = Partition.from_sizes(np.arange(8), np.array([4, 1, 1, 2]))
+    for seed in range(5):
+        training, held_out = hold_out_per_client(parts, 0.75, np.random.default_rng(seed), groups)
+        assert training.sizes.all()
+        assert set(groups[training.indices]).isdisjoint(groups[held_out.indices])
+
+
 def test_groups_come_from_arrays_indexes_and_clients():
     rows = table(np.random.default_rng(0), 100)
     x, y, groups = rows.iloc[:, :8].to_numpy(), rows.label.to_numpy(), np.arange(100) // 5
@@ -76,6 +88,9 @@ def test_ids_and_groups_in_two_splits_are_reported():
     grouped = {"data.group_by": "patient_id"}
     [warning] = warnings(rows, {})
     assert "20 of 20 test samples" in warning and "data.group_by=patient_id" in warning
+    assert _caveats(pd.DataFrame({"run_id": ["a"], "warnings": [warning]}))
+    visits = rows.assign(visit_id=np.arange(100) // 2)
+    assert "have the patient_id" in warnings(visits, {"data.group_by": "visit_id"})[0]
     assert not warnings(rows, {"data.exclude_columns": "patient_id"})
     assert "share their group with training" in warnings((rows[:90], rows[90:]), grouped)[0]
     for values, cause in [(rows.patient_id.shift(), "1 rows have no value"), (7, "one group")]:

@@ -13,7 +13,7 @@ import numpy as np
 
 from fedscale.data._overlap import INPUTS, TOLERATED_SHARE
 from fedscale.data._sample_hashes import byte_hashes
-from fedscale.data.custom._chosen_columns import require_columns
+from fedscale.data.custom._chosen_columns import match_columns, require_columns
 from fedscale.data.custom.frame import Frame, _has_high_cardinality, _is_id, _is_string, is_prose
 from fedscale.data.custom.mapped import stored_channels
 from fedscale.data.custom.table import BadDataError, RawSplit
@@ -52,7 +52,7 @@ def without_inputs(split: RawSplit, names: Sequence[str]) -> RawSplit:
 
 
 def repeating_identities(
-    splits: Sequence[RawSplit], samples: Samples, is_grouped: bool
+    splits: Sequence[RawSplit], samples: Samples, group_by: str
 ) -> dict[str, np.ndarray]:
     """Return the hashes of the inputs and the codes of each ignored ID, if some are equal."""
     train = splits[0]
@@ -62,9 +62,11 @@ def repeating_identities(
         identities[INPUTS] = np.fromiter(map(hash, items), np.int64, len(items))
     elif items.nbytes <= MAX_SEARCHED_BYTES:
         identities[INPUTS] = byte_hashes(items).view(np.int64)
-    if not (is_grouped or train.built_in):
+    if not train.built_in:
+        stated, _ = match_columns(group_by, _columns(train))
         for name in _ignored_ids(train, samples):
-            identities[name], _ = _encode(splits, name)
+            if name not in stated:
+                identities[name], _ = _encode(splits, name)
     # Users cannot remove the few duplicates of a built-in dataset.
     tolerated = TOLERATED_SHARE * len(splits[-1].labels) if train.built_in else 0
     return {name: codes for name, codes in identities.items() if _repeats(codes) > tolerated}

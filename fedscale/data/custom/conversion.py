@@ -129,7 +129,7 @@ def convert_splits(
         )
     samples = _decode_and_store(samples, store=keep, side=side)
 
-    identities = _identities.repeating_identities(splits, samples, is_grouped=groups is not None)
+    identities = _identities.repeating_identities(splits, samples, _options.group_by)
     if groups is not None:
         identities[GROUPS] = groups
     data = build_dataset(

@@ -14,7 +14,7 @@ from fedscale.records.tuning import Selection
 
 _WARNING = re.compile(
     r"(test|validation|early-stopping) samples "
-    r"(?:are among the|share their group with|equal training samples)"
+    r"(?:are among the|share their group with|have the [^;]+ of a|equal training samples)"
     r"|trained on this run's (validation) samples"
 )
 """Matches the warnings of `data._overlap` and `engine._leakage`, and captures the scored split."""
@@ -28,9 +28,9 @@ def overlapping_splits(
     """Return a caveat for each run that has warned of an overlap, or whose trials have."""
     tuned = selections.keys() & folders.keys()
     trials: dict[str, str] = {}
-    for folder in {str(folders[run_id]).rstrip("/") for run_id in tuned}:
+    for root, name in {_current.split_folder(folders[run_id]) for run_id in tuned}:
         with suppress(store.StoreError):
-            trials |= _caveats(_current.load(folder + VALIDATION, "runs"))
+            trials |= _caveats(_current.load(store.join(root, name + VALIDATION), "runs"))
     from_trials = {
         run_id: trials[trial]
         for run_id in tuned
