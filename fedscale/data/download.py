@@ -134,8 +134,9 @@ class _Transfer:
         with self._open(address) as response:
             start = self.size
             content_length = response.headers.get("Content-Length") or ""
-            _, _, range_total = response.headers.get("Content-Range", "").partition("/")
-            total = range_total if start else content_length
+            _, _, total = response.headers.get("Content-Range", "").partition("/")
+            if not total.isdecimal() and content_length.isdecimal():
+                total = str(start + int(content_length))
             size_text = f" ({int(total) / 2**20:,.1f} MiB)" if total.isdecimal() else ""
             start_text = f", continuing at {start / 2**20:,.1f} MiB" if start else ""
             tell(f"downloading {self._path.name}{size_text}{start_text}")

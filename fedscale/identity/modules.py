@@ -216,7 +216,7 @@ def import_from_folder(folder: str, own: dict[str, ModuleType]) -> Iterator[None
     importlib.invalidate_caches()
     imported: dict[str, ModuleType] = {}
     try:
-        with _searching_last([os.getcwd()], imported):
+        with _searching_last([], imported):
             yield
     finally:
         sys.dont_write_bytecode = previous_flag
@@ -237,9 +237,16 @@ def import_from_folder(folder: str, own: dict[str, ModuleType]) -> Iterator[None
 
 @contextmanager
 def _searching_last(folders: Iterable[str], imported: dict[str, ModuleType]) -> Iterator[None]:
-    """Extend `sys.path` for a block, and then add the modules that this has found to `imported`."""
-    searched = {os.path.abspath(entry) for entry in sys.path}
-    added = [folder for folder in folders if folder not in searched]
+    """Append `folders` and the working directory to `sys.path` for the duration of a block.
+
+    The modules that the block has found there are added to `imported`.
+    """
+    candidates = list(folders)
+    searched = set(sys.path)
+    with suppress(FileNotFoundError):  # The working directory may have been deleted.
+        candidates.append(os.getcwd())
+        searched.update(map(os.path.abspath, sys.path))
+    added = [folder for folder in candidates if folder not in searched]
     before = set(sys.modules)
     sys.path += added
     try:
@@ -288,7 +295,7 @@ def _computed_imports(functions: Iterable[FunctionType]) -> Iterator[None]:
     imported: dict[str, ModuleType] = {}
     importlib.invalidate_caches()
     try:
-        with _searching_last([*sorted(folders), os.getcwd()], imported):
+        with _searching_last(sorted(folders), imported):
             yield
     finally:
         for name in imported:

@@ -28,7 +28,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
             return
         self.send_response(206 if start else 200)
         if start:
-            self.send_header("Content-Range", f"bytes {start}-{len(content) - 1}/{len(content)}")
+            total = "*" if self.server.has_etag else len(content)  # A server need not state it.
+            self.send_header("Content-Range", f"bytes {start}-{len(content) - 1}/{total}")
         if self.server.has_etag:
             self.send_header("ETag", etag)
         self.send_header("Content-Length", str(len(content) - start))
@@ -39,7 +40,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 CHANGED = [(OLD, 300), (NEW, 1000), (NEW, 1000)]
 CASES = {
     "checksum": (MD5, False, [(NEW, 100)] * 10, range(0, 1000, 100)),
-    "etag": ("", True, [(NEW, 600)] * 2, [0, 600]),
+    "etag": ("", True, [(NEW, 400)] * 3, [0, 400, 800]),
     "changed with checksum": (MD5, False, CHANGED, [0, 300, 0]),
     "changed with etag": ("", True, CHANGED, [0, 0]),
     "changed without either": ("", False, CHANGED, [0, 0]),
