@@ -61,6 +61,8 @@ def test_spikes_send_the_race_to_lower_rates(tmp_path, monkeypatch):
         return rate(run)
 
     monkeypatch.setattr(race._stability, "unstable_run_ids", lambda _: unstable)
+    simulate(plan_of(tmp_path, grid={}), score, killed_after=6)
+    unstable.clear()  # The first batch's runs have been removed.
     simulate(plan := plan_of(tmp_path, grid={}), score, 8)
     assert selections(plan)[0].chosen["local.lr"] < DEFAULT / 50
 
@@ -172,6 +174,21 @@ def test_the_baseline_tries_the_winners_rate_also_if_it_was_tuned_earlier(tmp_pa
     assert not is_explained(placebo.baseline_check, -1)
     tuned("b", "fedavg")
     assert tuned("b", Placebo) == [placebo]
+
+
+def test_a_failed_check_counts_for_the_winning_trial(tmp_path):
+    plan = plan_of(tmp_path, ["fedavg", Placebo], 3, grid=LOW_RATES)
+    _, search = plan.searches
+
+    def score(run):
+        if search._is_decided:
+            return math.nan
+        return -rate(run) if run.method == "fedavg" else rate(run)
+
+    simulate(plan, score)
+    _, placebo = selections(plan)
+    assert [search._log.trials[run.run_id] for run in search._check.runs] == [placebo.trial] * 3
+    assert placebo.baseline_check is None
 
 
 @pytest.mark.slow

@@ -28,6 +28,8 @@ def _table(compared: TradeOff, evidence: Evidence, sweep: str) -> TextTable:
     rows = []
     for number, row in enumerate(compared.front.to_dict("records"), start=1):
         caveats = evidence.caveats(row[RUN_IDS].split())
+        if row["runs"] < compared.rows["runs"].max():
+            caveats.append("This configuration has fewer seeds than others; resume the sweep.")
         name = legends._printed(tables.format_value(row["name"]))
         cells = [Cell(str(number)), Cell(name, caveats=caveats)]
         cells += [Cell(tables.format_cell(row[key])) for key in compared.keys]

@@ -122,6 +122,7 @@ class Race(Search):
     def _are_stable(self, trials: Sequence[Mapping[str, Any]]) -> list[bool]:
         runs = [self.runs(values) for values in trials]
         self._look_for_spikes([run for trial_runs in runs for run in trial_runs])
+        self._log.write(self._folder)  # A resumed batch must not depend on the stored runs.
         return [not self._count_unstable(trial_runs) for trial_runs in runs]
 
     @property
@@ -357,6 +358,9 @@ class Race(Search):
                 self._log.trials[own_run.run_id] = number
         if self._is_decided:  # The choice then no longer depends on the stored runs.
             self._look_for_spikes(self._finalist_runs())
+            if self._log.scores[run.run_id] is None and self._winner:
+                # A failed check counts for the winning trial, so that tables report the failure.
+                self._log.trials.setdefault(run.run_id, self._winner[1].trial or 0)
         self._log.write(self._folder)
 
     @property
