@@ -115,6 +115,13 @@ def test_an_exact_tie_has_an_interval_and_no_star(tmp_path):
     assert {*map(str, shown.columns[3].cells)} == {"–", "0.0 ± 0.0"}
 
 
+def test_the_terminal_explains_a_round_without_a_score(tmp_path):
+    test_effort.write(tmp_path, "fedavg")
+    with tables.summary_options(at=9):
+        summary = tuning._full_summary(tmp_path / "s", *tuning.load_for_report(tmp_path, "s"))
+    assert "not evaluated in that round" in terminal(summary_table(summary))
+
+
 def test_an_attacked_row_is_not_compared_with_an_unattacked_one(tmp_path):
     for method, fraction, score in (("fedavg", 0.0, 0.9), ("fedavg", 0.2, 0.3), ("b", 0.2, 0.7)):
         attack = {"attack.name": "sign_flip", "attack.fraction": fraction}

@@ -27,8 +27,6 @@ def caption(summary: SweepSummary) -> str:
     sentences = _experiment_notes(summary)
     sentences += _option_notes(summary)
     sentences += _difference_notes(summary)
-    if len(summary.scores) > 1:
-        sentences.append("Scores of different tasks are not compared.")
     if per_client := [CLIENT_COLUMNS[key] for key in recorded_client_keys(summary.rows)]:
         sentences.append("Per-client scores are weighted by the number of held-out samples.")
         sentences += [f"{heading.capitalize()}: {text}." for heading, text in per_client]
@@ -81,6 +79,10 @@ def _remarks(summary: SweepSummary) -> list[str]:
         notes.append("Rows with other data or conditions than the reference have no difference.")
     if unpaired := ", ".join(map(_title, summary.unpaired)):
         notes.append(f"No difference is given for {unpaired}: no seed matches the baseline's.")
+    if len(summary.scores) > 1:
+        notes.append("Scores of different tasks are not compared.")
+    if summary.rows.filter(regex=r"^at\.\d+$").isna().any(axis=None):
+        notes.append("At a round: a dash means that some seed was not evaluated in that round.")
     if summary.client_sample:
         notes.append(summary.client_sample)
     return [*notes, *summary.stored_remarks]
@@ -134,8 +136,6 @@ def _option_notes(summary: SweepSummary) -> list[str]:
         )
         if has_race:
             notes.append(RACE_NOTE)
-    if summary.at:
-        notes.append("At a round: a dash means that some seed was not evaluated in that round.")
     if targets := " or ".join(f"{target:g}" for target in _finals.target_suffixes(summary.target)):
         title = scores.title(summary.task_scores[0])
         notes.append(

@@ -143,8 +143,8 @@ def _difference(
     mean, half_width = interval(by_seed, [*cell.searches, *baseline.searches], comparisons)
     has_enough_seeds = len(by_seed) >= differences.MIN_SEEDS
     if is_adaptive and cell.missing in _LOST:
-        half_width = math.nan
-    elif is_adaptive and has_enough_seeds:
+        return Interval(factor * mean, math.nan)
+    if is_adaptive and has_enough_seeds:
         worst = pd.Series([run.worst for run in (*cell.runs, *baseline.runs)], dtype=float)
         resolution = sequential.score_resolution(pd.Series(scores), pd.Series(others), worst)
         verdict = sequential.judge(
