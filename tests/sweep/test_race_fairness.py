@@ -139,6 +139,13 @@ def test_scores_at_chance_lead_away_from_instability(merits, last_rate):
     assert (probes[-1]["lr"] if probes else None) == pytest.approx(last_rate)
 
 
+@pytest.mark.parametrize("merits, mu", [([None, None], 1), ([None, 5], 1), ([4, 5], 9)])
+def test_probes_keep_the_other_defaults_unless_a_trial_has_beaten_them(merits, mu):
+    results = list(map(widening.Result, [{"lr": 1, "mu": 1}, {"lr": 0.1, "mu": 9}], merits))
+    probes = widening.probes(results, {"lr": fs.Axis(low=0.03, high=30, log=True)})
+    assert [probe["mu"] for probe in probes] == [mu] * 3
+
+
 @pytest.mark.parametrize("tuner, enough", [("race", 7), ("tpe", 3)])
 def test_a_budget_without_guided_trials_gets_a_warning(tmp_path, tuner, enough):
     for trials in (enough - 1, enough):

@@ -35,11 +35,11 @@ class Result(NamedTuple):
 def probes(results: Sequence[Result], rates: Mapping[str, Axis]) -> list[dict[str, Any]]:
     """Return the next batch's probes, given the ranges of the `rates`, the main one first."""
     main_key = next(iter(rates))
+    default = results[0]
     if _is_too_high(results, main_key):
         # Any of the rates may be the cause, so they take turns over the batches.
         key = min(rates, key=lambda key: round(math.log10(rates[key].high / rates[key].low)))
-        lowest = min(results, key=lambda result: result.point[key])
-        return _spaced(lowest.point, key, rates[key].low, rates[key].low / REACH)
+        return _spaced(default.point, key, rates[key].low, rates[key].low / REACH)
 
     stable = [(merit, point) for point, merit in results if merit is not None]
     _, leader = max(stable, key=lambda trial: trial[0])
@@ -53,15 +53,17 @@ def probes(results: Sequence[Result], rates: Mapping[str, Axis]) -> list[dict[st
         position = math.log(rate / axis.low) / math.log(axis.high / axis.low)
         outer_part = 1 if key == main_key and len(results) >= MIN_TRIALS else OUTER_PART
         if rate < SIMILAR * min(tried) and position <= outer_part:
-            return _spaced(leader, key, rate, min(rate / REACH, axis.low / OVERSHOOT))
+            # A trial that leads only by being stable says little about the other settings.
+            origin = default.point if default.merit is None and key == main_key else leader
+            return _spaced(origin, key, rate, min(rate / REACH, axis.low / OVERSHOOT))
         if SIMILAR * rate > max(tried) and 1 - position <= outer_part:
             return _spaced(leader, key, rate, max(rate * REACH, axis.high * OVERSHOOT))
 
     # If even the default is unstable, the scores of the other trials may be mere noise.
-    if results[0].merit is None and len(results) >= max(MIN_TRIALS, 2 * len(stable)):
+    if default.merit is None and len(results) >= max(MIN_TRIALS, 2 * len(stable)):
         low = rates[main_key].low
         if leader[main_key] < OVERSHOOT * low:
-            return _spaced(leader, main_key, low, low / REACH)
+            return _spaced(default.point, main_key, low, low / REACH)
     return []
 
 
