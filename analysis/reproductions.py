@@ -24,7 +24,7 @@ from fedscale._papers import PAPERS, tuned
 from fedscale._papers.declaration import Item, Paper
 from fedscale.config import ConfigError
 from fedscale.records import files
-from fedscale.report._reproduction import tables, trials, verdict_tables
+from fedscale.report._reproduction import labels, tables, trials, verdict_tables
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import MEASURES, Results
 from fedscale.report._reproduction.selection import with_columns
@@ -123,14 +123,15 @@ def _value_tables(results: Results, items: list[Item]) -> Iterator[str]:
 
 def _tuned_values(paper: Paper) -> Iterator[str]:
     searches = tuned.searches(paper)
+    correct = labels.corrector(Experiments(paper, "cpu"), paper.items[0])
     for tuning in paper.scales["cpu"].tunings:
         search = searches.get(tuning.rows[0], {})
         if "value" in search:
             tried = sorted({trial["value"] for trial in search["trials"].values()})
             edge = "" if tuned.is_bracketed(search) else ", with no worse value on one side"
             yield (
-                f"- {tuning.rows[0]}: `{tuning.key}={search['value']:g}` was chosen on validation "
-                f"data from {', '.join(f'{value:g}' for value in tried)}{edge}.\n"
+                f"- {correct(tuning.rows[0])}: `{tuning.key}={search['value']:g}` was chosen on "
+                f"validation data from {', '.join(f'{value:g}' for value in tried)}{edge}.\n"
             )
 
 

@@ -546,5 +546,5 @@ PAPER = Paper(
     host="davg_adam_pt",
     scales={"cpu": CPU, "offline": OFFLINE},
     models=BACKBONES,
-    prompt_rows=[*WITH_CONTROL],
+    prompt_rows=[OURS, CONTROL],  # Another optimizer could win by its head alone.
 )

@@ -86,7 +86,8 @@ def table(values: pd.DataFrame, key: str, row_keys: Sequence[str], measure: Meas
         ],
         rows=body,
         caption="Scores are interpolated at the total cost of the row's cheapest run with the same "
-        "seed. A dash means that a run had no evaluation yet, or did not record the cost.",
+        "seed. A dash means that a run had no evaluation yet, or did not record the cost. A seed "
+        "is left out of a row unless all of its runs there completed.",
         title=f"At equal cost: {scores.title(measure)}",
         data=values,
     ).literal()

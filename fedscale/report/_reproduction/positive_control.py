@@ -25,8 +25,9 @@ def objection(results: Results, item: Item, claim: Claim) -> str:
         return ""
     tunings = experiments.reduction.tunings if experiments.reduction else ()
     searches = tuned.searches(experiments.paper) if tunings else {}
+    compared_rows = {*columns[0], *(position[0] for position in claim.positions)}
     for tuning in tunings:
-        if tuning.key not in _RATES:
+        if tuning.key not in _RATES or compared_rows.isdisjoint(tuning.rows):
             continue
         row = tuning.rows[0]
         if "value" not in searches.get(row, {}):
@@ -50,7 +51,8 @@ def _column_objection(results: Results, cells: Mapping[str, Cell]) -> str:
         for trained in scores.values()
     ]
     if all(gain.seeds < MIN_SEEDS for gain in gains):
-        return f"the comparison with frozen prompts needs {MIN_SEEDS} seeds"
+        table = results.experiments.paper.items[0].name
+        return f"{table} needs {MIN_SEEDS} complete seeds with frozen and with trained prompts"
     if Evidence([gains]).largest().low <= 0:
         return "no trained row beats frozen prompts"
     return ""

@@ -64,8 +64,8 @@ def rival_table(results: Results, items: Iterable[Item]) -> TextTable:
             rows.append([Cell(plain(text)) for text in texts])
     headings: list[tuple[str, ...]] = [("lead",)]
     caption = (
-        "Leads over the rival that the paper names and over the claim's best rival in our runs, "
-        "with uncorrected 95 % intervals."
+        "Leads over the rival that the paper names, if any, and over the claim's best rival in our "
+        "runs, with uncorrected 95 % intervals."
     )
     if any("bytes_sent" in values for values in results.values.values()):
         headings.append(("kB sent",))
@@ -82,8 +82,9 @@ def _distinct_leads(results: Results, item: Item) -> Iterable[RivalLead]:
     by_pair: dict[Pair, RivalLead] = {}
     for claim in item.claims:
         for lead in rival_leads(results, item, claim):
-            if lead.pair not in by_pair or lead.published is not None:
-                by_pair[lead.pair] = lead
+            first = by_pair.setdefault(lead.pair, lead)
+            if first.published is None:
+                by_pair[lead.pair] = first._replace(published=lead.published)
     return by_pair.values()
 
 
