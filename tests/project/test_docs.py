@@ -33,7 +33,7 @@ PATHS = [
 ]
 PAGES = {path.name: path.read_text() for path in PATHS}
 EXTERNAL = {
-    *("git", "make", "pip", "ray", "tensorboard", "kubectl", "sbatch", "ls"),
+    *("git", "make", "pip", "ray", "tensorboard", "kubectl", "sbatch", "ls", "rsync"),
     "python -m venv",
     "python benchmarks",
     "python -m fedscale",
