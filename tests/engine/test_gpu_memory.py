@@ -87,8 +87,8 @@ def test_smaller_passes_keep_the_result_and_call_hooks_once(monkeypatch):
     expected, forward = run(local=Undeclared()), _vmap._forward
     CALLS.clear()
 
-    def limited(*args):
-        result = forward(*args)  # This has updated the BatchNorm statistics.
+    def limited(*args, **options):
+        result = forward(*args, **options)  # This has updated the BatchNorm statistics.
         if result[0].is_cuda and len(result[0]) > 2:
             raise torch.OutOfMemoryError(FULL)
         return result
