@@ -39,6 +39,7 @@ def sampled():
     return finish(orchestrator(config(**EVERY, **{"data.eval_size": 30})))
 
 
+@pytest.mark.slow
 def test_a_sample_as_large_as_the_test_set_is_the_test_set(whole):
     images = len(problem().dataset.test)
     for size in (images, 10 * images):

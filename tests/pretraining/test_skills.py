@@ -57,6 +57,7 @@ def test_hue_alone_does_not_reveal_the_target(batch, mark):
     assert 0.15 < target_rate < 0.4
 
 
+@pytest.mark.slow
 def test_scenes_depend_only_on_the_random_stream(objects):
     first, second = (scenes.compose(objects, stream(0, "pretrain", 5), 8) for _ in range(2))
     other = scenes.compose(objects, stream(0, "pretrain", 6), 8)
@@ -77,6 +78,7 @@ def test_no_data_set_is_read():
     assert done.stdout.strip() == "[]"
 
 
+@pytest.mark.slow
 def test_objects_differ_from_the_evaluation_images(objects):
     generated = objects.grey.flatten(1).float() / 255
     for train in (True, False):

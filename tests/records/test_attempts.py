@@ -27,6 +27,7 @@ def assert_stored_once(root, runs=1):
     assert len(list(root.glob("s/_state/*"))) == runs and not list(root.glob("s/_live/*"))
 
 
+@pytest.mark.slow
 def test_a_returning_node_leaves_the_final_model(tmp_path):
     run = config(rounds=3, eval_every=1)
     suspended = orchestrator(run, str(tmp_path), resume=True)

@@ -190,6 +190,7 @@ def record(reference):
     store.write_run("results", name, records.run_record({**records.config(), version.slot: part}))
 
 
+@pytest.mark.slow
 def test_an_edit_marks_exactly_the_classes_that_depend_on_it(project):
     def stale_after(*references, scale=1, shift=0, other=0):
         (project / "mine.py").write_text(FAMILY.format(scale=scale, shift=shift, other=other))

@@ -40,6 +40,7 @@ def test_the_final_score_is_plotted_beside_the_total_upload(results):
     assert uploaded == pytest.approx(np.mean([r.rounds["bytes_sent"].sum() for r in ours]) / 1e6)
 
 
+@pytest.mark.slow
 def test_clients_are_paired_with_local_only_by_data_seed_and_client(results):
     folder, runs = results
     table = tuning.comparison_table(folder / "runs", *tuning.load_for_report(folder, "runs"))

@@ -42,6 +42,7 @@ def terminal(table):
     return console.file.getvalue()
 
 
+@pytest.mark.slow
 def test_a_new_caveat_takes_one_edit_and_appears_in_every_format(results, monkeypatch):
     def check(evidence):
         runs = evidence.runs.query("method == 'scaffold' and seed == 0 and `data.name` == 'mnist'")
