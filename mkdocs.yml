@@ -132,6 +132,7 @@ nav:
       - Python API: reference/api.md
   - Results:
       - What reproduces: results/index.md
+      - The README's example: results/example.md
       - Leaderboards: results/leaderboards.md
       - D-FROST: results/dfrost.md
       - SSD-FL: results/ssdfl.md

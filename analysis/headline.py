@@ -20,12 +20,15 @@ import fedscale as fs
 
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
+PAGE = ROOT / "docs/results/example.md"
 FIGURE = ROOT / "docs/images/headline.png"
 RECORD = Path(__file__).with_suffix(".json")
 BLOCK = re.compile(r"(<!-- headline -->\n)(.*?)(<!-- end -->)", re.S)
 SWEEP = "main"
 METHOD = "Mine"
-TUNED_KEYS = ("algorithm.smoothing", "local.lr", "optimizer.momentum")
+TUNED_KEYS = ("local.lr", "optimizer.momentum")
+VARIANTS = ("DFedAvgM", "D-PSGD with")
+"""On the ring, the rows that start with these words are D-PSGD again."""
 
 
 def example_code() -> str:
@@ -52,16 +55,28 @@ def summarize(results: Path) -> dict[str, object]:
     }
 
 
+def excerpt(table: str) -> str:
+    """Return the distinct rows and the footnotes, with the intervals of the whole table."""
+    rows, _caption, *footnotes = table.split("\n\n")
+    distinct = [row for row in rows.splitlines() if not row.removeprefix("| ").startswith(VARIANTS)]
+    return "\n\n".join(["\n".join(distinct), *footnotes])
+
+
+def _insert(path: Path, table: str) -> None:
+    text = path.read_text(encoding="utf-8")
+    text = BLOCK.sub(lambda match: f"{match[1]}{table}\n{match[3]}", text)
+    path.write_text(text, encoding="utf-8")
+
+
 @click.command(help=__doc__)
 @click.argument("results", type=click.Path(exists=True, file_okay=False, path_type=Path))
 def main(results: Path) -> None:
-    """Update the README, its figure and the record."""
+    """Update the README, the page with the whole table, its figure and the record."""
     table = (results / "paper" / f"{SWEEP}.md").read_text(encoding="utf-8").strip()
     RECORD.write_text(json.dumps(summarize(results), indent=1) + "\n")
     shutil.copyfile(results / "paper" / f"{SWEEP}_figure.png", FIGURE)
-    text = README.read_text(encoding="utf-8")
-    text = BLOCK.sub(lambda match: f"{match[1]}{table}\n{match[3]}", text)
-    README.write_text(text, encoding="utf-8")
+    _insert(PAGE, table)
+    _insert(README, excerpt(table))
 
 
 if __name__ == "__main__":

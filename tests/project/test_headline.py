@@ -33,11 +33,11 @@ def test_the_table_shows_the_stored_and_recorded_scores():
     for scores in others:
         leads = scores - baseline
         lead = f"{leads.mean():+.1f}".replace("-", "−")
-        if leads.any():  # A row that equals the baseline has no interval.
-            lead += f" ± {quantile * stats.sem(leads):.1f}"
+        lead += f" ± {quantile * stats.sem(leads):.1f}"
         expected.append(f"{scores.mean():.1f} ± {scores.std(ddof=1):.1f} ({lead})")
-    table = headline.BLOCK.search(TEXT)[2].replace("**", "")
-    shown = re.findall(r"\| (\d.*) \|$", table, re.M)
+    table = headline.BLOCK.search(headline.PAGE.read_text())[2]
+    assert headline.BLOCK.search(TEXT)[2] == headline.excerpt(table), ADVICE
+    shown = re.findall(r"\| (\d.*) \|$", table.replace("**", ""), re.M)
     assert sorted(shown) == sorted(expected), ADVICE
 
 
