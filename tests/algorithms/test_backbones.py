@@ -39,6 +39,7 @@ def test_the_built_in_cnn_with_augmentation():
     assert_same_run(fs.preset("fedavg", "offline", keys), Explicit())
 
 
+@pytest.mark.slow
 def test_regression():
     (x, _), (test, _) = tabular.dataset(120)
     data = (x, x[:, 0] * 2.5), (test, test[:, 0] * 2.5)

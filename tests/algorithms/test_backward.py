@@ -123,6 +123,7 @@ def test_a_pass_through_unknown_operators_is_not_measured(function):
     assert math.isnan(measure(function)[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["model", "new_model"])
 def test_a_run_declares_its_models(source):
     class Adversarial(fs.Algorithm):

@@ -257,6 +257,7 @@ def test_a_loss_is_batched_on_a_gpu(keys, paths):
     assert "batched" in paths
 
 
+@pytest.mark.slow
 def test_a_loss_applies_to_an_inherited_client_update_or_is_reported():
     class Doubling:
         def client_loss(self, client, outputs, y):

@@ -495,7 +495,7 @@ def test_a_method_keeps_its_fixed_graph_with_any_topology(name, graph):
     assert fs.preset(name, overrides=graph).graph.offers == {"one graph"}
 
 
-@pytest.mark.slow_except("attack")
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["compression", "attack", "omniscient"])
 def test_without_momentum_or_perturbation_compression_and_attacks_act_as_in_dpsgd(option):
     expected = fs.run(short_run("", OPTIONS[option]))

@@ -65,6 +65,7 @@ def torch_loop(loss):
     return Reference()
 
 
+@pytest.mark.slow_except("class_weights-8", "skips_by_label-8")
 @pytest.mark.parametrize("width", [8, pytest.param(200, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("loss", LOSSES)
 def test_a_loss_gives_the_weights_of_torch_optim(loss, width):
@@ -175,6 +176,7 @@ def programs(base, setting):
     return {cls.__name__: cls for cls in classes}
 
 
+@pytest.mark.slow_except("fedlc-Inherits", "fedlc-Resets")
 @pytest.mark.parametrize("name", programs(FedLC, "tau"))
 @pytest.mark.parametrize(
     ("bases", "setting"),
@@ -201,6 +203,7 @@ class DelegatesToLoss(fs.Algorithm):
         return Doubled().client_update(client, message)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", [Doubled, DelegatesToLoss])
 def test_a_subclass_of_fedlc_can_replace_its_loss(method):
     run = trained(method())
@@ -229,6 +232,7 @@ def test_a_helper_is_told_from_the_hook_by_its_arguments(method, is_hook):
     assert (custom_loss(Mine) is method) == is_hook
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "is_reported"),
     [

@@ -49,6 +49,7 @@ def test_fedprox_equals_the_built_in_method():
     assert_equivalent(run("fedavg", algorithm=examples.Prox()), expected, "bytes_sent")
 
 
+@pytest.mark.slow
 def test_scaffold_equals_the_built_in_method():
     actual = run(
         "fedavg", algorithm=examples.Scaffold(), **SAMPLED, **{"regime.average": "uniform"}

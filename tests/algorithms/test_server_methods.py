@@ -215,6 +215,7 @@ def test_fltrust_rescales_updates_and_ignores_those_that_oppose_the_server():
     assert result.rounds["trusted_share"].tolist() == state.log and min(state.log) < 1
 
 
+@pytest.mark.slow
 def test_fltrust_keeps_the_model_in_a_round_without_trusted_updates():
     keys = {"attack.name": "sign_flip", "attack.fraction": 0.8, "regime.clients_per_round": 1}
     result = fs.run(config("fltrust", **keys, **{"data.alpha": 100}, rounds=6, eval_every=1))

@@ -73,6 +73,7 @@ def test_fjord_distils_the_widest_model_into_a_random_narrower_one():
     assert drawn == {0, 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["heterofl", "fjord"])
 def test_running_statistics_come_from_the_full_width_clients(method):
     _, calls = record(method, **TWO, **{"backbone.batch_norm": True})

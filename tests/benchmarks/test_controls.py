@@ -146,6 +146,7 @@ def test_a_second_search_is_reported_from_half_a_point():
     assert note == "A second search improved d2 by 0.51 points on validation data."
 
 
+@pytest.mark.slow
 def test_a_row_whose_loss_exploded_is_named():
     stable = _benchmarks.find("fmnist-server-v2")._stored(with_runs=True).rows(["fedadam"])
     assert "unstable" not in " ".join(board_table.table(stable).printed().notes)

@@ -34,7 +34,7 @@ from fedscale.records.keys import ALWAYS_CONNECTED, OPTIONAL_SLOTS
 MODULES = ("linear", "mlp", "2nn", "fedavg_cnn", "lenet", "emnist_cnn", "resnet20", "resnet18")
 
 
-@pytest.mark.slow_except("*offline*")
+@pytest.mark.slow_except("dfrost-offline", "fedasync-offline")
 @pytest.mark.parametrize("scale", ["offline", "paper"])  # test_pretrained.py has the third
 @pytest.mark.parametrize("method", METHODS)
 def test_presets_are_valid_and_survive_json(method, scale):

@@ -208,6 +208,7 @@ def test_edges_may_name_the_clients():
     assert sweep_data("results/runs", "runs")["runs"][0]["network"]["links"] == [[0, 2]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "keys", "message"),
     [

@@ -258,7 +258,7 @@ def per_class_reference(sizes, clients, alpha, min_size, rng):
             return table
 
 
-@pytest.mark.slow_except("0.1")
+@pytest.mark.slow
 @pytest.mark.parametrize("alpha", [0.1, 0.5])
 def test_the_per_class_dirichlet_partition_is_distributed_like_its_sources(alpha):
     def statistics(table):

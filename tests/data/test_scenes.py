@@ -66,6 +66,7 @@ def test_the_marked_object_is_the_one_that_is_labelled(name, train):
     assert [known[tile.tobytes()] for tile in grey] == (labels + 10 * NUMBERS[name]).tolist()
 
 
+@pytest.mark.slow
 def test_splits_share_no_object():
     assert not objects(True).keys() & objects(False).keys()
     for train in (True, False):

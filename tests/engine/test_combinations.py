@@ -206,6 +206,7 @@ def test_mixed_optimizers_agree_on_any_number_of_workers():
         np.testing.assert_allclose(value, b[name], rtol=1e-4, atol=1e-4)
 
 
+@pytest.mark.slow
 def test_statistics_are_sent_only_when_computed():
     done = finish(run(config("fedopal", rounds=4, eval_every=2)))
     sent = [row["bytes_sent"] for row in done.tables["rounds"]]

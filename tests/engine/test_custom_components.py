@@ -160,6 +160,7 @@ def small(method, **more):
     return fedscale.preset(method, **{**dict(word.split("=") for word in SMALL), **more})
 
 
+@pytest.mark.slow
 def test_documented_fedprox_and_scaffold_match_the_built_in_ones(workdir):
     for method, part in (("fedprox", "prox.py:Prox"), ("scaffold", "control.py:Control")):
         custom = fedscale.run(small(method, **{"local.name": part}))
@@ -271,6 +272,7 @@ def test_parts_of_a_model_are_trained_in_turn(workdir):
     assert run.summary["status"] == "completed"
 
 
+@pytest.mark.slow
 def test_entries_keep_their_type(workdir):
     """Integer and float64 results are converted to the entry's dtype."""
     (workdir / "steps.py").write_text(STEPS)
@@ -313,6 +315,7 @@ def test_custom_cross_entropy_matches_the_default_loss(workdir, method, more):
         np.testing.assert_allclose(runs[1].payload[name], value, rtol=1e-3, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_moon_equals_fedavg_only_in_the_first_round(workdir):
     """In the first round the received model is the last one: the contrast is constant."""
     change = {"local.name": "moon.py:Moon", "local.mu": 5}

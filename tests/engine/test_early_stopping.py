@@ -268,6 +268,7 @@ def test_the_starting_model_can_be_the_best_round(method, keys, start, tmp_path,
     assert tables.sweep_table(rounds)["accuracy"].tolist() == [accuracy]
 
 
+@pytest.mark.slow
 def test_the_start_hides_neither_an_improvement_nor_an_attack(start):
     relabelled = (X, (Y + 1) % 3)
     improved = fs.run(config(keys=start | {"local.lr": 0.1, "rounds": 2}, data=relabelled))

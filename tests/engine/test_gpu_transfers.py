@@ -121,6 +121,7 @@ def test_compressed_robust_gossip_agrees_with_the_cpu(monkeypatch):
     assert compare(settings | {"graph.degree": 3}, monkeypatch, "dpsgd")[0] <= 20
 
 
+@pytest.mark.slow
 def test_updates_that_exceed_a_group_are_aggregated_on_the_cpu(monkeypatch):
     monkeypatch.setitem(scheduling.CHUNK_BYTES, "cuda", MODEL_BYTES)
     settings = {"merge.name": "median", "regime.participation": 1}

@@ -108,6 +108,7 @@ def replace_images(data, rows):
     return replace(data, train=replace(data.train, images=(images,)))
 
 
+@pytest.mark.slow
 def test_a_resumed_run_records_the_same_scores(tmp_path):
     config = fs.preset("ditto", "offline", KEYS | SHIFT | {"data.label_noise": 0.3})
     problem = problems.load_problem(config)

@@ -137,21 +137,7 @@ def test_every_method_is_listed():
 
 
 @pytest.mark.slow_except(
-    "dfrost",
-    "dfrost_pp",
-    "dfedsam_pt",
-    "dfedavgm_pt",
-    "ssdfl",
-    "stc",
-    "fedopal",
-    "fedopal_restat",
-    "fedpft",
-    "dense",
-    "coboosting",
-    "fedavg",
-    "fedbn",
-    "sgp",
-    "centralized",
+    "dfrost", "dfrost_pp", "fedopal_restat", "fedpft", "dense", "coboosting", "ssdfl", "sgp"
 )
 @pytest.mark.parametrize("method", METHOD)
 def test_method_completes_and_is_reproducible(method):

@@ -72,6 +72,7 @@ def test_training_improves_on_the_untrained_state():
     assert losses.iloc[-1] < losses.iloc[0] - 0.05
 
 
+@pytest.mark.slow_except("dfrost", "dfedavgm_pt")
 @pytest.mark.parametrize("method", ["dfrost", "davg_adam_pt", "dfedavgm_pt", "dpsgd_pt"])
 def test_aggregation_matches_the_method(method):
     run = orchestrator(config(method, rounds=1, eval_every=1))
@@ -302,6 +303,7 @@ def test_out_of_memory_names_round_and_clients(tmp_path, monkeypatch, error, lim
     assert reading.load(tmp_path / "tiny")["round"].tolist() == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["aggregation", "evaluation"])
 def test_errors_outside_of_training_name_round_and_clients(stage, monkeypatch, tmp_path):
     run = orchestrator(config(), str(tmp_path))

@@ -66,6 +66,7 @@ def test_names_that_match_nothing_are_refused():
         fs.run(config("fedbn"))
 
 
+@pytest.mark.slow
 def test_ditto_without_regularization_equals_local_training():
     ditto = fs.run(config("ditto", backbone=model, **EVERYONE, **{"local.lam": 0}))
     local = fs.run(config(backbone=model, **EVERYONE, **{"regime.average": "none"}))

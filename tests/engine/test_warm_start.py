@@ -57,6 +57,7 @@ def test_two_runs_in_a_row_equal_one_long_run(method, keys):
     assert "warm_start" not in second.summary["warnings"]
 
 
+@pytest.mark.slow
 def test_another_method_and_partition_start_from_the_honest_clients_average():
     first = save("dpsgd", RING | {"attack.name": "gaussian", "attack.placement": "last"})
     second = fs.run(config("ditto", START | FROZEN | {"data.clients": 6}))
@@ -68,6 +69,7 @@ def test_another_method_and_partition_start_from_the_honest_clients_average():
     assert "their average" in second.summary["warnings"]
 
 
+@pytest.mark.slow
 def test_an_initialize_that_overwrites_the_saved_weights_is_reported():
     class Scaling(fs.Algorithm):
         factor: float = 1
@@ -126,7 +128,7 @@ def test_privacy_treats_other_data_as_public():
         ({}, {"warm_start.path": "absent"}, "warm_start.path=absent"),
     ],
 )
-@pytest.mark.slow_except("both3-keys3-saved run's seed=0")
+@pytest.mark.slow
 def test_unsuitable_weights_are_refused_before_starting(both, keys, cause, tmp_path):
     save(keys=both)
     with pytest.raises(fs.ConfigError, match=cause):
@@ -134,6 +136,7 @@ def test_unsuitable_weights_are_refused_before_starting(both, keys, cause, tmp_p
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.slow
 def test_without_sample_hashes_the_settings_reveal_a_leak():
     keys = {"data.local_test": 0.2}
     fs.save_model(fs.run(config(keys=keys)), "model.safetensors")

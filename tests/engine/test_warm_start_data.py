@@ -57,7 +57,7 @@ def assert_same_predictions(run, saved, test):
 
 
 @pytest.mark.parametrize("seed", range(1, 10))
-@pytest.mark.slow_except("1")
+@pytest.mark.slow
 def test_a_renamed_reordered_extended_and_converted_dataset(seed):
     rng = np.random.default_rng(seed)
     old = table(0)
@@ -106,6 +106,7 @@ def test_the_same_columns_get_the_saved_means(missing):
     assert_same_predictions(train(new, START), saved, new)
 
 
+@pytest.mark.slow
 def test_regression_keeps_the_scale_of_its_targets():
     old, new, test = (table(seed).assign(label=lambda rows: rows.age * 2) for seed in (0, 30, 9))
     saved = train(old, results="saved")
@@ -116,6 +117,7 @@ def test_regression_keeps_the_scale_of_its_targets():
     assert "warm_start" not in run.summary["warnings"]
 
 
+@pytest.mark.slow
 def test_images_keep_the_saved_mean_image_and_channels():
     colour = np.random.default_rng(0).integers(0, 256, (60, 9, 9, 3), np.uint8)
     labels = np.arange(60) % 2
@@ -144,6 +146,7 @@ def test_what_cannot_carry_over_is_named():
         train(new.drop(columns="age"), START)
 
 
+@pytest.mark.slow
 def test_clients_find_their_models_by_name():
     sites = (*SITES, "turin")
     ring = {"graph.name": "ring", "graph.resample": False}

@@ -156,7 +156,7 @@ def test_training_matches_a_plain_loop_per_client(model, module, rule):
             assert relative_error(fit.params[k][c] - start[k][c], moved) < 1e-3
 
 
-@pytest.mark.slow_except("float32")
+@pytest.mark.slow
 def test_results_do_not_depend_on_the_cohort(any_model):
     """The tolerance allows for kernels whose rounding depends on the number of rows."""
     samples, start = data(any_model), payload()

@@ -177,6 +177,7 @@ def test_models_command_lists_the_cache(cache, tmp_path, capsys):
     assert str(tmp_path) in last
 
 
+@pytest.mark.slow
 def test_image_size_must_be_a_multiple_of_the_patch_size():
     for side, near in ((60, "56 or 70"), (5, "use 14")):
         keys = {"backbone.name": "timm:vit_small_patch14_dinov2", "backbone.image_size": side}

@@ -251,6 +251,7 @@ def clip(tmp_path):
 CUSTOM = {"image_mean": [0.1, 0.2, 0.3], "image_std": [0.4, 0.3, 0.2]}
 
 
+@pytest.mark.slow_except("nothing-options0-True", "both-options2-True")
 @pytest.mark.parametrize(
     ("saved", "options", "corrected"),
     [

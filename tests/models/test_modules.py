@@ -67,6 +67,7 @@ CASES = {
 PROMPTS = {"plain": {}, "none": {"prompts.count": 0}, "pool": {"prompts.name": "pool"}}
 
 
+@pytest.mark.slow_except("linear", "instance")
 @pytest.mark.parametrize("case", CASES)
 def test_modules_match_the_learner(case):
     backbone, keys = CASES[case]

@@ -30,6 +30,7 @@ def test_an_extra_is_installed_by_its_libraries(dist_info, monkeypatch):
     assert install.install_command("plotly").startswith("uv pip install 'plotly>=6' --python ")
 
 
+@pytest.mark.slow
 def test_looking_for_pip_leaves_setuptools_importable():
     code = "from fedscale import install; install._has_pip(); import setuptools"
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0

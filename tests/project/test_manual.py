@@ -27,6 +27,7 @@ def anchors(path):
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in headings}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("term", "page"), GLOSSARY)
 def test_each_glossary_term_occurs_on_the_page_that_it_links_to(term, page):
     text = " ".join(prose(REFERENCE / page).lower().split())

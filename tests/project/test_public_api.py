@@ -62,6 +62,7 @@ def listed_members():
     }
 
 
+@pytest.mark.slow
 def test_the_reference_lists_no_earlier_name():
     assert not [
         (cls, name)

@@ -80,6 +80,7 @@ def test_an_unfinished_single_run_is_removed_only_by_its_id(run_ids):
     assert set(fs.load("results")["sweep"]) == {"s"}
 
 
+@pytest.mark.slow
 def test_tuning_another_method_warns_and_frees_no_further_checkpoint(run_ids, tmp_path, caplog):
     winner = Selection("fedavg", "", {}, [], "", [], {}, {})
     winner.content["method"] = "fedavg"

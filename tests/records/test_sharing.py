@@ -78,7 +78,7 @@ def test_a_fix_stays_current_although_the_other_copy_ran_the_old_code_later(proj
     assert statuses("ab/s", old, fixed) == "current superseded"
 
 
-@pytest.mark.slow_except("histories0")
+@pytest.mark.slow
 @pytest.mark.parametrize("histories", [((1, 2), (1, 3)), ((3, 2), (2, 3)), ((2,), (3,))])
 def test_versions_without_an_order_stay_apart_until_a_command_chooses(project, histories):
     ours = [record("a/s", factor) for factor in histories[0]][-1]

@@ -82,6 +82,7 @@ def test_restoring_writes_only_into_an_empty_folder(project, capsys):
         assert not Path("outside.py").exists() and not Path("copy").exists()
 
 
+@pytest.mark.slow
 def test_source_can_be_omitted(project, monkeypatch, capsys):
     monkeypatch.setenv("FEDSCALE_STORE_SOURCE", "0")
     write_method(1)

@@ -136,6 +136,7 @@ def test_the_file_of_all_columns_is_written_when_a_column_is_new(tmp_path):
     assert pq.read_schema(path).field("merge.extra").type == pa.string()
 
 
+@pytest.mark.slow
 def test_columns_added_at_the_same_time_are_all_kept(tmp_path):
     system = fs.LocalFileSystem()
 
@@ -468,6 +469,7 @@ def test_unpacking_is_crash_safe(tmp_path, goes, monkeypatch):
     assert number > 4
 
 
+@pytest.mark.slow
 def test_rows_that_an_earlier_release_had_only_half_appended_are_dropped(results):
     for path in list(results.glob("eps/*/pack-*")):
         path.rename(path.with_name("pack-00001.parquet"))

@@ -84,7 +84,7 @@ def test_every_mini_batch_costs_one_message_and_one_batch_of_time():
     assert list(table["sim_seconds"]) == list(expected["sim_seconds"])
 
 
-@pytest.mark.slow_except("stc-keys0")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "keys"),
     [("stc", {}), ("tthf", {"regime.mix_every": 2}), ("sdfl", {"diagnostics": True})],

@@ -60,6 +60,7 @@ def test_own_data_under_a_public_name_is_not_cited(tmp_path, monkeypatch):
     assert "heart (own data)" in text and "Fed-Heart" not in text and "flamby" not in text
 
 
+@pytest.mark.slow
 def test_a_benchmark_on_other_data_is_not_cited(tmp_path):
     changes = {"scale": "mnist", "overridden": "data.name", "data.name": "photos"}
     write(tmp_path, "s", "fedprox", 0, 0.5, changes=changes)

@@ -107,6 +107,7 @@ def test_all_four_kinds_of_table_agree_in_every_format(tmp_path, monkeypatch):
     assert EFFORT in paper_tables.caption(results, replace(item, kind="bars"))
 
 
+@pytest.mark.slow
 def test_an_exact_tie_has_an_interval_and_no_star(tmp_path):
     for method in ("fedavg", "fedprox"):
         test_effort.write(tmp_path, method, seeds=range(3))
@@ -130,6 +131,7 @@ def test_an_attacked_row_is_not_compared_with_an_unattacked_one(tmp_path):
     assert differences.dropna().tolist() == pytest.approx([-0.4])
 
 
+@pytest.mark.slow
 def test_a_row_that_changes_an_inherited_value_is_not_tuned(tmp_path):
     chosen = {"local.lr": 0.1, "optimizer.momentum": 0.5}
     winner = Selection("fedprox", "", chosen, [], "accuracy_mean", [0.5] * 12, {}, {})
@@ -142,6 +144,7 @@ def test_a_row_that_changes_an_inherited_value_is_not_tuned(tmp_path):
     assert "trials" not in text and "were tuned" not in text and "does not count as tuned" in text
 
 
+@pytest.mark.slow
 def test_a_caption_names_every_benchmark(tmp_path):
     for name in ("mnist", "ours"):
         write(tmp_path, name, "fedavg", 0, 0.5, changes={"scale": name, "overridden": ""})
@@ -173,6 +176,7 @@ def test_a_method_has_one_name_position_and_colour_in_all_figures(tmp_path):
         assert entries(tuning.budget_curve(searches)) == expected[1:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_clean", [True, False])
 def test_a_sweep_ends_with_its_problems_a_legend_and_its_files(tmp_path, monkeypatch, is_clean):
     monkeypatch.chdir(tmp_path)

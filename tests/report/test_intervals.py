@@ -69,6 +69,7 @@ def write_search(root, method, lr, seeds, alpha=0.5, **fields):
     return tuning.Selection(method, "", *about, **fields)
 
 
+@pytest.mark.slow
 def test_both_tables_take_the_interval_over_the_repeats(tmp_path):
     selections = []
     for method, parent in (("fedavg", ""), ("fedprox", "fedavg")):

@@ -630,6 +630,7 @@ def test_tables_name_unknown_keys(rounds):
         tables.sweep_table(rounds, "epsilon")
 
 
+@pytest.mark.slow
 def test_title_lists_shared_settings(rounds, grid):
     assert titles.describe(rounds) == "dfrost · offline (extreme) · 4 clients · 6 rounds · 3 seeds"
     dirichlet = rounds.assign(**{"data.partition": "dirichlet", "data.alpha": 0.1, "seed": 0})

@@ -49,7 +49,7 @@ def test_verdicts(differences, within, word):
     assert sequential.judge(differences, within).word == word
 
 
-@pytest.mark.slow_except("correct0-1-False")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("correct", "lead", "decided"),
     [((61, 70, 66), 1, False), ((61, 70, 66), 20, True), ((61, 61, 61), 1, True)],

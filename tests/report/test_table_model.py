@@ -101,6 +101,7 @@ def test_the_mean_over_datasets_is_taken_seed_by_seed(results):
     assert comparison.to_frame()["accuracy", "Mean"].tolist() == pytest.approx([60, 64])
 
 
+@pytest.mark.slow
 def test_a_method_that_skips_a_dataset_has_no_mean(tmp_path):
     for method, data in (("fedavg", "mnist"), ("fedavg", "cifar10"), ("fedprox", "mnist")):
         write(tmp_path, "s", method, 0, 0.5, changes={"data.name": data})

@@ -22,6 +22,7 @@ def headline_verdict(results):
     return verdicts.judge(results, paper.items[0], paper.headline_claim)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("paper", ["dfrost", "fedopal"])
 def test_the_recorded_runs_whose_prompts_hardly_move_get_no_verdict(paper):
     results = Summary.load(paper, "cpu").results()

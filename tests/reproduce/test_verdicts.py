@@ -194,6 +194,7 @@ def test_the_order_of_the_topologies_covers_every_graph_and_method(outlier, verd
     assert verdict_on("dfrost", "figure3", "F16", accuracy) == verdict
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fedopal", "verdict"), [(88, "holds"), (40, "holds"), (95, "does not hold")]
 )

@@ -89,6 +89,7 @@ def test_stated_ranges_stay_as_they_are(tmp_path):
     assert not open_rates(OwnRange, grid={}, **{"local.lr": 0.1})
 
 
+@pytest.mark.slow
 def test_a_search_with_a_good_default_keeps_its_values(tmp_path):
     simulate(new := plan_of(tmp_path / "new", grid={}), peak(2), 8)
     simulate(old := as_released(plan_of(tmp_path / "old", grid={})), peak(2), 8)

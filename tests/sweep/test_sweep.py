@@ -89,6 +89,7 @@ def test_trial_matches_a_single_run(grid):
     pd.testing.assert_frame_equal(stored[columns], plain, check_dtype=False)
 
 
+@pytest.mark.slow
 def test_deterministic_error_fails_the_run_without_retries(tmp_path):
     from fedscale.sweep.trial import Trial, TrialContext
 

@@ -80,7 +80,7 @@ def test_trials_do_not_depend_on_parallelism_or_a_crash(tmp_path, prune):
     assert search(plan("crashing"), parallel=3) == expected
 
 
-@pytest.mark.slow_except("halving")
+@pytest.mark.slow
 @pytest.mark.parametrize("prune", ["", "halving"])
 def test_trials_do_not_depend_on_earlier_budgets(tmp_path, prune):
     expected = {n: search(plan_of(tmp_path / str(n), tune=n, prune=prune)) for n in (4, 8)}
@@ -303,6 +303,7 @@ def test_fresh_deletes_the_old_test_runs_before_the_first_trial(tmp_path):
     assert plan_of(tmp_path, tune=2, **options).searches[0].remaining == 2
 
 
+@pytest.mark.slow
 def test_an_unusable_test_set_is_reported_before_the_first_trial(tmp_path):
     class NeedsAllClasses(fs.Metric):
         columns = ("inverse",)
@@ -325,6 +326,7 @@ def test_tune_overrides_must_apply_to_some_method(tmp_path):
         plan_of(tmp_path, tune_overrides={"local.alpha": 0.5})
 
 
+@pytest.mark.slow
 def test_last_evaluations_and_costs_to_a_target(tmp_path):
     for seed, accuracy in enumerate((0.9, 0.45)):  # Scores rise linearly over rounds 2, 4 and 6.
         records.write(tmp_path, "s", {**records.config(seed), "rounds": 6}, accuracy=accuracy)

@@ -86,6 +86,7 @@ def test_binary_masks_need_no_setting(first, second, ending, tmp_path):
     assert "background" not in str(run.data.facts.warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sites", [False, True])
 @pytest.mark.parametrize(
     ("first", "second", "stated", "expected"),

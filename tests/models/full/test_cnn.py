@@ -95,6 +95,7 @@ def test_gradients_match_torch_for_the_paper_architecture(size, channels, dtype,
     torch.testing.assert_close(losses, mean, rtol=tolerance, atol=0)
 
 
+@pytest.mark.slow
 @FAST
 @given(
     counts=st.lists(st.integers(1, 5), min_size=1, max_size=6),

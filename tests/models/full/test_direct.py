@@ -213,7 +213,7 @@ def test_only_large_batches_are_convolved_in_the_fourier_domain(make, monkeypatc
     assert batches == [40]
 
 
-@pytest.mark.slow_except("scaffold-settings2")
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "settings"),
     [

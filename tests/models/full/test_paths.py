@@ -110,6 +110,7 @@ class Distilling(fs.Local):
         return me.fit(loss=loss, models={"teacher": me.trained}).params
 
 
+@pytest.mark.slow_except("*momentum*", "*scaffold*", "*lora*")
 @pytest.mark.parametrize(
     "keys",
     [

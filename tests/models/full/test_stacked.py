@@ -146,6 +146,7 @@ def test_dropout_is_disabled_during_evaluation(layer, train):
     assert torch.equal(fs.load_model(faulty)(X), fs.load_model(correct)(X))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("train", ["all", "head"])
 def test_other_randomness_in_evaluation_is_seeded_and_reported(train):
     runs = []

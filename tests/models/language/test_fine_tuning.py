@@ -281,6 +281,7 @@ def test_invalid_settings_give_one_line(configure, options, message):
     assert "\n" not in str(error.value)
 
 
+@pytest.mark.slow
 def test_an_encoder_is_probed_at_full_length_only_once(configure, monkeypatch):
     lengths, forward = [], transformers.BertModel.forward
 

@@ -197,6 +197,7 @@ def test_a_model_saved_without_its_outer_adapters_keeps_its_logits(configure):
     torch.testing.assert_close(new.logits(payload, tokens), expected)
 
 
+@pytest.mark.slow
 def test_dropout_depends_only_on_the_client_even_with_checkpointing(configure):
     results = []
     for checkpointing, first, key in ((False, 0, 7), (True, 1, 7), (False, 1, 8)):

@@ -133,6 +133,7 @@ def test_tokens_do_not_depend_on_the_batch():
     assert model.tokens(images(1)).shape == (1, 17, 24)
 
 
+@pytest.mark.slow
 def test_standard_sizes_are_supported():
     for name in ("convit_tiny", "convit_small"):
         with torch.device("meta"):

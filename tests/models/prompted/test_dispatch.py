@@ -125,6 +125,7 @@ def test_rotary_embeddings_skip_prompts():
     torch.testing.assert_close(features, module.forward_head(left, pre_logits=True))
 
 
+@pytest.mark.slow
 def test_eva_weights_round_trip_through_arrays():
     network = find("timm:eva02_tiny_patch14_224")
     module = weights.build_random(network)
@@ -134,6 +135,7 @@ def test_eva_weights_round_trip_through_arrays():
     torch.testing.assert_close(again(x), module(x))
 
 
+@pytest.mark.slow
 def test_windowed_attention_rejects_prompts():
     network = find("timm:swin_tiny_patch4_window7_224")
     with pytest.raises(UnknownModelError, match="needs a transformer with global attention"):

@@ -80,6 +80,7 @@ def module(request):
     return vit(**ARCHITECTURES[request.param])
 
 
+@pytest.mark.slow_except("plain", "tanh gelu")
 def test_unprompted_features_match_timm(module):
     batch = images(5)
     model = FastPrompted(module, SPEC)
@@ -365,6 +366,7 @@ def test_token_order_is_cls_prompts_patches():
     ]
 
 
+@pytest.mark.slow
 def test_tokens_equal_the_first_blocks_input(family):
     _, module, spec = family
     batch, seen = images(4), []
