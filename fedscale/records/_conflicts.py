@@ -28,7 +28,7 @@ def notes(sweep: StoredSweep, run_ids: Collection[str]) -> list[str]:
 
 def diverged(sweep: StoredSweep) -> dict[str, str]:
     """Return a sentence for each run whose code or file was edited differently in a merged copy."""
-    found = {}
+    found: dict[str, str] = {}
     for version, others in sweep.rivals.items():
         hashes = " and ".join(code[:SHORT_HASH] for code in sorted([version.code, *others]))
         text = (

@@ -72,7 +72,7 @@ def _is_file_hash(key: str, location: str, settings: Mapping[str, Any]) -> bool:
 
 def of_runs(runs: pd.DataFrame) -> list[tuple[Version, ...]]:
     """Return the inputs of each row of a `runs` table."""
-    settings = runs.filter(KEYS)
+    settings = runs.filter(list(KEYS))
     varying = [key for key in settings if len(settings[key].unique()) > 1]
     groups = [0] * len(runs)
     if varying:
