@@ -103,7 +103,8 @@ def load_study(place: files.Place) -> optuna.Study | None:
             objectives = dict(search["about"].get("objectives", ()))
             modes = objectives.values() or [search["about"]["mode"]]
             restored = optuna.create_study(
-                directions=[f"{mode}imize" for mode in modes], study_name=files.display_path(place)
+                directions=["maximize" if mode == "max" else "minimize" for mode in modes],
+                study_name=files.display_path(place),
             )
             if objectives:
                 restored.set_user_attr("objectives", list(objectives))

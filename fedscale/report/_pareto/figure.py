@@ -25,9 +25,9 @@ def pareto_figure(trade_off: TradeOff, runs: pd.DataFrame) -> Figure:
     detail.set_title("Pareto front, numbered as in its table")
     _draw(overview, trade_off, trade_off.rows)
     _draw(detail, trade_off, trade_off.front)
-    for point, equal_rows in _displayed(trade_off, trade_off.front).groupby(["x", "y"]):
+    for (x, y), equal_rows in _displayed(trade_off, trade_off.front).groupby(["x", "y"]):
         numbers = ", ".join(str(index + 1) for index in equal_rows.index)
-        detail.annotate(numbers, point, xytext=(-4, 4), textcoords="offset points", ha="right")
+        detail.annotate(numbers, (x, y), xytext=(-4, 4), textcoords="offset points", ha="right")
     heading = f"{scores.split_name(runs)} data; mean ± standard deviation over seeds"
     return finish(figure, overview, heading, note="")
 

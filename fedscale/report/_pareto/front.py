@@ -72,7 +72,7 @@ def trade_off(rounds: pd.DataFrame, runs: pd.DataFrame) -> TradeOff:
         finals = quantities.final_values(objective, done, runs, tables._options.get().last)
         by_run[objective.column] = finals.reindex(by_run["run_id"]).to_numpy() / objective.factor
     # Averaging only the seeds that have survived would favour unstable configurations.
-    by_run["is_complete"] = np.isfinite(by_run[columns]).all(axis=1)
+    by_run["is_complete"] = by_run[columns].abs().lt(np.inf).all(axis=1)
 
     grouped = by_run.groupby([_problems.DATASET, "name", *keys], dropna=False, observed=True)
     rows = grouped.size().to_frame("runs")

@@ -40,8 +40,11 @@ class ParetoStudy(Study):
 
     def _reset(self) -> None:
         super()._reset()
-        directions = [f"{mode}imize" for mode in self._objectives.values()]
-        self.study = optuna.create_study(sampler=self.study.sampler, directions=directions)
+        modes = self._objectives.values()
+        self.study = optuna.create_study(
+            sampler=self.study.sampler,
+            directions=["maximize" if mode == "max" else "minimize" for mode in modes],
+        )
 
     def tell(self, number: int, value: float) -> None:
         """Record both objectives of a trial. `value` is NaN if one of its runs has failed."""

@@ -275,7 +275,7 @@ class Race(Search):
                 return _Check()
             trial = trial.replace(changes)
             rates = {key: trial.flat().get(key) for key in self._raised_rates}
-            raised = {key: rate * self._rate_factor for key, rate in rates.items() if rate}
+            raised = {key: float(rate) * self._rate_factor for key, rate in rates.items() if rate}
             runs = [trial.replace({"seed": seed}) for seed in self.seeds]
             runs += [trial.replace({**raised, "seed": seed}) for seed in self._further_seeds]
         except ConfigError as error:
