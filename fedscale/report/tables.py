@@ -445,7 +445,7 @@ def _statistics(by_run: pd.DataFrame, keys: Sequence[str], metrics: list[str]) -
     for name in _target_columns(by_run):
         # A run that misses the target has NaN in these columns, which `mean` and `count` skip.
         table[name] = grouped[name].agg("count" if name.startswith("target.reached") else "mean")
-    for name in by_run.filter([_cells.ROW, "verdict"]):  # A row's runs agree in these.
+    for name in by_run.filter([_cells.ROW, "verdict"]).columns:  # A row's runs agree in these.
         table[name] = grouped[name].first()
     for name in metrics:
         table[f"{name}_std"] = spread[name]
