@@ -89,7 +89,8 @@ def on_node(node_id: str, function: Any) -> Any:
     # The task reserves nothing, so a busy node answers too. Its process then ends (`max_calls`),
     # because a worker that reused it could no longer be confined to one GPU.
     strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
-    return ray.remote(num_cpus=0, max_calls=1, scheduling_strategy=strategy)(function)
+    task: Any = ray.remote(num_cpus=0, max_calls=1)(function)
+    return task.options(scheduling_strategy=strategy)
 
 
 @contextmanager
