@@ -89,6 +89,7 @@ class SweepProcess:
 
     def finish(self, status):
         stdout, stderr = self.process.communicate(timeout=300)
+        stderr = re.sub(r"^results/faults now contains your source code .*\n", "", stderr)
         assert (self.process.returncode, stderr) == (status, ""), stdout + stderr
         return stdout
 
