@@ -150,7 +150,7 @@ def _names_in_algorithm(client: Client) -> Set[str]:
 
 def _check_dependence(loss: Tensor, outputs_node: Node | None) -> None:
     """Raise a NeedsPlainLoopError unless the backward pass of `loss` reaches the outputs."""
-    if outputs_node not in all_nodes([loss.grad_fn]):
+    if outputs_node is None or outputs_node not in all_nodes([loss.grad_fn]):
         raise NeedsPlainLoopError("client_loss() does not depend on the outputs")
 
 
