@@ -66,7 +66,7 @@ class StartingWeights:
         self.saved: SavedWeights = for_seed(problem.saved_weights, run.seed)
         self._saved_train = self.saved.settings.get("backbone.train", "")
         self._train = getattr(run.backbone, "train", "")
-        self._inherited = getattr(learner, "_inherited_entries", frozenset())
+        self._inherited: frozenset[str] = getattr(learner, "_inherited_entries", frozenset())
         built_in = self._built_into_model()
         self._models = {
             name: rows for name, rows in self.saved.models.items() if name not in built_in

@@ -38,7 +38,7 @@ def _content(value: Any) -> Iterator[str]:
             yield from _content(column.to_numpy())
     elif isinstance(value, str | bytes | int | float | np.generic):
         yield repr(value)
-    elif hasattr(value, "__array__") and getattr(value, "ndim", 0):
+    elif hasattr(value, "__array__") and getattr(value, "ndim", 0) > 0:
         array = objects.to_array(value) if hasattr(value, "detach") else np.asarray(value)
         yield hashing.hash_arrays(array) if array.dtype.kind in "buif" else repr(array.tolist())
     else:
