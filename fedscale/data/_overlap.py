@@ -42,7 +42,7 @@ def split_warnings(splits: Mapping[str, np.ndarray], names: Sequence[str]) -> It
             matches = len(_shared(values[second], values[first]))
             if matches and (name == GROUPS or _is_notable(matches, values[first], values[second])):
                 subject = f"{matches:,} of {len(values[second]):,} {second} samples"
-                yield _warning(subject, name, first, second)
+                yield _warning(subject, name, first, second, has_groups=GROUPS in names)
 
 
 def _is_notable(matches: int, reference: np.ndarray, values: np.ndarray) -> bool:
@@ -52,17 +52,18 @@ def _is_notable(matches: int, reference: np.ndarray, values: np.ndarray) -> bool
     return overlap([reference], values).exceeds_chance
 
 
-def _warning(subject: str, name: str, first: str, second: str) -> str:
+def _warning(subject: str, name: str, first: str, second: str, has_groups: bool) -> str:
     """Word a finding. `report._notes._overlap` recognizes these sentences."""
     effect = f"which may inflate {second} scores"
     if name == INPUTS:
         return f"{subject} are among the {first} samples too, {effect}"
     if name == GROUPS:
         return f"{subject} share their group with {first} samples, {effect}"
-    return (
-        f"{subject} have the {name} of a {first} sample, {effect}; set data.group_by={name} if "
-        f"such rows belong together, and otherwise data.keep_columns or data.exclude_columns"
-    )
+    settings = "data.keep_columns or data.exclude_columns"
+    remedy = f"set data.group_by={name} if such rows belong together, and otherwise {settings}"
+    if has_groups:
+        remedy = f"if data.group_by has the right column, name {name} in {settings}"
+    return f"{subject} have the {name} of a {first} sample, {effect}; {remedy}"
 
 
 def overlap(
