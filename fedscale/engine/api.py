@@ -122,6 +122,7 @@ def run(
     """Train and evaluate one configuration.
 
     Each of the run's warnings is logged once, and is also kept in `summary["warnings"]`.
+    Warnings from reading a dataset are logged only once per process.
 
     Args:
         config: the configuration, usually from `preset`.
