@@ -287,6 +287,7 @@ def test_the_notebook_runs(tmp_path):
     (line,) = [each for each in swept["outputs"] if each["output_type"] == "display_data"]
     assert "run 6/6 · 60/60 rounds" in "".join(line["data"]["text/plain"])
     written = ["".join(each.get("text", "")) for each in swept["outputs"] if each is not line]
+    assert "now contains your source code" in written.pop(0)
     assert len(written) <= 2 and not any("\x1b" in text for text in written)
     outputs = [each for cell in cells for each in cell.get("outputs", []) if "data" in each]
     assert sum("image/png" in each["data"] for each in outputs) == 2
