@@ -36,7 +36,9 @@ def _distinct(records: pd.DataFrame) -> list[Subset | None]:
         runs = runs.assign(warnings=_size_warnings(runs["warnings"]))
     if runs.empty:
         return []
-    rows = dict.fromkeys(map(tuple, runs.to_numpy(object, na_value=None)))
+    values = runs.to_numpy(object, copy=True)
+    values[pd.isna(values)] = None
+    rows = dict.fromkeys(map(tuple, values))
     found = (subset_of(dict(zip(runs.columns, row, strict=True))) for row in rows)
     return list(dict.fromkeys(found))
 
