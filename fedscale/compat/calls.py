@@ -11,7 +11,7 @@ The "first release" is commit a9610d0. An "older release" is any release before 
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
@@ -462,6 +462,15 @@ def started_before_0_4(versions: object, warnings: object) -> bool:
     from fedscale.records.provenance import started_before
 
     return started_before("0.4.0", versions, warnings)
+
+
+def find_duplicates(items: Any, testing: np.ndarray) -> Iterator[str]:
+    """Warn if test samples also occur in the training set."""
+    from fedscale.data._overlap import INPUTS, split_warnings
+
+    contents = (item if isinstance(item, str) else item.tobytes() for item in items)
+    hashes = np.fromiter(map(hash, contents), np.int64)[:, None]
+    return split_warnings({"training": hashes[~testing], "test": hashes[testing]}, [INPUTS])
 
 
 def selects_cohort(run: RunConfig) -> bool:

@@ -317,6 +317,7 @@ RENAMED_NAMES: dict[str, str] = {
     "data.own.delimited:cells": "data.custom.delimited:read_cells",
     "data.own.delimited:ending": "data.custom.delimited:file_extension",
     "data.own.delimited:text_of": "data.custom.delimited:read_text",
+    "data.custom.validation:find_duplicates": "compat.calls:find_duplicates",
     "data.own.doubts:MOST_BYTES": "data.custom.validation:MAX_SEARCHED_BYTES",
     "data.own.doubts:SAME": "data.custom.validation:TOLERATED_DUPLICATES",
     "data.own.doubts:doubts": "data.custom.validation:find_problems",

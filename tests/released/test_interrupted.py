@@ -58,11 +58,15 @@ def test_a_new_run_has_the_recorded_id_and_results(release):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", VERSIONS[3:], indirect=True)
-def test_models_train_as_they_did_on_every_path(release):
+def test_models_train_as_they_did_on_every_path(release, monkeypatch):
     problems = []
     for label, expected in release.unstored.items():
         method, overrides = release.script["UNSTORED"][label]
-        run = fs.run(fs.preset(method, overrides=overrides))
+        with monkeypatch.context() as patch:
+            if (release.version, label) == ("1cc4646e", "built-in mlp"):
+                # This run has BatchNorm and a last batch of one sample, which is skipped since 0.9.
+                patch.setattr("fedscale.models.full.stacked.Stacked._min_batch_size", 1)
+            run = fs.run(fs.preset(method, overrides=overrides))
         try:
             assert run.config.run_id == expected["run_id"], f"{label} has another run ID"
             assert_same_rounds(run.rounds, expected, label)
