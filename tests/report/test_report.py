@@ -831,7 +831,7 @@ def test_large_search_uses_a_scatter_plot_and_best_rows(tmp_path, capsys):
     build.report(str(tmp_path), "s")
     output = capsys.readouterr().out
     assert output.count("│ D-FROST") == build.ROWS and "│ mean" in output
-    assert "to mean, paired" in " ".join(output.split())
+    assert "paired, from mean" in " ".join(output.split())
 
 
 @pytest.mark.slow

@@ -141,7 +141,7 @@ def test_a_missing_dataset_stops_only_its_table(
 def test_a_table_of_fedopal_is_written_in_all_formats(reproduce, without_ray, small_transformers):
     line = f"fedopal table1 {TINY} data.train_size=20 merge.epochs=1 local.batch_size=4"
     assert reproduce(line)[0] == 0
-    row = re.search(r"^\| DENSE \|.*", report("fedopal"), re.M)[0]
+    row = re.search(r"^\| DENSE ᵃ \|.*", report("fedopal"), re.M)[0]
     values = re.findall(r"[\d.]+", row)
     assert len(values) == 6
     for extension in ("html", "tex"):
@@ -174,5 +174,5 @@ def test_the_guides_method_joins_a_table_whose_runs_are_reused(
     assert runs["algorithm.mu"].dropna().tolist() == [0.5]
     assert re.search(r"run \d+/\d+: \w+ algorithm.name=\S*Proximal", output)
     texts = [path.read_text() for path in folder.glob("report-*/report.md")]
-    row = re.compile(r"^\| Proximal \| \W*(\d|never)", re.M)
+    row = re.compile(r"^\| Proximal ᵃ \| \W*(\d|never)", re.M)
     assert sorted(bool(row.search(text)) for text in texts) == [False, True]
