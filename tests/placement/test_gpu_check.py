@@ -10,6 +10,13 @@ from fedscale.sweep.options import run_command
 from tests.support.fake_gpu import simulated_gpu
 
 
+class SimulatedPool:
+    """Gives an in-process pool. It is a class because the engine passes it to `isinstance`."""
+
+    def __new__(cls, **_):
+        return pools.InlinePool(1, "cuda")
+
+
 @pytest.fixture
 def doctor(monkeypatch, without_ray, tmp_path):
     """Return a function that checks the given families, and returns the status and the report."""
@@ -19,7 +26,7 @@ def doctor(monkeypatch, without_ray, tmp_path):
     monkeypatch.setitem(_gpu_check.LOOP, "data.train_size", 40)
     monkeypatch.setattr(_gpu_check, "SHARED", {})
     monkeypatch.setattr(capacity, "live_nodes", lambda: [capacity.Machine(2, 1)])
-    monkeypatch.setattr(pools, "RayPool", lambda **_: pools.InlinePool(1, "cuda"))
+    monkeypatch.setattr(pools, "RayPool", SimulatedPool)
 
     def check(*families):
         monkeypatch.setattr(_gpu_check, "FAMILIES", {k: _gpu_check.FAMILIES[k] for k in families})
