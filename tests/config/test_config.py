@@ -190,6 +190,12 @@ def example_files(tmp_path_factory):
     return folder
 
 
+TABLE_SETTINGS = {
+    "group_by": "ward_id",
+    "keep_columns": "ward_id",
+    "exclude_columns": "b",
+    "use_validation": True,
+}
 SETTINGS = [
     (slot, name, setting)
     for slot, base in BASES.items()
@@ -199,7 +205,7 @@ SETTINGS = [
     and name not in ("natural", "lstm", "leaf_lstm", "generation", "segmentation")  # custom data
     and not setting.startswith("synthetic_")  # tested below
     and slot != "warm_start"  # tested with saved runs, because only their weights count
-    and setting != "layout"  # tested below
+    and setting not in ("layout", *TABLE_SETTINGS)  # tested below
     and setting != "test_client"  # tested with named clients
     and not setting.startswith("mask_")  # tested with masks
     and (name, setting) not in ONE_VALUE
@@ -260,6 +266,17 @@ def test_the_layout_of_a_folder_changes_the_run_id(tmp_path):
     by_site = preset("fedavg", **keys, **{"data.layout": "{client}/*.csv"})
     by_year = preset("fedavg", **keys, **{"data.layout": "*/{client}.csv"})
     assert by_site.run_id != by_year.run_id
+
+
+@pytest.mark.usefixtures("cache")
+@pytest.mark.parametrize(("setting", "value"), TABLE_SETTINGS.items())
+def test_the_settings_of_a_table_change_the_run_id(tmp_path, setting, value):
+    splits = ["train", "train", "train", "val", "test"] * 20
+    rows = [f"{n}.5,{n % 3},{n % 7},{n % 2},{split}\n" for n, split in enumerate(splits)]
+    (tmp_path / "rows.csv").write_text("a,b,ward_id,label,split\n" + "".join(rows))
+    keys = {"data.name": "rows.csv", "data.validation": 0.2, "backbone.name": "linear"}
+    config = preset("fedavg", **keys)
+    assert config.replace({f"data.{setting}": value}).run_id != config.run_id
 
 
 @pytest.mark.parametrize("setting", [{"alpha": 2}, {"beta": 2}, {"iid": True}, {"samples": 20}])
