@@ -118,13 +118,24 @@ class NotPersonal(Plain):
         (OwnLoop, {"optimizer.momentum": 0.9}, "does not use the run's optimizer"),
         (OwnLoop, {"local.steps": 1, "local.batch_size": 2}, "local.steps=1, but"),
         (Rebinding, {}, "changed neither server.model nor server.state"),
-        (OnlyParameters, {"backbone.name": "mlp", "backbone.batch_norm": True}, "BatchNorm"),
+        (
+            OnlyParameters,
+            {"backbone.name": "mlp", "backbone.batch_norm": True},
+            "BatchNorm is evaluated with its initial statistics",
+        ),
         (NotPersonal, {}, "the global model is scored"),
     ],
 )
 def test_a_run_with_misleading_results_gets_a_warning(algorithm, keys, warning):
     assert warning in fs.run(tabular.config(algorithm, **keys)).summary["warnings"]
-    assert not fs.run(tabular.config(Explicit, **keys)).summary["warnings"]
+    control = fs.run(tabular.config(Explicit, **keys)).summary["warnings"]
+    if "backbone.batch_norm" in keys:  # These clients are tiny, whatever the algorithm.
+        assert control == (
+            "4 of 12 clients have only one batch, of size 4 or less, which is too small for "
+            "BatchNorm; use larger clients or GroupNorm"
+        )
+    else:
+        assert not control
 
 
 def test_a_client_without_gradients_gets_no_warning():
