@@ -253,7 +253,9 @@ def test_two_workers_and_a_resume_give_identical_results_in_simulated_time(metho
     tabular.start(split, tmp_path).advance()
     resumed = finish(tabular.start(split, tmp_path, resume=True))
     assert same(resumed.payload(), whole.payload())
-    assert len(whole.warnings) == (method == "fltrust")  # The training of its server is not timed.
+    unrelated_to_last_batch = [text for text in whole.warnings if "local.drop_last" not in text]
+    # The training of FLTrust's server is not timed.
+    assert len(unrelated_to_last_batch) == (method == "fltrust")
     for column in "accuracy_mean", "bytes_sent", "bytes_downloaded", "sim_seconds":
         assert resumed.last()[column] == whole.last()[column] > 0
 
