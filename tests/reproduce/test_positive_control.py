@@ -32,7 +32,7 @@ def test_the_recorded_runs_whose_prompts_hardly_move_get_no_verdict(paper):
 
 @pytest.mark.parametrize("options", [{"scale": "offline"}, {"overrides": {"rounds": "5"}}])
 def test_frozen_prompts_must_lose_in_the_column_of_the_claim(options):
-    results, item = invent([*TABLE2[:2], [20, 30, 40, 60, 50, 60]], **options)
+    results, item = invent([*TABLE2[:2], [20, 30, 40, 60, 50, 60]], noise=0, **options)
     assert "direction holds" in judged(results, item)["F1"]
     verdict = headline_verdict(results)
     assert verdict.text == verdicts.UNTESTABLE and verdict.lead == pytest.approx(20, abs=0.3)
