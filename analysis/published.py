@@ -34,7 +34,7 @@ from fedscale.records import tuning
 from fedscale.report._export import citations
 from fedscale.report._notes import _effort, _footnotes
 from fedscale.report._table.cells import Style, format_column
-from fedscale.report._table.samples import Sample
+from fedscale.report._table.samples import Sample, with_differences
 from fedscale.report._table.typesetting import Cell as Text
 from fedscale.report._table.typesetting import TextTable, markdown
 from fedscale.report.scores import is_percent
@@ -267,8 +267,10 @@ def score_table(summary: Summary) -> TextTable:
         else:
             samples = {r: Sample(dict(enumerate(c.scores)), note=c.variant) for r, c in own.items()}
             headings.append(("" if column else "accuracy %", condition))
-            baseline = summary.baseline or None
-            formatted.append(format_column(samples, Style("max", 1), seeds, baseline, count))
+            if summary.baseline and summary.baseline in samples:
+                baselines = {row: summary.baseline for row in samples if row != summary.baseline}
+                samples = with_differences(samples, baselines, count)
+            formatted.append(format_column(samples, Style("max", 1), seeds))
     caption = f"{seeds} seed{'s' * (seeds > 1)}, {summary.hardware}."
     if summary.baseline:
         caption += f" In parentheses: difference from {_name(summary.rows, summary.baseline)}"

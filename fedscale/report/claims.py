@@ -23,6 +23,7 @@ from fedscale.report._reproduction import listing, verdicts
 from fedscale.report._table.model import Cell, TextTable
 from fedscale.report._table.typesetting import for_terminal
 from fedscale.report.tables import (
+    _method_title,
     final_rounds,
     format_value,
     group_by_settings,
@@ -222,23 +223,6 @@ def _baseline_scores(finals: pd.DataFrame, claim_id: str, query: Query) -> dict[
     return {name: scores for name, scores in by_name.items() if not scores.empty}
 
 
-class _Means(NamedTuple):
-    method: float
-    baseline: float
-
-
-def _paired_means(method: pd.Series, baseline: pd.Series) -> _Means:
-    """Return the mean accuracies of a method and its baseline, given series indexed by seed.
-
-    Only shared seeds count if there are any.
-    """
-    seeds = method.index.intersection(baseline.index)
-    if len(seeds):
-        method = method[seeds]
-        baseline = baseline[seeds]
-    return _Means(method=float(method.mean()), baseline=float(baseline.mean()))
-
-
 class _Measurement(NamedTuple):
     """The mean accuracies of a claim's method and of its baseline.
 
@@ -258,12 +242,14 @@ def _measure(
         # The table still names the baseline that has no runs, unless the query leaves it open.
         baseline_name = "" if query.against == "best" else query.against
         return _Measurement(float(method_scores.mean()), baseline_name, None)
-    means = {
-        name: _paired_means(method_scores, scores) for name, scores in scores_by_baseline.items()
-    }
+    means = {}
+    for name, baseline_scores in scores_by_baseline.items():
+        both = pd.concat({"method": method_scores, "baseline": baseline_scores}, axis=1)
+        shared_seeds = both.dropna()
+        means[name] = (shared_seeds if len(shared_seeds) else both).mean()
     # The strongest baseline is the one that the method leads by the least.
-    strongest = max(means, key=lambda name: means[name].baseline - means[name].method)
-    return _Measurement(means[strongest].method, strongest, means[strongest].baseline)
+    strongest = max(means, key=lambda name: means[name]["baseline"] - means[name]["method"])
+    return _Measurement(means[strongest]["method"], strongest, means[strongest]["baseline"])
 
 
 def _verdict(claim_id: str, method_scores: pd.Series, baseline_scores: list[pd.Series]) -> str:
@@ -363,10 +349,10 @@ def _table(table: pd.DataFrame, scale: str, split: str) -> TextTable:
         texts = (
             f"{row['id']} ({row['where']})",
             row["setting"],
-            row["method"],
+            _method_title(row["method"]),
             published,
             f"{row['measured']:.1f}",
-            row["against"],
+            _method_title(row["against"]),
             row["against_claimed"],
             "" if no_baseline else f"{row['against_measured']:.1f}",
             "" if no_baseline else f"{row['measured'] - row['against_measured']:+.1f}",

@@ -229,9 +229,9 @@ def unpaired(runs: pd.DataFrame, keys: Sequence[str]) -> list[str]:
         if len(baseline) == 0:
             continue
         others = group[group["score"].notna() & ~group.index.isin(baseline.index)]
-        for (name, *_), configuration in others.groupby(["name", *keys], dropna=False):
-            if not configuration["seed"].isin(baseline["seed"]).any():
-                names.append(str(name))
+        others = others.assign(is_paired=others["seed"].isin(baseline["seed"]))
+        is_paired = others.groupby(["name", *keys], dropna=False)["is_paired"].any()
+        names += map(str, is_paired.index.get_level_values("name")[~is_paired])
     return list(dict.fromkeys(names))
 
 

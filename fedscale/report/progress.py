@@ -8,21 +8,21 @@ the score and the cumulative traffic.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import cycle
 
 import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
-from rich.table import Table
 
-from fedscale.report import scores, tuning
+from fedscale.report import legends, scores, tuning
+from fedscale.report._table.cells import reached_note
+from fedscale.report._table.model import Cell, TextTable
 from fedscale.report.axes import LOG_SPAN, set_integer_axis, split_label
-from fedscale.report.build import report, show_table
+from fedscale.report.build import _show, report
 from fedscale.report.canvas import canvas, finish
-from fedscale.report.layout import add_row, new_table
-from fedscale.report.lines import COLORS_AND_STYLES
+from fedscale.report.lines import line_styles
 from fedscale.report.tables import (
     _NOTHING_TO_DRAW,
+    _method_title,
     finished_rounds,
     format_cell,
     group_by_settings,
@@ -75,7 +75,7 @@ def _compare_methods(finished: pd.DataFrame) -> list[dict[str, object]]:
     finals = evaluated.groupby("run_id", observed=True).tail(1)
     metric_name = scores.primary_metrics(finished)[0].name  # such as "accuracy"
     weakest_score = finals.groupby("method", observed=True)["score"].mean().min()
-    target = _target_below(weakest_score)
+    target = scores._target_below(weakest_score, TARGET_FRACTION)
     budget_megabytes = finals["sent"].min()
 
     rows: list[dict[str, object]] = []
@@ -101,13 +101,6 @@ def _compare_methods(finished: pd.DataFrame) -> list[dict[str, object]]:
     return rows
 
 
-def _target_below(score: float) -> float:
-    """Return a target that lies 5 % below a score, which may be negative, as R² can be."""
-    if score > 0:
-        return score * TARGET_FRACTION
-    return score * (2 - TARGET_FRACTION)  # For example, −1 gives −1.05.
-
-
 def progress_curve(
     rounds: pd.DataFrame,
     key: str = "method",
@@ -131,11 +124,11 @@ def progress_curve(
     # `varying_keys` names the settings that differ between runs. Each combination gets a line.
     line_keys = list(dict.fromkeys(["method", key, *varying_keys(evaluated)]))
     groups = evaluated.groupby(line_keys, sort=False, observed=True, dropna=False)
-    for (color, style), (values, line_rounds) in zip(
-        cycle(COLORS_AND_STYLES), groups, strict=False
-    ):
+    styles = line_styles(evaluated[line_keys].drop_duplicates().rename(columns={"method": "name"}))
+    for (default_color, style), (values, line_rounds) in zip(styles, groups, strict=True):
         means = line_rounds.groupby("round")[["score", "sent"]].mean().reset_index()
         label = ", ".join(format_cell(value) for value in values)
+        color = legends.color([label, str(values[0])], default_color)
         for axes, x in zip(panels, ("round", "sent"), strict=True):
             y = score.factor * means["score"]  # The factor is 100 for percentages.
             axes.plot(means[x], y, color=color, linestyle=style, label=label)
@@ -151,7 +144,7 @@ def progress_curve(
 
 def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
     """Write the standard report plus a table and a figure of communication efficiency."""
-    # `report` saves the standard files, with `progress_curve` as its figure. Like `show_table`
+    # `report` saves the standard files, with `progress_curve` as its figure. Like `_show`
     # below, it returns the paths that it has written.
     paths = report(results, sweep, keys or "method", progress_curve, over_rounds=False)
     rounds, runs = tuning.load_for_report(results, sweep)
@@ -161,28 +154,27 @@ def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
     table = progress_table(finished_rounds(rounds, runs), configuration_keys)
     score = scores.primary_metrics(rounds)[0]
     rendered = _render(table, configuration_keys, score, split=scores.split_name(rounds))
-    return paths + show_table(results, f"{sweep}_progress", table, rendered, runs)
+    return paths + _show(results, f"{sweep}_progress", rendered, runs)
 
 
-def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure, split: str = "test") -> Table:
-    """Format the result of `progress_table` for the terminal."""
-    header = scores.title(score)  # This is `score.title` with its unit, as in "accuracy %".
-    rendered = new_table(
-        f"Communication efficiency on the {split} set",
-        f"Rounds and MB needed to reach the target {score.title}, averaged over the seeds that "
-        f"reach it, and {score.title} at a budget equal to the smallest total that any run sent.",
-        [*keys, "method", f"target {header}", "rounds", "MB", "budget MB", header],
-    )
+def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure, split: str) -> TextTable:
+    """Format the result of `progress_table`."""
+    rows = []
     for row in table.to_dict("records"):
-        # If some seeds have missed the target, the number of those that reached it is shown.
-        seed_note = "" if row["reached"] == row["runs"] else f" ({row['reached']} of {row['runs']})"
-        add_row(
-            rendered,
-            *(format_cell(row[name]) for name in (*keys, "method")),
-            scores.format_score(score, row[score.name]),
-            f"{format_cell(row['rounds'])}{seed_note}",
-            format_cell(row["sent"]),
-            format_cell(row["budget"]),
-            format_cell(score.factor * row[f"{score.name}_then"]),
-        )
-    return rendered
+        texts = [format_cell(row[key]) for key in keys]
+        texts += [_method_title(row["method"]), scores.format_score(score, row[score.name])]
+        texts.append(format_cell(row["rounds"]) + reached_note(row["reached"], row["runs"]))
+        at_budget = score.factor * row[f"{score.name}_then"]
+        texts += map(format_cell, (row["sent"], row["budget"], at_budget))
+        rows.append([*map(Cell, texts)])
+    header = scores.title(score)  # This is `score.title` with its unit, as in "accuracy %".
+    return TextTable(
+        stubs=[*keys, "method"],
+        headings=[(f"target {header}",), ("rounds",), ("MB",), ("budget MB",), (header,)],
+        rows=rows,
+        caption=f"Rounds and MB needed to reach the target {score.title}, averaged over the seeds "
+        f"that reach it, and {score.title} at a budget equal to the smallest total that any run "
+        "sent.",
+        title=f"Communication efficiency on the {split} set",
+        data=table,
+    ).literal()

@@ -60,7 +60,19 @@ def title(score: Measure) -> str:
 
 def format_score(score: Measure, value: float) -> str:
     """Format a metric for a table cell: 81.2 for an accuracy, 0.812 for R²."""
-    return f"{score.factor * value:.{1 if score.percent else 3}f}"
+    return f"{score.factor * value:.{_decimals(score.percent)}f}"
+
+
+def _decimals(percent: bool, is_score: bool = True) -> int | None:
+    """Return how many decimals a table shows, or None for a quantity of unknown scale."""
+    if percent:
+        return 1
+    return 3 if is_score else None
+
+
+def _target_below(score: float, fraction: float) -> float:
+    """Return a fraction of a score. For a negative one, such as R² = −1, 0.8 gives −1.2."""
+    return score * (fraction if score > 0 else 2 - fraction)
 
 
 def format_named(column: str, value: float) -> str:

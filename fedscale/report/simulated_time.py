@@ -31,6 +31,7 @@ from fedscale.records.timeline import ACTIVITIES, Timeline
 from fedscale.report import legends, scores, tuning
 from fedscale.report._notes._evidence import Evidence
 from fedscale.report._summary import _note_columns
+from fedscale.report._table.cells import reached_note
 from fedscale.report._table.model import Cell, TextTable
 from fedscale.report._table.typesetting import for_terminal
 from fedscale.report.axes import is_wide, split_label
@@ -159,9 +160,7 @@ def _default_targets(timed: pd.DataFrame, keys: list[str]) -> list[float]:
     # `completed_rounds` keeps only the evaluated rounds of the runs that completed.
     finals = completed_rounds(timed).drop_duplicates("run_id", keep="last")
     best = finals.groupby(keys, dropna=False)["score"].mean().max()
-    # For a positive best score, this equals `share * best`. Unlike that product, it also lies below
-    # a negative best score, which R² can have.
-    exact = [best - (1 - share) * abs(best) for share in TARGET_SHARES]
+    exact = [scores._target_below(best, share) for share in TARGET_SHARES]
     return sorted({float(f"{level:.2g}") for level in exact})
 
 
@@ -225,9 +224,7 @@ def _time_cell(row: Mapping[Hashable, Any]) -> str:
     if row["reached"] > 1:
         std = float(f"{row['sim_seconds_std']:.2g}")  # Two digits, but 150 instead of 1.5e+02
         text += f" ± {std:g}"
-    if 0 < row["reached"] < row["runs"]:
-        text += f" ({row['reached']} of {row['runs']})"
-    return text
+    return text + reached_note(row["reached"], row["runs"]) if row["reached"] else text
 
 
 def time_curve(rounds: pd.DataFrame) -> Figure:

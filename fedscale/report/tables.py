@@ -559,6 +559,11 @@ def format_value(value: Any) -> str:
     return legends.name(shown)  # The user may have chosen another name for it.
 
 
+def _method_title(name: object) -> str:
+    """Return the printed name of a method or reference, such as "FedAvg"."""
+    return legends._printed(format_value(name))
+
+
 def format_cell(value: Any) -> str:
     """Format a setting for a table cell, with a dash for runs that lack it."""
     return format_value(value) or "–"

@@ -12,7 +12,6 @@ from dataclasses import replace
 
 import pandas as pd
 
-from fedscale.report import scores
 from fedscale.report._export import values
 from fedscale.report._export.arrangement import Arrangement, Position
 from fedscale.report._export.sweeps import Sweeps
@@ -70,14 +69,7 @@ def _learning_curves(quantity: Value, rounds: pd.DataFrame) -> dict[str, _rising
 
 def _worst_client_scores(sweeps: Sweeps, quantity: Value, last: int) -> dict[Hashable, float]:
     """Return each run's lowest client score by run ID, which only `--until` needs."""
-    if not sweeps.is_adaptive:
+    worst = quantity.column.removesuffix("_mean") + "_min"
+    if not (sweeps.is_adaptive and quantity.is_score and worst in sweeps.rounds):
         return {}
-    rounds = sweeps.rounds
-    for metric in scores.primary_metrics(rounds):
-        # For the accuracy, these two names are "accuracy_mean" and "accuracy_min".
-        mean_column = metric.mean
-        min_column = f"{metric.name}_min"
-        if quantity.column == mean_column and min_column in rounds:
-            final_by_run = _finals.final_values(rounds, [min_column], last)
-            return final_by_run[min_column].to_dict()
-    return {}
+    return _finals.final_values(sweeps.rounds, [worst], last)[worst].to_dict()

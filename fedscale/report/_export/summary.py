@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from fedscale.config import ConfigError
+from fedscale.report import scores
 from fedscale.report._export import _caption, _means, _rivals
 from fedscale.report._export._effort_notes import effort_notes
 from fedscale.report._export._samples import Samples, cell_samples
@@ -435,11 +436,7 @@ def _about_bold(grid: Arrangement) -> str:
 
 def _style(quantity: Value, divisor: float) -> Style:
     """Return how a quantity's cells are written."""
-    decimals = None
-    if quantity.percent:
-        decimals = 1
-    elif quantity.is_score:
-        decimals = 3
+    decimals = scores._decimals(quantity.percent, quantity.is_score)
     return Style(
         best=quantity.best,
         decimals=decimals,

@@ -17,6 +17,7 @@ import pandas as pd
 from fedscale.config import ConfigError, RunConfig
 from fedscale.report import _objective, scores, tables
 from fedscale.report._results import _finals
+from fedscale.report._table.cells import byte_unit
 from fedscale.tasks import measures
 
 COUNTERS = {
@@ -88,11 +89,8 @@ class Value:
         positive = [amount for amount in amounts if amount > 0] or [0]
         # The largest amount decides the unit, unless the smallest would then be written as less
         # than 0.1. For example, 2 GB and 500 MB are written in GB, but 2 GB and 5 MB in MB.
-        size = min(max(positive), 10 * min(positive))
-        for unit, symbol in ((1e9, " (GB)"), (1e6, " (MB)"), (1e3, " (kB)")):
-            if size >= unit:
-                return unit, symbol
-        return 1.0, " (B)"
+        size, symbol = byte_unit(min(max(positive), 10 * min(positive)))
+        return size, f" ({symbol})"
 
 
 def parse(text: str, rounds: pd.DataFrame, objectives: Sequence[str] = ()) -> Value:

@@ -21,12 +21,14 @@ from fedscale.records import files
 from fedscale.report import _objective, scores, tuning
 from fedscale.report._papers import equal_cost
 from fedscale.report._papers.networks import topology_figure
+from fedscale.report._table.cells import reached_note
 from fedscale.report._table.model import Cell, TextTable
 from fedscale.report.axes import set_integer_axis, split_label
 from fedscale.report.build import _show, report
 from fedscale.report.canvas import canvas, finish, mean_band, save
 from fedscale.report.lines import lines
 from fedscale.report.tables import (
+    _method_title,
     completed_rounds,
     finished_rounds,
     format_cell,
@@ -100,10 +102,7 @@ def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
         if best_score is None:
             continue
         for fraction in THRESHOLD_FRACTIONS:
-            # The threshold must lie below the best score even if that is negative, as R² can be.
-            # For example, the fraction 0.8 turns the score 1 into 0.8, and −1 into −1.2.
-            factor = fraction if best_score > 0 else 2 - fraction
-            threshold = round(float(best_score * factor), 2)
+            threshold = round(scores._target_below(float(best_score), fraction), 2)
             for method, method_rounds in setting_rounds.groupby("method"):
                 cycles = cycles_to(method_rounds, threshold)
                 rows.append(
@@ -240,7 +239,7 @@ def _render(
         body.append([*map(Cell, names), *method_cells])
     return TextTable(
         stubs=[*keys, scores.title(measure)],
-        headings=[(method,) for method in methods],
+        headings=[(_method_title(method),) for method in methods],
         rows=body,
         caption="Mean over the seeds that reach the threshold, with their count in parentheses if "
         "some do not. The smallest value in each row is bold.",
@@ -261,7 +260,6 @@ def _method_cells(by_method: pd.DataFrame, methods: Sequence[str]) -> list[Cell]
             continue
         row = by_method.loc[method]
         content = f"{row['cycles']:.1f}" if row["reached"] else "–"
-        if row["reached"] < row["runs"]:
-            content += f" ({row['reached']:.0f} of {row['runs']:.0f})"
+        content += reached_note(row["reached"], row["runs"])
         cells.append(Cell(content, bold=bool(row["cycles"] == fewest_cycles)))
     return cells

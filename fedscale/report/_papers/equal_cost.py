@@ -13,7 +13,6 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from fedscale.report import scores
-from fedscale.report._export.citations import method_title
 from fedscale.report._results._finals import running_total
 from fedscale.report._table.cells import Style, format_column
 from fedscale.report._table.model import Cell, TextTable
@@ -21,7 +20,7 @@ from fedscale.report._table.samples import Sample
 from fedscale.report.axes import split_label
 from fedscale.report.canvas import canvas, finish
 from fedscale.report.lines import lines
-from fedscale.report.tables import format_cell
+from fedscale.report.tables import _method_title, format_cell
 from fedscale.tasks.measures import Measure
 
 COSTS = {"gradient_steps": "steps", "bytes_sent": "bytes"}
@@ -62,11 +61,11 @@ def table(values: pd.DataFrame, key: str, row_keys: Sequence[str], measure: Meas
     The last of `row_keys` is "method".
     """
     levels = sorted(values[key].unique())
-    style = Style(best="max", decimals=1 if measure.percent else None)
+    style = Style(best="max", decimals=scores._decimals(measure.percent))
     body = []
     for names, of_row in values.groupby([*row_keys], dropna=False):
-        *setting_values, method = map(format_cell, names)
-        cells = [*map(Cell, setting_values), Cell(method_title(method))]
+        *settings, method = names
+        cells = [*(Cell(format_cell(value)) for value in settings), Cell(_method_title(method))]
         for cost in COSTS:
             known = of_row[of_row["cost"] == cost].dropna(subset="score")
             samples = {}

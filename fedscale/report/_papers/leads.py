@@ -14,11 +14,12 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from fedscale.records import store
-from fedscale.report import scores, sequential
+from fedscale.report import legends, scores, sequential
 from fedscale.report.axes import axis_label, set_x_scale, split_label
 from fedscale.report.build import report
 from fedscale.report.canvas import COLORS, canvas, finish
 from fedscale.report.escaping import plot_text
+from fedscale.report.lines import _colors
 from fedscale.report.tables import format_value, sweep_table
 from fedscale.report.titles import describe
 
@@ -101,7 +102,7 @@ def lead_curve(
     left.set_ylabel(plot_text(" − ".join(map(format_value, method_names))) + unit)
 
     # The right panel shows each method's score where it has completed runs.
-    for name, color in zip(method_names, COLORS, strict=False):
+    for name, color in zip(method_names, _colors(method_names), strict=True):
         method_rows = table[(table["name"] == name) & (table["runs"] > 0)].sort_values(key)
         right.errorbar(
             method_rows[key],
@@ -109,7 +110,7 @@ def lead_curve(
             yerr=score.factor * method_rows[f"{score.name}_std"].fillna(0.0),
             marker="o",
             capsize=3,
-            color=color,
+            color=legends.color([name], color),
             label=format_value(name),
         )
     right.set_ylabel(split_label(score, rounds))

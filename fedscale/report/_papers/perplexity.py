@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 from fedscale.report import scores
 from fedscale.report._results import _finals
 from fedscale.report.canvas import canvas, finish
-from fedscale.report.lines import COLORS_AND_STYLES
+from fedscale.report.lines import lines
 from fedscale.report.progress import progress
 from fedscale.report.tables import _NOTHING_TO_DRAW, run_names
 from fedscale.report.titles import describe
@@ -29,11 +29,8 @@ def perplexity_by_bytes(rounds: pd.DataFrame, key: str = "method", **_: object) 
     figure, panels = canvas(describe(final), shared=False)  # Each panel has its own x axis.
     perplexity_axes, accuracy_axes = panels
 
-    # Each name gets its own color and marker.
-    groups = final.assign(name=run_names(final)).groupby("name", sort=False, observed=True)
-    colors = cycle(color for color, _line_style in COLORS_AND_STYLES)
-    markers = cycle("osD^v")
-    for (name, runs), color, marker in zip(groups, colors, markers, strict=False):
+    groups = lines(final.assign(method=run_names(final)), "method")
+    for (color, name, runs), marker in zip(groups, cycle("osD^v"), strict=False):
         perplexity_axes.plot(runs["sent"], runs["perplexity"], marker, color=color, label=name)
         accuracy_axes.plot(runs["sent"], 100 * runs["score"], marker, color=color, label=name)
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import math
-
 from fedscale.records import files
-from fedscale.report import build, legends, scores, tables, tuning
+from fedscale.report import build, scores, tables, tuning
 from fedscale.report._notes._evidence import Evidence
 from fedscale.report._pareto.figure import pareto_figure
 from fedscale.report._pareto.front import RUN_IDS, TradeOff, trade_off
+from fedscale.report._summary._numbers import mean_std_text
 from fedscale.report._table.model import Cell, TextTable
 
 
@@ -30,7 +29,7 @@ def _table(compared: TradeOff, evidence: Evidence, sweep: str) -> TextTable:
         caveats = evidence.caveats(row[RUN_IDS].split())
         if row["runs"] < compared.rows["runs"].max():
             caveats.append("This configuration has fewer seeds than others; resume the sweep.")
-        name = legends._printed(tables.format_value(row["name"]))
+        name = tables._method_title(row["name"])
         cells = [Cell(str(number)), Cell(name, caveats=caveats)]
         cells += [Cell(tables.format_cell(row[key])) for key in compared.keys]
         cells.append(Cell(str(row["runs"])))
@@ -38,7 +37,7 @@ def _table(compared: TradeOff, evidence: Evidence, sweep: str) -> TextTable:
             factor, _ = compared.display(objective)
             mean = factor * row[objective.column]
             std = factor * row[f"{objective.column}_std"]
-            cells.append(Cell(_mean_text(mean, std, objective.percent)))
+            cells.append(Cell(mean_std_text(mean, std, 2 if objective.percent else None)))
         rows.append(cells)
 
     caption = (
@@ -59,9 +58,3 @@ def _table(compared: TradeOff, evidence: Evidence, sweep: str) -> TextTable:
         caption=caption,
         data=compared.to_frame(),
     ).literal()
-
-
-def _mean_text(mean: float, std: float, is_percent: bool) -> str:
-    number_format = ".2f" if is_percent else ".4g"
-    text = format(mean, number_format)
-    return text if math.isnan(std) or not std else f"{text} ± {std:{number_format}}"

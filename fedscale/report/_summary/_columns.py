@@ -16,13 +16,8 @@ from fedscale.report import legends, scores
 from fedscale.report._results import _finals
 from fedscale.report._summary._column_names import TO_TARGET
 from fedscale.report._summary._model import SweepSummary
-from fedscale.report._summary._numbers import (
-    bytes_text,
-    difference_text,
-    mean_std_text,
-    number_text,
-    score_text,
-)
+from fedscale.report._summary._numbers import bytes_text, mean_std_text, number_text, score_text
+from fedscale.report._table.cells import reached_note
 from fedscale.report._table.model import Cell
 from fedscale.report.tables import format_cell, format_value
 from fedscale.tasks import measures
@@ -159,10 +154,8 @@ def _comparison_columns(summary: SweepSummary) -> list[Column]:
     if summary.rows["difference"].notna().any():
         cells = []
         for row in summary.rows.to_dict("records"):
-            compared = _ranked_measure(summary, row)
-            cells.append(
-                difference_text(row["difference"], row["difference_ci"], compared, summary.margin)
-            )
+            star = "*" if abs(row["difference"]) > row["difference_ci"] + summary.margin else ""
+            cells.append(star + score_text(row, "difference", _ranked_measure(summary, row), "ci"))
         shown.append(Column("difference", cells))
     if (
         "verdict" in summary.rows.columns
@@ -196,8 +189,7 @@ def _target_columns(summary: SweepSummary) -> list[Column]:
         bytes_cells = []
         costs = summary.rows[[*(name + suffix for name in TO_TARGET), "runs"]]
         for rounds, num_bytes, reached, runs in costs.itertuples(index=False):
-            seed_note = f" ({reached} of {runs})" if reached < runs else ""
-            round_cells.append(format_cell(rounds) + seed_note)
+            round_cells.append(format_cell(rounds) + reached_note(reached, runs))
             bytes_cells.append(bytes_text(num_bytes))
         goal = f"{target:g}" if suffix else "target"
         shown += [Column(f"rounds to {goal}", round_cells), Column(f"sent to {goal}", bytes_cells)]

@@ -47,7 +47,7 @@ def name_cells(table: pd.DataFrame, is_measured: bool) -> tuple[list[Cell], list
     `is_measured` is the value for a table without the column `MEASURED`.
     """
     rows = table.filter(["name", NOTE, BASELINE, MEASURED, ROW_CAVEATS]).to_dict("records")
-    names = [legends._printed(tables.format_value(row["name"])) for row in rows]
+    names = [tables._method_title(row["name"]) for row in rows]
     notes = [
         Note(
             row.get(NOTE, ""),

@@ -7,31 +7,15 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.report import _objective
+from fedscale.report import _objective, scores
+from fedscale.report._table.cells import byte_unit, three_digits
 from fedscale.tasks.measures import Measure
 
 
-def score_text(row: Mapping[Any, Any], name: str, score: Measure) -> str:
-    """Format a metric's mean and standard deviation, as percentages where appropriate."""
-    mean = score.factor * row[name]
-    std = score.factor * row[f"{name}_std"]
-    return mean_std_text(mean, std, _decimals(score))
-
-
-def difference_text(mean: float, half_width: float, score: Measure, margin: float) -> str:
-    """Format the mean score difference between a configuration and its baseline.
-
-    A star marks a difference whose interval, `mean` ± `half_width`, lies beyond ± `margin`.
-    """
-    star = "*" if abs(mean) > half_width + margin else ""
-    return star + mean_std_text(score.factor * mean, score.factor * half_width, _decimals(score))
-
-
-def _decimals(score: Measure) -> int | None:
-    """Return how many decimals to show, or None for an objective whose scale is unknown."""
-    if score.percent:
-        return 1
-    return None if score.name == _objective.VALUE else 3
+def score_text(row: Mapping[Any, Any], name: str, score: Measure, spread: str = "std") -> str:
+    """Format the columns `name` and `name_spread`, as percentages where appropriate."""
+    decimals = scores._decimals(score.percent, is_score=score.name != _objective.VALUE)
+    return mean_std_text(score.factor * row[name], score.factor * row[f"{name}_{spread}"], decimals)
 
 
 def mean_std_text(mean: float, std: float, decimals: int | None = None) -> str:
@@ -56,15 +40,11 @@ def number_text(value: float) -> str:
         return "0"
     if not 1e-4 <= abs(value) < 1e6:
         return f"{value:.2e}"
-    # For example, 12.34 has the exponent 1, so one decimal gives three significant digits.
-    exponent = int(np.floor(np.log10(abs(value))))
-    return f"{value:.{max(0, 2 - exponent)}f}"
+    return format(value, three_digits(abs(value)))
 
 
 def bytes_text(count: float) -> str:
     if not np.isfinite(count):
         return "–"
-    for unit, size in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
-        if count >= size:
-            return f"{count / size:.1f} {unit}"
-    return f"{count:.0f} B"
+    size, symbol = byte_unit(count)
+    return f"{count / size:.{1 if size > 1 else 0}f} {symbol}"

@@ -11,7 +11,7 @@ from fedscale.report._summary._columns import (
     shows_local_scores,
 )
 from fedscale.report._summary._model import SweepSummary
-from fedscale.report.tables import format_value
+from fedscale.report.tables import _method_title
 
 SEQUENTIAL_NOTE = " (corrected for adaptive stopping)"
 RACE_NOTE = (
@@ -46,11 +46,11 @@ def legend(summary: SweepSummary) -> str:
         ranked = summary.objective.measure if summary.objective else summary.task_scores[0]
         margin = f"clears the margin of {ranked.factor * summary.margin:.2g}"
         sentences.append(
-            f"Difference: paired, from {_title(summary.baseline)}, with its 95 % interval; "
+            f"Difference: paired, from {_method_title(summary.baseline)}, with its 95 % interval; "
             f"* {margin if summary.margin else 'excludes 0'}."
         )
     elif summary.rows["difference"].notna().any():
-        sentences.append(f"Difference: paired, from {_title(summary.baseline)}.")
+        sentences.append(f"Difference: paired, from {_method_title(summary.baseline)}.")
     if has_intervals:
         sentences += _intervals.tuning_legend(
             search for cell in summary.cells for search in cell.selections
@@ -72,12 +72,12 @@ def _remarks(summary: SweepSummary) -> list[str]:
         if len(rising) > _MAX_NAMED:
             names += f"; … ({len(rising)} rows)"
         notes.append(f"Still rising at the last round, so more rounds would help: {names}.")
-    notes += unimproved_note(map(_title, summary.unimproved))
+    notes += unimproved_note(map(_method_title, summary.unimproved))
     if "verdict" in summary.rows and summary.rows["verdict"].eq("undecided").any():
         notes.append("Undecided: stopped without a result; more seeds may find a difference.")
     if summary.lacks_reference:
         notes.append("Rows with other data or conditions than the reference have no difference.")
-    if unpaired := ", ".join(map(_title, summary.unpaired)):
+    if unpaired := ", ".join(map(_method_title, summary.unpaired)):
         notes.append(f"No difference is given for {unpaired}: no seed matches the baseline's.")
     if len(summary.scores) > 1:
         notes.append("Scores of different tasks are not compared.")
@@ -86,10 +86,6 @@ def _remarks(summary: SweepSummary) -> list[str]:
     if summary.client_sample:
         notes.append(summary.client_sample)
     return [*notes, *summary.stored_remarks]
-
-
-def _title(name: str) -> str:
-    return legends._printed(format_value(name))
 
 
 def _evaluation_note(summary: SweepSummary) -> str:
@@ -156,8 +152,8 @@ def _difference_notes(summary: SweepSummary) -> list[str]:
             f", Bonferroni-corrected for {count:,} possible comparisons" if count > 1 else ""
         )
         notes.append(
-            f"Difference: relative to {_title(summary.baseline)}, paired by seed, with its 95 % "
-            f"confidence interval{stopping} given at least 3 seeds{corrected}; "
+            f"Difference: relative to {_method_title(summary.baseline)}, paired by seed, with its "
+            f"95 % confidence interval{stopping} given at least 3 seeds{corrected}; "
             f"* marks intervals that {'clear the margin' if summary.margin else 'exclude 0'}."
         )
     return notes

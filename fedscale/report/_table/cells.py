@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from fedscale.report._table import markup
 from fedscale.report._table.model import Cell
-from fedscale.report._table.samples import Key, Sample, with_differences
+from fedscale.report._table.samples import Key, Sample
 
 RISING = "↗"
 
@@ -35,25 +35,14 @@ class Style:
     """Whether the best value is bold even if most rows have it."""
 
 
-def format_column(
-    samples: Mapping[Key, Sample],
-    style: Style,
-    seeds: int,
-    baseline: Key | None = None,
-    comparisons: int = 1,
-) -> dict[Key, Cell]:
+def format_column(samples: Mapping[Key, Sample], style: Style, seeds: int) -> dict[Key, Cell]:
     """Return the texts of cells that compete. Means that are written alike tie for the best.
 
     Args:
         samples: The cells, which are usually those of one column.
         style: Their number format and direction.
         seeds: The table's usual number of seeds. A cell with another number states it.
-        baseline: The cell with which all others are compared, unless they have their differences.
-        comparisons: The number of differences in the table, which share the error rate.
     """
-    if baseline is not None and baseline in samples:
-        baselines = {key: baseline for key in samples if key != baseline}
-        samples = with_differences(samples, baselines, comparisons)
     divisor = style.unit
     means = {row: sample.mean / divisor for row, sample in samples.items() if sample.by_seed}
     number_format = (
@@ -99,6 +88,11 @@ def _suffix(sample: Sample, usual_seeds: int, note: str) -> str:
     return suffix
 
 
+def reached_note(reached: float, runs: float) -> str:
+    """Return a text such as " (2 of 3)" if some of a cell's runs have missed their target."""
+    return f" ({reached:.0f} of {runs:.0f})" if reached < runs else ""
+
+
 def _bold_value(means: Sequence[float], style: Style, num_rows: int) -> float | None:
     """Return the best of the rounded means, or None if no cell of the column is to be bold."""
     if not style.best or not means or num_rows < 2:
@@ -122,9 +116,18 @@ def _number_format(means: Sequence[float]) -> str:
         return ".0f"
     if min(magnitudes) < 1e-4 or max(magnitudes) >= 1e9:
         return ".2e"
-    # For example, 0.0123 has the exponent −2, and needs 2 − (−2) = 4 decimal places.
-    exponent = math.floor(math.log10(min(magnitudes)))
-    return f".{max(0, 2 - exponent)}f"
+    return three_digits(min(magnitudes))
+
+
+def three_digits(magnitude: float) -> str:
+    """Return the format with three significant digits, such as ".4f" for 0.0123."""
+    return f".{max(0, 2 - math.floor(math.log10(magnitude)))}f"
+
+
+def byte_unit(count: float) -> tuple[float, str]:
+    """Return the size and symbol of the largest unit that fits into a number of bytes."""
+    units = ((1e9, "GB"), (1e6, "MB"), (1e3, "kB"))
+    return next(((size, symbol) for size, symbol in units if count >= size), (1.0, "B"))
 
 
 def _difference_text(mean: float, margin: float, number_format: str) -> str:
