@@ -3,9 +3,10 @@
 Command: python benchmarks/stored_runs.py [--runs 10000] [--against OTHER_RELEASE/.venv/bin/python]
 
 The sweep consists of copies of one real run with 20 rounds and 4 evaluations, as a grid of learning
-rates with 4 seeds. Each step runs in a new process, and its time excludes the imports. `resume`
-finds the completed runs and cleans up, which is the storage's share of repeating a command. `watch`
-is one refresh after 32 further runs have started. `--against` takes turns with another release.
+rates with 4 seeds. The runs of one further rate have diverged. Each step runs in a new process, and
+its time excludes the imports. `plan` is a dry run in an empty folder, and `resume` repeats the
+whole command without its report. `watch` is one refresh after 32 further runs have started.
+`--against` takes turns with another release.
 """
 
 from __future__ import annotations
@@ -32,12 +33,13 @@ import pyarrow.parquet as pq
 
 import fedscale as fs
 from fedscale._cli.runs.listing import print_folder
-from fedscale.records import packs, reading, schemas, store
+from fedscale.config.run import run_id_of
+from fedscale.records import packs, schemas, store
 from fedscale.report import dispatch, watch
 
 SWEEP = "large"
 SEEDS = 4
-STEPS = ("load", "list", "watch", "resume", "report")
+STEPS = ("plan", "resume", "load", "list", "watch", "report")
 TINY = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2}
 TINY |= {"data.synthetic_samples": 100, "rounds": 20, "eval_every": 5}
 
@@ -51,26 +53,31 @@ def with_column(rows: pa.Table, name: str, values: object) -> pa.Table:
 
 def write_sweep(root: Path, count: int) -> None:
     """Write the sweep, with the file names and columns that earlier releases read too."""
-    fs.run(fs.preset("fedavg", overrides=TINY), results=str(root))
+    example = fs.preset("fedavg", overrides=TINY | {"local.lr": 0.01})
+    fs.run(example, results=str(root))
+    content = example.content()
     template = {path.parent.name: pq.read_table(path) for path in root.glob("runs/*/run-*")}
     template["runs"] = template["runs"].drop_columns(["attempt_id", "host"])
     shutil.rmtree(root / "runs")
     config = json.loads(template["runs"]["config"][0].as_py())
     for name in (*template, "_state"):
         (root / SWEEP / name).mkdir(parents=True)
-    for number, first in enumerate(range(0, count, packs.SIZE), 1):
-        points, seeds = np.divmod(np.arange(first, min(first + packs.SIZE, count)), SEEDS)
-        run_ids = [f"fedavg-s{seed}-{n:012x}" for n, seed in zip(points, seeds, strict=True)]
+    total = count + SEEDS
+    for number, first in enumerate(range(0, total, packs.SIZE), 1):
+        points, seeds = np.divmod(np.arange(first, min(first + packs.SIZE, total)), SEEDS)
         rates = (points + 1) / count
+        variants = [*zip(seeds.tolist(), rates.tolist(), strict=True)]
+        run_ids = [run_id_of(content | {"seed": seed, "local.lr": rate}) for seed, rate in variants]
         configs = [
-            json.dumps(config | {"seed": int(seed), "local": config["local"] | {"lr": rate}})
-            for seed, rate in zip(seeds, rates, strict=True)
+            json.dumps(config | {"seed": seed, "local": config["local"] | {"lr": rate}})
+            for seed, rate in variants
         ]
         for table, rows in template.items():
             pack = rows.take(np.tile(np.arange(len(rows)), len(run_ids)))
             columns = {"run_id": np.repeat(run_ids, len(rows))}
             if table == "runs":
                 columns |= {"seed": seeds, "local.lr": rates, "config": configs}
+                columns["status"] = np.where(points < count // SEEDS, "completed", "diverged")
             if table == "rounds":
                 noise = np.random.default_rng(number).uniform(0.5, 1, len(pack))
                 scores = pack["accuracy_mean"].to_numpy() * noise
@@ -105,9 +112,23 @@ def time_refresh(root: str) -> float:
     return times[1] - times[0]
 
 
-def time_step(step: str, root: str) -> float:
+def run_command(sweep: fs.Sweep, *options: str) -> None:
+    """Run a sweep's command line in this process, and exit if it fails."""
+    try:
+        with patch("sys.argv", [SWEEP, *options, "--address", "local"]):
+            sweep.main()
+    except SystemExit as end:
+        if end.code:
+            raise
+
+
+def time_step(step: str, root: str, count: int) -> float:
     """Run one step in this process, and return its CPU seconds."""
     load = fs.load  # This imports its module.
+    grid = {"local.lr": [(point + 1) / count for point in range(count // SEEDS)]}
+    sweep = fs.Sweep(
+        "fedavg", grid=grid, seeds=SEEDS, overrides=TINY, name=SWEEP, report=lambda *_: []
+    )
     start = time.process_time()
     if step == "watch":
         return time_refresh(root)
@@ -115,10 +136,10 @@ def time_step(step: str, root: str) -> float:
         load(f"{root}/{SWEEP}")
     elif step == "list":
         print_folder(f"{root}/{SWEEP}", [])
+    elif step == "plan":
+        run_command(sweep, "--results", f"{root}/empty", "--dry-run")
     elif step == "resume":
-        packs.pack(root, SWEEP)
-        reading.completed_run_ids(root, SWEEP)
-        packs.clean_up(root, SWEEP)
+        run_command(sweep, "--results", root)
     else:
         dispatch.report_all(root, SWEEP)
     return time.process_time() - start
@@ -133,7 +154,7 @@ def main(runs: int, steps: tuple[str, ...], against: str | None, measure: str | 
     """Print each step's CPU time and peak memory."""
     if measure:
         with redirect_stdout(io.StringIO()):
-            seconds = time_step(steps[0], measure)
+            seconds = time_step(steps[0], measure, runs)
         unit = 1 if sys.platform == "darwin" else 1024
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
         print(f"{steps[0]}, {fs.__version__}: {seconds:.2f} s, {peak / 1e9:.2f} GB")
@@ -145,7 +166,8 @@ def main(runs: int, steps: tuple[str, ...], against: str | None, measure: str | 
             writer.submit(write_sweep, Path(root), runs).result()
         for step in steps:
             for python in filter(None, (sys.executable, against)):
-                subprocess.run([python, __file__, "--step", step, "--measure", root], check=True)
+                options = ["--runs", str(runs), "--step", step, "--measure", root]
+                subprocess.run([python, __file__, *options], check=True)
 
 
 if __name__ == "__main__":

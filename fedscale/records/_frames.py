@@ -6,6 +6,7 @@ as `rounds`, refer to it by `run_id`. `SCHEMAS` has the fixed columns of each ta
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 RUN_POSITION = "_order"
 """A temporary column of another table, with the position of each row's run in `runs`."""
+_CHUNK_ROWS = 2**14
 
 
 class UnknownColumnError(ValueError):
@@ -87,6 +89,28 @@ def join_runs(frame: pd.DataFrame, runs: pd.DataFrame, columns: list[str]) -> pd
 
     # For the positions [0, 0, 1], `take` returns the first run twice, and then the second run.
     positions = frame.pop(RUN_POSITION).to_numpy(int)
-    run_of_each_row = runs.drop(columns="run_id").take(positions)
+    settings = runs.drop(columns="run_id")
+    constants = _constant_texts(settings, len(frame))
+    run_of_each_row = settings.drop(columns=[*constants]).take(positions).reset_index(drop=True)
     extra = [name for name in frame.columns if name not in columns]
-    return pd.concat([frame, run_of_each_row.reset_index(drop=True)], axis=1)[columns + extra]
+    return pd.concat([frame, run_of_each_row, *constants.values()], axis=1)[columns + extra]
+
+
+def _constant_texts(runs: pd.DataFrame, length: int) -> dict[str, pd.Series]:
+    """Return the text columns in which all runs agree, with `length` rows each.
+
+    Such settings would take half of a long table's memory. Arrow's arrays are immutable, so all
+    chunks of a column can be the same one.
+    """
+    import pandas as pd
+
+    num_chunks = math.ceil(length / _CHUNK_ROWS)
+    if num_chunks < 2:
+        return {}
+    constants = {}
+    for name, column in runs.items():
+        is_arrow_text = isinstance(column.array, pd.arrays.ArrowStringArray)
+        if is_arrow_text and column.nunique(dropna=False) == 1:
+            chunk = column.iloc[:1].repeat(_CHUNK_ROWS)
+            constants[str(name)] = pd.concat([chunk] * num_chunks, ignore_index=True).iloc[:length]
+    return constants

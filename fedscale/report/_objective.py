@@ -25,6 +25,7 @@ import pandas as pd
 from fedscale.config import ConfigError
 from fedscale.records import _revisions, files
 from fedscale.report import scores
+from fedscale.report._results import _finals
 from fedscale.report._results._finals import _CUMULATIVE, COUNTERS, TOTAL
 from fedscale.tasks import measures
 
@@ -195,7 +196,7 @@ def _title(column: str, score_name: str, score_title: str) -> str:
 
 def _check_recorded(column: str, rounds: pd.DataFrame) -> None:
     """Raise ConfigError if some runs have completed, but none recorded the column."""
-    done = rounds[rounds["status"] == "completed"]
+    done = _finals.completed_metrics(rounds)
     if len(done) == 0:
         return
     numbers = done.select_dtypes("number").dropna(axis=1, how="all")

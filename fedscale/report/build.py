@@ -110,7 +110,7 @@ def report(
 
 def _has_learning_curves(rounds: pd.DataFrame) -> bool:
     """Return whether some run has more than one evaluated round."""
-    evaluated_rounds = rounds[scores.round_scores(rounds).notna()]
+    evaluated_rounds = rounds.loc[scores.round_scores(rounds).notna(), ["run_id"]]
     evaluations_per_run = evaluated_rounds.groupby("run_id", observed=True).size()
     return bool(evaluations_per_run.max() > 1)
 

@@ -35,7 +35,8 @@ def metric_names(records: pd.DataFrame) -> pd.Series:
 
 def primary_metrics(records: pd.DataFrame) -> list[Measure]:
     """Return the distinct main evaluation metrics of the runs, such as accuracy or R²."""
-    names = metric_names(records).unique() if len(records) else [measures.score({}).name]
+    tasks = records.filter(["task.measures"]).drop_duplicates()
+    names = metric_names(tasks).unique() if tasks.size else [measures.score({}).name]
     return [measures.score({"task.measures": name}) for name in names]
 
 

@@ -337,16 +337,18 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
     Raises:
         ValueError: A completed run has no evaluated round.
     """
-    completed = rounds[rounds["status"] == "completed"]
+    rounds = rounds.reset_index(drop=True)
+    completed = _finals.completed_metrics(rounds)
     # A round without an evaluation has NaN as its score.
     evaluated = completed[scores.round_scores(completed).notna()]
-    if unevaluated_ids := set(completed["run_id"]) - set(evaluated["run_id"]):
+    if unevaluated_ids := {*completed["run_id"].unique()} - {*evaluated["run_id"].unique()}:
         raise InvalidResultsError(
             "these runs are marked as completed but never evaluated: "
             f"{', '.join(sorted(unevaluated_ids))}; rerun with --fresh"
         )
     # Under early stopping, `until_best` drops the rounds after each run's best one.
-    last_rounds = _finals.until_best(evaluated).groupby("run_id", sort=False).tail(1)
+    last_evaluations = _finals.until_best(evaluated).groupby("run_id", sort=False).tail(1)
+    last_rounds = rounds.loc[last_evaluations.index]
     costs = _finals.final_values(completed, COSTS)  # These are means over all rounds, by run ID.
     return last_rounds.drop(columns=[*COSTS]).join(costs, on="run_id").reset_index(drop=True)
 

@@ -36,8 +36,6 @@ MAX_ROWS = 8
 """Maximum number of rows in each status table."""
 _AFTER_ALL_DATES = "9"
 """Start times are compared as ISO text, such as "2025-01-31", and this text sorts last."""
-_SCORE_SETTINGS = ("task.measures", "early_stopping.name")
-"""The settings that say which column and which round hold a run's score."""
 
 
 def watch(results: files.Place, names: Sequence[str], every: float, once: bool) -> None:
@@ -74,7 +72,7 @@ def render_status(results: files.Place, names: Sequence[str]) -> RenderableType:
 def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     """Return a sweep's run counts and its running, best and failed runs, ready to print."""
     # These tables also include the runs that a rerun has superseded.
-    all_runs, rounds = runs_and_rounds(place, _SCORE_SETTINGS)
+    all_runs, rounds = runs_and_rounds(place, _finals.SCORE_SETTINGS)
     runs = all_runs[all_runs[COLUMN].isin(IN_TABLES)]
     current = runs[runs[COLUMN] != STALE]
     plan = _plan(place)

@@ -111,7 +111,7 @@ def _totals(rounds: pd.DataFrame) -> pd.DataFrame:
     """Return the totals of each completed run, by run ID."""
     columns = ["run_id", "round", "bytes_sent", "bytes_downloaded"]
     columns += ["gradient_steps", "gradient_samples", "finetuning_samples", "trained_weights"]
-    completed = rounds.loc[rounds["status"] == "completed"].reindex(columns=columns)
+    completed = rounds.reindex(columns=columns)[rounds["status"] == "completed"]
 
     def total(name: str) -> pd.Series:
         return _finals.running_total(completed, name).groupby(completed["run_id"]).last()

@@ -39,7 +39,7 @@ def curves(rounds: pd.DataFrame, values: pd.Series) -> dict[str, Curve]:
     is_used = values.notna() & (rounds["status"] == "completed") & ~has_peaked
     x = rounds.loc[is_used, "round"].to_numpy(float)
     y = values[is_used].to_numpy(float)
-    positions = rounds[is_used].groupby("run_id", observed=True).indices
+    positions = rounds.loc[is_used, ["run_id"]].groupby("run_id", observed=True).indices
     return {str(run_id): (x[rows], y[rows]) for run_id, rows in positions.items()}
 
 

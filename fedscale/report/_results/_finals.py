@@ -20,8 +20,20 @@ COUNTERS = ("bytes_sent", "bytes_downloaded", "gradient_steps")
 """These columns hold a round's sum over the clients, and are shown per active client."""
 TOTAL = "total_"
 """The prefix that names the running total of a counter."""
+SCORE_SETTINGS = ("task.measures", "early_stopping.name")
+"""The settings that say which column and which round hold a run's score."""
 _AVERAGED = (*COUNTERS, "train_seconds", "merge_seconds", "measure_seconds")
 _CUMULATIVE = ("privacy_epsilon", "sim_seconds", *(TOTAL + name for name in COUNTERS))
+
+
+def completed_metrics(rounds: pd.DataFrame, names: Iterable[str] = ()) -> pd.DataFrame:
+    """Return the completed runs' rounds, with no settings but `SCORE_SETTINGS` and `names`.
+
+    The other settings are most of the table, which selecting the rows would copy.
+    """
+    kept = {*SCORE_SETTINGS, *names}
+    unused = [name for name in rounds.columns if "." in str(name) and name not in kept]
+    return rounds.drop(columns=unused)[rounds["status"] == "completed"]
 
 
 def final_values(rounds: pd.DataFrame, names: Iterable[str], last: int = 1) -> pd.DataFrame:
@@ -31,7 +43,8 @@ def final_values(rounds: pd.DataFrame, names: Iterable[str], last: int = 1) -> p
     cost per round is averaged over the whole run, and a running total keeps its last value. The
     index holds the run IDs.
     """
-    done = rounds[rounds["status"] == "completed"]
+    names = [*names]
+    done = completed_metrics(rounds, names)
     run_ids = done["run_id"]
     is_evaluated = scores.round_scores(done).notna()
     is_discarded = is_after_best(done)
@@ -117,7 +130,7 @@ def running_total(done: pd.DataFrame, name: str) -> pd.Series:
 
 def values_at(rounds: pd.DataFrame, name: str, number: int) -> pd.Series:
     """Return the value of `name` in round `number` by run ID, for the completed runs with one."""
-    done = rounds[rounds["status"] == "completed"]
+    done = completed_metrics(rounds, [name])
     in_round = done[done["round"] == number]
     return by_round(in_round, name).set_axis(in_round["run_id"]).dropna()
 
@@ -133,7 +146,7 @@ def costs_to_target(rounds: pd.DataFrame, target: float) -> pd.DataFrame:
 
     Runs that never reach it are omitted.
     """
-    done = rounds[rounds["status"] == "completed"].sort_values("round", kind="stable")
+    done = completed_metrics(rounds).sort_values("round", kind="stable")
     # `factor` converts a stored score to displayed units, such as 0.8 to 80 %.
     thresholds = {score.name: target / score.factor for score in scores.primary_metrics(done)}
     # `metric_names` gives the name of each row's score, which can differ between tasks.
