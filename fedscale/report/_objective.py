@@ -25,7 +25,6 @@ import pandas as pd
 from fedscale.config import ConfigError
 from fedscale.records import _revisions, files
 from fedscale.report import scores
-from fedscale.report._results import _finals
 from fedscale.report._results._finals import _CUMULATIVE, COUNTERS, TOTAL
 from fedscale.tasks import measures
 
@@ -196,11 +195,11 @@ def _title(column: str, score_name: str, score_title: str) -> str:
 
 def _check_recorded(column: str, rounds: pd.DataFrame) -> None:
     """Raise ConfigError if some runs have completed, but none recorded the column."""
-    done = _finals.completed_metrics(rounds)
+    metrics = rounds.filter(regex=r"^[^.]*$").select_dtypes("number")  # Settings have a dot.
+    done = metrics[rounds["status"] == "completed"]
     if len(done) == 0:
         return
-    numbers = done.select_dtypes("number").dropna(axis=1, how="all")
-    names = [name for name in numbers if "." not in str(name)]  # Dotted columns are settings.
+    names = [*done.columns[done.notna().any()]]
     if column not in names:
         raise ConfigError(
             f"objective={column}: no completed run recorded this column; choose from "

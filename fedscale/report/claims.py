@@ -166,9 +166,9 @@ def compare(rounds: pd.DataFrame, sweep: str) -> pd.DataFrame:
         in a setting that no claim specifies get separate rows. If the sweep's objective is the
         average model's accuracy, that is what is measured.
     """
-    finals = final_rounds(rounds)  # One row per completed run, with its settings and final metrics
     queries = {name: query for name, query in QUERIES.items() if query.sweep == sweep}
-    if not queries or finals.empty:
+    # `finals` has one row per completed run, with its settings and final metrics.
+    if not queries or (finals := final_rounds(rounds)).empty:
         return pd.DataFrame()
     # The measured column is "accuracy_mean", the mean of the clients' accuracies. If the sweep
     # ranks its runs by the accuracy of the clients' average model, that column replaces it.

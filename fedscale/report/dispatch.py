@@ -30,8 +30,9 @@ def report_of(
 
     def run_report(results: str, name: str) -> Sequence[str]:
         folder = store.join(results, name)
-        # Unlike `fedscale.load`, this keeps the runs that a later rerun has replaced.
-        all_runs = store.load(folder, "runs")
+        # Unlike `fedscale.load`, this keeps the runs that a later rerun has replaced. The column
+        # `config` would take most of their memory.
+        all_runs = store.load(folder, "runs").drop(columns="config")
         # Inside this block, all tables and figures use the sweep's saved labels and its objective,
         # the column by which it ranks runs.
         with legends.use_legend(folder, all_runs), _objective.use(folder=folder):

@@ -9,7 +9,6 @@ data distribution, and `accuracy_averaged` scores the average of their models.
 
 from __future__ import annotations
 
-import numpy as np
 import pandas as pd
 
 from fedscale.tasks import measures
@@ -29,8 +28,8 @@ def metric_names(records: pd.DataFrame) -> pd.Series:
         return pd.Series(measures.score({}).name, records.index)
     # There are many rows but few distinct settings, so each setting is looked up once.
     codes, settings = pd.factorize(records[column], use_na_sentinel=False)
-    names = np.array([measures.score({column: setting}).name for setting in settings], object)
-    return pd.Series(names[codes], records.index)
+    names = pd.Series([measures.score({column: setting}).name for setting in settings])
+    return names.take(codes).set_axis(records.index)
 
 
 def primary_metrics(records: pd.DataFrame) -> list[Measure]:

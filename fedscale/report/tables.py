@@ -338,7 +338,7 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
         ValueError: A completed run has no evaluated round.
     """
     rounds = rounds.reset_index(drop=True)
-    completed = _finals.completed_metrics(rounds)
+    completed = _finals.completed_metrics(rounds, COSTS)
     # A round without an evaluation has NaN as its score.
     evaluated = completed[scores.round_scores(completed).notna()]
     if unevaluated_ids := {*completed["run_id"].unique()} - {*evaluated["run_id"].unique()}:

@@ -72,6 +72,7 @@ def measure(
     rounds: pd.DataFrame, runs: pd.DataFrame, trials: Mapping[str, int]
 ) -> dict[str, Effort]:
     """Return the effort of each completed run by run ID, given each tuned run's `trials`."""
+    runs = runs.drop(columns="config", errors="ignore")  # This column is too large to copy.
     runs = runs[runs["status"] == "completed"].drop_duplicates("run_id")
     totals = _totals(rounds).reindex(runs["run_id"]).astype(float)
     # These two data settings leave the clients unchanged.

@@ -87,7 +87,7 @@ def _stale_code(evidence: Evidence) -> dict[str, str]:
     runs = evidence.runs
     if _current.COLUMN not in runs:
         return {}
-    stale = runs[runs[_current.COLUMN] == _current.STALE]
+    stale = runs[["run_id", "method"]][runs[_current.COLUMN] == _current.STALE]
     folders = stale["run_id"].map(evidence.folders)
     found: dict[str, str] = {}
     for (folder, _), run_ids in stale["run_id"].groupby([folders, stale["method"]], observed=True):

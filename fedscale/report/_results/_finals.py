@@ -26,14 +26,15 @@ _AVERAGED = (*COUNTERS, "train_seconds", "merge_seconds", "measure_seconds")
 _CUMULATIVE = ("privacy_epsilon", "sim_seconds", *(TOTAL + name for name in COUNTERS))
 
 
-def completed_metrics(rounds: pd.DataFrame, names: Iterable[str] = ()) -> pd.DataFrame:
-    """Return the completed runs' rounds, with no settings but `SCORE_SETTINGS` and `names`.
+def completed_metrics(rounds: pd.DataFrame, names: Iterable[str]) -> pd.DataFrame:
+    """Return the completed runs' rounds, with only the columns behind their score and `names`.
 
-    The other settings are most of the table, which selecting the rows would copy.
+    Selecting rows copies them, and all columns of a large sweep take gigabytes.
     """
-    kept = {*SCORE_SETTINGS, *names}
-    unused = [name for name in rounds.columns if "." in str(name) and name not in kept]
-    return rounds.drop(columns=unused)[rounds["status"] == "completed"]
+    needed = ["run_id", "status", "round", "active_clients", BEST_ROUND, *SCORE_SETTINGS]
+    needed += [score.mean for score in scores.primary_metrics(rounds)]
+    needed += [name.removeprefix(TOTAL) if name in _CUMULATIVE else name for name in names]
+    return rounds.filter([*dict.fromkeys(needed)])[rounds["status"] == "completed"]
 
 
 def final_values(rounds: pd.DataFrame, names: Iterable[str], last: int = 1) -> pd.DataFrame:
@@ -146,7 +147,7 @@ def costs_to_target(rounds: pd.DataFrame, target: float) -> pd.DataFrame:
 
     Runs that never reach it are omitted.
     """
-    done = completed_metrics(rounds).sort_values("round", kind="stable")
+    done = completed_metrics(rounds, ["bytes_sent"]).sort_values("round", kind="stable")
     # `factor` converts a stored score to displayed units, such as 0.8 to 80 %.
     thresholds = {score.name: target / score.factor for score in scores.primary_metrics(done)}
     # `metric_names` gives the name of each row's score, which can differ between tasks.
