@@ -137,9 +137,12 @@ class Host:
             "-master.telemetry=false -master.volumeSizeLimitMB=200 -volume.minFreeSpace=0 "
             "-s3 -s3.config=s3.json -s3.port.iceberg=0; "
             f"for _ in $(seq 600); do (: </dev/tcp/{self.address}/{S3_PORT}) && break; sleep 0.5; "
-            "done 2>/dev/null; "
-            f"echo s3.bucket.create -name lab | timeout 300 weed shell -master={self.address}:9333"
+            "done 2>/dev/null"
         )
+        # After `weed shell` has disconnected, the server can spin on a whole CPU.
+        uri = f"{s3_uri()}&allow_bucket_creation=true"
+        script = f"import pyarrow.fs as fs; fs.FileSystem.from_uri('{uri}')[0].create_dir('lab')"
+        self.run(f'for _ in $(seq 20); do python -c "{script}" && exit; sleep 3; done; false')
 
     def connect(self):
         self.network.link(f"set to-{self.name} master switch up")
