@@ -30,6 +30,10 @@ if TYPE_CHECKING:
 Precision = Literal["float32", "bfloat16"]
 DTYPES: dict[str, torch.dtype] = {"float32": torch.float32, "bfloat16": torch.bfloat16}
 
+_NEGLIGIBLE_GRADIENT = 1e-25
+"""A saturated softmax gives smaller gradients, which move no prompt. Their products are subnormal
+numbers, with which some CPUs take several times as long for the backward pass."""
+
 
 def has_native_bfloat16() -> bool:
     """Return whether this CPU has native bfloat16 instructions."""
@@ -271,7 +275,10 @@ class _Backbone(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[None, Tensor, None, None]:
         counts, prompt_count, model = ctx.backward_arguments
-        grad_prompts = model._backward(ctx.tapes, grads[0].to(model.dtype), counts, prompt_count)
+        grad = grads[0]
+        if grad.is_cpu:
+            grad = grad.hardshrink(_NEGLIGIBLE_GRADIENT)
+        grad_prompts = model._backward(ctx.tapes, grad.to(model.dtype), counts, prompt_count)
         return None, grad_prompts, None, None
 
 
