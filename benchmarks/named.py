@@ -35,9 +35,9 @@ from fedscale.models import passes
 SHORTER: dict[str, dict[str, Any]] = {
     "heart": {},
     "mnist": {},
-    "fmnist-server-v2": {},
-    "fmnist-ring-v2": {},
-    "fmnist-personal-v2": {},
+    "fmnist-server-v3": {},
+    "fmnist-ring-v3": {},
+    "fmnist-personal-v3": {},
     "niid-fmnist": {"local.steps": 8, "data.eval_size": 2000},
     "niid-cifar10": {"local.steps": 8, "data.eval_size": 2000},
     "ring-cifar10": {"local.steps": 1, "data.clients": 4, "data.eval_size": 64},

@@ -72,12 +72,12 @@ class OwnAggregate(fs.Algorithm):
 
 LOSS_METHOD = OwnLoss if hasattr(fs.Algorithm, "client_loss") else OwnLoop
 CASES: dict[str, tuple[str | type[fs.Algorithm], str]] = {
-    "fedavg": ("fedavg", "fmnist-server-v2"),
-    "loss": (LOSS_METHOD, "fmnist-server-v2"),
-    "aggregate": (OwnAggregate, "fmnist-server-v2"),
-    "loop": (OwnLoop, "fmnist-server-v2"),
-    "ring-loss": (LOSS_METHOD, "fmnist-ring-v2"),
-    "ring-loop": (OwnLoop, "fmnist-ring-v2"),
+    "fedavg": ("fedavg", "fmnist-server-v3"),
+    "loss": (LOSS_METHOD, "fmnist-server-v3"),
+    "aggregate": (OwnAggregate, "fmnist-server-v3"),
+    "loop": (OwnLoop, "fmnist-server-v3"),
+    "ring-loss": (LOSS_METHOD, "fmnist-ring-v3"),
+    "ring-loop": (OwnLoop, "fmnist-ring-v3"),
 }
 
 

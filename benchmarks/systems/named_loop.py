@@ -110,6 +110,8 @@ class Loop:
         optimizer.zero_grad()
         logits = model(x).view(len(labels), -1)
         F.cross_entropy(logits, labels, label_smoothing=self.smoothing).backward()
+        if max_norm := self.config.optimizer.max_grad_norm:
+            nn.utils.clip_grad_norm_(model.parameters(), max_norm)
         optimizer.step()
 
     def _fedavg(self, cohort: Sequence[int], batches: list[list[Tensor]]) -> None:
