@@ -9,7 +9,7 @@ import pytest
 
 import fedscale
 from analysis import headline, leaderboards, published, reproductions
-from analysis.drift import publish as drift
+from analysis.heads import experiment as heads
 from analysis.published import Cell, Summary
 from fedscale.methods import METHODS
 from tests.support import records
@@ -80,7 +80,7 @@ def test_each_summary_is_shown_once():
 def test_no_page_has_a_handwritten_mean_and_deviation():
     for path in [published.ROOT / "README.md", *published.ROOT.glob("docs/**/*.md")]:
         prose = published.BLOCK.sub("", leaderboards.BLOCK.sub("", path.read_text()))
-        for generated in headline, drift, reproductions:
+        for generated in headline, heads, reproductions:
             prose = generated.BLOCK.sub("", prose)
         assert not re.findall(r"\d\.\d ± \d+\.\d (?:%|points|\|)", prose), path.name
 

@@ -1,0 +1,1 @@
+"""Ask whether the head alone explains D-FROST's published lead."""

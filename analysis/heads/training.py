@@ -1,0 +1,114 @@
+"""Train a two-layer head on fixed features by gossip, with the optimizers of D-FROST's table 2.
+
+The head and the masks are those of PFPT's code: two linear layers with dropout and no activation
+between them, and a loss over the classes of the client's own domain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import networkx as nx
+import torch
+from rich.progress import track
+from torch import Tensor, nn
+from torch.nn import functional
+
+from analysis.heads.features import CLASSES_PER_DOMAIN, Features
+from fedscale.graphs.mixing import metropolis
+
+RATE = 1e-4
+BATCH_SIZE = 16
+HIDDEN_UNITS = 512
+DROPOUT = 0.5
+DEGREE = 4
+OWN_CLASS_SHARE = 0.99
+
+
+@dataclass(frozen=True)
+class Method:
+    """An optimizer, which restarts in every round, and its steps per round."""
+
+    optimizer: Callable[..., torch.optim.Optimizer]
+    steps: int
+    is_rotation_invariant: bool = True
+
+
+METHODS = {
+    "Adam": Method(partial(torch.optim.Adam, betas=(0.9, 0.98), eps=1e-6), 625, False),
+    "SGD with momentum": Method(partial(torch.optim.SGD, momentum=0.99), 625),
+    "SGD": Method(torch.optim.SGD, 625),
+    "SGD, one epoch": Method(torch.optim.SGD, 125),
+}
+
+
+def train(
+    data: Features, method: Method, seed: int, *, is_masked: bool, rounds: int = 40
+) -> Tensor:
+    """Return each client's test logits. Client c has 99 % of its samples from class c."""
+    torch.manual_seed(seed)
+    num_clients = int(data.y.max()) + 1
+    first = nn.Linear(data.x.shape[1], HIDDEN_UNITS)
+    second = nn.Linear(HIDDEN_UNITS, num_clients)
+    initial = [first.weight.T, first.bias[None], second.weight.T, second.bias[None]]
+    if method.is_rotation_invariant:
+        # The logits span only as many dimensions as the backbone is wide, and SGD stays in them.
+        basis = _span(torch.cat([data.x, data.x_test]))
+        data = data._replace(x=data.x @ basis, x_test=data.x_test @ basis)
+        initial[0] = basis.T @ initial[0]
+    heads = [weight.detach().repeat(num_clients, 1, 1) for weight in initial]
+    shards = _partition(data.y)
+    masks = _domain_masks(num_clients) if is_masked else torch.zeros(num_clients, num_clients)
+    for number in track(range(rounds), "training", transient=True):
+        shape = (method.steps, BATCH_SIZE)
+        batches = torch.stack([shard[torch.randint(len(shard), shape)] for shard in shards], dim=1)
+        _train_locally(heads, data, batches, masks, method)
+        graph = nx.random_regular_graph(DEGREE, num_clients, seed=seed * rounds + number)
+        mixing = torch.from_numpy(metropolis(graph)).float()
+        heads = [torch.tensordot(mixing, weights, dims=1) for weights in heads]
+    return (data.x_test @ heads[0] + heads[1]) @ heads[2] + heads[3]
+
+
+def accuracy(logits: Tensor, labels: Tensor, *, is_masked: bool) -> float:
+    """Return the clients' mean accuracy in percent. A mask tells them each image's domain."""
+    if is_masked:
+        logits = logits + _domain_masks(logits.shape[-1])[labels]
+    return 100 * float((logits.argmax(-1) == labels).float().mean())
+
+
+def _span(x: Tensor) -> Tensor:
+    """Return an orthonormal basis of the rows' span, as columns."""
+    _, singular_values, directions = torch.linalg.svd(x.double(), full_matrices=False)
+    return directions[singular_values > 1e-6 * singular_values[0]].T.float()
+
+
+def _domain_masks(num_classes: int) -> Tensor:
+    """Return a row per class, with 0 for the classes of its domain and −∞ for the others."""
+    domains = torch.arange(num_classes) // CLASSES_PER_DOMAIN
+    return torch.where(domains[:, None] == domains, 0.0, -torch.inf)
+
+
+def _partition(labels: Tensor) -> list[Tensor]:
+    """Return each client's rows. The rest of a class goes to the other clients of its domain."""
+    first_of_domain = labels - labels % CLASSES_PER_DOMAIN
+    shifts = torch.randint_like(labels, 1, CLASSES_PER_DOMAIN)
+    others = first_of_domain + (labels + shifts) % CLASSES_PER_DOMAIN
+    owners = torch.where(torch.rand(len(labels)) < OWN_CLASS_SHARE, labels, others)
+    return [torch.where(owners == client)[0] for client in labels.unique()]
+
+
+def _train_locally(
+    heads: list[Tensor], data: Features, batches: Tensor, masks: Tensor, method: Method
+) -> None:
+    """Update all clients' weights in place. `batches` has the shape (steps, clients, samples)."""
+    weights = [weight.detach().requires_grad_() for weight in heads]
+    optimizer = method.optimizer(weights, lr=RATE, fused=True)
+    for rows in batches:
+        hidden = functional.dropout(data.x[rows] @ weights[0] + weights[1], DROPOUT)
+        logits = hidden @ weights[2] + weights[3] + masks[:, None]
+        losses = functional.cross_entropy(logits.mT, data.y[rows], reduction="none")
+        optimizer.zero_grad()
+        losses.mean(dim=1).sum().backward()
+        optimizer.step()
