@@ -1,90 +1,72 @@
-"""Fix the learning rates of the cpu scale on validation data.
-
-A search tries its starting value and two values on each side of it on a geometric grid. It then
-extends the grid while the best value is at an end, up to `MAX_TRIALS` values. Every score is stored
-as soon as it is known, so that a search can continue on another machine.
-"""
+"""Tune a row of the cpu scale with an ordinary tuned sweep, and keep the outcome in the package."""
 
 from __future__ import annotations
 
-import math
-import statistics
-from collections.abc import Callable
-
-from rich.console import Console
+import re
 
 import fedscale as fs
 from fedscale._papers import tuned
 from fedscale._papers.declaration import Paper, Tuning
-from fedscale.report._reproduction.experiments import Cell
-from fedscale.report._reproduction.results import MEASURES, first_crossing
-from fedscale.report._reproduction.trials import Trials
+from fedscale.config.run import run_id_of
+from fedscale.records import files
+from fedscale.records._trials import VALIDATION
+from fedscale.records.tuning import Selection, read
+from fedscale.report._reproduction.experiments import Experiments
+from fedscale.report._reproduction.trials import tuned_cell
+from fedscale.report.tables import final_rounds
 
-MAX_TRIALS = 8
-
-
-def search(tuning: Tuning, loss: Callable[[float], float]) -> float:
-    """Return the value with the lowest loss. In a tie, the one that was tried first wins."""
-
-    def value_at(step: int) -> float:
-        return float(f"{tuning.start * tuning.factor**step:.2g}")
-
-    losses = {step: loss(value_at(step)) for step in (0, -1, 1, -2, 2)}
-    while True:
-        best = min(losses, key=lambda step: losses[step])
-        if math.isinf(losses[best]):
-            raise fs.ConfigError(
-                f"{tuning.rows[0]}: no trial has a finite score; declare another starting value "
-                f"of {tuning.key}"
-            )
-        untried = [step for step in (best - 1, best + 1) if step not in losses]
-        if not untried or len(losses) == MAX_TRIALS:
-            return value_at(best)
-        losses[untried[0]] = loss(value_at(untried[0]))
+TRIALS = 16
+RANGE_FACTOR = 20
+"""Every setting is searched up to this factor below and above its starting value."""
 
 
-def tune(paper: Paper, tuning: Tuning) -> float:
-    """Run the trials that are not stored yet, then store and return the best value."""
+def tune(paper: Paper, tuning: Tuning, results: str) -> tuned.Search:
+    """Run or resume a row's race in the folder `results`, then store and return its outcome."""
     row = tuning.rows[0]
-    planned = Trials(paper, "cpu", tuning)
-    cell = planned.cell
-    stored = tuned.searches(paper).get(row, {}).get("trials", {})
-    trials: dict[str, tuned.Trial] = {}
+    experiments = Experiments(paper, "cpu")
+    cell = tuned_cell(experiments, row)
+    seed = experiments.seeds[0]
+    ranges = {
+        key: fs.Axis(low=start / RANGE_FACTOR, high=start * RANGE_FACTOR, log=True)
+        for key, start in tuning.start.items()
+    }
+    settings = cell.config.flat()
+    declared = {key: value for key, value in cell.settings.items() if key in settings}
+    fixed = {key: settings[key] for key in tuning.fixed}
+    sweep = fs.Sweep(
+        cell.config.method,
+        name=re.sub(r"\W+", "-", f"{experiments.name} {row.lower()}").strip("-"),
+        overrides={**declared, **fixed, **tuning.start},
+        grid=ranges,
+        seeds=[seed],
+        tune=TRIALS,
+        tuner="race",
+        tune_overrides={"eval_every": cell.config.rounds},
+    )
+    sweep.run(scale="paper", workers=0, results=results)
+    folder = files.join(results, sweep.name)
+    selections = read(folder)
+    if len(selections) != 1 or selections[0].failed_trials:
+        raise fs.ConfigError(
+            f"{folder}: this is not one complete race; repeat the command, or delete the folder if "
+            "it has a race with other settings"
+        )
+    (selection,) = selections
+    search = tuned.Search(
+        chosen=selection.chosen,
+        run_id=run_id_of({**selection.content, "seed": seed}),
+        trials=_trials(selection, folder + VALIDATION),
+    )
+    tuned.store(paper, row, search)
+    return search
 
-    def loss(value: float) -> float:
-        scores = []
-        for config in planned.configs(value):
-            print(f"{row}, {tuning.key}={value:g}, seed {config.seed}", flush=True)
-            if config.run_id not in stored:
-                stored[config.run_id] = {"value": value, "score": _score(config, cell)}
-                tuned.store(paper, row, {"trials": stored})
-            trials[config.run_id] = stored[config.run_id]
-            score = stored[config.run_id]["score"]
-            if score is None:
-                return math.inf
-            scores.append(score)
-        if cell.threshold and min(scores) == cell.unreached:
-            return math.inf
-        mean = statistics.fmean(scores)
-        print(f"  validation score: {mean:.2f}", flush=True)
-        if tuning.matches_published:
-            return abs(mean - paper.items[0].published[planned.position])
-        return -mean if MEASURES[cell.measure].best == "max" else mean
 
-    best = search(tuning, loss)
-    tuned.store(paper, row, {"value": best, "trials": trials})
-    return best
-
-
-def _score(config: fs.RunConfig, cell: Cell) -> float | None:
-    """Return a trial's value of the cell's measure, or None if it diverges."""
-    try:
-        with Console().status("training"):
-            rounds = fs.run(config, workers=0).rounds
-    except fs.DivergedError:
-        return None
-    if not cell.threshold:
-        return float(100 * rounds[cell.measure].iloc[-1])
-    curve = 100 * rounds.set_index("cycle")["accuracy_averaged"].dropna()
-    cycles = first_crossing(curve, cell.threshold)
-    return min(cycles, cell.unreached)
+def _trials(selection: Selection, folder: str) -> list[tuned.Trial]:
+    """Return the trials with their scores at the seed that all of them share."""
+    runs = fs.load(folder, "runs", {"run_id": selection.trial_runs})
+    runs = runs[runs["seed"] == runs["seed"].min()].set_index("run_id")
+    scores = final_rounds(fs.load(folder)).set_index("run_id")[selection.metric].to_dict()
+    return [
+        tuned.Trial(values={key: run[key] for key in selection.chosen}, score=scores.get(run_id))
+        for run_id, run in runs.to_dict("index").items()
+    ]

@@ -122,17 +122,22 @@ def _value_tables(results: Results, items: list[Item]) -> Iterator[str]:
 
 
 def _tuned_values(paper: Paper) -> Iterator[str]:
-    searches = tuned.searches(paper)
     correct = labels.corrector(Experiments(paper, "cpu"), paper.items[0])
-    for tuning in paper.scales["cpu"].tunings:
-        search = searches.get(tuning.rows[0], {})
-        if "value" in search:
-            tried = sorted({trial["value"] for trial in search["trials"].values()})
-            edge = "" if tuned.is_bracketed(search) else ", with no worse value on one side"
-            yield (
-                f"- {correct(tuning.rows[0])}: `{tuning.key}={search['value']:g}` was chosen on "
-                f"validation data from {', '.join(f'{value:g}' for value in tried)}{edge}.\n"
-            )
+    lines = []
+    for row, search in tuned.searches(paper).items():
+        edge = "" if tuned.is_bracketed(search) else " A rate has no worse one on one side."
+        lines.append(
+            f"- {correct(row)}: `{_chosen(search)}`, of {len(search['trials'])} trials.{edge}\n"
+        )
+    if lines:
+        yield "[Races](../reference/reproduce.md#contributing-a-result) on validation data chose:\n"
+        yield "".join(lines)
+    if untuned := trials.untuned_rows(paper, "cpu"):
+        yield f"Not tuned yet: {', '.join(map(correct, untuned))}.\n"
+
+
+def _chosen(search: tuned.Search) -> str:
+    return " ".join(f"{key}={value:.3g}" for key, value in search["chosen"].items())
 
 
 def _section(summary: Summary) -> Iterator[str]:
@@ -187,14 +192,19 @@ def render() -> None:
 @main.command()
 @click.argument("paper", type=click.Choice([*PAPERS]))
 @click.argument("rows", nargs=-1)
-def tune(paper: str, rows: tuple[str, ...]) -> None:
-    """Fix the cpu scale's rates on validation data, for all tuned rows or only for ROWS."""
+@click.option("--results", "root", default="results", help="As given to `fedscale reproduce`.")
+def tune(paper: str, rows: tuple[str, ...], root: str) -> None:
+    """Choose the cpu scale's rates on validation data, for ROWS or else for all untuned rows."""
     tunings = {tuning.rows[0]: tuning for tuning in PAPERS[paper].scales["cpu"].tunings}
     if unknown := [row for row in rows if row not in tunings]:
-        raise ConfigError(f"{unknown[0]}: this row is not tuned; choose from {', '.join(tunings)}")
-    for row in rows or tunings:
-        value = reproduction_tuning.tune(PAPERS[paper], tunings[row])
-        print(f"{row}: fixed {tunings[row].key}={value:g}")
+        advice = f"choose from {', '.join(tunings)}" if tunings else "the paper's values are fixed"
+        raise ConfigError(f"{unknown[0]}: this row is not tuned; {advice}")
+    pending = rows or trials.untuned_rows(PAPERS[paper], "cpu")
+    if not pending:
+        print(f"{paper}: all values are fixed")
+    for row in pending:
+        search = reproduction_tuning.tune(PAPERS[paper], tunings[row], files.join(root, SUBFOLDER))
+        print(f"{row}: fixed {_chosen(search)}")
         _update_page(paper)
 
 

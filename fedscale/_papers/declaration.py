@@ -119,17 +119,14 @@ class Item:
 
 @dataclass(frozen=True)
 class Tuning:
-    """A setting, usually a learning rate, that is fixed on validation data before any test."""
+    """A race on validation data, which chooses a row's learning rates before any test."""
 
     rows: Sequence[str]
-    """The rows that get the value. The trials run the first, in the headline claim's column."""
-    start: float
-    key: str = "local.lr"
-    factor: float = 3.0
-    """The ratio of neighbouring candidates."""
-    seeds: Sequence[int] = (100,)
-    matches_published: bool = False
-    """Whether the best trial is the one nearest to the cell's published value."""
+    """The rows that get the values. The trials run the first, in the headline claim's column."""
+    start: Mapping[str, float]
+    """The first trial's value of each tuned setting, which is also the centre of its range."""
+    fixed: Sequence[str] = ()
+    """The settings that keep the paper's values, although `--tune` would search them."""
 
 
 @dataclass(frozen=True)
@@ -148,8 +145,12 @@ class Scale:
     plan: Mapping[str, Sequence[Heading]] = field(default_factory=dict)
     """The items and columns that run by default; without a plan, all do."""
     tunings: Sequence[Tuning] = ()
-    trial_settings: Settings = field(default_factory=dict)
-    """The changes that turn a run into a validation trial."""
+    row_settings: Mapping[str, Settings] = field(default_factory=dict)
+    """The own values of rows without a tuning. The summary says how they were chosen."""
+    objection: str = ""
+    """Why the design is known to fail the positive control."""
+    earlier: Scale | None = None
+    """The design that earlier releases ran under this name, whose runs are still reported."""
     run_seconds: float | None = None
     """The measured mean CPU time of a run, if runs are too small to count their operations."""
 

@@ -453,41 +453,76 @@ def on_cpu(settings: Settings) -> Settings:
     return {
         **settings,
         "backbone.name": backbone,
-        "backbone.image_size": 96,
+        "backbone.image_size": 32,
         "precision": "float32",
         "prompts.start": "noise",
         "prompts.head_init": "zeros",
         "data.clients": max(10, int(settings["data.clients"]) // 5),
-        "data.train_size": 2000,
+        "data.train_size": 3000,
         "data.test_size": 2000,
         "data.eval_size": 100,
         "data.eval_clients": 2,
-        "local.lr": 0.0003,
+        "local.lr": 0.03,
         "local.steps": 1 if has_one_epoch else 5,
         "local.batch_size": 4,
-        "rounds": min(int(settings["rounds"]), 20),
+        "local.lr_schedule": "cosine",
+        "optimizer.carry": not str(settings["method"]).startswith(("dpsgd", "dfed")),
         "eval_every": 2 * int(settings["eval_every"]),
     }
 
 
-CPU = Scale(
-    summary="Ten clients on a 5-regular graph tune prompts for ViT-Ti/16 at 96 pixels. They share "
-    "2,000 images of CIFAR-10, one of FiveDataset's domains, and train for 20 rounds of 5 steps "
-    "(D-PSGD: 1) with batches of 4. Two clients are tested on 2,000 images. Unlike in the paper, "
-    "each optimizer has its own tuned learning rate. Heads start at zero, because such short "
-    "training does not overcome a random head on validation data.",
-    shrink=on_cpu,
+def on_cifar(settings: Settings) -> Settings:
+    """Return the settings of the earlier cpu scale."""
+    return {
+        **on_cpu(settings),
+        "backbone.image_size": 96,
+        "data.train_size": 2000,
+        "local.lr": 0.0003,
+        "local.lr_schedule": "constant",
+        "optimizer.carry": False,
+        "rounds": min(int(settings["rounds"]), 20),
+    }
+
+
+def _rates(head: float, prompts: float) -> dict[str, float]:
+    return {"local.lr": head, "local.prompt_lr": prompts}
+
+
+CPU_PLAN = {"table2": [("extreme",)], "figure1": [("extreme",)]}
+EARLIER_RATES = {OURS: 1.2e-6, CONTROL: 1.2e-6, DFEDAVGM: 0.0027, DFEDSAM: 0.009, DPSGD: 0.003}
+EARLIER_CPU = Scale(
+    summary="In this earlier design of the cpu scale, ten clients share 2,000 images of CIFAR-10, "
+    "and train ViT-Ti/16 at 96 pixels for 20 rounds of 5 steps. Head and prompts share one rate.",
+    shrink=on_cifar,
     substitutes={"five": "cifar10", "four": "fmnist", "fmnist": "fmnist"},
     seeds=range(20, 25),
-    plan={"table2": [("extreme",)], "figure1": [("extreme",)]},
+    plan=CPU_PLAN,
+    row_settings={
+        label: {"local.lr": rate}
+        for row, rate in EARLIER_RATES.items()
+        for label in (row, f"{row}+")
+    },
+    objection="the prompts cannot move at the chosen learning rate",
+)
+CPU = Scale(
+    summary="Ten clients on a 5-regular graph tune prompts for ViT-Ti/16 at 32 pixels. They share "
+    "3,000 images of MNIST, one of FiveDataset's domains, and train for 40 rounds of 5 steps "
+    "(D-PSGD: 1) with batches of 4. Two clients are tested on 2,000 images. Unlike in the paper, "
+    "each method has its own tuned rates for head and prompts, with a cosine schedule. Because the "
+    "rounds are short, heads start at zero and Adam keeps its moments.",
+    shrink=on_cpu,
+    substitutes={"five": "mnist", "four": "fmnist", "fmnist": "fmnist"},
+    seeds=range(30, 38),
+    plan=CPU_PLAN,
     tunings=(
-        Tuning([OURS, CONTROL], start=0.0003),
-        Tuning([DFEDAVGM, f"{DFEDAVGM}+"], start=0.0003),
-        Tuning([DFEDSAM, f"{DFEDSAM}+"], start=0.001),
-        Tuning([DPSGD, f"{DPSGD}+"], start=0.003),
-        Tuning([FROZEN_ROW], start=0.0003),
+        Tuning([OURS], _rates(0.03, 0.04) | {"merge.epsilon": 0.01}, fixed=["merge.lam"]),
+        Tuning([CONTROL], _rates(0.03, 0.04)),
+        Tuning([FROZEN_ROW], {"local.lr": 0.1}),
+        Tuning([DFEDAVGM, f"{DFEDAVGM}+"], _rates(0.005, 1)),
+        Tuning([DFEDSAM, f"{DFEDSAM}+"], _rates(0.015, 3), fixed=["optimizer.rho"]),
+        Tuning([DPSGD, f"{DPSGD}+"], _rates(0.03, 10)),
     ),
-    trial_settings={"data.validation": 0.25, "eval_every": 20},
+    earlier=EARLIER_CPU,
 )
 OFFLINE = Scale(
     summary="A bundled transformer trains for 3 rounds of 2 epochs on 80 images, and two clients "

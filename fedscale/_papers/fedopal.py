@@ -18,7 +18,6 @@ from fedscale._papers.declaration import (
     Paper,
     Scale,
     Settings,
-    Tuning,
     cross,
     levels,
     named,
@@ -250,20 +249,20 @@ CPU = Scale(
     summary="Ten clients share 3,000 images of CIFAR-10, which also stands in for CIFAR-100, train "
     "for 2 epochs in place of 5, and are tested on 3,000 images. DINOv2-small replaces CLIP, and "
     "all pretrained backbones see 56 pixels. "
-    "On DINOv2, FedOPAL tunes the prompts' learning rate and FedAvg the head's. Their other rate "
-    "comes from a separate search of FedOPAL on validation data. FedOPAL and AFL keep the paper's "
-    "λ.",
+    "FedOPAL's prompt rate, FedAvg's head rate and FedCGS's λ are each the best of five to eight "
+    "values on validation data. The other rates on DINOv2 come from the sweep fedopal_tuned. "
+    "FedOPAL and AFL keep the paper's λ.",
     shrink=on_cpu,
     substitutes={"cifar10": "cifar10", "cifar100": "cifar10", "svhn": "svhn", "dtd": "dtd"},
     seeds=range(20, 24),
     plan={"table2": [HEADLINE]},
-    tunings=(
-        Tuning([OURS], start=4e-5, key="local.prompt_lr"),
-        Tuning(["FedAvg (CLIP)"], start=1e-3),
-        Tuning(["FedAvg (ResNet)"], start=1e-3),
-        Tuning(["FedCGS"], start=0.01, key="head.lam", factor=10),
-    ),
-    trial_settings={"data.validation": 0.33},
+    row_settings={
+        OURS: {"local.prompt_lr": 1.3e-5},
+        "FedAvg (CLIP)": {"local.lr": 0.003},
+        "FedAvg (ResNet)": {"local.lr": 0.081},
+        "FedCGS": {"head.lam": 0.1},
+    },
+    objection="validation chose a rate at which the prompts barely move",
 )
 OFFLINE = Scale(
     summary="Eight clients share 480 images, take 4 steps each in place of 5 epochs, and are "

@@ -22,7 +22,6 @@ from fedscale._papers.declaration import (
     Paper,
     Scale,
     Settings,
-    Tuning,
     cross,
     levels,
     named,
@@ -466,8 +465,8 @@ def on_cpu(settings: Settings) -> Settings:
 
 CPU = Scale(
     summary="An MLP with 32 hidden units replaces the CNN. The data, graphs and cycles are the "
-    "paper's. All methods share the learning rate with which SSD-FL reaches 65 % about as fast as "
-    "in table 1.",
+    "paper's. All methods share the learning rate 0.005. Of five rates from 0.0025 to 0.04, it "
+    "brings SSD-FL nearest to table 1's cycles to 65 %, on validation data with six other seeds.",
     shrink=on_cpu,
     substitutes={name: name for name in DATASET_NAMES},
     seeds=range(20, 28),
@@ -477,16 +476,7 @@ CPU = Scale(
         "figure2": [heading for heading in cross(SKEWS, TAU_A) if "τa = 3" not in heading],
         "figure6": [*cross(SKEWS, GRAPHS)],
     },
-    tunings=[
-        Tuning(
-            [OURS, "sDFL", "pDFL", "STC", "cSTC"],
-            start=0.01,
-            factor=2,
-            seeds=range(100, 106),
-            matches_published=True,
-        )
-    ],
-    trial_settings={"data.validation": 0.1},
+    row_settings={row: {"local.lr": 0.005} for row in (OURS, "sDFL", "pDFL", "STC", "cSTC")},
 )
 OFFLINE = Scale(
     summary="A linear model trains on 600 images for 4 cycles (20 if τa = 1), and is tested on "

@@ -1,4 +1,4 @@
-"""Store the values that `python -m analysis.reproductions tune` has fixed for the cpu scale."""
+"""Store the races with which `python -m analysis.reproductions tune` tunes a scale."""
 
 from __future__ import annotations
 
@@ -11,24 +11,29 @@ from typing import TypedDict
 from fedscale._papers.declaration import Paper, Settings
 
 FILE = Path(__file__).with_name("cpu_tuning.json")
+RATES = ("local.lr", "local.prompt_lr")
+_DISTINCT = 1.5
+"""A rate within this factor of the chosen one does not count as another rate."""
 
 
 class Trial(TypedDict):
     """A validation run. Its score is None if it diverged."""
 
-    value: float
+    values: dict[str, float]
     score: float | None
 
 
-class Search(TypedDict, total=False):
-    """A tuning's trials by run ID and, once they are complete, the chosen value."""
+class Search(TypedDict):
+    """A finished race."""
 
-    trials: dict[str, Trial]
-    value: float
+    chosen: dict[str, float]
+    run_id: str
+    """The ID of the winner's run with the first test seed, which identifies all other settings."""
+    trials: list[Trial]
 
 
 def searches(paper: Paper) -> dict[str, Search]:
-    """Return each tuning that has begun, by the label of its first row."""
+    """Return each finished race, by the label of its first row."""
     by_paper: dict[str, dict[str, Search]] = json.loads(FILE.read_text("utf-8"))
     return by_paper.get(paper.name, {})
 
@@ -47,26 +52,25 @@ def store(paper: Paper, row: str, search: Search) -> None:
 
 
 def is_bracketed(search: Search) -> bool:
-    """Return whether a smaller and a larger value both scored differently from the chosen one."""
-    chosen = search["value"]
-    trials = search["trials"].values()
-    best_scores = {trial["score"] for trial in trials if trial["value"] == chosen}
-    others = [trial["value"] for trial in trials if trial["score"] not in best_scores]
-    return min(others, default=chosen) < chosen < max(others, default=chosen)
-
-
-def fixed_values(paper: Paper) -> dict[str, float]:
-    """Return the result of each finished tuning, by the label of its first row."""
-    return {row: search["value"] for row, search in searches(paper).items() if "value" in search}
+    """Return whether each chosen rate has a worse trial with a lower and one with a higher rate."""
+    chosen = search["chosen"]
+    trials = search["trials"]
+    score = next(trial["score"] or 0 for trial in trials if trial["values"] == chosen)
+    worse = [trial["values"] for trial in trials if (trial["score"] or 0) < score]
+    for key in chosen.keys() & RATES:
+        ratios = [values[key] / chosen[key] for values in worse]
+        if min(ratios, default=1) > 1 / _DISTINCT or max(ratios) < _DISTINCT:
+            return False
+    return True
 
 
 def settings_by_row(paper: Paper, scale: str) -> dict[str, Settings]:
-    """Return the tuned setting of each row that has one, or else its starting value."""
+    """Return each row's own values at a scale. An untuned row has its starting values."""
     if scale not in paper.scales:
         return {}
-    fixed = fixed_values(paper)
-    return {
-        row: {tuning.key: fixed.get(tuning.rows[0], tuning.start)}
-        for tuning in paper.scales[scale].tunings
-        for row in tuning.rows
-    }
+    by_row = dict(paper.scales[scale].row_settings)
+    finished = searches(paper)
+    for tuning in paper.scales[scale].tunings:
+        search = finished.get(tuning.rows[0])
+        by_row |= dict.fromkeys(tuning.rows, search["chosen"] if search else tuning.start)
+    return by_row

@@ -252,7 +252,9 @@ def _measure(
     return _Measurement(means[strongest]["method"], strongest, means[strongest]["baseline"])
 
 
-def _verdict(claim_id: str, method_scores: pd.Series, baseline_scores: list[pd.Series]) -> str:
+def _verdict(
+    claim_id: str, method_scores: pd.Series, baseline_scores: list[pd.Series], is_reduced: bool
+) -> str:
     """Judge whether a method leads its baselines, as a claim from `_papers` says.
 
     The size of the lead is not judged, because a sweep's settings may differ from the paper's.
@@ -260,7 +262,8 @@ def _verdict(claim_id: str, method_scores: pd.Series, baseline_scores: list[pd.S
     paper, _, claim = listing.DECLARED[claim_id]
     # A claim has a direction if it only says which method is better. Other claims are about the
     # size of a difference, or need the paper's scale, and only `fedscale reproduce` judges those.
-    if not verdicts.has_direction(claim) or claim_id in _ON_OTHER_BACKBONES:
+    lacks_control = is_reduced and bool(paper.prompt_rows)  # A sweep has no positive control.
+    if not verdicts.has_direction(claim) or claim_id in _ON_OTHER_BACKBONES or lacks_control:
         return f"none: see fedscale reproduce {paper.name}"
     if not baseline_scores:
         return verdicts.NOT_RUN
@@ -283,6 +286,7 @@ def _claim_rows(
 
     `finals` has each run's last evaluation; `suffix` is appended to the setting's description.
     """
+    is_reduced = bool(finals["scale"].ne("paper").any())
     rows = []
     for claim in load().to_dict("records"):
         query = queries.get(claim["id"])
@@ -296,7 +300,7 @@ def _claim_rows(
         # A claim from `claims.csv` keeps the verdict that is recorded there.
         if claim["id"] in listing.DECLARED:
             claim["verdict"] = _verdict(
-                claim["id"], method_scores, list(scores_by_baseline.values())
+                claim["id"], method_scores, list(scores_by_baseline.values()), is_reduced
             )
         rows.append(
             {

@@ -258,3 +258,9 @@ def test_decay_rate_is_fitted_on_later_rounds():
     error = pd.Series(0.8**rounds + 5 * 0.3**rounds, index=rounds)
     assert costs.decay_rate(error) == pytest.approx(0.8, rel=0.01)
     assert np.isnan(costs.decay_rate(pd.Series(1e-8, index=rounds)))
+
+
+@pytest.mark.parametrize(("scale", "verdict"), [("paper", "does not hold"), ("offline", "none: ")])
+def test_a_reduced_sweep_cannot_judge_a_claim_on_prompts(scale, verdict):
+    records = rounds(("dfrost", "dfedsam_pt"), ("extreme",), 3).assign(scale=scale)
+    assert claims.compare(records, "dfrost_baselines")["verdict"].item().startswith(verdict)

@@ -1,6 +1,7 @@
 """Only experiments that could confirm a claim judge it, and their tables say what ran."""
 
 import json
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from fedscale._papers import PAPERS, tuned
 from fedscale._papers.declaration import FROZEN_PROMPTS, FROZEN_ROW
 from fedscale.report._reproduction import tables, verdict_tables, verdicts
 from fedscale.report._reproduction.experiments import Experiments
+from fedscale.report._reproduction.results import Results
 from fedscale.report._table.typesetting import markdown
 from tests.reproduce.test_verdicts import TABLE2, invent, judged
 
@@ -22,10 +24,17 @@ def headline_verdict(results):
     return verdicts.judge(results, paper.items[0], paper.headline_claim)
 
 
+def test_the_runs_of_the_earlier_cpu_scale_keep_their_numbers_and_get_no_verdict():
+    recorded = json.loads(Path(__file__).with_name("dfrost-cpu-0.8.json").read_text())
+    results = Results(Experiments(PAPERS["dfrost"], "cpu").earlier(), recorded["values"])
+    outcomes = verdicts.judge_all(results, results.experiments.reported_items)
+    assert {verdict.text for *_, verdict in outcomes} == {verdicts.UNTESTABLE}
+    assert headline_verdict(results).lead == pytest.approx(-5.21)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("paper", ["dfrost", "fedopal"])
-def test_the_recorded_runs_whose_prompts_hardly_move_get_no_verdict(paper):
-    results = Summary.load(paper, "cpu").results()
+def test_fedopals_recorded_runs_get_no_verdict():
+    results = Summary.load("fedopal", "cpu").results()
     outcomes = verdicts.judge_all(results, results.experiments.reported_items)
     assert {verdict.text for *_, verdict in outcomes} == {verdicts.UNTESTABLE}
 
@@ -51,14 +60,24 @@ def test_the_papers_own_setting_needs_no_control():
 )
 def test_every_rate_needs_a_worse_one_on_both_sides(scores, is_testable, tmp_path, monkeypatch):
     rates = zip((0.001, 0.01, 0.1), scores, strict=False)
-    trials = {str(rate): {"value": rate, "score": score} for rate, score in rates}
+    trials = [
+        {"values": {"local.lr": 0.01, "local.prompt_lr": rate}, "score": score}
+        for rate, score in rates
+    ]
+    trials += [
+        {"values": {"local.lr": lr, "local.prompt_lr": 0.01}, "score": 9} for lr in (1e-3, 1)
+    ]
     rows = [tuning.rows[0] for tuning in PAPERS["dfrost"].scales["cpu"].tunings]
-    searches = {row: {"value": 0.01, "trials": trials} for row in rows}
+    searches = {row: {"chosen": trials[1]["values"], "trials": trials} for row in rows}
     monkeypatch.setattr(tuned, "FILE", tmp_path / "tuning.json")
     tuned.FILE.write_text(json.dumps({"dfrost": searches}))
     results, _ = invent(TABLE2, scale="cpu")
     expected = "at reduced scale: direction holds" if is_testable else verdicts.UNTESTABLE
     assert headline_verdict(results).text == expected
+
+    if is_testable:
+        results, _ = invent(TABLE2, scale="cpu", overrides={"local.lr": 0.5})
+        assert headline_verdict(results).objection == "the command replaces the tuned local.lr"
 
 
 @pytest.mark.parametrize("scale", ["paper", "cpu", "offline"])

@@ -49,6 +49,8 @@ class Cell:
     """The configuration behind one number or curve, and how close it is to the paper's."""
 
     config: RunConfig
+    settings: Settings
+    """What the configuration changes in its method's preset."""
     run_ids: Mapping[int, str]
     """The ID of each seed's run."""
     measure: str
@@ -155,6 +157,14 @@ class Experiments:
         """The label of the row whose protocol and settings an added method gets."""
         rows = self.paper.items[0].rows
         return next(row for row in rows if rows[row] == {"method": self.paper.host})
+
+    def earlier(self) -> Experiments | None:
+        """Return what the same command ran in earlier releases, if the scale has changed since."""
+        if not (self.reduction and self.reduction.earlier):
+            return None
+        paper = replace(self.paper, scales={self.scale: self.reduction.earlier})
+        seeds = () if self.seeds == self._default_seeds else self.seeds
+        return replace(self, paper=paper, seeds=seeds)
 
     def _selection_words(self) -> list[str]:
         if not self.selection.changes:
@@ -269,6 +279,7 @@ class Experiments:
         has_paper_model = declares_paper_model and config.backbone == declared.backbone
         return Cell(
             config=config,
+            settings=_run_settings({**settings, **overrides}),
             run_ids={seed: run_id_of({**content, "seed": seed}) for seed in self.seeds},
             measure=str(settings["measure"]),
             threshold=float(settings.get("threshold", 0)),
@@ -305,14 +316,16 @@ class Experiments:
 
     def _config(self, settings: Settings) -> RunConfig:
         """Return the default configuration of a cell's method, changed by the cell's settings."""
-        changes = sorted(
-            (key, value) for key, value in settings.items() if key not in _NOT_SETTINGS
-        )
+        changes = sorted(_run_settings(settings).items())
         method = str(settings["method"])
         base_scale = "offline" if self.scale == "offline" else "paper"
         if "algorithm.name" in settings:  # Its file may have been edited, so it is not cached.
             return preset(method, base_scale, dict(changes), spare=[])
         return _cached_preset(method, base_scale, tuple(changes))
+
+
+def _run_settings(settings: Settings) -> Settings:
+    return {key: value for key, value in settings.items() if key not in _NOT_SETTINGS}
 
 
 @lru_cache(maxsize=2048)

@@ -9,12 +9,10 @@ from collections.abc import Mapping
 
 from fedscale._papers import tuned
 from fedscale._papers.declaration import FROZEN_ROW, Claim, Item
-from fedscale.report._reproduction.experiments import Cell
+from fedscale.report._reproduction.experiments import Cell, Experiments
 from fedscale.report._reproduction.intervals import Evidence, Mean
 from fedscale.report._reproduction.results import Results
 from fedscale.report.differences import MIN_SEEDS
-
-_RATES = ("local.lr", "local.prompt_lr")
 
 
 def objection(results: Results, item: Item, claim: Claim) -> str:
@@ -23,21 +21,31 @@ def objection(results: Results, item: Item, claim: Claim) -> str:
     columns = experiments.control_cells(item, claim)
     if not columns:
         return ""
-    tunings = experiments.reduction.tunings if experiments.reduction else ()
-    searches = tuned.searches(experiments.paper) if tunings else {}
     compared_rows = {*columns[0], *(position[0] for position in claim.positions)}
-    for tuning in tunings:
-        if tuning.key not in _RATES or compared_rows.isdisjoint(tuning.rows):
-            continue
-        row = tuning.rows[0]
-        if "value" not in searches.get(row, {}):
-            return f"{row} has no tuned rate"
-        if not tuned.is_bracketed(searches[row]):
-            return f"the best rates of {row} reach the end of the searched range"
+    if reason := _design_objection(experiments, compared_rows):
+        return reason
     for cells in columns:
         if reason := _column_objection(results, cells):
             return reason
     return ""
+
+
+def _design_objection(experiments: Experiments, compared_rows: set[str]) -> str:
+    scale = experiments.reduction
+    if scale is None:
+        return ""
+    searches = tuned.searches(experiments.paper)
+    for tuning in scale.tunings:
+        if compared_rows.isdisjoint(tuning.rows):
+            continue
+        row = tuning.rows[0]
+        if replaced := sorted(tuning.start.keys() & experiments.overrides.keys() & {*tuned.RATES}):
+            return f"the command replaces the tuned {replaced[0]}"
+        if row not in searches:
+            return f"{row} has no tuned rate"
+        if not tuned.is_bracketed(searches[row]):
+            return f"the best rates of {row} reach the end of the searched range"
+    return scale.objection
 
 
 def _column_objection(results: Results, cells: Mapping[str, Cell]) -> str:

@@ -52,6 +52,8 @@ MEASURES = {
     "merge_share": Measure("aggregation's share of a round (%)", "min"),
     "bytes_sent": Measure("bytes per client and round", "min"),
 }
+MOVED_MASS = "merge_transported"
+"""The share of the mass that optimal transport moves to another index, as a mean over rounds."""
 _PERCENTAGES = ["accuracy_mean", "accuracy_averaged"]
 _FINALS = [
     *_PERCENTAGES,
@@ -174,6 +176,7 @@ class Results:
         finals = final_values(rounds, _FINALS)
         finals["round_seconds"] = finals["train_seconds"] + finals["merge_seconds"]
         finals["merge_share"] = 100 * finals["merge_seconds"] / finals["round_seconds"]
+        finals[MOVED_MASS] = rounds.groupby("run_id")[MOVED_MASS].mean()
         return {name: finals[name] for name in finals.columns}
 
     def _add_histories(self, rounds: pd.DataFrame) -> None:
@@ -208,6 +211,8 @@ class Results:
                     run_values["seconds"] = float(finals["seconds"][run_id])
                     if cell.config.rounds:
                         run_values.setdefault("bytes_sent", float(finals["bytes_sent"][run_id]))
+                        if pd.notna(moved := finals[MOVED_MASS][run_id]):
+                            run_values[MOVED_MASS] = float(moved)
 
     def _measure(self, cell: Cell, run_id: str, finals: Mapping[str, pd.Series]) -> float:
         """Return a cell's value in one run, which may be infinite or NaN."""

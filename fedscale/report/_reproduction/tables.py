@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
@@ -16,7 +17,7 @@ from fedscale.report._notes import _footnotes
 from fedscale.report._reproduction import labels
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.listing import format_published
-from fedscale.report._reproduction.results import MEASURES, Results
+from fedscale.report._reproduction.results import MEASURES, MOVED_MASS, Results
 from fedscale.report._table import samples
 from fedscale.report._table.cells import Style, format_column
 from fedscale.report._table.markup import plain
@@ -71,14 +72,22 @@ def item_table(results: Results, item: Item) -> TextTable:
         [Cell(name), *(column[row] for column in columns)]
         for row, name in zip(item.rows, names, strict=True)
     ]
-    text = caption(results, item)
+    about_differences = ""
     if any(math.isfinite(cell.difference.mean) for cell in cells.values()):
         corrected = f", corrected for {len(baselines)} comparisons" if len(baselines) > 1 else ""
-        text += (
+        about_differences = (
             f" In parentheses: the paired difference from {results.experiments.host_row}, with its "
             f"95 % confidence interval{corrected}."
         )
-    return TextTable(stubs=[""], headings=headings, rows=rows, caption=text, notes=footnotes)
+    return TextTable(
+        stubs=[""],
+        headings=headings,
+        rows=rows,
+        caption=caption(results, item) + about_differences,
+        notes=footnotes,
+        problems=_remarks(results, item),
+        legend=plain(f"{correct(item.caption)}.") + about_differences,
+    )
 
 
 def _baselines(
@@ -165,9 +174,13 @@ def _column(
 
 def caption(results: Results, item: Item) -> str:
     """Return an item's caption, with the changes from the paper and the number of missing runs."""
+    correct = labels.corrector(results.experiments, item)
+    return " ".join([plain(f"{correct(item.caption)}."), *_remarks(results, item)])
+
+
+def _remarks(results: Results, item: Item) -> list[str]:
     experiments = results.experiments
-    correct = labels.corrector(experiments, item)
-    sentences = [f"{correct(item.caption)}."]
+    sentences = []
     if changes := _changes(experiments, item):
         sentences.append(f"Changed from the paper: {'; '.join(changes)}.")
     sentences += _caveats(experiments, item)
@@ -176,9 +189,20 @@ def caption(results: Results, item: Item) -> str:
         sentences.append(f"{len(missing)} of {len(run_ids)} runs are not complete.")
     if failed := run_ids & results.failures.keys():
         sentences.append(f"{len(failed)} of these failed or diverged.")
-    if item.kind != "table":
-        sentences += _figure_notes(results, item)
-    return plain(" ".join(sentences))  # `plain` keeps the text from being read as markup.
+    sentences += (
+        _moved_mass(results, item) if item.kind == "table" else _figure_notes(results, item)
+    )
+    return [*map(plain, sentences)]  # `plain` keeps the text from being read as markup.
+
+
+def _moved_mass(results: Results, item: Item) -> Iterator[str]:
+    """Yield a sentence on how far optimal transport departs from averaging, if any run uses it."""
+    runs = [results.values.get(run_id, {}) for run_id in results.experiments.runs([item])]
+    if shares := [100 * share for run in runs if (share := run.get(MOVED_MASS)) is not None]:
+        yield (
+            f"Transport moves {statistics.fmean(shares):.2f} % of the mass per round to another "
+            f"index ({min(shares):.2f} to {max(shares):.2f} % over the runs)."
+        )
 
 
 def _caveats(experiments: Experiments, item: Item) -> list[str]:

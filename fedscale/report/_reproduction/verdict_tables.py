@@ -30,12 +30,14 @@ def verdict_table(results: Results, items: Sequence[Item]) -> TextTable:
         texts = (source, statement, verdict.text, lead, str(verdict.seeds or "–"))
         rows.append([Cell(plain(text)) for text in texts])
     objections = dict.fromkeys(verdict.objection for *_, verdict in verdicts if verdict.objection)
-    sentences = [f"The positive control is not met: {objection}." for objection in objections]
+    problems = [f"The positive control is not met: {objection}." for objection in objections]
     of_paper = [verdict for _, claim, verdict in verdicts if not claim.is_ours]
     judged = sum(verdict.is_judged for verdict in of_paper)
     decided = sum(verdict.is_decided for verdict in of_paper)
-    sentences.append(
-        f"Published claims on these items: {len(of_paper)}; judged: {judged}; decided: {decided}. "
+    counts = (
+        f"Published claims on these items: {len(of_paper)}; judged: {judged}; decided: {decided}."
+    )
+    explanation = (
         "The lead is the claim's least favourable difference or value, with its 95 % interval in "
         "parentheses. Square brackets give the published lead, for the paper's dataset and model."
     )
@@ -43,7 +45,9 @@ def verdict_table(results: Results, items: Sequence[Item]) -> TextTable:
         stubs=["source", "claim", "verdict"],
         headings=[("lead",), ("seeds",)],
         rows=rows,
-        caption=" ".join(sentences),
+        caption=" ".join([*problems, counts, explanation]),
+        problems=problems,
+        legend=f"{counts} Lead (95 % interval) [published lead].",
     )
 
 

@@ -18,7 +18,7 @@ from fedscale.records import files
 from fedscale.report._reproduction import document, tables, trials, verdict_tables
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import Results
-from fedscale.report._table.typesetting import for_terminal
+from fedscale.report._table._fitting import print_table
 from fedscale.report.build import terminal
 from fedscale.sweep import downloads, running
 from fedscale.sweep._counting import counted
@@ -222,18 +222,42 @@ class Reproduction:
         Return the paths of the written files.
         """
         results = Results.load(self.experiments, self.folder)  # Training may have added results.
-        for item in self.items:
-            if item.kind == "table":
-                for part in tables.split(tables.item_table(results, item)):
-                    self.console.print(item.title, for_terminal(part))
-        # A verdict says whether the results support one of the paper's claims.
-        verdicts = verdict_tables.verdict_table(results, self.items)
-        rivals = verdict_tables.rival_table(results, self.items)
-        for table in (verdicts, rivals):
-            if table.rows:
-                self.console.print(for_terminal(table))
+        name = self.experiments.report_name
+        reports = {name: results}
+        if earlier := self._earlier_results():
+            self._say(
+                "note: runs of this scale's earlier design are reported apart from newer ones"
+            )
+            has_new_runs = bool(results.histories)
+            reports[f"{name}-earlier" if has_new_runs else name] = earlier
+        self._print_tables(reports[name])
         track = partial(counted, activity="writing the report", unit="items")
-        return document.write(results, files.join(self.folder, self.experiments.report_name), track)
+        paths = []
+        for subfolder, reported in reports.items():
+            paths += document.write(reported, files.join(self.folder, subfolder), track)
+        return paths
+
+    def _earlier_results(self) -> Results | None:
+        """Return the stored results of the scale's earlier design, if there are any."""
+        earlier = self.experiments.earlier()
+        try:
+            results = Results.load(earlier, self.folder) if earlier else None
+        except ConfigError:  # The overrides suit only the present design.
+            return None
+        return results if results and results.histories else None
+
+    def _print_tables(self, results: Results) -> None:
+        shown = [
+            replace(tables.item_table(results, item), title=item.title)
+            for item in self.items
+            if item.kind == "table"
+        ]
+        # A verdict says whether the results support one of the paper's claims.
+        shown.append(verdict_tables.verdict_table(results, self.items))
+        shown.append(verdict_tables.rival_table(results, self.items))
+        for table in shown:
+            if table.rows:
+                print_table(self.console, table)
 
     def _say(self, line: str) -> None:
         self.console.print(line, soft_wrap=True, markup=False, emoji=False)
