@@ -151,8 +151,7 @@ def replay(
     """Run new copies of a plan's searches without saving them, and return their winners."""
     searches = [adapt(replace(each, _sampler_offset=task.sampler_offset)) for each in plan.searches]
     for search in searches[1:]:
-        if isinstance(search, Race):
-            search.baseline = searches[0]
+        search.baseline = searches[0]
     unstable: set[str] = set()
     built: dict[tuple[Any, ...], fs.RunConfig] = {}
     build = TuningSpace.run

@@ -4,12 +4,15 @@ from typing import TypedDict
 
 
 class BaselineCheck(TypedDict):
-    """How a race's winner compares with its baseline when both have the winner's values."""
+    """How a method compares with its baseline at equal values.
+
+    In a race, these are the values of the method's winner, and otherwise the untuned ones.
+    """
 
     search: str
     """The `search_id` of the baseline's selection."""
     keys: list[str]
-    """The settings whose values the baseline has taken from the winner."""
+    """The settings in which the two winners differ."""
     difference: float
-    """The winner's mean validation score minus that of the baseline."""
+    """The method's mean validation score minus that of the baseline."""
     mode: str

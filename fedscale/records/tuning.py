@@ -72,7 +72,7 @@ class Selection:
     failed_trials: int = 0
     """The number of trials in which a run raised an exception. Divergence does not count."""
     baseline_check: BaselineCheck | None = None
-    """None unless a race's baseline has completed runs with other values than its own winner's."""
+    """None unless the baseline's winner has other values, and both have run with equal ones."""
 
     @property
     def validation_score(self) -> float | None:

@@ -223,14 +223,14 @@ def _plan_searches(final: Plan, user_ranges: Mapping[str, Axis]) -> list[Search]
 
 
 def _with_repeats(searches: Sequence[Search], request: Request) -> list[Search]:
-    """Return a copy of the searches for each repeat, with each race linked to its baseline."""
+    """Return a copy of the searches for each repeat, with each linked to its baseline."""
     sweeps = _validation_sweeps(request.results) if request._chosen_tuner == "race" else []
     repeated = []
     for offset in range(request.tune_repeats):
         copies = [replace(search, repeat=request._first_repeat + offset) for search in searches]
         copies = [each.as_begun(sweeps) if isinstance(each, Race) else each for each in copies]
-        if races := [search for search in copies if isinstance(search, Race)]:
-            baselines.link(races, request)
+        if copies:
+            baselines.link(copies, request)
         repeated += copies
     return repeated
 

@@ -10,7 +10,7 @@ import pytest
 import fedscale as fs
 from fedscale.records import tuning
 from fedscale.report._notes._lucky_leads import is_explained
-from fedscale.sweep._tuning import edges, race, widening
+from fedscale.sweep._tuning import edges, first_trials, race, widening
 from fedscale.sweep.tuning_stage import adopt_winners
 from tests.support.simulated_cluster import simulate
 from tests.sweep.test_race import SMALL, no_stored_losses, plan_of, rate, selections  # noqa: F401
@@ -182,6 +182,18 @@ def test_the_baseline_tries_the_winners_rate_also_if_it_was_tuned_earlier(tmp_pa
     assert not is_explained(placebo.baseline_check, -1)
     tuned("b", "fedavg")
     assert tuned("b", Placebo) == [placebo]
+
+
+@pytest.mark.parametrize("gain", [0, 3])
+def test_tpe_compares_the_first_trials_without_further_runs(tmp_path, gain):
+    plan = plan_of(tmp_path, ["fedavg", Placebo], 4, grid={}, request={"tuner": "tpe"})
+    simulate(plan, lambda run: abs(rate(run) - DEFAULT) + gain * (run.method != "fedavg"), 8)
+    fedavg, placebo = selections(plan)
+    assert (placebo.tuner, len(placebo.trial_runs)) == ("tpe", 4)
+    assert fedavg.baseline_check is None
+    assert placebo.baseline_check["difference"] == pytest.approx(gain)
+    other_start = replace(fedavg, defaults={"local.lr": 2 * DEFAULT})
+    assert first_trials.compare(placebo, other_start, "max") is None
 
 
 def test_a_failed_check_counts_for_the_winning_trial(tmp_path):

@@ -9,6 +9,7 @@ import pandas as pd
 from fedscale.records._baseline_check import BaselineCheck
 from fedscale.records._run_ids import search_id, selections_by_run_id
 from fedscale.records.tuning import Selection
+from fedscale.report._export.citations import method_title
 from fedscale.report._results import _finals
 
 
@@ -38,10 +39,11 @@ def lucky_leads(
         scores = _scores_by_seed(rounds, own_runs, selection.metric)
         baseline_scores = _scores_by_seed(rounds, baseline_runs, selection.metric)
         if is_explained(check, (scores - baseline_scores).mean()):
+            title = method_title(baseline.name)
+            whose = "this row's" if selection.tuner == "race" else "both at the untuned"
             text = (
-                f"Tuning may explain the lead over {baseline.name}: with this row's "
-                f"{' and '.join(check['keys'])}, {baseline.name} closes most of the gap on "
-                "validation data."
+                f"Tuning may explain the lead over {title}: with {whose} "
+                f"{' and '.join(check['keys'])}, {title} closes most of the gap on validation data."
             )
             notes |= dict.fromkeys(own_runs, text)
     return notes

@@ -1,4 +1,4 @@
-"""Find the baseline that a method extends, whose winner its race also tries."""
+"""Find the baseline that a method extends, with which its tuning compares it."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from fedscale.config import RunConfig
 from fedscale.records import _selection_updates
 from fedscale.records._experiments import defines_experiment
 from fedscale.records.tuning import Selection
-from fedscale.sweep._tuning.race import Race
+from fedscale.sweep._tuning.search import Search
 from fedscale.sweep.request import Request
 
 
 class _Candidate(NamedTuple):
-    """A race or an earlier winner, with the settings by which it is compared with others."""
+    """A search or an earlier winner, with the settings by which it is compared with others."""
 
-    source: Race | Selection
+    source: Search | Selection
     settings: Mapping[str, object]
     tuned_keys: Collection[str]
 
     @staticmethod
-    def of(source: Race | Selection) -> _Candidate:
-        """Describe a race by its untuned test run, and a winner by its tuned one."""
-        if isinstance(source, Race):
+    def of(source: Search | Selection) -> _Candidate:
+        """Describe a search by its untuned test run, and a winner by its tuned one."""
+        if isinstance(source, Search):
             return _Candidate(source, source.base.content(), source.space.axes.keys())
         return _Candidate(source, source.content, {*source.chosen, *source.defaults})
 
@@ -41,35 +41,37 @@ class _Candidate(NamedTuple):
         return not any(map(defines_experiment, self.differing_keys(other)))
 
 
-def link(races: Sequence[Race], request: Request) -> None:
-    """Give each race of one repeat its baseline: another of these races, or else a saved winner.
+def link(searches: Sequence[Search], request: Request) -> None:
+    """Give each search of one repeat its baseline: another of them, or else a saved winner.
 
     A winner in the sweep's own folder precedes the benchmark's, so that adding a method later gives
     the same result as listing it with its baseline.
     """
-    saved = _selection_updates.saved_selections(races[0].final.folder)
-    listed = [_Candidate.of(race) for race in races]
-    earlier = [_Candidate.of(winner) for winner in saved if winner.repeat == races[0].repeat]
+    saved = _selection_updates.saved_selections(searches[0].final.folder)
+    listed = [_Candidate.of(search) for search in searches]
+    earlier = [_Candidate.of(winner) for winner in saved if winner.repeat == searches[0].repeat]
     stored = [_Candidate.of(winner) for winner in _stored_winners(request)]
-    for race, own in zip(races, listed, strict=True):
-        tries_every_point = race.space.size(race.trials + 1) <= race.trials
-        if race.trials > 1 and not tries_every_point:
+    for search, own in zip(searches, listed, strict=True):
+        tries_every_point = search.space.size(search.trials + 1) <= search.trials
+        if search.trials > 1 and not tries_every_point:
             comparable = [winner for winner in earlier if own.has_experiment_of(winner)]
-            race.baseline = _baseline_of(race, groups=[listed, comparable, stored])
+            search.baseline = _baseline_of(search, groups=[listed, comparable, stored])
 
 
-def _baseline_of(race: Race, groups: Sequence[Sequence[_Candidate]]) -> Race | Selection | None:
+def _baseline_of(
+    search: Search, groups: Sequence[Sequence[_Candidate]]
+) -> Search | Selection | None:
     """Return the most similar search of the nearest extended method, preferring earlier groups.
 
-    That search must have tuned one of this race's settings.
+    It must have tuned one of this search's settings.
     """
-    own = _Candidate.of(race)
-    for name in _extended_methods(race.base):
-        if name == race.point.method:
+    own = _Candidate.of(search)
+    for name in _extended_methods(search.base):
+        if name == search.point.method:
             continue
         for group in groups:
             of_method = [other for other in group if other.settings["method"] == name]
-            usable = [other for other in of_method if race.space.axes.keys() & other.tuned_keys]
+            usable = [other for other in of_method if search.space.axes.keys() & other.tuned_keys]
             if usable:
                 return min(usable, key=own.distance_to).source
     return None

@@ -429,7 +429,9 @@ class Race(Search):
             if trial_score is not None:
                 ranks[number] = (num_failed, num_spikes, -self._sign * fmean(completed))
 
-        selected = self._selection(min(ranks, key=ranks.__getitem__)) if ranks else super().select()
+        selected = (
+            self._selection(min(ranks, key=ranks.__getitem__)) if ranks else self._best_trial()
+        )
         if selected is None:
             return None
         winner, selection = selected

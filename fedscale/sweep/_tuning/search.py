@@ -8,7 +8,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import count, islice
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from fedscale.config import LAYOUT_KEYS, RunConfig
 from fedscale.records import files, journal
 from fedscale.records.tuning import Selection
+from fedscale.sweep._tuning import first_trials
 from fedscale.sweep.axes import label, setting_value
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.request import Point
@@ -58,6 +59,8 @@ class Search:
     """
     repeat: int = 0
     """The number of this search among the independent repeats, each of which has its own seeds."""
+    baseline: Search | Selection | None = field(default=None, repr=False)
+    """The search of the method that this one extends, or the stored result of that search."""
     _num_further_seeds: ClassVar[int] = 0
 
     @property
@@ -245,6 +248,18 @@ class Search:
         choice, or None if every trial failed. The earliest trial wins a tie, so the default is kept
         unless another trial beats it.
         """
+        selected = self._best_trial()
+        baseline = self.baseline
+        if isinstance(baseline, Search):
+            winner = None if baseline.remaining else baseline._best_trial()
+            baseline = winner[1] if winner else None
+        if not (selected and baseline) or self.final.request.tune_repeats > 1:
+            return selected
+        run, selection = selected
+        check = first_trials.compare(selection, baseline, self.final.mode)
+        return run, replace(selection, baseline_check=check)
+
+    def _best_trial(self) -> tuple[RunConfig, Selection] | None:
         trials = enumerate(self._scored_trials())
         scores = {number: self._sign * score for number, (_, score) in trials if score is not None}
         return self._selection(max(scores, key=scores.__getitem__)) if scores else None
