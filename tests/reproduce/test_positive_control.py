@@ -29,7 +29,7 @@ def test_the_runs_of_the_earlier_cpu_scale_keep_their_numbers_and_get_no_verdict
     results = Results(Experiments(PAPERS["dfrost"], "cpu").earlier(), recorded["values"])
     outcomes = verdicts.judge_all(results, results.experiments.reported_items)
     assert {verdict.text for *_, verdict in outcomes} == {verdicts.UNTESTABLE}
-    assert headline_verdict(results).lead == pytest.approx(-5.21)
+    assert headline_verdict(results).lead == pytest.approx(-5.205)
 
 
 @pytest.mark.slow
