@@ -11,7 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any
 
-from fedscale.records import files, reading, schemas
+from fedscale.records import files, schemas
+from fedscale.records._snapshot import runs_and_rounds
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -31,15 +32,11 @@ _LISTED_VALUES = 4
 def warnings(folder: str, run_ids: Collection[str]) -> list[str]:
     """Return a warning for each setting whose values gave a method identical results."""
     try:
-        runs = reading.load(folder, "runs")
-        runs = runs[runs["run_id"].isin(run_ids) & (runs["status"] == "completed")]
-        if not runs.duplicated(["method", "seed"]).any():
-            # No two runs share their method and seed, so there is nothing to compare.
-            return []
-        rounds = reading.load(folder, "rounds")
+        runs, rounds = runs_and_rounds(folder, settings=())
     except files.StoreError:  # The sweep's summary reports unreadable results.
         return []
-    return list(find(runs, rounds[rounds["run_id"].isin(runs["run_id"])]))
+    is_compared = runs["run_id"].isin(run_ids) & (runs["status"] == "completed")
+    return list(find(runs.drop(columns="config")[is_compared], rounds))
 
 
 def find(runs: pd.DataFrame, rounds: pd.DataFrame) -> Iterator[str]:

@@ -10,6 +10,7 @@ from rich.console import Console
 from fedscale.merge.ot import OT
 from fedscale.placement.output import in_notebook
 from fedscale.records import files, reading
+from fedscale.records._snapshot import runs_and_rounds
 from fedscale.report import _written
 from fedscale.sweep._output import failures, no_effect
 from fedscale.sweep.interrupt import build_resume_command, qualify_commands
@@ -22,6 +23,8 @@ def report_results(plan: Plan, console: Console, resume_command: str) -> int:
 
     with legends_last(console):
         status, written = _print_findings(plan, console, resume_command)
+        for line in _remarks_on_results(plan):
+            console.print(line, highlight=False)
     folder = files.display_path(plan.folder)
     if written:
         console.print(f"results: {folder} (Parquet), {_written.one_line(written)}")
@@ -33,23 +36,21 @@ def report_results(plan: Plan, console: Console, resume_command: str) -> int:
 
 
 def _print_findings(plan: Plan, console: Console, resume_command: str) -> tuple[int, list[str]]:
-    """Print the table and whatever is wrong with it; return the exit status and written paths."""
+    """Print the table and the failed runs; return the exit status and written paths."""
     sweep = plan.sweep
     written: list[str] = []
     try:
-        runs = reading.load(plan.folder, "runs")
         if _is_from_command_line(plan):
             from fedscale.report.dispatch import report_of
 
             # `report` prints the sweep's table, saves its files and returns their paths.
             report = report_of(sweep.name, sweep.report)
             written += report(plan.request.results, sweep.name)
+        runs = reading.load(plan.folder, "runs")
     except files.StoreError as error:  # for example, a full disk
         console.print(f"the table and figure could not be created: {error}")
         runs = plan.recorded()  # This reads the same table, but returns an empty one on failure.
     status = failures.report(plan, runs, console, resume_command)
-    for line in _remarks_on_results(plan):
-        console.print(line, highlight=False)
     return status, written
 
 
@@ -67,10 +68,11 @@ def _transport_notes(plan: Plan) -> list[str]:
     if not any(isinstance(config.merge, OT) for config in plan._trained_or_reused()):
         return []
     try:
-        rounds = reading.load(plan.folder, "rounds", {"status": "completed"})
+        _, rounds = runs_and_rounds(plan.folder, ["merge.epsilon"])
     except files.StoreError:  # The sweep's summary reports unreadable results.
         return []
-    return _transport.notes(rounds[rounds["run_id"].isin(plan.run_ids)])
+    is_used = rounds["run_id"].isin(plan.run_ids) & (rounds["status"] == "completed")
+    return _transport.notes(rounds[is_used])
 
 
 def _next_command(plan: Plan) -> str:
