@@ -13,6 +13,13 @@ _EXTRA_TRIALS = (
     "On the three fmnist leaderboards, DecentLaM, FedAvg-FT and FedBABU had extra tuning trials "
     "after test scores were seen."
 )
+_REMARKS = {
+    **dict.fromkeys(_FIRST_LEADERBOARDS, _EXTRA_TRIALS),
+    "fmnist-personal-v3": (
+        "LG-FedAvg's stored row understates it: 40 trials instead of 12 give 87.04 %. A run with a "
+        "test seed prompted that second search."
+    ),
+}
 COLUMN = "stored.note"
 """The column in which a CSV file repeats the remarks on its stored baselines."""
 EXPLODED_LOSS = "the training loss rose above"
@@ -23,4 +30,4 @@ UNSTORED_RUNS = {"heart": "FedAvg scored 76.9 ± 1.4 and FedAdam 77.6 ± 1.7"}
 
 def sentences(benchmarks: Iterable[str]) -> list[str]:
     """Return the sentences that belong beside the stored baselines of the named benchmarks."""
-    return [] if _FIRST_LEADERBOARDS.isdisjoint(benchmarks) else [_EXTRA_TRIALS]
+    return sorted({_REMARKS[name] for name in benchmarks if name in _REMARKS})
