@@ -466,7 +466,7 @@ def on_cpu(settings: Settings) -> Settings:
         "local.steps": 1 if has_one_epoch else 5,
         "local.batch_size": 4,
         "local.lr_schedule": "cosine",
-        "optimizer.carry": not str(settings["method"]).startswith(("dpsgd", "dfed")),
+        "optimizer.carry": str(settings["method"]).startswith(("dfrost", "davg_adam")),
         "eval_every": 2 * int(settings["eval_every"]),
     }
 
@@ -576,6 +576,7 @@ PAPER = Paper(
         "four": "FourDataset",
         "fmnist": "Fashion-MNIST",
         "cifar10": "CIFAR-10",
+        "mnist": "MNIST",
     },
     headline="F3",
     host="davg_adam_pt",
