@@ -258,7 +258,7 @@ def _method_cells(by_method: pd.DataFrame, methods: Sequence[str]) -> list[Cell]
         if method not in by_method.index:  # The method has no finished run yet.
             cells.append(Cell(""))
             continue
-        row = by_method.loc[method]
+        row = by_method.to_dict("index")[method]
         content = f"{row['cycles']:.1f}" if row["reached"] else "–"
         content += reached_note(row["reached"], row["runs"])
         cells.append(Cell(content, bold=bool(row["cycles"] == fewest_cycles)))
