@@ -221,7 +221,7 @@ def test_baselines_that_the_full_command_would_not_give_are_not_kept(lab, argume
 def test_only_the_own_method_is_trained_and_paired_with_the_stored_ones(lab, monkeypatch):
     for module in (build, tuning):  # The figures are drawn, but rendering them takes seconds.
         monkeypatch.setattr(module, "save", lambda *_: [])
-    monkeypatch.setattr(_caveats, "_FIRST_LEADERBOARDS", {"ours"})
+    monkeypatch.setitem(_caveats._REMARKS, "ours", _caveats._EXTRA_TRIALS)
     status, output = command(f"sweep lab.py:Mine {OURS} --tune 3 --baselines stored")
     assert status == 0, output
     assert "benchmark ours ·" in output and "FedAvg (stored)" in output and "favours" in output
