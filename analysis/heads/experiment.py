@@ -17,6 +17,7 @@ import torch
 
 from analysis.heads import features, training
 from analysis.published import PAGES, SUMMARIES
+from fedscale.engine.devices import keep_freed_memory
 from fedscale.records import files
 from fedscale.report._table.cells import Style, format_column
 from fedscale.report._table.model import Cell, TextTable
@@ -71,6 +72,7 @@ def render_page(text: str) -> str:
 def main(folder: Path, results: Path) -> None:
     """Train the runs that are not stored yet."""
     torch.set_flush_denormal(True)  # A client's loss vanishes, and tiny gradients are slow.
+    keep_freed_memory()
     data = features.load(folder, results / "head_features.safetensors")
     stored = results / SCORES.name
     rows = pd.read_csv(stored).to_dict("records") if stored.exists() else []

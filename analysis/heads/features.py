@@ -22,7 +22,7 @@ from fedscale.records import files
 
 MODEL = "vit_tiny_patch16_224.augreg_in21k_ft_in1k"
 SIDE = 128
-CLASSES_PER_DOMAIN = 5
+CLASSES_PER_DOMAIN = 3
 TRAIN_PER_CLASS = 400
 TEST_PER_CLASS = 100
 _CLASSES_PER_SOURCE = 10

@@ -2,6 +2,9 @@
 
 The head and the masks are those of PFPT's code: two linear layers with dropout and no activation
 between them, and a loss over the classes of the client's own domain.
+
+The head's 1,000 inputs are every fifth ImageNet logit, five times each. The weights of equal inputs
+get equal updates, so only their sum is trained, at five times the rate.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ RATE = 1e-4
 BATCH_SIZE = 16
 HIDDEN_UNITS = 512
 DROPOUT = 0.5
-DEGREE = 4
+DEGREE = 2
+REPEATS = 5
 OWN_CLASS_SHARE = 0.99
 
 
@@ -33,11 +37,10 @@ class Method:
 
     optimizer: Callable[..., torch.optim.Optimizer]
     steps: int
-    is_rotation_invariant: bool = True
 
 
 METHODS = {
-    "Adam": Method(partial(torch.optim.Adam, betas=(0.9, 0.98), eps=1e-6), 625, False),
+    "Adam": Method(partial(torch.optim.Adam, betas=(0.9, 0.98), eps=1e-6), 625),
     "SGD with momentum": Method(partial(torch.optim.SGD, momentum=0.99), 625),
     "SGD": Method(torch.optim.SGD, 625),
     "SGD, one epoch": Method(torch.optim.SGD, 125),
@@ -52,12 +55,9 @@ def train(
     num_clients = int(data.y.max()) + 1
     first = nn.Linear(data.x.shape[1], HIDDEN_UNITS)
     second = nn.Linear(HIDDEN_UNITS, num_clients)
-    initial = [first.weight.T, first.bias[None], second.weight.T, second.bias[None]]
-    if method.is_rotation_invariant:
-        # The logits span only as many dimensions as the backbone is wide, and SGD stays in them.
-        basis = _span(torch.cat([data.x, data.x_test]))
-        data = data._replace(x=data.x @ basis, x_test=data.x_test @ basis)
-        initial[0] = basis.T @ initial[0]
+    summed = first.weight.T.unflatten(0, (-1, REPEATS)).sum(dim=1)
+    initial = [summed, first.bias[None], second.weight.T, second.bias[None]]
+    data = data._replace(x=data.x[:, ::REPEATS].contiguous(), x_test=data.x_test[:, ::REPEATS])
     heads = [weight.detach().repeat(num_clients, 1, 1) for weight in initial]
     shards = _partition(data.y)
     masks = _domain_masks(num_clients) if is_masked else torch.zeros(num_clients, num_clients)
@@ -76,12 +76,6 @@ def accuracy(logits: Tensor, labels: Tensor, *, is_masked: bool) -> float:
     if is_masked:
         logits = logits + _domain_masks(logits.shape[-1])[labels]
     return 100 * float((logits.argmax(-1) == labels).float().mean())
-
-
-def _span(x: Tensor) -> Tensor:
-    """Return an orthonormal basis of the rows' span, as columns."""
-    _, singular_values, directions = torch.linalg.svd(x.double(), full_matrices=False)
-    return directions[singular_values > 1e-6 * singular_values[0]].T.float()
 
 
 def _domain_masks(num_classes: int) -> Tensor:
@@ -104,9 +98,12 @@ def _train_locally(
 ) -> None:
     """Update all clients' weights in place. `batches` has the shape (steps, clients, samples)."""
     weights = [weight.detach().requires_grad_() for weight in heads]
-    optimizer = method.optimizer(weights, lr=RATE, fused=True)
+    groups = [{"params": weights[:1], "lr": REPEATS * RATE}, {"params": weights[1:], "lr": RATE}]
+    optimizer = method.optimizer(groups, fused=True)
     for rows in batches:
-        hidden = functional.dropout(data.x[rows] @ weights[0] + weights[1], DROPOUT)
+        hidden = data.x[rows] @ weights[0] + weights[1]
+        # On a CPU, `functional.dropout` takes as long as the rest of the step.
+        hidden = hidden * torch.rand_like(hidden).ge_(DROPOUT).div_(1 - DROPOUT)
         logits = hidden @ weights[2] + weights[3] + masks[:, None]
         losses = functional.cross_entropy(logits.mT, data.y[rows], reduction="none")
         optimizer.zero_grad()

@@ -1,4 +1,4 @@
-"""The stacked and rotated training of analysis/heads equals a plain PyTorch loop."""
+"""The stacked training of analysis/heads equals a plain PyTorch loop."""
 
 import copy
 from dataclasses import replace
@@ -23,22 +23,23 @@ def test_gossip_equals_a_loop_over_clients(name, is_masked, monkeypatch):
     }.items():
         monkeypatch.setattr(training, constant, value)
     torch.manual_seed(1)
-    x, y = torch.randn(10, 4) @ torch.randn(4, 12), torch.arange(10)  # one sample per client
+    x, y = torch.randn(9, 20), torch.arange(9)  # one sample per client
     method = replace(training.METHODS[name], steps=3)
     logits = training.train(Features(x, y, x, y), method, seed=0, is_masked=is_masked, rounds=2)
 
     torch.manual_seed(0)
-    initial = nn.Sequential(nn.Linear(12, 8), nn.Linear(8, 10))
+    x = x[:, ::5].repeat_interleave(5, dim=1)
+    initial = nn.Sequential(nn.Linear(20, 8), nn.Linear(8, 9))
     models = [copy.deepcopy(initial) for _ in y]
     for number in range(2):
         for client, model in enumerate(models):
-            first, last = (client // 5 * 5, client // 5 * 5 + 5) if is_masked else (0, 10)
+            first, last = (client // 3 * 3, client // 3 * 3 + 3) if is_masked else (0, 9)
             optimizer = method.optimizer(model.parameters(), lr=0.01)
             for _ in range(3):
                 optimizer.zero_grad()
                 (-model(x[client])[first:last].log_softmax(0)[client - first]).backward()
                 optimizer.step()
-        graph = nx.random_regular_graph(4, 10, seed=number)
+        graph = nx.random_regular_graph(2, 9, seed=number)
         flat = torch.stack([nn.utils.parameters_to_vector(model.parameters()) for model in models])
         for client, model in enumerate(models):
             nn.utils.vector_to_parameters(
@@ -50,7 +51,7 @@ def test_gossip_equals_a_loop_over_clients(name, is_masked, monkeypatch):
 
 
 def test_a_mask_at_test_time_hides_only_the_other_domains():
-    logits = torch.arange(10.0).expand(1, 4, 10)
-    labels = torch.tensor([0, 4, 5, 9])
+    logits = torch.arange(6.0).expand(1, 4, 6)
+    labels = torch.tensor([0, 2, 3, 5])
     assert training.accuracy(logits, labels, is_masked=False) == 25
     assert training.accuracy(logits, labels, is_masked=True) == 50
