@@ -99,5 +99,6 @@ def figure(done: pd.DataFrame, key: str, measure: Measure, title: str) -> Figure
         means = rows.groupby("round")[["score", *COSTS]].mean()
         for axes, (cost, unit) in zip(panels, COSTS.items(), strict=True):
             axes.plot(means[cost], measure.factor * means["score"], color=color, label=name)
-            axes.set(xlabel=f"{unit} of all clients", ylabel=split_label(measure, done))
+            axes.set_xlabel(f"{unit} of all clients")
+    panels[0].set_ylabel(split_label(measure, done))
     return finish(drawing, panels[0], f"{key} (mean over seeds)", note="")
