@@ -75,6 +75,8 @@ class Summary(BaseModel, extra="forbid"):
     commands: list[str]
     rows: list[str]
     """The setting keys whose values label the rows."""
+    row_names: dict[str, str] = {}
+    """Names that replace the labels of all rows."""
     columns: list[str] = []
     metrics: list[str] = []
     """Result columns to show after the accuracy, or "MB sent" for a run's total upload."""
@@ -119,7 +121,8 @@ def _label(config: RunConfig, keys: list[str]) -> str:
 
 
 def _position(summary: Summary, config: RunConfig, reference: str) -> tuple[str, str]:
-    return reference or _label(config, summary.rows), _label(config, summary.columns)
+    row = reference or _label(config, summary.rows)
+    return summary.row_names.get(row, row), _label(config, summary.columns)
 
 
 def _tuned_cells(summary: Summary, plan: Plan, folder: Path) -> list[Cell]:
@@ -277,7 +280,8 @@ def score_table(summary: Summary) -> TextTable:
         caption += f", corrected for {count} comparisons" * (count > 1) + "."
     names, footnotes = _marked_names(summary, [*cells.values()])
     body = [[Text(names[row]), *(each.get(row, Text("")) for each in formatted)] for row in rows]
-    return TextTable([", ".join(summary.rows)], headings, body, caption, footnotes)
+    stub = "" if summary.row_names else ", ".join(summary.rows)
+    return TextTable([stub], headings, body, caption, footnotes)
 
 
 def tuned_table(summary: Summary) -> TextTable:

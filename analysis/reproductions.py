@@ -147,6 +147,8 @@ def _section(summary: Summary) -> Iterator[str]:
     yield f"### {TITLES[summary.scale]}\n"
     if experiments.reduction:
         yield f"{experiments.reduction.summary}\n"
+        if objection := experiments.reduction.objection:
+            yield f"This design fails the positive control, because {objection}.\n"
         yield from _tuned_values(experiments.paper)
     if not (summary.values or summary.failures):
         yield f"No results have been recorded. The command is `{experiments.command}`.\n"

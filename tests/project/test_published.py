@@ -47,7 +47,7 @@ def run_ids(cells):
     return {(cell.row, cell.column): cell.run_ids for cell in cells}
 
 
-@pytest.mark.slow_except("compression_bytes", "fedopal_lambda")
+@pytest.mark.slow_except("compression_bytes", "fedopal_mu")
 @pytest.mark.parametrize("name", NAMES)
 def test_commands_resolve_to_the_recorded_run_ids(name, request):
     if name.startswith("flamby"):

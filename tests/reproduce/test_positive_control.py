@@ -24,9 +24,13 @@ def headline_verdict(results):
     return verdicts.judge(results, paper.items[0], paper.headline_claim)
 
 
+def released_results(experiments):
+    recorded = json.loads(Path(__file__).with_name(f"{experiments.name}-0.8.json").read_text())
+    return Results(experiments, recorded["values"])
+
+
 def test_the_runs_of_the_earlier_cpu_scale_keep_their_numbers_and_get_no_verdict():
-    recorded = json.loads(Path(__file__).with_name("dfrost-cpu-0.8.json").read_text())
-    results = Results(Experiments(PAPERS["dfrost"], "cpu").earlier(), recorded["values"])
+    results = released_results(Experiments(PAPERS["dfrost"], "cpu").earlier())
     outcomes = verdicts.judge_all(results, results.experiments.reported_items)
     assert {verdict.text for *_, verdict in outcomes} == {verdicts.UNTESTABLE}
     assert headline_verdict(results).lead == pytest.approx(-5.205)
@@ -34,7 +38,7 @@ def test_the_runs_of_the_earlier_cpu_scale_keep_their_numbers_and_get_no_verdict
 
 @pytest.mark.slow
 def test_fedopals_recorded_runs_get_no_verdict():
-    results = Summary.load("fedopal", "cpu").results()
+    results = released_results(Experiments(PAPERS["fedopal"], "cpu"))
     outcomes = verdicts.judge_all(results, results.experiments.reported_items)
     assert {verdict.text for *_, verdict in outcomes} == {verdicts.UNTESTABLE}
 
@@ -104,7 +108,7 @@ def test_frozen_prompts_stay_in_place_while_the_head_trains(small_transformers):
 
 
 def test_a_table_names_the_data_and_model_that_ran():
-    results = Summary.load("fedopal", "cpu").results()
+    results = released_results(Experiments(PAPERS["fedopal"], "cpu"))
     text = markdown(tables.item_table(results, results.experiments.reported_items[0]))
     assert "| CIFAR-10 in place of CIFAR-100, α = 0.01 |" in text
     assert "FedAvg (dinov2-small in place of CLIP)" in text and "FedAvg (ResNet)" in text
