@@ -464,9 +464,10 @@ def on_cpu(settings: Settings) -> Settings:
 
 
 CPU = Scale(
-    summary="An MLP with 32 hidden units replaces the CNN. The data, graphs and cycles are the "
-    "paper's. All methods share the learning rate 0.005. Of five rates from 0.0025 to 0.04, it "
-    "brings SSD-FL nearest to table 1's cycles to 65 %, on validation data with six other seeds.",
+    summary="An MLP with 32 hidden units replaces the CNN. The data, graph families and cycles "
+    "are the paper's. All methods share the learning rate 0.005. Of five rates from 0.0025 to "
+    "0.04, it brings SSD-FL nearest to table 1's cycles to 65 %, on validation data with six "
+    "other seeds.",
     shrink=on_cpu,
     substitutes={name: name for name in DATASET_NAMES},
     seeds=range(20, 28),
