@@ -76,7 +76,7 @@ class Summary(BaseModel, extra="forbid"):
     rows: list[str]
     """The setting keys whose values label the rows."""
     row_names: dict[str, str] = {}
-    """Names that replace the labels of all rows."""
+    """Names that replace the rows' labels. The table then omits the keys in `rows`."""
     columns: list[str] = []
     metrics: list[str] = []
     """Result columns to show after the accuracy, or "MB sent" for a run's total upload."""

@@ -72,6 +72,12 @@ def test_pages_are_up_to_date(page):
     assert published.render_page(text) == text, "Run: python -m analysis.published render"
 
 
+def test_the_table_of_heads_shows_the_stored_scores():
+    text = PAGES[heads.PAGE.name]
+    assert heads.BLOCK.search(text)
+    assert heads.render_page(text) == text
+
+
 def test_each_summary_is_shown_once():
     shown = [match[2] for text in PAGES.values() for match in published.BLOCK.finditer(text)]
     assert sorted(shown) == NAMES
