@@ -102,7 +102,7 @@ def _train_locally(
     optimizer = method.optimizer(groups, fused=True)
     for rows in batches:
         hidden = data.x[rows] @ weights[0] + weights[1]
-        # On a CPU, `functional.dropout` takes as long as the rest of the step.
+        # This dropout is faster on a CPU than `functional.dropout`.
         hidden = hidden * torch.rand_like(hidden).ge_(DROPOUT).div_(1 - DROPOUT)
         logits = hidden @ weights[2] + weights[3] + masks[:, None]
         losses = functional.cross_entropy(logits.mT, data.y[rows], reduction="none")
