@@ -10,7 +10,8 @@ SWEEP = Sweep(
     # At the small scales, FedOPAL's default learning rate barely moves the prompts.
     offline={"local.prompt_lr": 0.02},
     pretrained={"local.prompt_lr": 0.01},
-    paper={"data.name": "cifar100"},
+    # On CLIP, training prompts from noise at the default rate lowers the accuracy.
+    paper={"data.name": "cifar100", "prompts.start": "patches"},
     grid={"local.mu": Axis((0.0, 0.01, 0.1, 0.5, 1.0), low=1e-3, high=10.0, log=True)},
     # A large μ only freezes the prompts. So does this rate, whose steps vanish in rounding.
     references={"frozen prompts": ("fedopal", {"local.prompt_lr": 1e-20})},

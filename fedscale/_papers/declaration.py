@@ -181,6 +181,8 @@ class Paper:
     """The printed name of each `backbone.name` that appears in a label."""
     prompt_rows: Sequence[str] = ()
     """The rows of the headline table that are compared with `FROZEN_ROW`."""
+    row_settings: Mapping[str, Settings] = field(default_factory=dict)
+    """Our values for single rows at the paper's scale. `choices` says how they were chosen."""
 
     @property
     def headline_claim(self) -> Claim:

@@ -67,7 +67,7 @@ def is_bracketed(search: Search) -> bool:
 def settings_by_row(paper: Paper, scale: str) -> dict[str, Settings]:
     """Return each row's own values at a scale. An untuned row has its starting values."""
     if scale not in paper.scales:
-        return {}
+        return dict(paper.row_settings)
     by_row = dict(paper.scales[scale].row_settings)
     finished = searches(paper)
     for tuning in paper.scales[scale].tunings:

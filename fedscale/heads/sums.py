@@ -17,6 +17,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from fedscale.heads._prompt_drift import drift_warnings
 from fedscale.heads.base import STATS, Head
 from fedscale.lazy import torch
 from fedscale.part import Clients, NotNegative, RunSettings
@@ -135,6 +136,9 @@ class Ridge(Sums):
     def search_space(self, run: RunSettings) -> dict[str, object]:
         """Return the search range for the regularization weight `lam`."""
         return {"lam": "1e-6..1e5:log"}
+
+    def _warnings(self, run: RunSettings, dataset: object) -> list[str]:
+        return drift_warnings(run)
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
         """Return ridge regression weights and a zero bias from the summed feature statistics."""

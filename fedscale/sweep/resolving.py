@@ -14,6 +14,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from fedscale.config import RunConfig
+from fedscale.heads._prompt_drift import drift_warnings
 from fedscale.sweep._counting import counted
 from fedscale.sweep._planning import comparability
 from fedscale.sweep._tuning.equal_training import EqualTrainingSpace
@@ -116,7 +117,7 @@ def _user_keys(sweep: SweepSpec, request: Request) -> set[str]:
 def _expand(
     sweep: SweepSpec, request: Request, points: Sequence[Point], only_check: Sequence[Point]
 ) -> tuple[list[_LabelledRun], list[str]]:
-    """Return one run per point and seed, and warnings about ignored keys and duplicate runs.
+    """Return one run per point and seed, and warnings about settings and duplicate runs.
 
     The points in `only_check` get no runs, but the keys that they ignore are reported too.
     """
@@ -124,10 +125,12 @@ def _expand(
     distinct = _DistinctRuns()
     # For each key, this lists who ignores it, with one entry for every point that does.
     ignored_by: dict[str, list[str]] = {}
+    drift_notes: set[str] = set()
     for point in counted(all_points, "planning", "configurations"):  # This prints the progress.
         config, ignored_keys = _build_config(sweep, request, point)
         for key in ignored_keys:
             ignored_by.setdefault(key, []).append(_who_ignores(config, key))
+        drift_notes.update(drift_warnings(config))
         if point in only_check:
             continue
         for seed in counted(request.seeds, "planning", "seeds"):
@@ -135,6 +138,7 @@ def _expand(
 
     notes = _ignored_key_notes(sweep, request, all_points, ignored_by)
     notes += distinct.note_by_name.values()
+    notes += [f"warning: {note}" for note in sorted(drift_notes)]
     return list(distinct.by_run_id.values()), notes
 
 

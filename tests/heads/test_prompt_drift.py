@@ -1,0 +1,62 @@
+"""The prompt settings that harm FedOPAL on CLIP are announced, and do not judge the paper."""
+
+import pytest
+
+import fedscale as fs
+from analysis.published import resolve_command
+from fedscale._papers.declaration import FROZEN_ROW
+from fedscale._papers.fedopal import HEADLINE, OURS, PAPER
+from fedscale.heads import _prompt_drift
+from fedscale.report._reproduction.experiments import Experiments
+from tests.support.tiny_run import config
+
+REMEDY = "use prompts.start=patches"
+
+
+@pytest.mark.parametrize(
+    ("method", "settings", "count"),
+    [
+        ("fedopal", {}, 1),
+        ("fedopal_gossip", {}, 1),
+        ("fedopal", {"local.prompt_lr": 1e-4}, 1),
+        ("fedopal", {"local.prompt_lr": 1e-20}, 0),
+        ("fedopal", {"prompts.start": "patches"}, 0),
+        ("fedopal", {"data.clients": 1}, 0),
+        ("fedopal", {"backbone.name": "skills"}, 0),
+        ("fedopal_restat", {}, 0),
+        ("fedavg_oneshot", {}, 0),
+        ("afl", {}, 0),
+    ],
+)
+def test_only_harmful_settings_have_a_warning(method, settings, count):
+    assert len(_prompt_drift.drift_warnings(fs.preset(method, "paper", **settings))) == count
+
+
+@pytest.mark.slow
+def test_a_run_reports_the_warning(monkeypatch, caplog):
+    run = config("fedopal", **{"local.prompt_lr": 0.001})
+    monkeypatch.setattr(_prompt_drift, "_MEASURED_BACKBONES", [run.backbone.display_name])
+    fs.run(run)
+    assert REMEDY in caplog.text
+
+
+@pytest.mark.parametrize(("sweep", "count"), [("fedopal local.mu=0.1,1", 1), ("fedopal_mu", 0)])
+def test_a_sweep_warns_once_before_training(sweep, count):
+    plan = resolve_command(f"fedscale sweep {sweep} --scale paper --seeds 0")
+    assert sum(REMEDY in note for note in plan.notes) == count
+    assert len({run.prompts.start for run, _ in plan.grid}) == 1
+
+
+@pytest.mark.slow
+def test_reproduce_starts_only_fedopal_from_patches():
+    for run, _ in Experiments(PAPER, seeds=(0,)).runs(PAPER.items).values():
+        if run.backbone.display_name == "clip_b16":
+            assert (run.prompts.start == "patches") == (run.method == "fedopal")
+
+
+@pytest.mark.parametrize(
+    ("row", "run_id"), [(OURS, "fedopal-s0-7356895e92f4"), (FROZEN_ROW, "fedopal-s0-47127801c312")]
+)
+def test_an_override_finds_the_runs_of_release_0_9(row, run_id):
+    experiments = Experiments(PAPER, seeds=(0,), overrides={"prompts.start": "noise"})
+    assert experiments.cell(PAPER.items[0], (row, *HEADLINE)).run_ids[0] == run_id
