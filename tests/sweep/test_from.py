@@ -16,6 +16,7 @@ from fedscale.report._export._paper_files import _appendix_files
 from fedscale.sweep._planning import starting_values
 from fedscale.sweep.options import run_command
 from fedscale.sweep.plan import Plan
+from fedscale.sweep.tuning_plan import TuningPlan
 from tests.support import records
 
 MINE = """
@@ -201,3 +202,16 @@ def test_an_interrupted_addition_blocks_only_its_own_methods():
     assert planned("fedavg")[0].run_id == fedavg.run_id
     with pytest.raises(fs.ConfigError, match="tuned fedprox has not finished"):
         planned("fedprox rounds=77")
+
+
+@pytest.mark.parametrize("data", [{}, {"data.name": "fashion"}, {"data.partition": "iid"}])
+def test_a_winner_can_be_tuned_in_another_range(data):
+    winner = fs.preset("fedprox", "offline", {**data, "local.lr": 0.03, "local.mu": 0.25})
+    store_winners((winner, ["local.lr", "local.mu"], ""))
+    plan = resolve_command(
+        "fedscale sweep fedprox local.lr=0.001..0.1 --from results/main --tune 2"
+    )
+    (search,) = TuningPlan.of(plan).searches
+    assert search.base.data == winner.data
+    trials = search.space.examples()
+    assert {(trial.data.validation, trial.local.mu) for trial in trials} == {(0.2, 0.25)}

@@ -63,6 +63,9 @@ def differences(
         slot = key.partition(".")[0]
         if differs or is_tuned or slot in replaced_slots:
             inherited[key] = value
+    # A winner's test runs hold nothing out. As an override, that would forbid tuning it further.
+    if not inherited.get("data.validation") and not preset_settings.get("data.validation"):
+        inherited.pop("data.validation", None)
     return inherited
 
 
