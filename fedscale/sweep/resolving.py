@@ -14,7 +14,6 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from fedscale.config import RunConfig
-from fedscale.heads._prompt_drift import drift_warnings
 from fedscale.sweep._counting import counted
 from fedscale.sweep._planning import comparability
 from fedscale.sweep._tuning.equal_training import EqualTrainingSpace
@@ -125,12 +124,10 @@ def _expand(
     distinct = _DistinctRuns()
     # For each key, this lists who ignores it, with one entry for every point that does.
     ignored_by: dict[str, list[str]] = {}
-    drift_notes: set[str] = set()
     for point in counted(all_points, "planning", "configurations"):  # This prints the progress.
         config, ignored_keys = _build_config(sweep, request, point)
         for key in ignored_keys:
             ignored_by.setdefault(key, []).append(_who_ignores(config, key))
-        drift_notes.update(drift_warnings(config))
         if point in only_check:
             continue
         for seed in counted(request.seeds, "planning", "seeds"):
@@ -138,7 +135,6 @@ def _expand(
 
     notes = _ignored_key_notes(sweep, request, all_points, ignored_by)
     notes += distinct.note_by_name.values()
-    notes += [f"warning: {note}" for note in sorted(drift_notes)]
     return list(distinct.by_run_id.values()), notes
 
 

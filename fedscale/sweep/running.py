@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from fedscale.config._subsets import subset_note
+from fedscale.heads._prompt_drift import drift_warnings
 from fedscale.identity.fingerprint import pin_fingerprints
 from fedscale.placement import output
 from fedscale.placement.output import in_notebook
@@ -49,7 +50,7 @@ def run(plan: Plan) -> int:
     # `baselines` is None if the report does not show any.
     baselines = stored_baselines.comparable(plan)
     notes = (*plan.notes, *stored_baselines.notes(plan, baselines), *starting_values.notes(plan))
-    notes += tuple(code_record.notes(plan))
+    notes += (*code_record.notes(plan), *_drift_notes(plan))
     plan = plan._replace(notes=notes)._for_this_attempt()
     tuning = TuningPlan.of(plan) if plan.request.tune else None
 
@@ -148,6 +149,12 @@ def _print_notes(plan: Plan, console: Console) -> None:
     notes = [*_subset_notes(plan), *plan.notes, *plan.split_notes, *plan.attempt.notes]
     if notes:
         console.print("\n".join(notes))  # At once, so that a notebook shows one output.
+
+
+def _drift_notes(plan: Plan) -> list[str]:
+    """Return the distinct warnings about prompt settings that harm a closed-form head."""
+    warnings = {warning for run in plan.every for warning in drift_warnings(run)}
+    return [f"warning: {warning}" for warning in sorted(warnings)]
 
 
 def _subset_notes(plan: Plan) -> list[str]:

@@ -1,16 +1,21 @@
 """The prompt settings that harm FedOPAL on CLIP are announced, and do not judge the paper."""
 
+from unittest.mock import patch
+
 import pytest
 
 import fedscale as fs
-from analysis.published import resolve_command
 from fedscale._papers.declaration import FROZEN_ROW
 from fedscale._papers.fedopal import HEADLINE, OURS, PAPER
+from fedscale.cli import cli
 from fedscale.heads import _prompt_drift
 from fedscale.report._reproduction.experiments import Experiments
+from fedscale.sweep._reproduce.training import Reproduction
+from fedscale.sweep.plan import Plan
 from tests.support.tiny_run import config
 
 REMEDY = "use prompts.start=patches"
+ONE_CELL = "reproduce fedopal table2 --rows FedOPAL --columns CIFAR-100,alpha=0.01"
 
 
 @pytest.mark.parametrize(
@@ -40,11 +45,27 @@ def test_a_run_reports_the_warning(monkeypatch, caplog):
     assert REMEDY in caplog.text
 
 
-@pytest.mark.parametrize(("sweep", "count"), [("fedopal local.mu=0.1,1", 1), ("fedopal_mu", 0)])
-def test_a_sweep_warns_once_before_training(sweep, count):
-    plan = resolve_command(f"fedscale sweep {sweep} --scale paper --seeds 0")
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "count"),
+    [
+        ("sweep fedopal local.mu=0.1,1", 1),
+        ("sweep fedopal local.mu=0.1..1 --search optuna", 1),
+        ("sweep fedopal_mu", 0),
+        (f"{ONE_CELL} prompts.start=noise", 1),
+        (ONE_CELL, 0),
+    ],
+)
+def test_a_command_warns_once_before_training(command, count, monkeypatch, tmp_path):
+    monkeypatch.setattr(Reproduction, "_refusal", lambda *_: "")
+    monkeypatch.setattr(Reproduction, "_download", lambda *_: set())
+    options = f"--scale paper --seeds 0 --address local --results {tmp_path}"
+    stop = patch.object(Plan, "_for_this_attempt", autospec=True, side_effect=InterruptedError)
+    with stop as stopped, pytest.raises(InterruptedError):
+        cli.main(f"{command} {options}".split(), standalone_mode=False)
+    (plan,) = stopped.call_args.args
     assert sum(REMEDY in note for note in plan.notes) == count
-    assert len({run.prompts.start for run, _ in plan.grid}) == 1
+    assert len({run.prompts.start for run in plan.every}) == 1
 
 
 @pytest.mark.slow
