@@ -307,6 +307,8 @@ def render_summary(summary: Summary) -> str:
         "    " + " \\\n        ".join(textwrap.wrap(command, 110, break_on_hyphens=False))
         for command in summary.commands
     ]
+    if not summary.cells:
+        return "\n".join(["", *commands, "", "No results have been recorded.", "", ""])
     tables = [score_table(summary)]
     tables += [tuned_table(summary)] if any(cell.tuned for cell in summary.cells) else []
     return "\n".join(["", *commands, "", *map(markdown, tables), ""])

@@ -175,3 +175,8 @@ def test_different_configurations_cannot_share_a_cell():
     summary = Summary(commands=["fedscale sweep fedavg local.lr=0.1,0.2"], rows=["method"])
     with pytest.raises(fedscale.ConfigError, match="share the cell"):
         published.plan_cells(summary)
+
+
+def test_a_summary_without_results_shows_its_command():
+    text = published.render_summary(Summary(commands=["fedscale sweep fedavg"], rows=["method"]))
+    assert "fedscale sweep fedavg\n\nNo results have been recorded." in text
