@@ -15,8 +15,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedscale.models.prompted.learner import _default_chunk_size
+
 BATCH_SIZE = 128
-"""Number of samples per forward pass."""
+"""Number of samples that are embedded at once, and the most in a forward pass."""
 MAX_CACHED_SETS = 4
 """Number of sample sets, such as training and test sets, whose features stay cached."""
 
@@ -61,13 +63,19 @@ class Promptless:
         set_hash = hashlib.sha256(sample_hashes[order].tobytes()).digest()
         if set_hash not in self.seen:
             batches = np.split(order, range(BATCH_SIZE, len(order), BATCH_SIZE))
-            features = [self.model.features(self.model.tokens(images[rows])) for rows in batches]
+            features = [self._encode(images[rows]) for rows in batches]
             while len(self.seen) >= MAX_CACHED_SETS:
                 oldest = next(iter(self.seen))
                 del self.seen[oldest]
             self.seen[set_hash] = torch.cat(features)
         original_order = torch.from_numpy(np.argsort(order)).to(self.device)
         return self.seen[set_hash][original_order, None]
+
+    def _encode(self, images: np.ndarray) -> Tensor:
+        """Run the backbone on a batch, in passes with the memory limit of an evaluation."""
+        tokens = self.model.tokens(images)
+        chunks = tokens.split(_default_chunk_size(self.model, tokens, num_prompts=0))
+        return torch.cat([self.model.features(chunk) for chunk in chunks])
 
     def project(self, tokens: Tensor) -> Tensor:
         """Return the cached backbone features (`tokens`) unchanged.

@@ -8,9 +8,25 @@ import torch
 from fedscale.models.prompted.promptless import Promptless
 
 
+def backbone(features):
+    """Return a model of ViT-B/16's size, whose tokens repeat an image's first value."""
+
+    def tokens(images):
+        return torch.from_numpy(images[:, :1, :1, 0]).expand(-1, 197, 768)
+
+    return Mock(device=torch.device("cpu"), width=768, tokens=tokens, features=features)
+
+
+def test_a_large_backbone_takes_few_images_per_pass():
+    features = Mock(side_effect=lambda tokens: tokens[:, 0, :1])
+    images = np.arange(200, dtype=np.uint8).reshape(-1, 1, 1, 1)
+    assert Promptless(backbone(features)).tokens(images).flatten().tolist() == [*range(200)]
+    assert max(len(call.args[0]) for call in features.call_args_list) == 13
+
+
 def test_features_are_shared_only_between_backbones_with_the_same_key():
     def feature(value, key):
-        model = Mock(device="cpu", features=lambda _: torch.full((1, 1), value))
+        model = backbone(lambda _: torch.full((1, 1), value))
         return Promptless(model, key).tokens(np.zeros((1, 2, 2, 3), np.uint8)).item()
 
     keys = ["a", "a", "", "", "a", "b"]
