@@ -18,7 +18,7 @@ import statistics
 import sys
 import textwrap
 from functools import partial
-from itertools import product
+from itertools import product, takewhile
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -49,6 +49,7 @@ ROOT = Path(__file__).parents[1]
 SUMMARIES = ROOT / "analysis/results"
 PAGES = ROOT / "docs/results"
 BLOCK = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end -->)", re.S)
+_MIN_SHARED_WORDS = 10
 
 
 class Cell(BaseModel, extra="forbid"):
@@ -301,11 +302,23 @@ def tuned_table(summary: Summary) -> TextTable:
     return TextTable([", ".join(summary.rows)], headings, body)
 
 
+def _shell_lines(commands: list[str]) -> list[str]:
+    """Return the commands, with a long common ending written once as a Bash array."""
+    reversed_words = [shlex.split(command)[::-1] for command in commands]
+    columns = zip(*reversed_words, strict=False)
+    shared = len([*takewhile(lambda words: len(set(words)) == 1, columns)])
+    if len(commands) < 2 or shared < _MIN_SHARED_WORDS:
+        return commands
+    ending = shlex.join(reversed(reversed_words[0][:shared]))
+    beginnings = [shlex.join(reversed(words[shared:])) for words in reversed_words]
+    return [f"common=({ending})", *(beginning + ' "${common[@]}"' for beginning in beginnings)]
+
+
 def render_summary(summary: Summary) -> str:
     """Return the Markdown of a summary: commands, scores, caption and any tuned values."""
     commands = [
         "    " + " \\\n        ".join(textwrap.wrap(command, 110, break_on_hyphens=False))
-        for command in summary.commands
+        for command in _shell_lines(summary.commands)
     ]
     if not summary.cells:
         return "\n".join(["", *commands, "", "No results have been recorded.", "", ""])

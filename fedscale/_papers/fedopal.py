@@ -290,8 +290,9 @@ PAPER = Paper(
     choices=(
         "Clients tune 10 prompts and a zero head with Adam, at a rate of 0.001 in batches of 64.",
         "On CLIP, FedAvg's prompts start as noise. FedOPAL's start from image patches, because "
-        "noise harmed it on validation data from a subset of CIFAR-100. Training did not beat "
-        "frozen prompts there, so tune local.prompt_lr before you doubt the paper.",
+        "noise harmed it on validation data from a subset of CIFAR-100. Training from patches also "
+        "trailed frozen prompts there, so tune local.prompt_lr and local.mu before you doubt the "
+        "paper.",
         "The ResNets have timm's a1_in1k weights, whereas FedCGS's code names torchvision's.",
         "The default λ is 1e-06 as in section IV-A4, although table III's caption says 0.",
     ),

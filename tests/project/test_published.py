@@ -2,6 +2,8 @@
 
 import json
 import re
+import shlex
+import subprocess
 import sys
 
 import numpy as np
@@ -180,3 +182,12 @@ def test_different_configurations_cannot_share_a_cell():
 def test_a_summary_without_results_shows_its_command():
     text = published.render_summary(Summary(commands=["fedscale sweep fedavg"], rows=["method"]))
     assert "fedscale sweep fedavg\n\nNo results have been recorded." in text
+
+
+def test_a_shell_expands_the_shared_arguments_to_the_recorded_commands():
+    commands = published.load_summary("fedopal_clip").commands
+    text = published.render_summary(Summary(commands=commands, rows=[]))
+    script = 'fedscale() { printf "%s\\n" fedscale "$@"; }' + text.partition("\n\n")[0]
+    printed = subprocess.check_output(["bash", "-c", script], text=True)
+    assert printed.splitlines() == shlex.split(" ".join(commands))
+    assert text.count("--seeds") == 1
