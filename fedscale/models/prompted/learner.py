@@ -126,11 +126,7 @@ class PromptLearner(Learner):
         tokens = self.model.tokens(images)
         if not self.selected:
             return tokens
-        with torch.no_grad():
-            # Without prompts, `model.features` returns the plain CLS features (images, width).
-            # `parallel_map` works like `map`, but uses several threads on a CPU.
-            token_chunks = tokens.split(_default_chunk_size(self.model, tokens, num_prompts=0))
-            queries = torch.cat([*parallel_map(self.model.features, token_chunks, self.device)])
+        queries = _features_without_prompts(self.model, tokens)
         return torch.cat([tokens, queries[:, None].to(tokens.dtype)], 1)
 
     def initial(
@@ -426,6 +422,13 @@ def _training_chunk_size(
     # bounds, a batch stays whole if it has at most `most_images`, and is otherwise cut into pieces
     # of that size.
     return min(most_images, max(max_batch_size, even_share))
+
+
+@torch.no_grad()
+def _features_without_prompts(model: FastPrompted, tokens: Tensor) -> Tensor:
+    """Return the features (images, width), computed in parallel passes of limited size."""
+    token_chunks = tokens.split(_default_chunk_size(model, tokens, num_prompts=0))
+    return torch.cat([*parallel_map(model.features, token_chunks, model.device)])
 
 
 def _default_chunk_size(model: FastPrompted, tokens: Tensor, num_prompts: int) -> int:

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale.models.prompted.learner import _default_chunk_size
+from fedscale.models.prompted.learner import _features_without_prompts
 
 BATCH_SIZE = 128
 """Number of samples that are embedded at once, and the most in a forward pass."""
@@ -72,10 +72,15 @@ class Promptless:
         return self.seen[set_hash][original_order, None]
 
     def _encode(self, images: np.ndarray) -> Tensor:
-        """Run the backbone on a batch, in passes with the memory limit of an evaluation."""
+        """Run the backbone on a batch of images or token IDs."""
         tokens = self.model.tokens(images)
-        chunks = tokens.split(_default_chunk_size(self.model, tokens, num_prompts=0))
-        return torch.cat([self.model.features(chunk) for chunk in chunks])
+        is_text = images.ndim == 2
+        if is_text:
+            # Each pass is padded to its longest text. With smaller passes, the counted operations
+            # and the simulated time would depend on the device's memory.
+            features: Tensor = self.model.features(tokens)
+            return features
+        return _features_without_prompts(self.model, tokens)
 
     def project(self, tokens: Tensor) -> Tensor:
         """Return the cached backbone features (`tokens`) unchanged.

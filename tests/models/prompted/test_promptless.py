@@ -1,10 +1,12 @@
 """The feature cache of runs that train no prompts."""
 
+import threading
 from unittest.mock import Mock
 
 import numpy as np
 import torch
 
+from fedscale.models import passes
 from fedscale.models.prompted.promptless import Promptless
 
 
@@ -22,6 +24,25 @@ def test_a_large_backbone_takes_few_images_per_pass():
     images = np.arange(200, dtype=np.uint8).reshape(-1, 1, 1, 1)
     assert Promptless(backbone(features)).tokens(images).flatten().tolist() == [*range(200)]
     assert max(len(call.args[0]) for call in features.call_args_list) == 13
+
+
+def test_passes_use_the_workers_threads(monkeypatch):
+    monkeypatch.setattr(passes, "_threads", 2)
+    both_passes = threading.Barrier(2, timeout=30)
+
+    def features(tokens):
+        both_passes.wait()
+        return tokens[:, 0, :1]
+
+    images = np.arange(26, dtype=np.uint8).reshape(-1, 1, 1, 1)
+    assert Promptless(backbone(features)).tokens(images).flatten().tolist() == [*range(26)]
+
+
+def test_a_batch_of_texts_takes_one_pass():
+    model = backbone(Mock(side_effect=lambda tokens: tokens[:, :1]))
+    model.tokens = torch.from_numpy
+    Promptless(model).tokens(np.arange(64 * 512).reshape(64, 512))
+    assert model.features.call_count == 1
 
 
 def test_features_are_shared_only_between_backbones_with_the_same_key():
