@@ -45,7 +45,7 @@ def test_a_run_reports_the_warning(monkeypatch, caplog):
     assert REMEDY in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.slow_except("sweep fedopal local.mu=0.1,1-1")
 @pytest.mark.parametrize(
     ("command", "count"),
     [
