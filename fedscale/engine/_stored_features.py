@@ -8,7 +8,6 @@ blocks divide them by file locks.
 from __future__ import annotations
 
 import hashlib
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,6 +25,7 @@ from fedscale.local.ondemand import preprocess_rows
 from fedscale.models._feature_storage import stores_features
 from fedscale.models.base import Frozen
 from fedscale.models.learner import Learner
+from fedscale.placement._heartbeat import report_progress
 from fedscale.records import files
 
 BLOCK_SIZE = 512
@@ -90,7 +90,7 @@ class _FeatureStore:
                 files.write_bytes(str(path.parent), path.name, content)
                 progress = f"{rows[-1] + 1:,} of {len(self.split):,} images"
                 name = self.run.backbone.display_name
-                print(f"{name}: stored the features of {progress}", file=sys.stderr, flush=True)
+                report_progress(self.run.run_id, f"{name}: stored the features of {progress}")
         return features
 
     def _path(self, rows: np.ndarray) -> Path:

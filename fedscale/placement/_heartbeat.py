@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import sys
 import time
 from collections.abc import Iterable
 from typing import Any, NamedTuple
@@ -52,6 +53,34 @@ class Heartbeat:
         """Withdraw the latest beat."""
         if self._key:
             ray_internals._delete_value(self._key)
+
+
+def report_progress(run_id: str, message: str) -> None:
+    """Print a step of a worker's long call, and leave it for the driver of a sweep.
+
+    Heartbeats and printed output reach the driver only after the call has returned.
+    """
+    print(message, file=sys.stderr, flush=True)
+    ray = sys.modules.get("ray")
+    if ray is not None and ray.is_initialized():
+        ray_internals._put_value(_progress_key(run_id), message)
+
+
+def take_progress(run_id: str) -> str:
+    """Remove and return a run's latest message from `report_progress`, or "" without one."""
+    key = _progress_key(run_id)
+    message = ray_internals._get_value(key)
+    if message is None:
+        return ""
+    ray_internals._delete_value(key)
+    return message.decode()
+
+
+def _progress_key(run_id: str) -> str:
+    import ray
+
+    job_id = ray.get_runtime_context().get_job_id()  # Two sweeps can train the same run.
+    return f"fedscale-progress-{job_id}-{run_id}"
 
 
 def kill_trial(trial: Any) -> None:

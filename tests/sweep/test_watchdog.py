@@ -27,11 +27,14 @@ class Run:
         patch.setattr(watchdog, "kill_trial", lambda trial: self.killed.append(self.now))
         patch.setattr(Heartbeat, "read", lambda _: Beat(self.beats, list(self.stacks)))
         patch.setattr(Heartbeat, "end", lambda _: None)
+        self.messages = {}
+        patch.setattr(watchdog, "take_progress", lambda run_id: self.messages.pop(run_id, ""))
         nodes = SimpleNamespace(
             tell=self.lines.append, names=",".join, is_alive=lambda node: node in self.alive
         )
-        self.dog = watchdog.Watchdog(nodes, limit, title=str)
-        self.dog.add(SimpleNamespace(trial_id="t", config={"runs": ["Mine"]}, status=1, RUNNING=1))
+        self.dog = watchdog.Watchdog(nodes, limit, title=lambda run: "Mine")
+        runs = [SimpleNamespace(run_id=run_id) for run_id in ("s0", "s1")]
+        self.dog.add(SimpleNamespace(trial_id="t", config={"runs": runs}, status=1, RUNNING=1))
         if has_result:
             self.dog.note_result("t")
 
@@ -67,6 +70,17 @@ def test_a_steady_run_is_left_alone_at_any_pace(monkeypatch, round_seconds):
         if number % 10 == 0:
             run.dog.note_result("t")
     assert not run.lines and not run.killed
+
+
+def test_progress_within_a_call_is_shown_and_postpones_the_limit(monkeypatch):
+    run = Run(monkeypatch, 60)
+    for block in range(9):
+        run.be_silent(20)
+        run.messages["s1"] = f"block {block}"
+    run.be_silent(60)
+    assert run.lines == ["block 0", "block 3", "block 6"] and not run.killed
+    run.be_silent(20)
+    assert run.killed
 
 
 def test_a_suspension_a_lost_node_and_a_download_are_no_hang(monkeypatch):

@@ -17,7 +17,7 @@ import ray
 
 from fedscale.config import RunConfig
 from fedscale.identity.modules import is_users_file
-from fedscale.placement._heartbeat import Beat, Heartbeat, kill_trial
+from fedscale.placement._heartbeat import Beat, Heartbeat, kill_trial, take_progress
 from fedscale.placement._node_check import on_node
 from fedscale.placement._stacks import ActorProcess, StackFrame, read_stacks
 from fedscale.sweep._execution.backlog import REFRESH_S
@@ -34,6 +34,8 @@ START_FACTOR = 3
 """Before an attempt's first evaluation, the user's limit is this many times as long."""
 REMINDER_FACTOR = 4
 """A run is named again whenever its silence has grown by this factor."""
+PROGRESS_S = 60.0
+"""The least time between two printed progress messages of the workers."""
 INSPECTION_S = 180.0
 """The time that nodes get to send stacks. Ray declares a frozen node dead well before it ends."""
 WAIT_FACTOR = 10
@@ -133,6 +135,7 @@ class Watchdog:
         self._watched: dict[str, _Watched] = {}
         self._checked_at = time.monotonic()
         self._slowest_start = 0.0
+        self._progress_shown_at = -math.inf
 
     def add(self, trial: Any) -> None:
         """Make a trial send heartbeats once it has begun."""
@@ -184,7 +187,17 @@ class Watchdog:
                 watched.note_progress()
             else:
                 watched.silence += elapsed
+                self._relay_progress(watched, now)
                 self._follow_up(watched, beat.processes)
+
+    def _relay_progress(self, watched: _Watched, now: float) -> None:
+        """End a trial's silence if a worker has reported progress within its call."""
+        for run in watched.trial.config["runs"]:
+            if message := take_progress(run.run_id):
+                watched.note_progress()
+                if now - self._progress_shown_at >= PROGRESS_S:
+                    self._progress_shown_at = now
+                    self._nodes.tell(message)
 
     def _follow_up(self, watched: _Watched, processes: list[ActorProcess]) -> None:
         if not all(self._nodes.is_alive(process.node_id) for process in processes):
