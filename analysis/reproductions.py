@@ -16,10 +16,12 @@ import sys
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
+from typing import TypedDict
 
 import click
+import pandas as pd
 
-from analysis import reproduction_tuning
+from analysis import reproduction_tuning, ssdfl_column
 from analysis.published import PAGES, SUMMARIES
 from fedscale._papers import PAPERS, tuned
 from fedscale._papers.declaration import Item, Paper
@@ -40,6 +42,13 @@ TITLES = {"paper": "At the paper's scale", "cpu": "At the CPU scale"}
 ONE_CORE = cost.Hardware(1, is_gpu=False)
 
 
+class Details(TypedDict):
+    """A run's accuracy in percent from cycle 1 on, and the clients of each of its clusters."""
+
+    accuracies: list[float]
+    clusters: list[list[int]]
+
+
 @dataclass
 class Summary:
     """The recorded runs of a paper at one scale."""
@@ -50,6 +59,8 @@ class Summary:
     hardware: list[str] = field(default_factory=list)
     failures: dict[str, str] = field(default_factory=dict)
     values: dict[str, dict[str, float | None]] = field(default_factory=dict)
+    details: dict[str, Details] = field(default_factory=dict)
+    """These are kept for the runs that count cycles at the paper's scale, which take hours."""
 
     @classmethod
     def load(cls, paper: str, scale: str) -> Summary:
@@ -75,6 +86,8 @@ class Summary:
         self.values |= results.values
         failures = self.failures | results.failures
         self.failures = {run: status for run, status in failures.items() if run not in self.values}
+        if self.scale == "paper":
+            self.details |= _details(results)
 
     def results(self) -> Results:
         """Return the recorded results; raise ConfigError if some are no longer declared."""
@@ -85,7 +98,26 @@ class Summary:
                 f"{FOLDER / experiments.name}.json: the declared settings of some recorded runs "
                 "have changed; restore the settings, or delete the file and record again"
             )
-        return Results(experiments, self.values, self.failures)
+        results = Results(experiments, self.values, self.failures)
+        for run_id, details in self.details.items():
+            accuracies = details["accuracies"]
+            cycles = pd.RangeIndex(1, len(accuracies) + 1, name="cycle")
+            results.histories[run_id] = pd.DataFrame({"accuracy_averaged": accuracies}, cycles)
+            results.clusters[run_id] = details["clusters"]
+        return results
+
+
+def _details(results: Results) -> dict[str, Details]:
+    """Return the details of the completed runs whose cells count the cycles to a target."""
+    cells = [cell for cell in results.experiments.reported_cells() if cell.threshold]
+    completed = [cell.run_ids[seed] for cell in cells for seed in results.by_seed(cell)]
+    details = {}
+    for run_id in completed:
+        accuracies = results.histories[run_id]["accuracy_averaged"].dropna()
+        details[run_id] = Details(
+            accuracies=accuracies.round(4).tolist(), clusters=results.clusters.get(run_id, [])
+        )
+    return details
 
 
 def _recorded_items(results: Results) -> Iterator[Item]:
@@ -184,6 +216,8 @@ def render_page(paper: str, text: str) -> str:
 def _update_page(paper: str) -> None:
     path = page(paper)
     path.write_text(render_page(paper, path.read_text("utf-8")), "utf-8")
+    if paper == "ssdfl":
+        ssdfl_column.update_page(PAGES / "ssdfl.md", Summary.load(paper, "paper").results())
 
 
 @click.group()

@@ -183,6 +183,8 @@ class Paper:
     """The rows of the headline table that are compared with `FROZEN_ROW`."""
     row_settings: Mapping[str, Settings] = field(default_factory=dict)
     """Our values for single rows at the paper's scale. `choices` says how they were chosen."""
+    earlier: Paper | None = None
+    """What earlier releases ran at the paper's scale, whose runs are still reported."""
 
     @property
     def headline_claim(self) -> Claim:

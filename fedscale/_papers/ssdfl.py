@@ -487,7 +487,7 @@ OFFLINE = Scale(
     run_seconds=0.6,
 )
 
-PAPER = Paper(
+UNCALIBRATED = Paper(
     name="ssdfl",
     title="SSD-FL",
     source="arXiv:2606.06687",
@@ -531,4 +531,21 @@ PAPER = Paper(
     headline="S5",
     host="sdfl",
     scales={"cpu": CPU, "offline": OFFLINE},
+)
+
+CALIBRATED: Settings = {"backbone.conv_init": "he", "local.lr": 0.02}
+"""The choice of `python -m analysis.ssdfl_calibration`, which applies only at the paper's scale."""
+PAPER = replace(
+    UNCALIBRATED,
+    row_settings=dict.fromkeys(METHODS, CALIBRATED),
+    choices=(
+        "Accuracy is that of the average model. A training instance is one epoch, with batches of "
+        "64.",
+        "The convolutions have He's initialization, and the learning rate is 0.02. We chose both "
+        "on validation data, so that pDFL reaches 65 % on FMNIST about as soon as in table 1 "
+        "(τr = 3, mild). Agreement in that cell is therefore no evidence. No other cell was "
+        "calibrated.",
+        *UNCALIBRATED.choices[1:],
+    ),
+    earlier=UNCALIBRATED,
 )

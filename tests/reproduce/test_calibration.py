@@ -4,11 +4,12 @@ import pytest
 import torch
 
 import fedscale as fs
-from analysis import ssdfl_calibration
+from analysis import ssdfl_calibration, ssdfl_column
 from analysis.ssdfl_calibration import CANDIDATES, MAX_CYCLES, SEEDS, Calibration
 from fedscale._papers import PAPERS
 from fedscale.engine.problems import load_problem
 from fedscale.report._reproduction.experiments import Experiments
+from fedscale.report._reproduction.selection import Selection
 
 TINY = {"data.train_size": 60, "data.test_size": 10, "local.lr": 1e-20, "regime.tau_a": 1}
 
@@ -35,6 +36,37 @@ def test_the_calibration_uses_neither_test_data_nor_test_seeds():
     for config in Calibration().missing:
         assert config.method == "pdfl" and config.data.validation > 0
         assert config.seed not in Experiments(PAPERS["ssdfl"]).seeds
+        assert config.seed not in ssdfl_column.SEEDS
+
+
+def first_cells(experiments):
+    return [
+        experiments.cell(item, position)
+        for item in experiments.chosen_items
+        for position in item.positions[: len(item.rows)]
+    ]
+
+
+@pytest.mark.parametrize("selection", [Selection(["figure13"]), Selection(["figure2"], ["tthf"])])
+def test_every_row_has_the_chosen_values_at_the_papers_scale(selection):
+    chosen = Calibration.load().choice()
+    for cell in first_cells(Experiments(PAPERS["ssdfl"], selection=selection)):
+        assert (cell.config.backbone.conv_init, cell.config.local.lr) == chosen
+        assert cell.matches_paper
+
+
+@pytest.mark.parametrize(
+    ("scale", "overrides", "released_id"),
+    [
+        ("paper", {"backbone.conv_init": "pytorch", "local.lr": 0.01}, "ssdfl-s0-0583c249f16b"),
+        ("paper", {"backbone.name": "mlp", "local.lr": 0.01}, "ssdfl-s0-5ddd6e4e0c6d"),
+        ("cpu", {}, "ssdfl-s0-0d7e7e989564"),
+        ("offline", {"backbone.name": "cnn"}, "ssdfl-s0-662aa6bfdb41"),
+    ],
+)
+def test_the_runs_of_earlier_releases_keep_their_ids(scale, overrides, released_id):
+    experiments = Experiments(PAPERS["ssdfl"], scale, [0], overrides, Selection(["table1"]))
+    assert first_cells(experiments)[-1].run_ids[0] == released_id
 
 
 def test_the_manual_shows_the_recorded_calibration():

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import fedscale as fs
-from analysis import reproduction_tuning, reproductions
+from analysis import reproduction_tuning, reproductions, ssdfl_column
 from analysis.theory import publish
 from fedscale._papers import PAPERS, fedopal, tuned
 from fedscale._papers.declaration import Tuning
@@ -22,7 +22,10 @@ def empty_manual(tmp_path, monkeypatch):
     monkeypatch.setattr(tuned, "FILE", tmp_path / "tuning.json")
     tuned.FILE.write_text("{}")
     monkeypatch.setattr(reproductions, "FOLDER", tmp_path / "summaries")
-    monkeypatch.setattr(reproductions, "PAGES", tmp_path)
+    monkeypatch.setattr(reproductions, "PAGES", tmp_path / "pages")
+    reproductions.PAGES.mkdir()
+    (tmp_path / "images").mkdir()
+    (reproductions.PAGES / "ssdfl.md").write_text("<!-- column -->\n<!-- end -->")
     reproductions.page("ssdfl").write_text("<!-- reproductions -->\n<!-- end -->")
 
 
@@ -118,3 +121,58 @@ def test_pieces_from_two_folders_fill_one_table(small_scale, monkeypatch):
     assert search["chosen"] == {"local.lr": shared.local.lr}
     small_scale(width=8, tunings=tunings)
     assert trials.untuned_rows(PAPERS["ssdfl"], "cpu") == ["SSD-FL"]
+
+
+@pytest.fixture
+def small_paper(empty_manual, cache, without_ray, monkeypatch):
+    """Declare SSD-FL's table 1 with a tiny CNN at the paper's scale."""
+    small = {"data.name": "fashion", "data.train_size": 60, "data.test_size": 20}
+    small |= {"backbone.channels": "4", "rounds": 2}
+    paper = PAPERS["ssdfl"]
+    changes = {"settings": {**paper.settings, **small}, "items": paper.items[:1]}
+    paper = replace(paper, **changes, earlier=replace(paper.earlier, **changes))
+    monkeypatch.setitem(PAPERS, "ssdfl", paper)
+    monkeypatch.setenv("RAY_ADDRESS", "local")
+    return paper
+
+
+@pytest.mark.slow
+def test_runs_from_before_the_calibration_keep_their_report(small_paper, monkeypatch, capsys):
+    def reports(*options):
+        line = "reproduce ssdfl --rows pDFL --columns mild,tau_r=3 --seeds 0"
+        assert run_command(cli, [*line.split(), *options]) == 0
+        return {path.read_text() for path in Path("results").rglob("report.md")}
+
+    monkeypatch.setitem(PAPERS, "ssdfl", small_paper.earlier)
+    (original,) = reports()
+    monkeypatch.setitem(PAPERS, "ssdfl", small_paper)
+    assert reports("--no-train") == reports("--dry-run") == {original}
+    assert "earlier design are not reused" in capsys.readouterr().out
+
+    reports("backbone.conv_init=pytorch", "local.lr=0.01")
+    assert "earlier design" not in capsys.readouterr().out
+    assert len(fs.load("results/reproduce/ssdfl-paper", "runs")) == 1
+    assert original in reports()
+    assert len(fs.load("results/reproduce/ssdfl-paper", "runs")) == 2
+
+
+@pytest.mark.slow
+def test_a_recorded_column_has_the_curves_traffic_and_clusters_of_its_runs(small_paper):
+    line = "reproduce ssdfl table1 --columns mild,tau_r=3 --seeds 1"
+    assert run_command(cli, line.split()) == 0
+    line = "record ssdfl --seeds 0-6 --hardware CPU"
+    assert run_command(reproductions.main, line.split()) == 0
+    page = (reproductions.PAGES / "ssdfl.md").read_text()
+    assert page.count("1 missed") == 10 and (reproductions.PAGES / ssdfl_column.IMAGE).exists()
+
+    folder = "results/reproduce/ssdfl-paper"
+    column = ssdfl_column.Column(reproductions.Summary.load("ssdfl", "paper").results())
+    lines = ssdfl_column.draw(column).axes[0].lines
+    for line, (label, settings) in zip(lines, column.table.rows.items(), strict=False):
+        rounds = fs.load(folder, where=dict(settings))
+        assert [*line.get_xdata()] == [1, 2]
+        assert line.get_ydata() == pytest.approx([*100 * rounds["accuracy_averaged"].dropna()])
+        assert column.megabytes(label) * 10 * 2 == pytest.approx(rounds["bytes_sent"].sum() / 1e6)
+    (members,) = fs.load(folder, "clusters", where={"method": "ssdfl"}).query("chosen")["clusters"]
+    sizes = sorted(map(len, members), reverse=True)
+    assert f"| 1 | {', '.join(map(str, sizes))} |" in page

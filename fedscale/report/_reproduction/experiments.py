@@ -164,7 +164,9 @@ class Experiments:
 
     def earlier(self) -> Experiments | None:
         """Return what the same command ran in earlier releases, if the scale has changed since."""
-        if not (self.reduction and self.reduction.earlier):
+        if self.reduction is None:
+            return replace(self, paper=self.paper.earlier) if self.paper.earlier else None
+        if not self.reduction.earlier:
             return None
         paper = replace(self.paper, scales={self.scale: self.reduction.earlier})
         seeds = () if self.seeds == self._default_seeds else self.seeds

@@ -88,6 +88,8 @@ class Results:
     """Messages for the user if optimal transport only averaged the prompts, or collapsed them."""
     evidence: Evidence | None = None
     """The runs' effort and caveats. Recorded summaries do not store them."""
+    clusters: dict[str, list[list[int]]] = field(default_factory=dict)
+    """The clients of each cluster, by the ID of a run that formed clusters."""
 
     @classmethod
     def load(cls, experiments: Experiments, folder: str) -> Results:
@@ -188,7 +190,10 @@ class Results:
             self.histories[str(run_id)] = rows.set_index(x_axis)
 
     def _read_clusters(self, folder: str, runs: pd.DataFrame) -> pd.Series:
-        """Return each run's number of clusters, and add the `histories` of those with no rounds."""
+        """Return each run's number of clusters.
+
+        Also fill `clusters`, and add the `histories` of the runs with no rounds.
+        """
         if "clusters" not in reading.tables(folder):
             return pd.Series(dtype=float)
         # In this table, `S` is a number of clusters, and `score` is its convergence bound.
@@ -198,7 +203,10 @@ class Results:
             bounds = rows.set_index("S")["score"].rename_axis("number of clusters")
             # `curves` looks up a cell's column by the name of its measure.
             self.histories[str(run_id)] = bounds.to_frame("best_clusters")
-        return clusters[clusters["chosen"]].set_index("run_id")["S"]
+        chosen = clusters[clusters["chosen"]].set_index("run_id")
+        for run_id, members in chosen["clusters"].items():
+            self.clusters[str(run_id)] = [[*map(int, cluster)] for cluster in members]
+        return chosen["S"]
 
     def _measure_cells(self, statuses: Mapping[str, str], finals: Mapping[str, pd.Series]) -> None:
         """Fill `values` from the completed runs of every cell, given each run's status."""

@@ -14,7 +14,7 @@ from functools import partial
 
 from fedscale.config import ConfigError, RunConfig
 from fedscale.placement import sessions
-from fedscale.records import files
+from fedscale.records import files, store
 from fedscale.report._reproduction import document, tables, trials, verdict_tables
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import Results
@@ -62,6 +62,7 @@ class Reproduction:
         # Listing the report's cells raises a ConfigError for an invalid one before training.
         self.experiments.reported_cells()
         self.results = Results.load(self.experiments, self.folder)
+        self.earlier_results = self._load_earlier_results()
 
     def show(self) -> cost.Hardware:
         """Print the items' cost and status, and return the hardware that the cost refers to."""
@@ -72,6 +73,11 @@ class Reproduction:
         self.console.print(overview.table(self.results, self.items, hardware, self.request.workers))
         if untuned := trials.untuned_rows(self.experiments.paper, self.experiments.scale):
             self._say(f"not yet tuned on validation data at this scale: {', '.join(untuned)}")
+        if self.earlier_results:
+            self._say(
+                "note: the stored runs of this scale's earlier design are not reused; see "
+                "docs/development/upgrading.md"
+            )
         return hardware
 
     def run(self) -> int:
@@ -233,7 +239,7 @@ class Reproduction:
         results = Results.load(self.experiments, self.folder)  # Training may have added results.
         name = self.experiments.report_name
         reports = {name: results}
-        if earlier := self._earlier_results():
+        if earlier := self.earlier_results:
             self._say(
                 "note: runs of this scale's earlier design are reported apart from newer ones"
             )
@@ -246,14 +252,22 @@ class Reproduction:
             paths += document.write(reported, files.join(self.folder, subfolder), track)
         return paths
 
-    def _earlier_results(self) -> Results | None:
+    def _load_earlier_results(self) -> Results | None:
         """Return the stored results of the scale's earlier design, if there are any."""
+        if not store.is_sweep(self.folder):
+            return None
         try:
             earlier = self.experiments.earlier()
-            results = Results.load(earlier, self.folder) if earlier else None
+            if earlier is None:
+                return None
+            # An override can undo the difference between the two designs.
+            earlier_runs = earlier.runs(earlier.chosen_items)
+            if earlier_runs.keys() == self.experiments.runs(self.items).keys():
+                return None
+            results = Results.load(earlier, self.folder)
         except ConfigError:  # The overrides or rows suit only the present design.
             return None
-        return results if results and results.histories else None
+        return results if results.histories else None
 
     def _print_tables(self, results: Results) -> None:
         shown = [

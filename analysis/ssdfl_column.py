@@ -1,0 +1,211 @@
+"""Present one column of SSD-FL's table 1 at the paper's scale: mild skew and τr = 3.
+
+`fedscale reproduce` trains the runs, and `python -m analysis.reproductions record` stores them and
+updates the page. The seeds and comparisons were fixed before the first run.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from matplotlib.figure import Figure
+
+from fedscale._papers.declaration import Position
+from fedscale._papers.ssdfl import METHODS, OURS, THRESHOLDS
+from fedscale.report._reproduction import figures
+from fedscale.report._reproduction.experiments import Cell
+from fedscale.report._reproduction.intervals import Interval, Mean
+from fedscale.report._reproduction.results import Results
+from fedscale.report.differences import MIN_SEEDS
+
+BLOCK = re.compile(r"(<!-- column -->\n).*?(<!-- end -->)", re.S)
+IMAGE = "../images/ssdfl_table1.png"
+
+SEEDS = range(7)
+HEADING = ("τr = 3", "mild")
+TARGETS = THRESHOLDS["mild"]
+BASELINES = [method for method in METHODS if method != OURS]
+COMPARISONS = len(BASELINES) * len(TARGETS)
+CLUSTERED_METHODS = (OURS, "cSTC")
+
+
+def _position(method: str, target: int) -> Position:
+    return (method, *HEADING, f"{target} %")
+
+
+class Column:
+    """The column's results, for the seeds with which all methods have ended.
+
+    A seed's graph and partition matter more than the method, so means over different seeds would
+    not be comparable.
+    """
+
+    def __init__(self, recorded: Results) -> None:
+        planned = replace(recorded.experiments, seeds=SEEDS)
+        self.table = planned.paper.items[0]
+        # A failure, such as a lost node, says nothing about the method, so that run is repeated.
+        diverged = [run for run, status in recorded.failures.items() if status == "diverged"]
+        ended = {*recorded.values, *diverged}
+        self.missing: dict[int, list[str]] = {}
+        for method in METHODS:
+            run_ids = planned.cell(self.table, _position(method, TARGETS[0])).run_ids
+            for seed in SEEDS:
+                if run_ids[seed] not in ended:
+                    self.missing.setdefault(seed, []).append(method)
+        self.seeds = [seed for seed in SEEDS if seed not in self.missing]
+        self.results = replace(recorded, experiments=replace(planned, seeds=self.seeds))
+
+    def cell(self, method: str, target: int = TARGETS[0]) -> Cell:
+        """Return a method's cell. Both targets have the same runs."""
+        return self.results.experiments.cell(self.table, _position(method, target))
+
+    def published(self, method: str, target: int) -> float | None:
+        """Return the published cycles, if the paper's text gives them."""
+        return self.table.published.get(_position(method, target))
+
+    def cycles(self, method: str, target: int) -> list[float]:
+        """Return each seed's cycles to a target. A run that diverged has missed it."""
+        cell = self.cell(method, target)
+        counted = self.results.counted(cell)
+        return [counted.get(seed, cell.unreached) for seed in self.seeds]
+
+    def lead(self, baseline: str, target: int) -> Interval:
+        """Return how many cycles SSD-FL saves, paired by seed."""
+        pairs = zip(self.cycles(baseline, target), self.cycles(OURS, target), strict=True)
+        return Mean.of(theirs - ours for theirs, ours in pairs).interval(COMPARISONS)
+
+    def megabytes(self, method: str) -> float:
+        """Return what a device sends per cycle, as a mean over the completed runs."""
+        cell = replace(self.cell(method), measure="bytes_sent", threshold=0)
+        per_round = self.results.counted(cell).values()
+        rounds = int(cell.settings["regime.tau_a"]) + int(cell.settings["regime.tau_r"])
+        return Mean.of(per_round).value * rounds / 1e6
+
+
+def _table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    lines = [headings, ["---"] * len(headings), *rows]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def _format(interval: Interval, published: float | None, spec: str) -> str:
+    text = f"{interval.estimate:{spec}}"
+    if math.isfinite(interval.low):
+        text += f" ({interval.low:{spec}} to {interval.high:{spec}})"
+    if published is not None:
+        text += rf" \[{published:{spec}}\]"
+    return text.replace("-", "−")
+
+
+def _cycles_text(column: Column, method: str, target: int) -> str:
+    cycles = column.cycles(method, target)
+    text = _format(Mean.of(cycles).interval(1), column.published(method, target), ".2f")
+    misses = cycles.count(column.cell(method).unreached)
+    return f"{text}, {misses} missed" if misses else text
+
+
+def _lead_text(column: Column, method: str, target: int) -> str:
+    if method == OURS:
+        return "–"
+    theirs = column.published(method, target)
+    ours = column.published(OURS, target)
+    published = theirs - ours if theirs and ours else None
+    return _format(column.lead(method, target), published, "+.2f")
+
+
+def _cycles_table(column: Column) -> Iterator[str]:
+    headings = [
+        "method",
+        *(f"cycles to {target} %" for target in TARGETS),
+        *(f"{OURS}'s lead at {target} %" for target in TARGETS),
+        "MB sent per device and cycle",
+    ]
+    rows = []
+    for method in (OURS, *BASELINES):
+        failure = column.results.failure(column.cell(method))
+        label = f"{method} (a run {failure})" if failure else method
+        cycles = [_cycles_text(column, method, target) for target in TARGETS]
+        leads = [_lead_text(column, method, target) for target in TARGETS]
+        rows.append([label, *cycles, *leads, f"{column.megabytes(method):.1f}"])
+    yield _table(headings, rows)
+
+    if len(column.seeds) < MIN_SEEDS:
+        intervals = f"An interval needs {MIN_SEEDS} seeds, so these values rank no methods."
+    else:
+        intervals = "Parentheses give the 95 % intervals of the means."
+    yield (
+        f"*Seeds: {', '.join(map(str, column.seeds))}. {intervals} Square brackets give the "
+        f"published values. A missed target counts as {column.cell(OURS).unreached} cycles.*"
+    )
+
+
+def _clusters_table(column: Column) -> str:
+    rows = []
+    for seed in column.seeds:
+        row = [str(seed)]
+        for method in CLUSTERED_METHODS:
+            clusters = column.results.clusters.get(column.cell(method).run_ids[seed], [])
+            sizes = sorted(map(len, clusters), reverse=True)
+            row.append(", ".join(map(str, sizes)) or "–")
+        rows.append(row)
+    return _table(["seed", *(f"{method}'s cluster sizes" for method in CLUSTERED_METHODS)], rows)
+
+
+def _progress(column: Column) -> str:
+    text = f"**This experiment is incomplete: {len(column.seeds)} of {len(SEEDS)} seeds.**"
+    for seed, methods in sorted(column.missing.items()):
+        if len(methods) < len(METHODS):
+            text += f" Seed {seed} lacks `--rows {','.join(methods)}`."
+    return text
+
+
+def _paragraphs(column: Column) -> Iterator[str]:
+    if column.missing:
+        yield _progress(column)
+    if column.seeds:
+        yield from _cycles_table(column)
+        yield f"![Test accuracy per cycle of the five methods, with the two targets]({IMAGE})"
+        yield _clusters_table(column)
+
+
+def render_page(text: str, column: Column) -> str:
+    """Return the page with the column in its generated block."""
+    block = "\n\n".join(_paragraphs(column))
+    return BLOCK.sub(lambda match: f"{match[1]}\n{block}\n\n{match[2]}", text)
+
+
+def draw(column: Column) -> Figure:
+    """Return the mean learning curves, with the targets and the published cycles."""
+    settings = column.table.columns[_position(OURS, TARGETS[0])[1:]]
+    curves = replace(
+        column.table,
+        kind="curves",
+        columns={HEADING: {**settings, "measure": "accuracy_averaged"}},
+    )
+    experiments = column.results.experiments
+    experiments = replace(experiments, paper=replace(experiments.paper, items=[curves]))
+    figure = figures.draw(replace(column.results, experiments=experiments), curves)
+    figure.set_size_inches(8, 4.5)
+
+    (axes,) = figure.axes
+    seeds = f"{len(column.seeds)} of {len(SEEDS)} seeds"
+    axes.set_title(f"Mild skew, τr = 3, {seeds}. Stars: published cycles", fontsize="medium")
+    (legend,) = figure.legends
+    colors = dict(zip(METHODS, (line.get_color() for line in legend.get_lines()), strict=True))
+    for target in TARGETS:
+        axes.axhline(target, color="grey", linestyle=":", linewidth=1)
+        for method, color in colors.items():
+            if cycles := column.published(method, target):
+                axes.plot(cycles, target, "*", color=color, markeredgecolor="black", markersize=11)
+    return figure
+
+
+def update_page(page: Path, recorded: Results) -> None:
+    """Rewrite the page's generated block, and its figure."""
+    column = Column(recorded)
+    page.write_text(render_page(page.read_text("utf-8"), column), "utf-8")
+    if column.seeds:
+        draw(column).savefig(page.parent / IMAGE, dpi=100, metadata={"Software": None})

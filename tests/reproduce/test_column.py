@@ -1,0 +1,79 @@
+"""The column of SSD-FL's table 1 that the manual shows at the paper's scale."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from scipy import stats
+
+from analysis import reproductions, ssdfl_column
+from analysis.ssdfl_column import SEEDS, Column
+from fedscale._papers import PAPERS
+from fedscale._papers.ssdfl import METHODS
+from fedscale.report._reproduction.experiments import Experiments
+from fedscale.report._reproduction.results import Results
+
+EXPERIMENTS = Experiments(PAPERS["ssdfl"], seeds=SEEDS)
+CYCLES = dict(zip(METHODS, np.random.default_rng(0).uniform(4, 12, (5, 7)), strict=True))
+
+
+def run_id(method, seed):
+    table = EXPERIMENTS.paper.items[0]
+    return EXPERIMENTS.cell(table, (method, "τr = 3", "mild", "65 %")).run_ids[seed]
+
+
+@pytest.fixture
+def results():
+    results = Results(EXPERIMENTS)
+    for method, by_seed in CYCLES.items():
+        for seed, cycles in enumerate(by_seed):
+            values = {"cycles to 65": cycles, "cycles to 72": 14, "bytes_sent": 2e6}
+            results.values[run_id(method, seed)] = values
+    return results
+
+
+def page(results):
+    text = ssdfl_column.render_page("<!-- column -->\n<!-- end -->", Column(results))
+    return text.replace("−", "-")
+
+
+def row(results, label):
+    (line,) = (line for line in page(results).splitlines() if line.startswith(f"| {label} |"))
+    return line.strip("| ").split(" | ")[1:]
+
+
+def test_the_intervals_are_those_of_scipy(results):
+    theirs, ours = CYCLES["pDFL"], CYCLES["SSD-FL"]
+    cycles, _, lead, _, _ = row(results, "pDFL")
+    low, high = stats.ttest_1samp(theirs, 0).confidence_interval()
+    assert cycles == rf"{theirs.mean():.2f} ({low:.2f} to {high:.2f}) \[7.51\]"
+    low, high = stats.ttest_rel(theirs, ours).confidence_interval(1 - 0.05 / 8)
+    assert lead == rf"{(theirs - ours).mean():+.2f} ({low:+.2f} to {high:+.2f}) \[+0.95\]"
+    assert "incomplete" not in page(results)
+
+
+def test_runs_that_miss_a_target_or_diverge_are_counted(results):
+    results.values[run_id("STC", 1)]["cycles to 72"] = None
+    del results.values[run_id("STC", 2)]
+    results.failures[run_id("STC", 2)] = "diverged"
+    to_65, to_72, _, lead, _ = row(results, "STC (a run diverged)")
+    assert to_65.endswith(", 1 missed")
+    assert to_72.startswith("16.00 (") and to_72.endswith(", 2 missed")
+    assert lead.startswith("+2.00 (")
+
+
+def test_a_seed_counts_only_once_all_methods_have_a_result(results):
+    del results.values[run_id("STC", 0)], results.values[run_id("cSTC", 0)]
+    results.failures[run_id("cSTC", 0)] = "failed"
+    assert row(results, "pDFL")[0].startswith(f"{CYCLES['pDFL'][1:].mean():.2f} (")
+    assert "6 of 7 seeds.** Seed 0 lacks `--rows STC,cSTC`." in page(results)
+    assert "|" not in page(replace(results, values={}))
+
+
+@pytest.mark.slow
+def test_the_manual_shows_the_recorded_column():
+    recorded = reproductions.Summary.load("ssdfl", "paper").results()
+    text = (reproductions.PAGES / "ssdfl.md").read_text()
+    assert ssdfl_column.BLOCK.search(text)
+    advice = "Run: python -m analysis.reproductions render"
+    assert ssdfl_column.render_page(text, Column(recorded)) == text, advice
