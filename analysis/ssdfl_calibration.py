@@ -21,7 +21,7 @@ import pandas as pd
 
 import fedscale as fs
 from analysis.published import PAGES, SUMMARIES
-from fedscale._papers.ssdfl import PAPER
+from fedscale._papers.ssdfl import PAPER, UNCALIBRATED
 from fedscale.records import files
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.results import first_crossing
@@ -47,7 +47,7 @@ class Candidate(NamedTuple):
 
     def config(self, seed: int) -> fs.RunConfig:
         """Return the run of table 1's pDFL with these values, scored on validation data."""
-        declared = Experiments(PAPER).cell(PAPER.items[0], POSITION).config
+        declared = Experiments(UNCALIBRATED).cell(PAPER.items[0], POSITION).config
         changes = {
             "backbone.conv_init": self.conv_init,
             "local.lr": self.lr,
@@ -161,7 +161,7 @@ def _update_page() -> None:
 
 
 def _train(config: fs.RunConfig, results: str) -> list[float]:
-    """Run or resume a configuration, and return its accuracy after each cycle."""
+    """Run a configuration, and return its accuracy after each cycle."""
 
     def show(row: dict[str, Any]) -> None:
         print(f"  cycle {row['cycle']}: {row['accuracy_averaged']:.1%}", flush=True)

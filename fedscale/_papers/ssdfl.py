@@ -439,7 +439,10 @@ ITEMS = (
 
 
 CNN_CONSTANTS: Settings = {"regime.bound": 1.3, "regime.gamma": 1.0}
-"""The gradient norm and smoothness of the paper's CNN, which give an MLP similar clusters."""
+"""The gradient norm and smoothness of the paper's CNN with PyTorch's initialization.
+
+They give another model or initialization similar clusters.
+"""
 
 
 def miniature(settings: Settings) -> Settings:
@@ -537,7 +540,7 @@ CALIBRATED: Settings = {"backbone.conv_init": "he", "local.lr": 0.02}
 """The choice of `python -m analysis.ssdfl_calibration`, which applies only at the paper's scale."""
 PAPER = replace(
     UNCALIBRATED,
-    row_settings=dict.fromkeys(METHODS, CALIBRATED),
+    row_settings={row: {**CALIBRATED, **CNN_CONSTANTS} for row in METHODS},
     choices=(
         "Accuracy is that of the average model. A training instance is one epoch, with batches of "
         "64.",
@@ -545,6 +548,8 @@ PAPER = replace(
         "on validation data, so that pDFL reaches 65 % on FMNIST about as soon as in table 1 "
         "(τr = 3, mild). Agreement in that cell is therefore no evidence. No other cell was "
         "calibrated.",
+        "Clustering assumes the gradient norm 1.3 and the smoothness 1, which the CNN has with "
+        "PyTorch's initialization. With the values measured at He's, the bound (28) is infinite.",
         *UNCALIBRATED.choices[1:],
     ),
     earlier=UNCALIBRATED,

@@ -12,6 +12,7 @@ from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.selection import Selection
 
 TINY = {"data.train_size": 60, "data.test_size": 10, "local.lr": 1e-20, "regime.tau_a": 1}
+EARLIER = {"local.lr": 0.01, "regime.bound": 0, "regime.gamma": 0}
 
 
 def calibration_with(*cycles):
@@ -58,8 +59,8 @@ def test_every_row_has_the_chosen_values_at_the_papers_scale(selection):
 @pytest.mark.parametrize(
     ("scale", "overrides", "released_id"),
     [
-        ("paper", {"backbone.conv_init": "pytorch", "local.lr": 0.01}, "ssdfl-s0-0583c249f16b"),
-        ("paper", {"backbone.name": "mlp", "local.lr": 0.01}, "ssdfl-s0-5ddd6e4e0c6d"),
+        ("paper", {"backbone.conv_init": "pytorch", **EARLIER}, "ssdfl-s0-0583c249f16b"),
+        ("paper", {"backbone.name": "mlp", **EARLIER}, "ssdfl-s0-5ddd6e4e0c6d"),
         ("cpu", {}, "ssdfl-s0-0d7e7e989564"),
         ("offline", {"backbone.name": "cnn"}, "ssdfl-s0-662aa6bfdb41"),
     ],

@@ -149,7 +149,9 @@ def test_runs_from_before_the_calibration_keep_their_report(small_paper, monkeyp
     assert reports("--no-train") == reports("--dry-run") == {original}
     assert "earlier design are not reused" in capsys.readouterr().out
 
-    reports("backbone.conv_init=pytorch", "local.lr=0.01")
+    earlier = "backbone.conv_init=pytorch local.lr=0.01 regime.bound=0 regime.gamma=0"
+    (restored,) = reports(*earlier.split()) - {original}
+    assert "he → pytorch; local.lr 0.02 → 0.01" in restored
     assert "earlier design" not in capsys.readouterr().out
     assert len(fs.load("results/reproduce/ssdfl-paper", "runs")) == 1
     assert original in reports()

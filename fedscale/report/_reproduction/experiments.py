@@ -186,6 +186,11 @@ class Experiments:
             self._cells[item.name, position] = self._resolve(self._whole_items[item.name], position)
         return self._cells[item.name, position]
 
+    def paper_settings(self, item: Item, position: Position) -> Settings:
+        """Return a cell's settings at the paper's scale, including its row's own values."""
+        of_row = self._row_settings(item, position[0], self.paper.row_settings)
+        return {**self.paper.cell_settings(item, position), **of_row}
+
     def claim_cells(self, item: Item, claim: Claim) -> dict[Position, Cell]:
         """Return the cells that a claim is about, with the measure that it compares."""
         cells = {position: self.cell(item, position) for position in claim.positions}
@@ -264,7 +269,7 @@ class Experiments:
         """Build a cell from the paper's settings at this scale and the user's overrides."""
         settings, valid_datasets = self._at_scale(self.paper.cell_settings(item, position))
         row = position[0]
-        settings = {**settings, **self._row_settings(item, row)}
+        settings = {**settings, **self._row_settings(item, row, self._tuned)}
         varied = item.varied(position)
         overrides = {key: value for key, value in self.overrides.items() if key not in varied}
         # A cell with 0 rounds only clusters the clients, and an override must not make it train.
@@ -295,14 +300,14 @@ class Experiments:
             has_paper_problem=matches_dataset and has_paper_model,
         )
 
-    def _row_settings(self, item: Item, row: str) -> Settings:
+    def _row_settings(self, item: Item, row: str, by_row: Mapping[str, Settings]) -> Settings:
         """Return the settings of a row that take precedence over the scale's."""
         if row in self.added_rows:
-            return {**self._tuned.get(self.host_row, {}), **self.added_rows[row]}
+            return {**by_row.get(self.host_row, {}), **self.added_rows[row]}
         if row == FROZEN_ROW:
-            return {**self._tuned.get(row, {}), **FROZEN_PROMPTS}
+            return {**by_row.get(row, {}), **FROZEN_PROMPTS}
         # A row that names no method varies a setting of the paper's own.
-        return self._tuned.get(row if "method" in item.rows[row] else self.paper.title, {})
+        return by_row.get(row if "method" in item.rows[row] else self.paper.title, {})
 
     def _at_scale(self, settings: Settings) -> tuple[Settings, set[str]]:
         """Return a cell's settings at this scale, and the datasets that count as the paper's."""

@@ -236,7 +236,7 @@ def _changes(experiments: Experiments, item: Item) -> list[str]:
     """
     changes_by_key: dict[str, list[str]] = {}
     for position in item.positions:
-        declared = experiments.paper.cell_settings(item, position)
+        declared = experiments.paper_settings(item, position)
         actual = experiments.cell(item, position).config.flat()
         row_and_column_keys = item.varied(position)
         for key in ("data.name", "backbone.name", *row_and_column_keys, *experiments.overrides):
