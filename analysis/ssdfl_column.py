@@ -1,7 +1,7 @@
 """Present one column of SSD-FL's table 1 at the paper's scale: mild skew and τr = 3.
 
 `fedscale reproduce` trains the runs, and `python -m analysis.reproductions record` stores them and
-updates the page. The seeds and comparisons were fixed before the first run.
+updates the page. The seeds and comparisons were fixed before any test score was read.
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ from rich.progress import track
 
 import fedscale as fs
 from fedscale._papers import ssdfl
+from fedscale._papers.declaration import Settings
 from fedscale.payload import ClientStats
 from fedscale.regimes.ssdfl import formation
 from fedscale.regimes.ssdfl._partitions import Partitions
@@ -36,19 +37,25 @@ READINGS: dict[str, dict[str, float | str]] = {
 }
 """These share one measurement of the initial gradients and the smoothness."""
 LARGE_NETWORK = "30 devices (mild skew only)"
+CALIBRATED = "He's initialization, rate 0.02 (mild skew only)"
+OTHER_SETUPS: dict[str, Settings] = {
+    LARGE_NETWORK: {"data.clients": 30},
+    CALIBRATED: ssdfl.CALIBRATED,
+}
+"""Each of these needs its own measurement."""
 
 
 def measure() -> pd.DataFrame:
     """Return one row per reading, label skew, seed, period and candidate partition."""
-    experiments = Experiments(ssdfl.PAPER)
+    experiments = Experiments(ssdfl.UNCALIBRATED)
     item = next(item for item in ssdfl.ITEMS if item.name == "figure13")
-    networks = [("mild", 10), ("extreme", 10), ("mild", 30)]
+    setups = [("mild", ""), ("extreme", ""), *(("mild", setup) for setup in OTHER_SETUPS)]
     rows = []
-    for (skew, devices), seed in track([*product(networks, SEEDS)], "initial gradients"):
+    for (skew, setup), seed in track([*product(setups, SEEDS)], "initial gradients"):
         declared = experiments.cell(item, ("τa = 1", skew, "FMNIST")).config
-        config = declared.replace({"seed": seed, "data.clients": devices, "cpus_per_worker": 1})
+        config = declared.replace({"seed": seed, "cpus_per_worker": 1, **OTHER_SETUPS.get(setup, {})})
         stats = _client_stats(config)
-        readings = READINGS if devices == 10 else {LARGE_NETWORK: {}}
+        readings = {setup: {}} if setup else READINGS
         for reading, period in product(readings, PERIODS):
             changed = config.replace({**readings[reading], "regime.tau_a": period})
             labels = {"reading": reading, "skew": skew, "seed": seed, "tau_a": period}
@@ -95,7 +102,8 @@ def summarize(measurements: pd.DataFrame) -> pd.DataFrame:
         finite = candidates[np.isfinite(candidates["score"])]
         curves = finite.groupby(["skew", "seed", "tau_a"])["score"]
         falls = curves.apply(lambda scores: scores.is_monotonic_decreasing)
-        row = {"reading": reading, "curves that only fall": f"{falls.sum()} of {len(falls)}"}
+        shape = f"{falls.sum()} of {len(falls)}" if len(falls) else "no finite score"
+        row = {"reading": reading, "curves that only fall": shape}
         feasible = finite[finite["feasible"] & (finite["skew"] == "mild")]
         for period in (PERIODS[0], PERIODS[-1]):
             ranked = feasible[feasible["tau_a"] == period].sort_values(["score", "clusters"])
