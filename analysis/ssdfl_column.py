@@ -78,6 +78,15 @@ class Column:
         pairs = zip(self.cycles(baseline, target), self.cycles(OURS, target), strict=True)
         return Mean.of(theirs - ours for theirs, ours in pairs).interval(COMPARISONS)
 
+    def accuracy_lead(self, baseline: str) -> Interval | None:
+        """Return SSD-FL's lead in the mean accuracy over all cycles, unless a run diverged."""
+        cells = [replace(self.cell(row), measure="accuracy_averaged") for row in (OURS, baseline)]
+        if any(map(self.results.failure, cells)):
+            return None
+        pairs = zip(*map(self.results.curves, cells), strict=True)
+        leads = [ours.mean() - theirs.mean() for ours, theirs in pairs]
+        return Mean.of(leads).interval(len(BASELINES))
+
     def megabytes(self, method: str) -> float:
         """Return what a device sends per cycle, as a mean over the completed runs."""
         cell = replace(self.cell(method), measure="bytes_sent", threshold=0)
@@ -121,6 +130,7 @@ def _cycles_table(column: Column) -> Iterator[str]:
         "method",
         *(f"cycles to {target} %" for target in TARGETS),
         *(f"{OURS}'s lead at {target} %" for target in TARGETS),
+        f"{OURS}'s lead in mean accuracy (points)",
         "MB sent per device and cycle",
     ]
     rows = []
@@ -129,13 +139,15 @@ def _cycles_table(column: Column) -> Iterator[str]:
         label = f"{method} (a run {failure})" if failure else method
         cycles = [_cycles_text(column, method, target) for target in TARGETS]
         leads = [_lead_text(column, method, target) for target in TARGETS]
+        accuracy_lead = None if method == OURS else column.accuracy_lead(method)
+        leads.append(_format(accuracy_lead, None, "+.1f") if accuracy_lead else "–")
         rows.append([label, *cycles, *leads, f"{column.megabytes(method):.1f}"])
     yield _table(headings, rows)
 
     if len(column.seeds) < MIN_SEEDS:
         intervals = f"An interval needs {MIN_SEEDS} seeds, so these values rank no methods."
     else:
-        intervals = "Parentheses give the 95 % intervals of the means."
+        intervals = "Parentheses give 95 % intervals, which are Bonferroni-corrected for the leads."
     yield (
         f"*Seeds: {', '.join(map(str, column.seeds))}. {intervals} Square brackets give the "
         f"published values. A missed target counts as {column.cell(OURS).unreached} cycles.*"

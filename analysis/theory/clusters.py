@@ -53,7 +53,9 @@ def measure() -> pd.DataFrame:
     rows = []
     for (skew, setup), seed in track([*product(setups, SEEDS)], "initial gradients"):
         declared = experiments.cell(item, ("τa = 1", skew, "FMNIST")).config
-        config = declared.replace({"seed": seed, "cpus_per_worker": 1, **OTHER_SETUPS.get(setup, {})})
+        config = declared.replace(
+            {"seed": seed, "cpus_per_worker": 1, **OTHER_SETUPS.get(setup, {})}
+        )
         stats = _client_stats(config)
         readings = {setup: {}} if setup else READINGS
         for reading, period in product(readings, PERIODS):

@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 import numpy as np
+import pandas as pd
 import pytest
 from scipy import stats
 
@@ -29,6 +30,8 @@ def results():
         for seed, cycles in enumerate(by_seed):
             values = {"cycles to 65": cycles, "cycles to 72": 14, "bytes_sent": 2e6}
             results.values[run_id(method, seed)] = values
+            curve = {"accuracy_averaged": [40, 90 - 2 * cycles]}
+            results.histories[run_id(method, seed)] = pd.DataFrame(curve, index=[1, 2])
     return results
 
 
@@ -44,11 +47,13 @@ def row(results, label):
 
 def test_the_intervals_are_those_of_scipy(results):
     theirs, ours = CYCLES["pDFL"], CYCLES["SSD-FL"]
-    cycles, _, lead, _, _ = row(results, "pDFL")
+    cycles, _, lead, _, accuracy_lead, _ = row(results, "pDFL")
     low, high = stats.ttest_1samp(theirs, 0).confidence_interval()
     assert cycles == rf"{theirs.mean():.2f} ({low:.2f} to {high:.2f}) \[7.51\]"
     low, high = stats.ttest_rel(theirs, ours).confidence_interval(1 - 0.05 / 8)
     assert lead == rf"{(theirs - ours).mean():+.2f} ({low:+.2f} to {high:+.2f}) \[+0.95\]"
+    low, high = stats.ttest_rel(65 - ours, 65 - theirs).confidence_interval(1 - 0.05 / 4)
+    assert accuracy_lead.endswith(f"({low:+.1f} to {high:+.1f})")
     assert "incomplete" not in page(results)
 
 
@@ -56,10 +61,10 @@ def test_runs_that_miss_a_target_or_diverge_are_counted(results):
     results.values[run_id("STC", 1)]["cycles to 72"] = None
     del results.values[run_id("STC", 2)]
     results.failures[run_id("STC", 2)] = "diverged"
-    to_65, to_72, _, lead, _ = row(results, "STC (a run diverged)")
+    to_65, to_72, _, lead, accuracy_lead, _ = row(results, "STC (a run diverged)")
     assert to_65.endswith(", 1 missed")
     assert to_72.startswith("16.00 (") and to_72.endswith(", 2 missed")
-    assert lead.startswith("+2.00 (")
+    assert lead.startswith("+2.00 (") and accuracy_lead == "–"
 
 
 def test_a_seed_counts_only_once_all_methods_have_a_result(results):
