@@ -180,6 +180,7 @@ def _paragraphs(column: Column) -> Iterator[str]:
     if column.seeds:
         yield from _cycles_table(column)
         yield f"![Test accuracy per cycle of the five methods, with the two targets]({IMAGE})"
+        yield "*Means and standard deviations over the seeds.*"
         yield _clusters_table(column)
 
 
