@@ -26,7 +26,7 @@ from own_methods import compare, wait_for_turn
 from systems.lockstep import MARKER, peak_gb
 
 import fedscale as fs
-from fedscale._papers.ssdfl import PAPER
+from fedscale._papers.ssdfl import UNCALIBRATED
 from fedscale.config import RunConfig
 from fedscale.engine.problems import load_problem
 from fedscale.local.optimizers import assign_optimizers
@@ -49,9 +49,9 @@ def time_example() -> float:
 
 def cnn_config(steps: int) -> RunConfig:
     """Return the first run of SSD-FL in table I, with `steps` local steps per round."""
-    table = PAPER.items[0]
+    table = UNCALIBRATED.items[0]
     position = next(position for position in table.positions if position[0] == "SSD-FL")
-    config = Experiments(PAPER).cell(table, position).config
+    config = Experiments(UNCALIBRATED).cell(table, position).config
     return config.replace(ONE_THREAD | {"local.steps": steps, "precision": "float32"})
 
 

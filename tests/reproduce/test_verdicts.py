@@ -138,7 +138,7 @@ def test_a_seed_that_never_reaches_the_target_counts():
     ],
 )
 def test_the_end_of_training_neither_makes_a_tie_nor_limits_a_lead(ours, sdfl, verdict):
-    results, item = invent(None, "ssdfl", "table1", overrides={"local.lr": 0.02})
+    results, item = invent(None, "ssdfl", "table1", overrides={"local.lr": 0.03})
     for row in item.rows:
         cell = results.experiments.cell(item, (row, "τr = 3", "extreme", "40 %"))
         for seed, cycles in enumerate({"SSD-FL": ours, "sDFL": sdfl}.get(row, [None] * 3)):

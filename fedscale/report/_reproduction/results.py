@@ -204,7 +204,7 @@ class Results:
             # `curves` looks up a cell's column by the name of its measure.
             self.histories[str(run_id)] = bounds.to_frame("best_clusters")
         chosen = clusters[clusters["chosen"]].set_index("run_id")
-        for run_id, members in chosen["clusters"].items():
+        for run_id, members in zip(chosen.index, chosen["clusters"], strict=True):
             self.clusters[str(run_id)] = [[*map(int, cluster)] for cluster in members]
         return chosen["S"]
 
