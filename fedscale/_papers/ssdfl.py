@@ -490,6 +490,17 @@ OFFLINE = Scale(
     run_seconds=0.6,
 )
 
+_SHARED_CHOICES = (
+    "A disconnected graph gets the fewest links that connect it, as Assumption 3 requires. "
+    "With 10 devices, fewer than 1 % of the graphs are connected, so this shapes all tables.",
+    "The CNN has 3 × 3 kernels, max pooling and no BatchNorm. STC and cSTC use each link with "
+    "probability 1/2.",
+    "Clusters follow Algorithms 1 and 2 as printed. These split a complete graph, although "
+    "section VI-E reports one cluster; regime.clustering=planted keeps it whole.",
+    "The text gives only the ranges of τa, the network size and the link probability; the "
+    "steps are ours.",
+)
+
 UNCALIBRATED = Paper(
     name="ssdfl",
     title="SSD-FL",
@@ -520,14 +531,7 @@ UNCALIBRATED = Paper(
     choices=(
         "Accuracy is that of the average model. A training instance is one epoch, with a learning "
         "rate of 0.01 and batches of 64.",
-        "A disconnected graph gets the fewest links that connect it, as Assumption 3 requires. "
-        "With 10 devices, fewer than 1 % of the graphs are connected, so this shapes all tables.",
-        "The CNN has 3 × 3 kernels, max pooling and no BatchNorm. STC and cSTC use each link with "
-        "probability 1/2.",
-        "Clusters follow Algorithms 1 and 2 as printed. These split a complete graph, although "
-        "section VI-E reports one cluster; regime.clustering=planted keeps it whole.",
-        "The text gives only the ranges of τa, the network size and the link probability; the "
-        "steps are ours.",
+        *_SHARED_CHOICES,
     ),
     items=ITEMS,
     datasets=DATASET_NAMES,
@@ -550,7 +554,7 @@ PAPER = replace(
         "calibrated.",
         "Clustering assumes the gradient norm 1.3 and the smoothness 1, which the CNN has with "
         "PyTorch's initialization. With the values measured at He's, the bound (28) is infinite.",
-        *UNCALIBRATED.choices[1:],
+        *_SHARED_CHOICES,
     ),
     earlier=UNCALIBRATED,
 )
