@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import fedscale as fs
+from analysis._markdown import markdown_table
 
 PAGE = Path(__file__).parents[1] / "docs/reference/limits.md"
 BLOCK = re.compile(r"(?<=<!-- combinations -->\n).*?(?=<!-- end -->)", re.S)
@@ -51,7 +52,7 @@ def is_accepted(method: str, settings: dict[str, Any]) -> bool:
 def render_page() -> str:
     """Return the page with a current table."""
     header = ["Feature", *METHODS, *PRIVATE_FEDAVG]
-    rows = [header, ["---"] * len(header)]
+    rows = []
     for feature, settings in FEATURES.items():
         accepted = [is_accepted(method, settings) for method in METHODS.values()]
         for privacy in PRIVATE_FEDAVG.values():
@@ -59,8 +60,8 @@ def render_page() -> str:
             has_other_privacy = "privacy.name" in settings and settings != privacy
             accepted.append(not has_other_privacy and is_accepted("fedavg", settings | privacy))
         rows.append([feature, *("yes" if cell else "no" for cell in accepted)])
-    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
-    return BLOCK.sub(f"\n{table}\n", PAGE.read_text(encoding="utf-8"))
+    table = markdown_table(header, rows)
+    return BLOCK.sub(f"\n{table}\n\n", PAGE.read_text(encoding="utf-8"))
 
 
 if __name__ == "__main__":

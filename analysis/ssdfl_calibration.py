@@ -20,6 +20,7 @@ import click
 import pandas as pd
 
 import fedscale as fs
+from analysis._markdown import markdown_table
 from analysis.published import PAGES, SUMMARIES
 from fedscale._papers.ssdfl import PAPER, UNCALIBRATED
 from fedscale.records import files
@@ -150,9 +151,9 @@ def render_page(text: str, calibration: Calibration) -> str:
         f"mean accuracy after {MAX_CYCLES} cycles (%)",
     ]
     rows = [_row(calibration, candidate) for candidate in CANDIDATES]
-    lines = [f"| {' | '.join(row)} |" for row in [headings, ["---"] * len(headings), *rows]]
+    table = markdown_table(headings, rows)
     caption = f"*Validation data. Hardware: {'; '.join(calibration.hardware)}.*"
-    block = "\n".join(["", *lines, "", caption, "", _outcome(calibration), "", ""])
+    block = "\n".join(["", table, "", caption, "", _outcome(calibration), "", ""])
     return BLOCK.sub(lambda match: match[1] + block + match[2], text)
 
 

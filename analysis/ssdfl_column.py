@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 from matplotlib.figure import Figure
 
+from analysis._markdown import markdown_table
 from fedscale._papers.declaration import Position
 from fedscale._papers.ssdfl import METHODS, OURS, THRESHOLDS
 from fedscale.report._reproduction import figures
@@ -95,11 +96,6 @@ class Column:
         return Mean.of(per_round).value * rounds / 1e6
 
 
-def _table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = [headings, ["---"] * len(headings), *rows]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
-
-
 def _format(interval: Interval, published: float | None, spec: str) -> str:
     text = f"{interval.estimate:{spec}}"
     if math.isfinite(interval.low):
@@ -142,7 +138,7 @@ def _cycles_table(column: Column) -> Iterator[str]:
         accuracy_lead = None if method == OURS else column.accuracy_lead(method)
         leads.append(_format(accuracy_lead, None, "+.1f") if accuracy_lead else "–")
         rows.append([label, *cycles, *leads, f"{column.megabytes(method):.1f}"])
-    yield _table(headings, rows)
+    yield markdown_table(headings, rows)
 
     if len(column.seeds) < MIN_SEEDS:
         intervals = f"An interval needs {MIN_SEEDS} seeds, so these values rank no methods."
@@ -163,7 +159,8 @@ def _clusters_table(column: Column) -> str:
             sizes = sorted(map(len, clusters), reverse=True)
             row.append(", ".join(map(str, sizes)) or "–")
         rows.append(row)
-    return _table(["seed", *(f"{method}'s cluster sizes" for method in CLUSTERED_METHODS)], rows)
+    headings = ["seed", *(f"{method}'s cluster sizes" for method in CLUSTERED_METHODS)]
+    return markdown_table(headings, rows)
 
 
 def _progress(column: Column) -> str:

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import pandas as pd
 from matplotlib.figure import Figure
 
+from analysis._markdown import markdown_table
 from analysis.published import PAGES, SUMMARIES
 from analysis.theory import bounds, clusters, mixing
 
@@ -40,13 +41,12 @@ STUDIES = {
 
 def _table(name: str) -> str:
     table = STUDIES[name].summarize(pd.read_csv(FOLDER / f"{name}.csv"))
-    rows = [table.columns, ["---"] * table.shape[1], *table.to_numpy()]
-    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    return markdown_table(list(table.columns), table.to_numpy())
 
 
 def render_page(text: str) -> str:
     """Return a page with the stored measurements in its blocks."""
-    return BLOCK.sub(lambda match: f"{match[1]}\n{_table(match[2])}\n{match[3]}", text)
+    return BLOCK.sub(lambda match: f"{match[1]}\n{_table(match[2])}\n\n{match[3]}", text)
 
 
 def main() -> None:
