@@ -74,6 +74,14 @@ class Column:
         counted = self.results.counted(cell)
         return [counted.get(seed, cell.unreached) for seed in self.seeds]
 
+    def misses(self, method: str, target: int) -> int:
+        """Return how many of a method's runs miss a target."""
+        return self.cycles(method, target).count(self.cell(method).unreached)
+
+    def is_reached(self, method: str, target: int) -> bool:
+        """Return whether any of a method's runs reaches a target."""
+        return self.misses(method, target) < len(self.seeds)
+
     def lead(self, baseline: str, target: int) -> Interval:
         """Return how many cycles SSD-FL saves, paired by seed."""
         pairs = zip(self.cycles(baseline, target), self.cycles(OURS, target), strict=True)
@@ -96,29 +104,37 @@ class Column:
         return Mean.of(per_round).value * rounds / 1e6
 
 
-def _format(interval: Interval, published: float | None, spec: str) -> str:
+def _format(interval: Interval, spec: str) -> str:
     text = f"{interval.estimate:{spec}}"
     if math.isfinite(interval.low):
         text += f" ({interval.low:{spec}} to {interval.high:{spec}})"
-    if published is not None:
-        text += rf" \[{published:{spec}}\]"
     return text.replace("-", "−")
 
 
 def _cycles_text(column: Column, method: str, target: int) -> str:
-    cycles = column.cycles(method, target)
-    text = _format(Mean.of(cycles).interval(1), column.published(method, target), ".2f")
-    misses = cycles.count(column.cell(method).unreached)
+    if column.is_reached(method, target):
+        text = _format(Mean.of(column.cycles(method, target)).interval(1), ".2f")
+    else:
+        text = f"over {column.cell(method).config.rounds}"
+    if published := column.published(method, target):
+        text += rf" \[{published:.2f}\]"
+    misses = column.misses(method, target)
     return f"{text}, {misses} missed" if misses else text
 
 
 def _lead_text(column: Column, method: str, target: int) -> str:
     if method == OURS:
         return "–"
+    if column.is_reached(OURS, target) or column.is_reached(method, target):
+        text = _format(column.lead(method, target), "+.2f")
+    else:
+        # All misses count the same, which would look like an exact tie.
+        text = "unknown"
     theirs = column.published(method, target)
     ours = column.published(OURS, target)
-    published = theirs - ours if theirs and ours else None
-    return _format(column.lead(method, target), published, "+.2f")
+    if theirs and ours:
+        text += rf" \[{theirs - ours:+.2f}\]"
+    return text
 
 
 def _cycles_table(column: Column) -> Iterator[str]:
@@ -136,7 +152,7 @@ def _cycles_table(column: Column) -> Iterator[str]:
         cycles = [_cycles_text(column, method, target) for target in TARGETS]
         leads = [_lead_text(column, method, target) for target in TARGETS]
         accuracy_lead = None if method == OURS else column.accuracy_lead(method)
-        leads.append(_format(accuracy_lead, None, "+.1f") if accuracy_lead else "–")
+        leads.append(_format(accuracy_lead, "+.1f") if accuracy_lead else "–")
         rows.append([label, *cycles, *leads, f"{column.megabytes(method):.1f}"])
     yield markdown_table(headings, rows)
 

@@ -67,6 +67,17 @@ def test_runs_that_miss_a_target_or_diverge_are_counted(results):
     assert lead.startswith("+2.00 (") and accuracy_lead == "–"
 
 
+def test_two_methods_that_always_miss_a_target_do_not_tie(results):
+    for method in ("SSD-FL", "pDFL"):
+        for seed in SEEDS:
+            results.values[run_id(method, seed)]["cycles to 72"] = None
+    _, to_72, _, lead, _, _ = row(results, "pDFL")
+    assert to_72 == r"over 20 \[13.80\], 7 missed"
+    assert lead == r"unknown \[+2.05\]"
+    _, _, _, lead, _, _ = row(results, "STC")
+    assert lead.startswith("-7.00 (")
+
+
 def test_a_seed_counts_only_once_all_methods_have_a_result(results):
     del results.values[run_id("STC", 0)], results.values[run_id("cSTC", 0)]
     results.failures[run_id("cSTC", 0)] = "failed"
