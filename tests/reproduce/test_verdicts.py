@@ -126,6 +126,35 @@ def test_a_seed_that_never_reaches_the_target_counts():
     assert "13.00 ± 7.00" in text and "(1 never)" in text and text.count(r"\[never\]") == 3
 
 
+@pytest.mark.parametrize(
+    ("ours", "theirs", "is_bold"),
+    [
+        ({0: 5, 1: 6}, {0: 8, 1: 9}, True),
+        ({0: 5, 1: 6}, {0: None, 1: None}, True),
+        ({0: 5, 1: 6}, {0: 2, 1: "diverged"}, True),
+        ({0: 9, 1: 2}, {0: 8}, False),
+        ({0: 5, 1: 6}, {0: 8, 2: 9}, False),
+        ({0: None, 1: 6}, {0: None}, False),
+        ({0: 5, 1: 6}, {}, False),
+    ],
+)
+def test_a_table_ranks_its_rows_only_on_the_same_seeds(ours, theirs, is_bold):
+    table = PAPERS["ssdfl"].items[0]
+    heading = ("τr = 3", "mild", "65 %")
+    item = replace(table, columns={heading: table.columns[heading]})
+    results = Results(Experiments(replace(PAPERS["ssdfl"], items=[item])))
+    for row in item.rows:
+        cell = results.experiments.cell(item, (row, *heading))
+        for seed, outcome in (ours if row == "SSD-FL" else theirs).items():
+            if outcome == "diverged":
+                results.failures[cell.run_ids[seed]] = outcome
+            else:
+                results.values[cell.run_ids[seed]] = {cell.quantity: outcome}
+    lines = markdown(tables.item_table(results, item)).splitlines()
+    bold_rows = [line.split()[1] for line in lines if "**" in line]
+    assert bold_rows == (["SSD-FL"] if is_bold else [])
+
+
 @pytest.mark.slow_except("ours0-*")
 @pytest.mark.parametrize(
     ("ours", "sdfl", "verdict"),

@@ -158,11 +158,10 @@ def _column(
     # All rows of a column show the same measure, such as the accuracy.
     first_row = next(iter(item.rows))
     measure = MEASURES[experiments.cell(item, (first_row, *heading)).measure]
-    # A row has run if it has values, or a reason why they are missing. No value is bold while a row
-    # that has not run yet could still be the best.
-    all_rows_have_run = all(entry.by_seed or entry.missing for entry in by_row.values())
+    # A row that lacks a seed could lead or trail for that reason alone.
+    are_comparable = len({_ended_seeds(entry) for entry in by_row.values()}) == 1
     # `best` says whether the "max" or the "min" is bold, and None makes nothing bold.
-    style = Style(best=measure.best if all_rows_have_run else None, decimals=measure.decimals)
+    style = Style(best=measure.best if are_comparable else None, decimals=measure.decimals)
 
     cells = format_column(by_row, style, seeds=len(experiments.seeds))  # such as "81.2 ± 0.4"
     for row, cell in cells.items():
@@ -170,6 +169,11 @@ def _column(
         if value is not None:
             cells[row] = cell._replace(suffix=f"{cell.suffix} [{format_published(value)}]")
     return cells
+
+
+def _ended_seeds(entry: Sample) -> frozenset[int]:
+    """Return the seeds whose runs have completed, diverged or failed."""
+    return frozenset(run.seed for run in entry.runs if run.status)
 
 
 def caption(results: Results, item: Item) -> str:
