@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
+import pandas as pd
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
 
 from analysis._markdown import markdown_table
 from fedscale._papers.declaration import Position
@@ -87,14 +90,18 @@ class Column:
         pairs = zip(self.cycles(baseline, target), self.cycles(OURS, target), strict=True)
         return Mean.of(theirs - ours for theirs, ours in pairs).interval(COMPARISONS)
 
-    def accuracy_lead(self, baseline: str) -> Interval | None:
-        """Return SSD-FL's lead in the mean accuracy over all cycles, unless a run diverged."""
+    def lead_curves(self, baseline: str) -> pd.DataFrame | None:
+        """Return SSD-FL's lead in accuracy by cycle (rows) and seed, unless a run diverged."""
         cells = [replace(self.cell(row), measure="accuracy_averaged") for row in (OURS, baseline)]
         if any(map(self.results.failure, cells)):
             return None
         pairs = zip(*map(self.results.curves, cells), strict=True)
-        leads = [ours.mean() - theirs.mean() for ours, theirs in pairs]
-        return Mean.of(leads).interval(len(BASELINES))
+        return pd.concat([ours - theirs for ours, theirs in pairs], axis="columns")
+
+    def accuracy_lead(self, baseline: str) -> Interval | None:
+        """Return SSD-FL's lead in the mean accuracy over all cycles, unless a run diverged."""
+        curves = self.lead_curves(baseline)
+        return None if curves is None else Mean.of(curves.mean()).interval(len(BASELINES))
 
     def megabytes(self, method: str) -> float:
         """Return what a device sends per cycle, as a mean over the completed runs."""
@@ -192,8 +199,11 @@ def _paragraphs(column: Column) -> Iterator[str]:
         yield _progress(column)
     if column.seeds:
         yield from _cycles_table(column)
-        yield f"![Test accuracy per cycle of the five methods, with the two targets]({IMAGE})"
-        yield "*Means and standard deviations over the seeds.*"
+        yield f"![Test accuracy per cycle of the five methods, and {OURS}'s leads]({IMAGE})"
+        yield (
+            "*Means and standard deviations over the seeds. The lower panel shows "
+            f"{OURS}'s accuracy minus each baseline's, paired by seed.*"
+        )
         yield _clusters_table(column)
 
 
@@ -203,8 +213,24 @@ def render_page(text: str, column: Column) -> str:
     return BLOCK.sub(lambda match: f"{match[1]}\n{block}\n\n{match[2]}", text)
 
 
+def _draw_leads(axes: Axes, column: Column, lines: Mapping[str, Line2D]) -> None:
+    for baseline in BASELINES:
+        curves = column.lead_curves(baseline)
+        if curves is None:
+            continue
+        mean = curves.mean(axis="columns")
+        std = curves.std(axis="columns")
+        color = lines[baseline].get_color()
+        marker = lines[baseline].get_marker()
+        axes.plot(mean, color=color, marker=marker, markersize=4, label=baseline)
+        axes.fill_between(mean.index, mean - std, mean + std, color=color, alpha=0.12, linewidth=0)
+    axes.axhline(0, color="grey", linewidth=1)
+    axes.set(xlabel="cycle", ylabel=f"{OURS}'s lead (points)")
+    axes.spines[["top", "right"]].set_visible(False)
+
+
 def draw(column: Column) -> Figure:
-    """Return the mean learning curves, with the targets and the published cycles."""
+    """Return the learning curves with the published cycles, above the paired differences."""
     settings = column.table.columns[_position(OURS, TARGETS[0])[1:]]
     curves = replace(
         column.table,
@@ -214,18 +240,25 @@ def draw(column: Column) -> Figure:
     experiments = column.results.experiments
     experiments = replace(experiments, paper=replace(experiments.paper, items=[curves]))
     figure = figures.draw(replace(column.results, experiments=experiments), curves)
-    figure.set_size_inches(8, 4.5)
+    figure.set_size_inches(8, 6.5)
 
     (axes,) = figure.axes
     seeds = f"{len(column.seeds)} of {len(SEEDS)} seeds"
     axes.set_title(f"Mild skew, τr = 3, {seeds}. Stars: published cycles", fontsize="medium")
     (legend,) = figure.legends
-    colors = dict(zip(METHODS, (line.get_color() for line in legend.get_lines()), strict=True))
+    lines = dict(zip(METHODS, legend.get_lines(), strict=True))
     for target in TARGETS:
         axes.axhline(target, color="grey", linestyle=":", linewidth=1)
-        for method, color in colors.items():
+        for method, line in lines.items():
             if cycles := column.published(method, target):
+                color = line.get_color()
                 axes.plot(cycles, target, "*", color=color, markeredgecolor="black", markersize=11)
+
+    # The spread between seeds hides the differences between the methods' curves.
+    grid = figure.add_gridspec(2, 1, height_ratios=(3, 2))
+    axes.set_subplotspec(grid[0])
+    axes.label_outer()
+    _draw_leads(figure.add_subplot(grid[1], sharex=axes), column, lines)
     return figure
 
 

@@ -86,6 +86,17 @@ def test_a_seed_counts_only_once_all_methods_have_a_result(results):
     assert "|" not in page(replace(results, values={}))
 
 
+def test_the_figure_shows_the_lead_over_each_baseline_that_did_not_diverge(results):
+    del results.values[run_id("STC", 2)]
+    results.failures[run_id("STC", 2)] = "diverged"
+    _, leads = ssdfl_column.draw(Column(results)).axes
+    lines, baselines = leads.get_legend_handles_labels()
+    assert baselines == ["sDFL", "pDFL", "cSTC"]
+    for line, baseline in zip(lines, baselines, strict=True):
+        final_lead = 2 * (CYCLES[baseline] - CYCLES["SSD-FL"]).mean()
+        np.testing.assert_allclose(line.get_xydata(), [[1, 0], [2, final_lead]])
+
+
 @pytest.mark.slow
 def test_the_manual_shows_the_recorded_column():
     recorded = reproductions.Summary.load("ssdfl", "paper").results()
