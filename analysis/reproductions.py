@@ -21,7 +21,7 @@ from typing import TypedDict
 import click
 import pandas as pd
 
-from analysis import reproduction_tuning, ssdfl_column
+from analysis import _ssdfl_figure, reproduction_tuning, ssdfl_column
 from analysis.published import PAGES, SUMMARIES
 from fedscale._papers import PAPERS, tuned
 from fedscale._papers.declaration import Item, Paper
@@ -213,11 +213,20 @@ def render_page(paper: str, text: str) -> str:
     return BLOCK.sub(lambda match: "\n".join([match[1], *parts, match[2]]), text)
 
 
+def _update_ssdfl_column() -> None:
+    column = ssdfl_column.Column(Summary.load("ssdfl", "paper").results())
+    path = PAGES / "ssdfl.md"
+    path.write_text(ssdfl_column.render_page(path.read_text("utf-8"), column), "utf-8")
+    if column.seeds:
+        figure = _ssdfl_figure.draw(column)
+        figure.savefig(PAGES / ssdfl_column.IMAGE, dpi=100, metadata={"Software": None})
+
+
 def _update_page(paper: str) -> None:
     path = page(paper)
     path.write_text(render_page(paper, path.read_text("utf-8")), "utf-8")
     if paper == "ssdfl":
-        ssdfl_column.update_page(PAGES / "ssdfl.md", Summary.load(paper, "paper").results())
+        _update_ssdfl_column()
 
 
 @click.group()

@@ -8,19 +8,14 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 
 import pandas as pd
-from matplotlib.axes import Axes
-from matplotlib.figure import Figure
-from matplotlib.lines import Line2D
 
 from analysis._markdown import markdown_table
 from fedscale._papers.declaration import Position
 from fedscale._papers.ssdfl import METHODS, OURS, THRESHOLDS
-from fedscale.report._reproduction import figures
 from fedscale.report._reproduction.experiments import Cell
 from fedscale.report._reproduction.intervals import Interval, Mean
 from fedscale.report._reproduction.results import Results
@@ -211,60 +206,3 @@ def render_page(text: str, column: Column) -> str:
     """Return the page with the column in its generated block."""
     block = "\n\n".join(_paragraphs(column))
     return BLOCK.sub(lambda match: f"{match[1]}\n{block}\n\n{match[2]}", text)
-
-
-def _draw_leads(axes: Axes, column: Column, lines: Mapping[str, Line2D]) -> None:
-    for baseline in BASELINES:
-        curves = column.lead_curves(baseline)
-        if curves is None:
-            continue
-        mean = curves.mean(axis="columns")
-        std = curves.std(axis="columns")
-        color = lines[baseline].get_color()
-        marker = lines[baseline].get_marker()
-        axes.plot(mean, color=color, marker=marker, markersize=4, label=baseline)
-        axes.fill_between(mean.index, mean - std, mean + std, color=color, alpha=0.12, linewidth=0)
-    axes.axhline(0, color="grey", linewidth=1)
-    axes.set(xlabel="cycle", ylabel=f"{OURS}'s lead (points)")
-    axes.spines[["top", "right"]].set_visible(False)
-
-
-def draw(column: Column) -> Figure:
-    """Return the learning curves with the published cycles, above the paired differences."""
-    settings = column.table.columns[_position(OURS, TARGETS[0])[1:]]
-    curves = replace(
-        column.table,
-        kind="curves",
-        columns={HEADING: {**settings, "measure": "accuracy_averaged"}},
-    )
-    experiments = column.results.experiments
-    experiments = replace(experiments, paper=replace(experiments.paper, items=[curves]))
-    figure = figures.draw(replace(column.results, experiments=experiments), curves)
-    figure.set_size_inches(8, 6.5)
-
-    (axes,) = figure.axes
-    seeds = f"{len(column.seeds)} of {len(SEEDS)} seeds"
-    axes.set_title(f"Mild skew, τr = 3, {seeds}. Stars: published cycles", fontsize="medium")
-    (legend,) = figure.legends
-    lines = dict(zip(METHODS, legend.get_lines(), strict=True))
-    for target in TARGETS:
-        axes.axhline(target, color="grey", linestyle=":", linewidth=1)
-        for method, line in lines.items():
-            if cycles := column.published(method, target):
-                color = line.get_color()
-                axes.plot(cycles, target, "*", color=color, markeredgecolor="black", markersize=11)
-
-    # The spread between seeds hides the differences between the methods' curves.
-    grid = figure.add_gridspec(2, 1, height_ratios=(3, 2))
-    axes.set_subplotspec(grid[0])
-    axes.label_outer()
-    _draw_leads(figure.add_subplot(grid[1], sharex=axes), column, lines)
-    return figure
-
-
-def update_page(page: Path, recorded: Results) -> None:
-    """Rewrite the page's generated block, and its figure."""
-    column = Column(recorded)
-    page.write_text(render_page(page.read_text("utf-8"), column), "utf-8")
-    if column.seeds:
-        draw(column).savefig(page.parent / IMAGE, dpi=100, metadata={"Software": None})

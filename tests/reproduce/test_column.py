@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 from scipy import stats
 
-from analysis import reproductions, ssdfl_column
+from analysis import _ssdfl_figure, reproductions, ssdfl_column
 from analysis.ssdfl_column import SEEDS, Column
 from fedscale._papers import PAPERS
 from fedscale._papers.ssdfl import METHODS
@@ -89,7 +89,7 @@ def test_a_seed_counts_only_once_all_methods_have_a_result(results):
 def test_the_figure_shows_the_lead_over_each_baseline_that_did_not_diverge(results):
     del results.values[run_id("STC", 2)]
     results.failures[run_id("STC", 2)] = "diverged"
-    _, leads = ssdfl_column.draw(Column(results)).axes
+    _, leads = _ssdfl_figure.draw(Column(results)).axes
     lines, baselines = leads.get_legend_handles_labels()
     assert baselines == ["sDFL", "pDFL", "cSTC"]
     for line, baseline in zip(lines, baselines, strict=True):

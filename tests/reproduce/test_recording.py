@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import fedscale as fs
-from analysis import reproduction_tuning, reproductions, ssdfl_column
+from analysis import _ssdfl_figure, reproduction_tuning, reproductions, ssdfl_column
 from analysis.theory import publish
 from fedscale._papers import PAPERS, fedopal, tuned
 from fedscale._papers.declaration import Tuning
@@ -169,7 +169,7 @@ def test_a_recorded_column_has_the_curves_traffic_and_clusters_of_its_runs(small
 
     folder = "results/reproduce/ssdfl-paper"
     column = ssdfl_column.Column(reproductions.Summary.load("ssdfl", "paper").results())
-    lines = ssdfl_column.draw(column).axes[0].lines
+    lines = _ssdfl_figure.draw(column).axes[0].lines
     for line, (label, settings) in zip(lines, column.table.rows.items(), strict=False):
         rounds = fs.load(folder, where=dict(settings))
         assert [*line.get_xdata()] == [1, 2]
