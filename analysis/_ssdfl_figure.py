@@ -9,7 +9,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from analysis.ssdfl_column import BASELINES, HEADING, SEEDS, TARGETS, Column, _position
+from analysis.ssdfl_column import BASELINES, HEADING, SEEDS, TARGETS, Column
 from fedscale._papers.ssdfl import METHODS, OURS
 from fedscale.report._reproduction import figures
 from fedscale.report.canvas import mean_band
@@ -31,11 +31,10 @@ def _draw_leads(axes: Axes, column: Column, lines: Mapping[str, Line2D]) -> None
 
 def draw(column: Column) -> Figure:
     """Return the learning curves with the published cycles, above the paired differences."""
-    settings = column.table.columns[_position(OURS, TARGETS[0])[1:]]
     curves = replace(
         column.table,
         kind="curves",
-        columns={HEADING: {**settings, "measure": "accuracy_averaged"}},
+        columns={HEADING: {**column.settings, "measure": "accuracy_averaged"}},
     )
     experiments = column.results.experiments
     experiments = replace(experiments, paper=replace(experiments.paper, items=[curves]))

@@ -46,6 +46,7 @@ class Column:
     def __init__(self, recorded: Results) -> None:
         planned = replace(recorded.experiments, seeds=SEEDS)
         self.table = planned.paper.items[0]
+        self.settings = self.table.columns[_position(OURS, TARGETS[0])[1:]]
         # A failure, such as a lost node, says nothing about the method, so that run is repeated.
         diverged = [run for run, status in recorded.failures.items() if status == "diverged"]
         ended = {*recorded.values, *diverged}
@@ -154,7 +155,7 @@ def _cycles_table(column: Column) -> Iterator[str]:
         cycles = [_cycles_text(column, method, target) for target in TARGETS]
         leads = [_lead_text(column, method, target) for target in TARGETS]
         accuracy_lead = None if method == OURS else column.accuracy_lead(method)
-        leads.append(_format(accuracy_lead, "+.1f") if accuracy_lead else "–")
+        leads.append(_format(accuracy_lead, "+.2f") if accuracy_lead else "–")
         rows.append([label, *cycles, *leads, f"{column.megabytes(method):.1f}"])
     yield markdown_table(headings, rows)
 

@@ -53,7 +53,7 @@ def test_the_intervals_are_those_of_scipy(results):
     low, high = stats.ttest_rel(theirs, ours).confidence_interval(1 - 0.05 / 8)
     assert lead == rf"{(theirs - ours).mean():+.2f} ({low:+.2f} to {high:+.2f}) \[+0.95\]"
     low, high = stats.ttest_rel(65 - ours, 65 - theirs).confidence_interval(1 - 0.05 / 4)
-    assert accuracy_lead.endswith(f"({low:+.1f} to {high:+.1f})")
+    assert accuracy_lead.endswith(f"({low:+.2f} to {high:+.2f})")
     assert "incomplete" not in page(results)
 
 
