@@ -126,8 +126,6 @@ def _cycles_text(column: Column, method: str, target: int) -> str:
 
 
 def _lead_text(column: Column, method: str, target: int) -> str:
-    if method == OURS:
-        return "–"
     if column.is_reached(OURS, target) or column.is_reached(method, target):
         text = _format(column.lead(method, target), "+.2f")
     else:
@@ -140,30 +138,45 @@ def _lead_text(column: Column, method: str, target: int) -> str:
     return text
 
 
-def _cycles_table(column: Column) -> Iterator[str]:
+def _label(column: Column, method: str) -> str:
+    failure = column.results.failure(column.cell(method))
+    return f"{method} (a run {failure})" if failure else method
+
+
+def _cycles_table(column: Column) -> str:
     headings = [
         "method",
         *(f"cycles to {target} %" for target in TARGETS),
-        *(f"{OURS}'s lead at {target} %" for target in TARGETS),
-        f"{OURS}'s lead in mean accuracy (points)",
         "MB sent per device and cycle",
     ]
     rows = []
     for method in (OURS, *BASELINES):
-        failure = column.results.failure(column.cell(method))
-        label = f"{method} (a run {failure})" if failure else method
         cycles = [_cycles_text(column, method, target) for target in TARGETS]
-        leads = [_lead_text(column, method, target) for target in TARGETS]
-        accuracy_lead = None if method == OURS else column.accuracy_lead(method)
-        leads.append(_format(accuracy_lead, "+.2f") if accuracy_lead else "–")
-        rows.append([label, *cycles, *leads, f"{column.megabytes(method):.1f}"])
-    yield markdown_table(headings, rows)
+        rows.append([_label(column, method), *cycles, f"{column.megabytes(method):.1f}"])
+    return markdown_table(headings, rows)
 
+
+def _leads_table(column: Column) -> str:
+    headings = [
+        f"{OURS}'s lead over",
+        *(f"in cycles to {target} %" for target in TARGETS),
+        "in mean accuracy (points)",
+    ]
+    rows = []
+    for baseline in BASELINES:
+        leads = [_lead_text(column, baseline, target) for target in TARGETS]
+        accuracy_lead = column.accuracy_lead(baseline)
+        leads.append(_format(accuracy_lead, "+.2f") if accuracy_lead else "–")
+        rows.append([_label(column, baseline), *leads])
+    return markdown_table(headings, rows)
+
+
+def _caption(column: Column) -> str:
     if len(column.seeds) < MIN_SEEDS:
         intervals = f"An interval needs {MIN_SEEDS} seeds, so these values rank no methods."
     else:
         intervals = "Parentheses give 95 % intervals, which are Bonferroni-corrected for the leads."
-    yield (
+    return (
         f"*Seeds: {', '.join(map(str, column.seeds))}. {intervals} Square brackets give the "
         f"published values. A missed target counts as {column.cell(OURS).unreached} cycles.*"
     )
@@ -194,7 +207,9 @@ def _paragraphs(column: Column) -> Iterator[str]:
     if column.missing:
         yield _progress(column)
     if column.seeds:
-        yield from _cycles_table(column)
+        yield _cycles_table(column)
+        yield _leads_table(column)
+        yield _caption(column)
         yield f"![Test accuracy per cycle of the five methods, and {OURS}'s leads]({IMAGE})"
         yield (
             "*Means and standard deviations over the seeds. The lower panel shows "

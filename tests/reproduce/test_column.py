@@ -41,13 +41,14 @@ def page(results):
 
 
 def row(results, label):
-    (line,) = (line for line in page(results).splitlines() if line.startswith(f"| {label} |"))
-    return line.strip("| ").split(" | ")[1:]
+    """Return a method's cells in the table of cycles, followed by those in the table of leads."""
+    lines = (line for line in page(results).splitlines() if line.startswith(f"| {label} |"))
+    return [cell for line in lines for cell in line.strip("| ").split(" | ")[1:]]
 
 
 def test_the_intervals_are_those_of_scipy(results):
     theirs, ours = CYCLES["pDFL"], CYCLES["SSD-FL"]
-    cycles, _, lead, _, accuracy_lead, _ = row(results, "pDFL")
+    cycles, _, _, lead, _, accuracy_lead = row(results, "pDFL")
     low, high = stats.ttest_1samp(theirs, 0).confidence_interval()
     assert cycles == rf"{theirs.mean():.2f} ({low:.2f} to {high:.2f}) \[7.51\]"
     low, high = stats.ttest_rel(theirs, ours).confidence_interval(1 - 0.05 / 8)
@@ -61,7 +62,7 @@ def test_runs_that_miss_a_target_or_diverge_are_counted(results):
     results.values[run_id("STC", 1)]["cycles to 72"] = None
     del results.values[run_id("STC", 2)]
     results.failures[run_id("STC", 2)] = "diverged"
-    to_65, to_72, _, lead, accuracy_lead, _ = row(results, "STC (a run diverged)")
+    to_65, to_72, _, _, lead, accuracy_lead = row(results, "STC (a run diverged)")
     assert to_65.endswith(", 1 missed")
     assert to_72.startswith("16.00 (") and to_72.endswith(", 2 missed")
     assert lead.startswith("+2.00 (") and accuracy_lead == "–"
@@ -71,10 +72,10 @@ def test_two_methods_that_always_miss_a_target_do_not_tie(results):
     for method in ("SSD-FL", "pDFL"):
         for seed in SEEDS:
             results.values[run_id(method, seed)]["cycles to 72"] = None
-    _, to_72, _, lead, _, _ = row(results, "pDFL")
+    _, to_72, _, _, lead, _ = row(results, "pDFL")
     assert to_72 == r"over 20 \[13.80\], 7 missed"
     assert lead == r"unknown \[+2.05\]"
-    _, _, _, lead, _, _ = row(results, "STC")
+    _, _, _, _, lead, _ = row(results, "STC")
     assert lead.startswith("-7.00 (")
 
 
