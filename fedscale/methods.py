@@ -21,9 +21,9 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
+from fedscale._builtin import is_builtin_class
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.algorithms._runtime.declarations import PROTOCOLS, protocol
-from fedscale.compat.members import is_builtin_class
 from fedscale.data.base import Dirichlet, Extreme, LabelsPerClient
 from fedscale.graphs.base import ErdosRenyi, Regular
 from fedscale.graphs.directed import Exponential

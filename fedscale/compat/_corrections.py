@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from fedscale._builtin import is_builtin_class
 from fedscale.algorithms._runtime.declarations import exchanges, referenced_names
 from fedscale.algorithms._runtime.loss_hook import has_custom_loss
-from fedscale.compat.members import is_builtin_class
 from fedscale.config.run import RunConfig
 from fedscale.models._lora_targets import PATTERN_SYNTAX
 from fedscale.models.factories import CallableComponent

@@ -14,7 +14,8 @@ from operator import attrgetter
 from types import FrameType
 from typing import Any, TypeVar
 
-PACKAGE = __name__.partition(".")[0]
+from fedscale._builtin import PACKAGE
+
 _LIBRARY_PACKAGES = (PACKAGE, "analysis", "pandas", "importlib", "pydantic")
 """Packages whose stack frames are skipped so that a warning points at the user's line."""
 _warned = set[str]()

@@ -20,6 +20,7 @@ from itertools import pairwise
 from typing import Any
 
 from fedscale._annotations import own_annotations
+from fedscale._builtin import is_builtin_class
 from fedscale._bytecode import code_objects
 from fedscale._instructions import disassemble, unknown_instruction
 from fedscale.compat._member_names import (
@@ -74,11 +75,6 @@ def legacy_members(cls: Definition) -> Definition:
         # had, such as `config.regime.rule`. Any other name reaches the original `__getattr__`.
         base.__getattr__ = backward_compatible("calls.part_attribute")(base.__getattr__)
     return cls
-
-
-def is_builtin_class(kind: type) -> bool:
-    """Return whether a class is defined in fedscale."""
-    return kind.__module__.partition(".")[0] == PACKAGE
 
 
 def _link_overrides(cls: Any) -> None:

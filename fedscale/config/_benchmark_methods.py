@@ -7,9 +7,9 @@ import re
 import warnings
 from collections.abc import Iterator
 
+from fedscale._builtin import is_builtin_class
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.benchmarks._base import Benchmark
-from fedscale.compat.members import is_builtin_class
 from fedscale.methods import METHODS
 from fedscale.part import ConfigError
 

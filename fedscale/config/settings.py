@@ -22,7 +22,7 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic import ValidationError
 
 from fedscale import methods
-from fedscale.compat.members import is_builtin_class
+from fedscale._builtin import is_builtin_class
 from fedscale.config import loading
 from fedscale.config._similarity import key_similarity
 from fedscale.data import _flower

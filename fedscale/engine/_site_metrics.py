@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedscale.compat.members import is_builtin_class
+from fedscale._builtin import is_builtin_class
 from fedscale.engine.context import RunContext
 from fedscale.engine.hooks import _preserve_generators
 from fedscale.metrics._by_site import SiteOutputs

@@ -16,7 +16,7 @@ from types import FunctionType, ModuleType
 from typing import NamedTuple
 
 from fedscale import _bytecode
-from fedscale.compat.members import is_builtin_class
+from fedscale._builtin import is_builtin_class
 from fedscale.models.factories import CallableComponent
 from fedscale.part import Part
 

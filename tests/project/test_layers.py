@@ -20,6 +20,7 @@ PACKAGE = ROOT / "fedscale"
 LAYERS = [
     {
         "annotations",
+        "builtin",
         "bytecode",
         "instructions",
         "component_types",
@@ -55,6 +56,7 @@ COMPAT_LEAVES = {
 SHARED = {
     *COMPAT_LEAVES,
     "fedscale._annotations",
+    "fedscale._builtin",
     "fedscale._bytecode",
     "fedscale._instructions",
     "fedscale._version",
@@ -245,13 +247,15 @@ def test_reports_read_records_and_configurations():
 
 def test_ray_is_imported_in_few_places():
     allowed = ("identity", "placement", "engine", "sweep")
+    released_searchers = "fedscale.compat._searchers."
     assert_none(
         (
             module
             for module, path in MODULES.items()
             if "ray" in libraries(path) and subpackage(module) not in allowed
+            if not module.startswith(released_searchers)
         ),
-        f"Only {allowed} may import Ray",
+        f"Only {allowed} and the released searchers may import Ray",
     )
 
 

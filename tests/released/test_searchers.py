@@ -2,8 +2,8 @@
 
 import pytest
 
-from fedscale.sweep._released.study_searcher import StudySearcher
-from fedscale.sweep._released.tuning_searcher import TuningSearcher
+from fedscale.compat._searchers.study_searcher import StudySearcher
+from fedscale.compat._searchers.tuning_searcher import TuningSearcher
 from tests.support.searches import COMPLETED, dispatcher_of, make_plan
 from tests.support.simulated_cluster import simulate
 from tests.sweep.test_tuning import peak, plan_of

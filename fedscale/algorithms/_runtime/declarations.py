@@ -22,10 +22,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from pydantic import BaseModel
 
 from fedscale import _annotations, _bytecode
+from fedscale._builtin import is_builtin_class
 from fedscale._instructions import disassemble, unknown_instruction
 from fedscale.compat._member_names import bind
 from fedscale.compat.decorators import package_of
-from fedscale.compat.members import is_builtin_class
 
 if TYPE_CHECKING:
     from pydantic._internal._model_construction import ModelMetaclass

@@ -12,13 +12,13 @@ import re
 from types import FunctionType
 
 from fedscale import _annotations
+from fedscale._builtin import is_builtin_class
 from fedscale.algorithms._runtime.declarations import (
     LOSS_HOOK,
     _cached,
     own_classes,
     referenced_names,
 )
-from fedscale.compat.members import is_builtin_class
 
 _TENSOR_NAME = re.compile(r"(^|_)(y|out|output|logit|pred|prediction|label|target)s?(_|$)")
 _OTHER_NAME = re.compile(

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from fedscale._builtin import is_builtin_class
 from fedscale.algorithms._runtime.models import Models
-from fedscale.compat.members import is_builtin_class
 from fedscale.models._modules import FrozenParameter
 
 _CONSTANTS = bool, int, float, str, bytes, type(None), type, torch.dtype, torch.device

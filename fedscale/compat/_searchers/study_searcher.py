@@ -1,6 +1,6 @@
 """`StudySearcher`, kept for programs that import it from the released `fedscale.sweep.search`.
 
-Sweeps do not use it. The trials of a search come from the proposers in `_proposers/trials.py`.
+Sweeps do not use it. The trials of a search come from the proposers in `sweep._proposers.trials`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`BatchSearcher`, kept for programs that import the released module `fedscale.sweep.stages`.
 
-Sweeps do not use it. Their grids are the proposers in `_proposers/grid.py`.
+Sweeps do not use it. Their grids are the proposers in `sweep/_proposers/grid.py`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`TuningSearcher`, kept for programs that import the released `fedscale.sweep.tuning_searcher`.
 
-Sweeps do not use it. The trials of `--tune` come from the proposers in `_proposers/trials.py`.
+Sweeps do not use it. The trials of `--tune` come from the proposers in `sweep._proposers.trials`.
 
 A `Search` tunes one method in one setting. Its `study` wraps an Optuna study, which suggests the
 hyperparameters of its trials. Ray Tune identifies a trial by a string ID, whereas a study numbers
