@@ -144,6 +144,7 @@ nav:
       - Privacy, compression, robustness: results/robustness.md
       - Comparison with PFLlib: results/pfllib.md
       - Performance: results/performance.md
+      - Tuners and error rates: results/statistics.md
   - Development:
       - Architecture: development/design.md
       - Upgrading: development/upgrading.md
