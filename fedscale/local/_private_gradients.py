@@ -66,10 +66,8 @@ class PrivateGradients:
         batch_size = min(run.local.batch_size, clients.max_samples)
         gradient_values = batch_size * sum(value.numel() for value in params.values())
         is_large = gradient_values >= MIN_GHOST_VALUES
-        self.ghost_clipping = GhostClipping.of(self.learner, params) if is_large else None
-        self.vmap_clipping = None
-        if not self.ghost_clipping:
-            self.vmap_clipping = choose_vmap(self.learner, run, is_large)
+        ghost_clipping = GhostClipping.of(self.learner, params) if is_large else None
+        self.shortcut = ghost_clipping or choose_vmap(self.learner, run, is_large)
 
     def __call__(self, state: Payload, batch: Batch) -> tuple[Payload, Tensor]:
         """Return the noisy gradients and the losses of the clients that have steps left.
@@ -102,11 +100,7 @@ class PrivateGradients:
         _, _, batch_sizes = batch
         sums = Payload({name: state[name].new_zeros(state[name].shape) for name in self.names})
         loss_sums = torch.zeros(len(batch_sizes), device=self.learner.device)
-        add = self._add_by_copies
-        if self.ghost_clipping:
-            add = self._add_by_ghost_clipping
-        elif self.vmap_clipping:
-            add = self._add_by_vmap
+        add = self._add_by_shortcut if self.shortcut else self._add_by_copies
         add(sums, loss_sums, state, batch, dropout_seeds)
         return sums, loss_sums
 
@@ -147,7 +141,7 @@ class PrivateGradients:
         limit = pass_size(MAX_COPIED_WEIGHTS["cpu" if device.type == "cpu" else "cuda"], device)
         return max(1, limit // sum(rows[0].numel() for rows in models.values()))
 
-    def _add_by_ghost_clipping(
+    def _add_by_shortcut(
         self,
         sums: Payload,
         loss_sums: Tensor,
@@ -155,31 +149,13 @@ class PrivateGradients:
         batch: Batch,
         dropout_seeds: Tensor | None,
     ) -> None:
-        assert self.ghost_clipping is not None
+        assert self.shortcut is not None
         inputs, labels, batch_sizes = batch
-        limit = self.ghost_clipping.samples_per_pass()
-        for client, samples in _passes(batch_sizes, limit):
-            params = state.trained.at(client)
-            seed = None if dropout_seeds is None else int(dropout_seeds[samples.start])
-            loss_sums[client] += self.ghost_clipping.add_clipped_gradients(
-                sums.at(client), params, inputs[samples], labels[samples], self.clip_norm, seed
-            )
-
-    def _add_by_vmap(
-        self,
-        sums: Payload,
-        loss_sums: Tensor,
-        state: Payload,
-        batch: Batch,
-        dropout_seeds: Tensor | None,
-    ) -> None:
-        assert self.vmap_clipping is not None
-        inputs, labels, batch_sizes = batch
-        limit = self.vmap_clipping.samples_per_pass(state.at(slice(1)))
+        limit = self.shortcut.samples_per_pass(state.at(slice(1)))
         for client, samples in _passes(batch_sizes, limit):
             model = state.at(slice(client, client + 1))
             seeds = [] if dropout_seeds is None else dropout_seeds[samples].tolist()
-            loss_sums[client] += self.vmap_clipping.add_clipped_gradients(
+            loss_sums[client] += self.shortcut.add_clipped_gradients(
                 sums.at(client), model, inputs[samples], labels[samples], self.clip_norm, seeds
             )
 

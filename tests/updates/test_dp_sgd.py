@@ -99,12 +99,12 @@ def ghost_passes(monkeypatch):
     """Use ghost clipping even for tiny models, split its batches, and list their sizes."""
     add, sizes = GhostClipping.add_clipped_gradients, []
 
-    def counted(self, totals, params, x, *args):
+    def counted(self, totals, model, x, *args):
         sizes.append(len(x))
-        return add(self, totals, params, x, *args)
+        return add(self, totals, model, x, *args)
 
     monkeypatch.setattr(_private_gradients, "MIN_GHOST_VALUES", 0)
-    monkeypatch.setattr(GhostClipping, "samples_per_pass", lambda _: 4)
+    monkeypatch.setattr(GhostClipping, "samples_per_pass", lambda *_: 4)
     monkeypatch.setattr(GhostClipping, "add_clipped_gradients", counted)
     return sizes
 

@@ -9,7 +9,7 @@ batch, as all models on a fast path do, and if each parameter enters exactly one
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
@@ -28,6 +28,7 @@ from fedscale.models.full.cnn import Cnn
 from fedscale.models.full.dropout import ClientDropout
 from fedscale.models.full.stacked import Stacked
 from fedscale.models.learner import Learner
+from fedscale.payload import Payload
 
 _Params = Mapping[str, Tensor]
 
@@ -59,20 +60,25 @@ class GhostClipping:
         is_known = all(shortcut._knows_all_layers(params, x[:size]) for size in (2, 3))
         return shortcut if is_known else None
 
-    def samples_per_pass(self) -> int:
-        """Return the largest batch for `add_clipped_gradients`."""
+    def samples_per_pass(self, model: Payload) -> int:
+        """Return the largest batch for `add_clipped_gradients`, whatever the model's size."""
         return self.learner._samples_per_pass()
 
     def add_clipped_gradients(
         self,
         totals: _Params,
-        params: _Params,
+        model: Payload,
         x: Tensor,
         y: Tensor,
         clip_norm: float,
-        dropout_seed: int | None,
+        dropout_seeds: Sequence[int],
     ) -> Tensor:
-        """Add each sample's clipped gradient to `totals`, and return the sum of the losses."""
+        """Add each sample's clipped gradient to `totals`, and return the sum of the losses.
+
+        `model` has one client's tensors. The first sample's seed gives the whole pass its dropout.
+        """
+        params = model.trained.at(0)
+        dropout_seed = dropout_seeds[0] if dropout_seeds else None
         recorder = _LayerRecorder(params)
         loss = self.learner.task.total(self._logits(params, x, recorder, dropout_seed), y)
         found = recorder.sample_gradients(loss)
