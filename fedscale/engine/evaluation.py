@@ -39,6 +39,7 @@ from fedscale.algorithms._runtime.declarations import has_hook
 from fedscale.algorithms._runtime.effort import Effort
 from fedscale.algorithms._runtime.entries import LOGS
 from fedscale.algorithms._runtime.outcomes import Changes, Outcome, keep_largest, left_untrained
+from fedscale.algorithms._runtime.values import UnsupportedValueError
 from fedscale.data._client_splits import client_columns
 from fedscale.engine import blocks
 from fedscale.engine._algorithms.metrics import AlgorithmMetrics
@@ -64,9 +65,12 @@ class Summary:
     """One worker's partial evaluation results, to be combined into metrics over all clients.
 
     Attributes:
-        moments: the mean and variance of the models of all of the worker's clients.
+        moments: the mean and variance of the stored models of all of the worker's clients.
         shared_score: the score of the model if all of those clients have the same one, else None.
-        prompts: the arrays in which the clients' models are compared, usually their soft prompts.
+        substitutes: the mean and variance of the evaluated models, if the method evaluates other
+            models than the stored ones, such as personal models.
+        is_comparable: whether all evaluated models have the architecture of the run's model.
+        prompts: the arrays in which the evaluated models are compared, usually their soft prompts.
         deployed: the classifier heads that the clients predict with, if a metric compares them.
         outcome: the evidence for warnings about an `Algorithm` that loses its training. Its dict
             `trained` says how far each tensor was from its initial value after local training, and
@@ -79,6 +83,8 @@ class Summary:
 
     moments: Moments | None = None
     shared_score: float | None = None
+    substitutes: Moments | None = None
+    is_comparable: bool = True
     prompts: list[Rows] = field(default_factory=list)
     deployed: list[Rows] = field(default_factory=list)
     outcome: Outcome = field(default_factory=Outcome)
@@ -168,9 +174,11 @@ class Evaluator:
             # `eval_parameters` returns the arrays that replace stored ones during evaluation, such
             # as Ditto's personal model or a closed-form classifier. Most methods have none.
             eval_overrides = reader.eval_parameters(read_ids, block)
-            reports += self._group_reports(chunk, block | eval_overrides, summary, all_equal)
-
-            summary.prompts.append(_rows_to_compare(block, chunk, is_ragged))
+            if self.module_of:
+                reports += [self._module_report(client, summary) for client in chunk.tolist()]
+            else:
+                reports.append(self._group_report(chunk, block | eval_overrides, all_equal))
+                self._add_models(summary, chunk, block | eval_overrides)
             # `run.head` is the component that fits the classifier. If it has a `measure` hook, that
             # hook later compares the clients' classifiers, which are in `eval_overrides`.
             if overrides_hook(self.run.head, "measure"):
@@ -183,18 +191,27 @@ class Evaluator:
             summary.moments = reader.moments()
         return reports, summary
 
-    def _group_reports(
-        self, ids: np.ndarray, block: Block, summary: Summary, all_equal: bool
-    ) -> list[dict[str, Any]]:
-        """Return one report for a group of stacked models, or one for each client's module."""
-        if self.module_of:
-            return [self._module_report(client, summary) for client in ids.tolist()]
+    def _add_models(self, summary: Summary, ids: np.ndarray, block: Block) -> None:
+        """Add to `summary` what `population` needs to compare the evaluated models of `ids`."""
+        models = model_entries(block)
+        if blocks.is_ragged(models):  # These have no `Moments`, so all of their arrays are needed.
+            summary.prompts.append(as_rows(models, ids))
+            return
+        if "prompts" in models:
+            summary.prompts.append(as_rows({"prompts": models["prompts"]}, ids))
+        if self.module_of or self.reader.hooks:
+            moments = Moments.of(blocks.trained(models), len(ids))
+            earlier = summary.substitutes
+            summary.substitutes = earlier.combine(moments) if earlier else moments
+
+    def _group_report(self, ids: np.ndarray, block: Block, all_equal: bool) -> dict[str, Any]:
+        """Return the report for a group of stacked models, with an algorithm's own metrics."""
         # `model_entries` selects the parameters and buffers, without the method's other state.
         report = self._stacked_report(ids, model_entries(block))
         if self._metrics_hook:
             report["effort"] = Effort()  # The hook `metrics` may fine-tune a model.
             report["notes"] |= self._hook_columns(ids, block, all_equal, report["effort"])
-        return [report]
+        return report
 
     def _stacked_report(self, ids: np.ndarray, models: Block) -> dict[str, Any]:
         """Return the test metrics of a group of clients, evaluating identical models only once."""
@@ -291,10 +308,17 @@ class Evaluator:
         if self.is_last or self.run.data.client_splits.unseen_clients:
             keep_largest(summary.outcome.evaluated, self._changed_tensors(model, activity))
 
-        def payload() -> Payload:
+        def as_block() -> Block:
             # `complete` converts the module to a block with one row. The text names it in errors.
-            block = converter.complete(model.module, "the module from eval_model")
-            return blocks.views(block, self.context.device)
+            return converter.complete(model.module, "the module from eval_model")
+
+        def payload() -> Payload:
+            return blocks.views(as_block(), self.context.device)
+
+        try:
+            self._add_models(summary, ids, as_block())
+        except UnsupportedValueError:  # The module has another architecture, as an ensemble does.
+            summary.is_comparable = False
 
         # There is a single model, so the client's index among the models is 0.
         report = self.report(ids, model, which=np.zeros(1, int), payload=payload)
@@ -402,24 +426,17 @@ class Evaluator:
         """
         store = self.reader.store
         all_equal = all(summary.shared_score is not None for summary in summaries)
-        compared = _gather(ids, (summary.prompts for summary in summaries))
-        # `consensus_metrics` returns statistics of the soft prompts, such as "prompt_norm", and the
-        # "disagreement" of the arrays that it is given. Only a closed-form head sets "head_error".
-        result: dict[str, Any] = metrics.consensus_metrics(compared) | {"head_error": None}
         shared_model = {name: store.shared[name] for name in self.reader.names}
+        if blocks.is_ragged(store.shared):
+            return _diagnostics(ids, summaries) | self._ragged_metrics(shared_model, all_equal)
 
-        if blocks.is_ragged(store.shared):  # `compared` has the whole models in this case.
-            return result | self._ragged_metrics(shared_model, all_equal)
-
-        # In all other cases, `compared` has at most the prompts. The disagreement must describe the
-        # whole models, so it is taken from their moments instead.
-        if all_equal:
-            mean_model = shared_model
-            result["disagreement"] = 0.0
-        else:
+        mean_model = shared_model
+        disagreement = 0.0
+        if not all_equal:
             moments = self._combined_moments(summaries, shared_model)
             mean_model = moments.mean()
-            result["disagreement"] = moments.disagreement
+            disagreement = moments.disagreement
+        result = _diagnostics(ids, summaries, disagreement)
         return result | self._mean_model_metrics(mean_model, ids, summaries, all_equal)
 
     def _ragged_metrics(self, shared_model: Block, all_equal: bool) -> dict[str, Any]:
@@ -593,15 +610,20 @@ class Evaluator:
         return StackedModels(self.context.learner, payload)
 
 
-def _rows_to_compare(block: Block, ids: np.ndarray, is_ragged: bool) -> Rows:
-    """Return the arrays of clients `ids` that `Evaluator.population` compares between clients.
+def _diagnostics(
+    ids: np.ndarray, summaries: Sequence[Summary], disagreement: float | None = None
+) -> dict[str, Any]:
+    """Return the columns that compare the evaluated models, if they have one architecture.
 
-    Usually, these are only the soft prompts, if there are any, because `Moments` summarizes the
-    rest of the models. Ragged models have no `Moments`, so all of their `model_entries` are needed:
-    the parameters, the buffers and the true lengths of padded arrays.
+    `disagreement` is that of the stored models. Ragged models need none, because their summaries
+    have all arrays, and not only the prompts.
     """
-    names = model_entries(block) if is_ragged else block.keys() & {"prompts"}
-    return as_rows({name: block[name] for name in names}, ids)
+    if not all(summary.is_comparable for summary in summaries):
+        return {}
+    if substitutes := [summary.substitutes for summary in summaries if summary.substitutes]:
+        disagreement = reduce(Moments.combine, substitutes).disagreement
+    result = metrics.consensus_metrics(_gather(ids, (summary.prompts for summary in summaries)))
+    return result if disagreement is None else result | {"disagreement": disagreement}
 
 
 def _first_client() -> np.ndarray:

@@ -253,7 +253,7 @@ def evaluation_columns(
         f"{metric}_std": float(scores.std()),
         f"{metric}_own_mean": None if np.isnan(own_scores).all() else float(np.nanmean(own_scores)),
         f"{metric}_averaged": population["averaged"],  # the score of the clients' averaged model
-        **{column: population[column] for column in population_columns},
+        **{column: population.get(column) for column in population_columns},
         "prompts_mean": float(prompt_counts.mean()),
         "evaluated_clients": len(own_scores),
         "measure_seconds": population["seconds"] + sum(report["seconds"] for report in reports),
