@@ -165,6 +165,8 @@ def _alternate(
             is_running = is_running & (delta[..., step, None, None] >= tolerance)
             if not is_running.any():
                 break
+        elif epsilons[0] == final_epsilon and not delta[..., step].any():
+            break  # At a fixed point, every further iteration would repeat this one exactly.
 
     if objective:  # After an early stop, the last value is repeated up to the full length.
         missing_values = 2 * steps + 1 - len(objective_values)

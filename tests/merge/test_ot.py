@@ -364,6 +364,20 @@ def test_tolerance_stops_each_element_by_itself():
         assert torch.allclose(stopped.phi[b], alone.phi, rtol=1e-10, atol=1e-12)
 
 
+def test_stopping_at_a_fixed_point_changes_nothing(monkeypatch):
+    omega, phi0 = problem()
+    options = {"epsilon": 0.01, "steps": 50, "objective": True}
+    # An annealed run never stops early, and this one differs only in its first, sharp epsilon.
+    whole = ot_merge(omega, phi0, schedule="anneal", epsilon_init=0.01 * (1 + 1e-15), **options)
+    calls = []
+    softmax = torch.softmax
+    monkeypatch.setattr(torch, "softmax", lambda *args: calls.append(1) or softmax(*args))
+    stopped = ot_merge(omega, phi0, **options)
+    assert len(calls) < 10
+    for name in ("phi", "plan", "delta", "objective"):
+        torch.testing.assert_close(getattr(stopped, name), getattr(whole, name), atol=1e-13, rtol=0)
+
+
 def test_anneal_is_geometric_and_ends_at_epsilon():
     omega, phi0 = problem(seed=4)
     phi = phi0
