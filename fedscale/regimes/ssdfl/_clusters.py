@@ -368,11 +368,10 @@ def _best_candidate(
             candidates,
             key=lambda candidate: (round(min(candidate["conductances"]), 12), -candidate["S"]),
         )
-        coarsest = candidates[0]
+        # The text has no threshold, which varies by seed, because a sweep prints equal texts once.
         return best, [
-            f"no partition reaches its conductance threshold ({coarsest['thresholds'][0]:.3g} at "
-            f"{coarsest['S']} clusters), so the clustering whose worst cluster is best connected "
-            "is used"
+            "no partition reaches its conductance threshold, so the clustering whose worst cluster "
+            "is best connected is used"
         ]
     if accept == "first":
         return feasible[0], []
