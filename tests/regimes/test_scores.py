@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from scipy.spatial.distance import jensenshannon
+from scipy.spatial.distance import cdist, jensenshannon
 
 from fedscale.graphs import mixing
 from fedscale.regimes.ssdfl import _heterogeneity as heterogeneity
@@ -147,6 +147,16 @@ def test_heterogeneity_scores():
     assert heterogeneity.data_score(actual[3:]) == heterogeneity.data_score(actual[:0]) == 0
     apart = [np.zeros(3, int), np.ones(3, int)]
     assert heterogeneity.link_divergences(links[:1], apart, None)[0] == pytest.approx(1.0)
+
+
+def test_repeated_images_cost_the_energy_distance_no_precision():
+    rng = np.random.default_rng(0)
+    images = rng.integers(200, 256, (5, 3072)) / 255
+    x, y = samples = [images[rng.integers(5, size=64)] for _ in range(2)]
+    actual = heterogeneity.link_divergences(np.array([[0, 1]]), None, samples)
+    expected = 2 * cdist(x, y).mean() - cdist(x, x).mean() - cdist(y, y).mean()
+    assert 3072 * actual == pytest.approx([expected], rel=1e-9)
+    assert not len(heterogeneity.link_divergences(np.empty((0, 2), int), None, samples))
 
 
 def test_energy_distance_is_the_double_sum_per_feature():

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
-from scipy.spatial.distance import cdist
 from scipy.special import rel_entr
 
 IMAGES_PER_DEVICE = 64
@@ -71,12 +70,24 @@ def link_divergences(
         divergences += jensen_shannon(label_shares[links[:, 0]], label_shares[links[:, 1]])
     if samples is not None:
         stacked = _stacked(samples)
-        distance_within = [cdist(x, x).mean() for x in stacked]
-        for edge, (u, v) in enumerate(links.tolist()):
-            twice_distance_across = 2 * cdist(stacked[u], stacked[v]).mean()
-            squared_energy = twice_distance_across - distance_within[u] - distance_within[v]
-            divergences[edge] += squared_energy / stacked.shape[2]
+        divergences += _squared_energy_distances(links, stacked) / stacked.shape[2]
     return divergences
+
+
+def _squared_energy_distances(links: np.ndarray, samples: np.ndarray) -> np.ndarray:
+    """Return the squared energy distance of each link, given (clients, images, pixels) samples."""
+    squared_norms = np.einsum("cip,cip->ci", samples, samples)
+
+    def mean_distance(u: int, v: int) -> float:
+        # A matrix product is many times faster than subtracting each pair of images.
+        norm_sums = squared_norms[u, :, None] + squared_norms[v]
+        squares = norm_sums - 2 * (samples[u] @ samples[v].T)
+        # The square root would magnify the rounding error in the distance of two equal images.
+        squares[squares < 1e-12 * norm_sums] = 0
+        return float(np.sqrt(squares).mean())
+
+    within = [mean_distance(u, u) for u in range(len(samples))]
+    return np.array([2 * mean_distance(u, v) - within[u] - within[v] for u, v in links.tolist()])
 
 
 def label_frequencies(labels: Sequence[np.ndarray]) -> np.ndarray:
