@@ -21,9 +21,9 @@ validation:
   unrecognized_links: warn
   anchors: warn
 markdown_extensions: [admonition, tables, toc: {permalink: true}, pymdownx.highlight, pymdownx.superfences]
-hooks: [docs/source_links.py]
+hooks: [docs/source_links.py, docs/unbroken_numbers.py]
 exclude_docs: |
-  source_links.py
+  *.py
   __pycache__/
 plugins:
   - search
@@ -60,6 +60,7 @@ plugins:
         reference.md: reference/api.md
         reproduce.md: reference/reproduce.md
         resume.md: reference/resume.md
+        results/example.md: results/leaderboards.md#the-readmes-example
         running.md: reference/running.md
         scaling.md: reference/scaling.md
         search.md: reference/search.md
@@ -107,7 +108,9 @@ nav:
           - SSD-FL: reference/ssdfl.md
           - FedOPAL: reference/fedopal.md
       - Data and models:
-          - Datasets: reference/data.md
+          - Your own data: reference/data.md
+          - Built-in datasets: reference/datasets.md
+          - Regression and segmentation: reference/tasks.md
           - Cross-validation: reference/cross-validation.md
           - Non-IID partitioning: reference/partitioning.md
           - Models: reference/models.md
@@ -134,12 +137,14 @@ nav:
       - Python API: reference/api.md
   - Results:
       - What reproduces: results/index.md
-      - The README's example: results/example.md
       - Leaderboards: results/leaderboards.md
       - D-FROST: results/dfrost.md
       - SSD-FL: results/ssdfl.md
-      - SSD-FL's verdicts: results/ssdfl-verdicts.md
       - FedOPAL: results/fedopal.md
+      - Verdicts:
+          - D-FROST's verdicts: results/dfrost-verdicts.md
+          - SSD-FL's verdicts: results/ssdfl-verdicts.md
+          - FedOPAL's verdicts: results/fedopal-verdicts.md
       - Baselines: results/baselines.md
       - Privacy, compression, robustness: results/robustness.md
       - Comparison with PFLlib: results/pfllib.md

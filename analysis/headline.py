@@ -1,9 +1,9 @@
-"""Put the result of the README's headline command into the README, in a clone of the repository.
+"""Record the result of the README's example of a method, in a clone of the repository.
 
     python -m analysis.headline results   # after running the README's two commands
 
-The exported table goes between the lines `<!-- headline -->` and `<!-- end -->`. The record in
-headline.json lets tests/project/test_headline.py check the table without repeating the search.
+The README shows the exported figure, and docs/results/leaderboards.md the method's row. The record
+in headline.json lets tests/project/test_headline.py check both without repeating the search.
 """
 
 from __future__ import annotations
@@ -20,15 +20,13 @@ import fedscale as fs
 
 ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
-PAGE = ROOT / "docs/results/example.md"
+PAGE = ROOT / "docs/results/leaderboards.md"
 FIGURE = ROOT / "docs/images/headline.png"
 RECORD = Path(__file__).with_suffix(".json")
 BLOCK = re.compile(r"(<!-- headline -->\n)(.*?)(<!-- end -->)", re.S)
 SWEEP = "main"
 METHOD = "Mine"
 TUNED_KEYS = ("local.lr", "optimizer.momentum")
-VARIANTS = ("DFedAvgM", "D-PSGD with")
-"""On the ring, the rows that start with these words are D-PSGD again."""
 
 
 def example_code() -> str:
@@ -55,28 +53,25 @@ def summarize(results: Path) -> dict[str, object]:
     }
 
 
-def excerpt(table: str) -> str:
-    """Return the distinct rows and the footnotes, with the intervals of the whole table."""
-    rows, _caption, *footnotes = table.split("\n\n")
-    distinct = [row for row in rows.splitlines() if not row.removeprefix("| ").startswith(VARIANTS)]
-    return "\n\n".join(["\n".join(distinct), *footnotes])
-
-
-def _insert(path: Path, table: str) -> None:
-    text = path.read_text(encoding="utf-8")
-    text = BLOCK.sub(lambda match: f"{match[1]}{table}\n{match[3]}", text)
-    path.write_text(text, encoding="utf-8")
+def excerpt(lines: list[str]) -> str:
+    """Return the rows of the example and its baseline. The leaderboard has the others."""
+    heading, rule, baseline, *others = lines
+    (example,) = (line for line in others if line.startswith(f"| {METHOD} "))
+    return "\n".join(["", heading, rule, baseline, example, "", ""])
 
 
 @click.command(help=__doc__)
 @click.argument("results", type=click.Path(exists=True, file_okay=False, path_type=Path))
 def main(results: Path) -> None:
-    """Update the README, the page with the whole table, its figure and the record."""
-    table = (results / "paper" / f"{SWEEP}.md").read_text(encoding="utf-8").strip()
-    RECORD.write_text(json.dumps(summarize(results), indent=1) + "\n")
+    """Update the record, the figure and the page."""
+    table = (results / "paper" / f"{SWEEP}.md").read_text(encoding="utf-8")
+    lines = table.strip().splitlines()
+    record = summarize(results) | {"table": lines}
+    RECORD.write_text(json.dumps(record, indent=1, ensure_ascii=False) + "\n", encoding="utf-8")
     shutil.copyfile(results / "paper" / f"{SWEEP}_figure.png", FIGURE)
-    _insert(PAGE, table)
-    _insert(README, excerpt(table))
+    text = PAGE.read_text(encoding="utf-8")
+    text = BLOCK.sub(lambda match: match[1] + excerpt(lines) + match[3], text)
+    PAGE.write_text(text, encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -1,11 +1,12 @@
 """Record the manual's experiment results and render their tables, in a clone of the repository.
 
     python -m analysis.published record NAME   # read finished runs from results/, then render
-    python -m analysis.published render        # update the tables in docs/results/
+    python -m analysis.published render        # update the pages' tables
     python -m analysis.published plot NAME     # draw a table's scores as docs/images/NAME.png
 
 Each table has a summary, analysis/results/NAME.json (see `Summary`). It is rendered between the
-lines `<!-- results: NAME -->` and `<!-- end -->` of a page in docs/results/.
+lines `<!-- results: NAME -->` and `<!-- end -->` of a page in docs/results/, or of
+analysis/results/README.md for a side experiment.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import shlex
 import statistics
 import sys
 import textwrap
+from dataclasses import replace
 from functools import partial
 from itertools import product, takewhile
 from pathlib import Path
@@ -48,6 +50,7 @@ from fedscale.tasks import measures
 ROOT = Path(__file__).parents[1]
 SUMMARIES = ROOT / "analysis/results"
 PAGES = ROOT / "docs/results"
+SIDE_EXPERIMENTS = SUMMARIES / "README.md"
 BLOCK = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end -->)", re.S)
 _MIN_SHARED_WORDS = 10
 
@@ -83,6 +86,8 @@ class Summary(BaseModel, extra="forbid"):
     """Result columns to show after the accuracy, or "MB sent" for a run's total upload."""
     baseline: str = ""
     """The label of the row that the other rows are compared with."""
+    differences_only: bool = False
+    """Show only the differences from `baseline`, because another table gives its score."""
     worst: bool = False
     """Of the columns "NAME" and "NAME, VARIANT", show each row's lowest mean under NAME."""
     added_rows: dict[str, str] = {}
@@ -287,6 +292,18 @@ def score_table(summary: Summary) -> TextTable:
     return TextTable([stub], headings, body, caption, footnotes)
 
 
+def _differences_table(table: TextTable) -> TextTable:
+    """Return a table of scores with only the differences that its cells have in parentheses."""
+    rows = [
+        [name, *(Text(cell.suffix.strip(" ()")) for cell in cells)]
+        for name, *cells in table.rows
+        if any(cell.suffix for cell in cells)
+    ]
+    headings = [("change of accuracy (points)", condition) for _, condition in table.headings]
+    caption = table.caption.replace("In parentheses: difference", "Paired difference")
+    return replace(table, headings=headings, rows=rows, caption=caption)
+
+
 def tuned_table(summary: Summary) -> TextTable:
     """Return the values that tuning chose, laid out like the scores."""
     texts = {
@@ -336,9 +353,15 @@ def render_summary(summary: Summary) -> str:
     ]
     if not summary.cells:
         return "\n".join(["", *commands, "", "No results have been recorded.", "", ""])
-    tables = [score_table(summary)]
+    scores = score_table(summary)
+    tables = [_differences_table(scores) if summary.differences_only else scores]
     tables += [tuned_table(summary)] if any(cell.tuned for cell in summary.cells) else []
     return "\n".join(["", *commands, "", *map(markdown, tables), ""])
+
+
+def pages() -> list[Path]:
+    """Return the pages that can have result blocks."""
+    return [*sorted(PAGES.glob("*.md")), SIDE_EXPERIMENTS]
 
 
 def render_page(text: str) -> str:
@@ -387,8 +410,8 @@ def main() -> None:
 
 @main.command()
 def render() -> None:
-    """Update the tables in docs/results/ from their summaries."""
-    for page in PAGES.glob("*.md"):
+    """Update the pages' tables from their summaries."""
+    for page in pages():
         page.write_text(render_page(page.read_text(encoding="utf-8")), encoding="utf-8")
 
 

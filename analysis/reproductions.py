@@ -1,4 +1,4 @@
-"""Tune and record the runs of `fedscale reproduce`, and render them on each paper's page.
+"""Tune and record the runs of `fedscale reproduce`, and render them on each paper's pages.
 
     python -m analysis.reproductions tune dfrost
     python -m analysis.reproductions record dfrost --scale cpu --hardware "2 Xeon cores"
@@ -22,7 +22,7 @@ import click
 import pandas as pd
 
 from analysis import _ssdfl_figure, reproduction_tuning, ssdfl_column
-from analysis.published import PAGES, SUMMARIES
+from analysis.published import PAGES, SIDE_EXPERIMENTS, SUMMARIES
 from fedscale._papers import PAPERS, tuned
 from fedscale._papers.declaration import Item, Paper
 from fedscale.config import ConfigError
@@ -38,6 +38,9 @@ from fedscale.sweep.options import Seeds, run_command
 
 FOLDER = SUMMARIES / "reproductions"
 BLOCK = re.compile(r"(<!-- reproductions -->\n).*?(<!-- end -->)", re.S)
+SCORES_BLOCK = re.compile(r"(<!-- scores -->\n).*?(<!-- end -->)", re.S)
+MAIN_SCORES = ("dfrost", "cpu")
+"""The paper and scale whose scores stand on its results page, and not beside its verdicts."""
 TITLES = {"paper": "At the paper's scale", "cpu": "At the CPU scale"}
 ONE_CORE = cost.Hardware(1, is_gpu=False)
 
@@ -195,14 +198,20 @@ def _section(summary: Summary) -> Iterator[str]:
     verdicts = verdict_tables.verdict_table(results, items)
     yield markdown(verdicts) if verdicts.rows else "These rows test none of the paper's claims.\n"
     rivals = verdict_tables.rival_table(results, items)
+    if (summary.paper, summary.scale) == ("ssdfl", "paper"):
+        # The results page gives these leads, with corrected intervals.
+        column = ", ".join([experiments.paper.items[0].title, *ssdfl_column.HEADING])
+        other_rows = [row for row in rivals.rows if not row[0].text.startswith(column)]
+        rivals = replace(rivals, rows=other_rows)
     if rivals.rows:
         yield markdown(rivals)
-    yield from _value_tables(results, items)
+    if (summary.paper, summary.scale) != MAIN_SCORES:
+        yield from _value_tables(results, items)
 
 
 def page(paper: str) -> Path:
-    """Return the page that shows a paper's verdicts. SSD-FL's are too many for its results page."""
-    return PAGES / ("ssdfl-verdicts.md" if paper == "ssdfl" else f"{paper}.md")
+    """Return the page that shows a paper's verdicts."""
+    return PAGES / f"{paper}-verdicts.md"
 
 
 def render_page(paper: str, text: str) -> str:
@@ -213,10 +222,17 @@ def render_page(paper: str, text: str) -> str:
     return BLOCK.sub(lambda match: "\n".join([match[1], *parts, match[2]]), text)
 
 
+def render_main_scores(text: str) -> str:
+    """Return D-FROST's results page with its recorded scores in the generated block."""
+    results = Summary.load(*MAIN_SCORES).results()
+    parts = [*_value_tables(results, [*_recorded_items(results)])]
+    return SCORES_BLOCK.sub(lambda match: "\n".join([match[1], *parts, match[2]]), text)
+
+
 def _update_ssdfl_column() -> None:
     column = ssdfl_column.Column(Summary.load("ssdfl", "paper").results())
-    path = PAGES / "ssdfl.md"
-    path.write_text(ssdfl_column.render_page(path.read_text("utf-8"), column), "utf-8")
+    for path in (PAGES / "ssdfl.md", SIDE_EXPERIMENTS):
+        path.write_text(ssdfl_column.render_page(path.read_text("utf-8"), column), "utf-8")
     if column.seeds:
         figure = _ssdfl_figure.draw(column)
         figure.savefig(PAGES / ssdfl_column.IMAGE, dpi=100, metadata={"Software": None})
@@ -225,6 +241,9 @@ def _update_ssdfl_column() -> None:
 def _update_page(paper: str) -> None:
     path = page(paper)
     path.write_text(render_page(paper, path.read_text("utf-8")), "utf-8")
+    if paper == "dfrost":
+        path = PAGES / "dfrost.md"
+        path.write_text(render_main_scores(path.read_text("utf-8")), "utf-8")
     if paper == "ssdfl":
         _update_ssdfl_column()
 
@@ -236,7 +255,7 @@ def main() -> None:
 
 @main.command()
 def render() -> None:
-    """Update each paper's page in docs/results from the summaries."""
+    """Update each paper's pages from the summaries."""
     for paper in PAPERS:
         _update_page(paper)
 

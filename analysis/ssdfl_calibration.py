@@ -21,7 +21,7 @@ import pandas as pd
 
 import fedscale as fs
 from analysis._markdown import markdown_table
-from analysis.published import PAGES, SUMMARIES
+from analysis.published import SIDE_EXPERIMENTS, SUMMARIES
 from fedscale._papers.ssdfl import PAPER, UNCALIBRATED
 from fedscale.records import files
 from fedscale.report._reproduction.experiments import Experiments
@@ -29,7 +29,7 @@ from fedscale.report._reproduction.results import first_crossing
 from fedscale.sweep.options import run_command
 
 RECORD = SUMMARIES / "reproductions" / "ssdfl-calibration.json"
-PAGE = PAGES / "ssdfl.md"
+PAGE = SIDE_EXPERIMENTS
 BLOCK = re.compile(r"(<!-- calibration -->\n).*?(<!-- end -->)", re.S)
 
 TARGET = 65
@@ -193,7 +193,7 @@ def run(results: str, hardware: str) -> None:
 
 @main.command()
 def render() -> None:
-    """Update the table in docs/results/ssdfl.md from the record."""
+    """Update the table in analysis/results/README.md from the record."""
     _update_page()
 
 

@@ -22,6 +22,7 @@ from fedscale.report._reproduction.results import Results
 from fedscale.report.differences import MIN_SEEDS
 
 BLOCK = re.compile(r"(<!-- column -->\n).*?(<!-- end -->)", re.S)
+DETAILS_BLOCK = re.compile(r"(<!-- column details -->\n).*?(<!-- end -->)", re.S)
 IMAGE = "../images/ssdfl_table1.png"
 
 SEEDS = range(7)
@@ -107,16 +108,23 @@ class Column:
         return Mean.of(per_round).value * rounds / 1e6
 
 
-def _format(interval: Interval, spec: str) -> str:
-    text = f"{interval.estimate:{spec}}"
+def _format_cycles(interval: Interval) -> str:
+    text = f"{interval.estimate:.2f}"
     if math.isfinite(interval.low):
-        text += f" ({interval.low:{spec}} to {interval.high:{spec}})"
+        text += f" ({interval.low:.2f} to {interval.high:.2f})"
+    return text.replace("-", "−")
+
+
+def _format_lead(interval: Interval) -> str:
+    text = f"{interval.estimate:+.2f}"
+    if math.isfinite(interval.low):
+        text += f" ± {interval.high - interval.estimate:.2f}"
     return text.replace("-", "−")
 
 
 def _cycles_text(column: Column, method: str, target: int) -> str:
     if column.is_reached(method, target):
-        text = _format(Mean.of(column.cycles(method, target)).interval(1), ".2f")
+        text = _format_cycles(Mean.of(column.cycles(method, target)).interval(1))
     else:
         text = f"over {column.cell(method).config.rounds}"
     if published := column.published(method, target):
@@ -127,15 +135,15 @@ def _cycles_text(column: Column, method: str, target: int) -> str:
 
 def _lead_text(column: Column, method: str, target: int) -> str:
     if column.is_reached(OURS, target) or column.is_reached(method, target):
-        text = _format(column.lead(method, target), "+.2f")
-    else:
-        # All misses count the same, which would look like an exact tie.
-        text = "unknown"
+        return _format_lead(column.lead(method, target))
+    # All misses count the same, which would look like an exact tie.
+    return "unknown"
+
+
+def _published_lead(column: Column, method: str, target: int) -> str:
     theirs = column.published(method, target)
     ours = column.published(OURS, target)
-    if theirs and ours:
-        text += rf" \[{theirs - ours:+.2f}\]"
-    return text
+    return f"{theirs - ours:+.2f}" if theirs and ours else ""
 
 
 def _label(column: Column, method: str) -> str:
@@ -166,8 +174,11 @@ def _leads_table(column: Column) -> str:
     for baseline in BASELINES:
         leads = [_lead_text(column, baseline, target) for target in TARGETS]
         accuracy_lead = column.accuracy_lead(baseline)
-        leads.append(_format(accuracy_lead, "+.2f") if accuracy_lead else "–")
+        leads.append(_format_lead(accuracy_lead) if accuracy_lead else "–")
         rows.append([_label(column, baseline), *leads])
+        published = [_published_lead(column, baseline, target) for target in TARGETS]
+        if any(published):
+            rows.append([f"{baseline}, as published", *published, ""])
     return markdown_table(headings, rows)
 
 
@@ -175,10 +186,10 @@ def _caption(column: Column) -> str:
     if len(column.seeds) < MIN_SEEDS:
         intervals = f"An interval needs {MIN_SEEDS} seeds, so these values rank no methods."
     else:
-        intervals = "Parentheses give 95 % intervals, which are Bonferroni-corrected for the leads."
+        intervals = "Means ± half of their 95 % intervals, which are Bonferroni-corrected."
     return (
-        f"*Seeds: {', '.join(map(str, column.seeds))}. {intervals} Square brackets give the "
-        f"published values. A missed target counts as {column.cell(OURS).unreached} cycles.*"
+        f"*Seeds: {', '.join(map(str, column.seeds))}. {intervals} "
+        f"A missed target counts as {column.cell(OURS).unreached} cycles.*"
     )
 
 
@@ -207,7 +218,6 @@ def _paragraphs(column: Column) -> Iterator[str]:
     if column.missing:
         yield _progress(column)
     if column.seeds:
-        yield _cycles_table(column)
         yield _leads_table(column)
         yield _caption(column)
         yield f"![Test accuracy per cycle of the five methods, and {OURS}'s leads]({IMAGE})"
@@ -215,10 +225,21 @@ def _paragraphs(column: Column) -> Iterator[str]:
             "*Means and standard deviations over the seeds. The lower panel shows "
             f"{OURS}'s accuracy minus each baseline's, paired by seed.*"
         )
+
+
+def _details(column: Column) -> Iterator[str]:
+    if column.seeds:
+        yield _cycles_table(column)
+        yield "*Parentheses give 95 % intervals, and square brackets the published values.*"
         yield _clusters_table(column)
 
 
+def _fill(text: str, block: re.Pattern[str], paragraphs: Iterator[str]) -> str:
+    content = "\n\n".join(paragraphs)
+    return block.sub(lambda match: f"{match[1]}\n{content}\n\n{match[2]}", text)
+
+
 def render_page(text: str, column: Column) -> str:
-    """Return the page with the column in its generated block."""
-    block = "\n\n".join(_paragraphs(column))
-    return BLOCK.sub(lambda match: f"{match[1]}\n{block}\n\n{match[2]}", text)
+    """Return a page with the column's leads or its details in their generated blocks."""
+    text = _fill(text, BLOCK, _paragraphs(column))
+    return _fill(text, DETAILS_BLOCK, _details(column))

@@ -5,7 +5,20 @@ Command: python benchmarks/gpu_transfers.py
 FedAvg trains 10 of 100 clients on a ResNet-18 of full depth with 4 to 32 channels, alone and with
 differential privacy, compression or a robust rule; D-PSGD trains 10 clients. The counts are those
 of the second round, without evaluation, and bytes are given in multiples of the model's size. They
-say nothing about the speed on a real GPU.
+say nothing about the speed on a real GPU, and do not depend on the processor.
+
+Round                                  Waits  To the GPU  To the host
+FedAvg                                     4         1.1          1.0
+with differential privacy (GroupNorm)      8         3.1          1.0
+with the coordinate-wise median            7         2.2          1.0
+with top-k, without error feedback         7         2.2          1.0
+with top-k and error feedback              8        13.1         10.9
+D-PSGD                                     4        10.1         10.0
+
+The ten clients train together as one group; each further group would add its own waits. The last
+two rows also return what each client keeps to the host. Random crops and flips of cached images add
+no waits. An `fs.Algorithm` that mixes after every mini-batch waits at most 10 times per step,
+however many nodes and tensors it has.
 """
 
 from __future__ import annotations

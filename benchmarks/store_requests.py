@@ -4,6 +4,12 @@ Command: python benchmarks/store_requests.py [--runs 128]
 
 Real runs train in this process and are then packed, as a sweep's workers and driver do it. The
 server is moto, because the number of requests depends only on the client.
+
+With `--runs 16`, a run of one round takes 9.1 requests of its worker and 12.9 of the driver, in the
+background. Each further evaluation takes 3 and 4. A worker needs three requests to register its
+attempt, and writes six files. For packing, pyarrow needs two requests to read a file and four to
+delete a folder. About two of the driver's requests per run belong to the pack itself, which in a
+large sweep holds 128 runs.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""A MkDocs hook that shows links to source files as paths, because the site has no source."""
+"""A MkDocs hook that shows links to files outside docs/ as paths, because the site lacks them."""
 
 import re
 
-SOURCE_LINK = re.compile(r"\[([^\]]+)\]\(\.\./\.\./([\w/]+\.(?:py|yaml))\)")
+SOURCE_LINK = re.compile(r"\[([^\]]+)\]\(\.\./\.\./([\w/]+\.(?:py|yaml|md))(?:#[\w-]+)?\)")
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:

@@ -16,7 +16,7 @@ import pandas as pd
 import torch
 
 from analysis.heads import features, training
-from analysis.published import PAGES, SUMMARIES
+from analysis.published import SIDE_EXPERIMENTS, SUMMARIES
 from fedscale.engine.devices import keep_freed_memory
 from fedscale.records import files
 from fedscale.report._table.cells import Style, format_column
@@ -27,7 +27,7 @@ from fedscale.sweep.options import run_command
 
 SEEDS = (0, 1, 2)
 SCORES = SUMMARIES / "heads.csv"
-PAGE = PAGES / "dfrost.md"
+PAGE = SIDE_EXPERIMENTS
 BLOCK = re.compile(r"(<!-- heads -->\n).*?(<!-- end -->)", re.S)
 BASELINE = "Adam"
 COLUMNS = {

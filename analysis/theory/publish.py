@@ -16,7 +16,7 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from analysis._markdown import markdown_table
-from analysis.published import PAGES, SUMMARIES
+from analysis.published import PAGES, SIDE_EXPERIMENTS, SUMMARIES
 from analysis.theory import bounds, clusters, mixing
 
 FOLDER = SUMMARIES / "theory"
@@ -50,7 +50,7 @@ def render_page(text: str) -> str:
 
 
 def main() -> None:
-    """Complete the measurements, then draw the figures and update the pages."""
+    """Complete the measurements, then draw the figures and update the page."""
     for name, study in STUDIES.items():
         path = FOLDER / f"{name}.csv"
         if not path.exists():
@@ -59,8 +59,7 @@ def main() -> None:
         if study.draw:
             image = PAGES.parent / "images" / f"{name}.png"
             study.draw(pd.read_csv(path)).savefig(image, dpi=100, metadata={"Software": None})
-    for page in (PAGES / "dfrost.md", PAGES / "ssdfl.md"):
-        page.write_text(render_page(page.read_text("utf-8")), "utf-8")
+    SIDE_EXPERIMENTS.write_text(render_page(SIDE_EXPERIMENTS.read_text("utf-8")), "utf-8")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The README's table follows from the stored baselines and from the README's own example."""
+"""The table behind the README's figure follows from the stored baselines and its own example."""
 
 import json
 import re
@@ -13,7 +13,7 @@ from fedscale.config import _benchmarks
 from fedscale.data import sources
 
 TEXT = headline.README.read_text()
-RECORD = json.loads(headline.RECORD.read_text())
+RECORD = json.loads(headline.RECORD.read_text(encoding="utf-8"))
 BENCHMARK = re.search(r"mine.py:Mine --benchmark (\S+) --tune 12 --baselines stored", TEXT)[1]
 ADVICE = "repeat the README's commands, then: python -m analysis.headline results"
 
@@ -35,8 +35,9 @@ def test_the_table_shows_the_stored_and_recorded_scores():
         lead = f"{leads.mean():+.1f}".replace("-", "−")
         lead += f" ± {quantile * stats.sem(leads):.1f}"
         expected.append(f"{scores.mean():.1f} ± {scores.std(ddof=1):.1f} ({lead})")
-    table = headline.BLOCK.search(headline.PAGE.read_text())[2]
-    assert headline.BLOCK.search(TEXT)[2] == headline.excerpt(table), ADVICE
+    on_page = headline.BLOCK.search(headline.PAGE.read_text())[2]
+    assert on_page == headline.excerpt(RECORD["table"]), ADVICE
+    table = "\n".join(RECORD["table"])
     shown = re.findall(r"\| (\d.*) \|$", table.replace("**", ""), re.M)
     assert sorted(shown) == sorted(expected), ADVICE
 

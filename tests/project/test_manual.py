@@ -36,7 +36,8 @@ def test_each_glossary_term_occurs_on_the_page_that_it_links_to(term, page):
 
 def test_links_lead_to_existing_pages_and_headings():
     broken = []
-    for path in [*ROOT.glob("*.md"), *ROOT.glob("[a-z]*/README.md"), *DOCS.rglob("*.md")]:
+    readmes = [*ROOT.glob("[a-z]*/README.md"), ROOT / "analysis/results/README.md"]
+    for path in [*ROOT.glob("*.md"), *readmes, *DOCS.rglob("*.md")]:
         for _, name, anchor in LINK.findall(prose(path)):
             target = path.parent / name if name else path
             if not target.is_file() or (anchor and anchor not in anchors(target)):

@@ -17,7 +17,7 @@ from fedscale.methods import METHODS
 from tests.support import named_datasets, records
 
 NAMES = sorted(path.stem for path in published.SUMMARIES.glob("*.json"))
-PAGES = {path.name: path.read_text() for path in sorted(published.PAGES.glob("*.md"))}
+PAGES = {path.name: path.read_text() for path in published.pages()}
 CUSTOM_CODE = {"flamby_heart", "flamby_tuned"}
 """Their run IDs hash the bytecode of a custom model, and were recorded with Python 3.11."""
 
@@ -110,10 +110,12 @@ def test_an_added_row_is_paired_with_the_baseline_of_its_column():
 
 
 def test_no_page_has_a_handwritten_mean_and_deviation():
-    for path in [published.ROOT / "README.md", *published.ROOT.glob("docs/**/*.md")]:
+    readmes = published.ROOT / "README.md", published.SIDE_EXPERIMENTS
+    for path in [*readmes, *published.ROOT.glob("docs/**/*.md")]:
         prose = published.BLOCK.sub("", leaderboards.BLOCK.sub("", path.read_text()))
         for generated in headline, heads, reproductions:
             prose = generated.BLOCK.sub("", prose)
+        prose = reproductions.SCORES_BLOCK.sub("", prose)
         assert not re.findall(r"\d\.\d ± \d+\.\d (?:%|points|\|)", prose), path.name
 
 
@@ -126,6 +128,14 @@ def test_differences_are_paired_by_seed():
     expected = "| a | **20.0 ± 10.0** |\n| b | 18.0 ± 9.0 (−2.0 ± 2.5) |"  # 4.303 / √3
     assert expected in rendered([10, 20, 30], [9, 18, 27])
     assert "| b | 9.0 ± 0.0 (−1.0) |" in rendered([10] * 3, [9] * 3)
+
+
+def test_a_table_of_differences_omits_the_scores_and_the_baseline():
+    scores = {"a": [10, 20, 30], "b": [9, 18, 27]}
+    cells = [Cell(row=row, run_ids=["id"] * 3, scores=s) for row, s in scores.items()]
+    summary = Summary(commands=[], rows=[], baseline="a", differences_only=True, cells=cells)
+    text = published.render_summary(summary)
+    assert "| b | −2.0 ± 2.5 |" in text and "| a |" not in text
 
 
 def test_a_method_that_lacks_a_case_has_empty_cells():

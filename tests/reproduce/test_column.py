@@ -36,7 +36,8 @@ def results():
 
 
 def page(results):
-    text = ssdfl_column.render_page("<!-- column -->\n<!-- end -->", Column(results))
+    blocks = "<!-- column details -->\n<!-- end -->\n<!-- column -->\n<!-- end -->"
+    text = ssdfl_column.render_page(blocks, Column(results))
     return text.replace("−", "-")
 
 
@@ -52,9 +53,10 @@ def test_the_intervals_are_those_of_scipy(results):
     low, high = stats.ttest_1samp(theirs, 0).confidence_interval()
     assert cycles == rf"{theirs.mean():.2f} ({low:.2f} to {high:.2f}) \[7.51\]"
     low, high = stats.ttest_rel(theirs, ours).confidence_interval(1 - 0.05 / 8)
-    assert lead == rf"{(theirs - ours).mean():+.2f} ({low:+.2f} to {high:+.2f}) \[+0.95\]"
+    assert lead == f"{(theirs - ours).mean():+.2f} ± {(high - low) / 2:.2f}"
+    assert "| pDFL, as published | +0.95 | +2.05 |" in page(results)
     low, high = stats.ttest_rel(65 - ours, 65 - theirs).confidence_interval(1 - 0.05 / 4)
-    assert accuracy_lead.endswith(f"({low:+.2f} to {high:+.2f})")
+    assert accuracy_lead == f"{(high + low) / 2:+.2f} ± {(high - low) / 2:.2f}"
     assert "incomplete" not in page(results)
 
 
@@ -65,7 +67,7 @@ def test_runs_that_miss_a_target_or_diverge_are_counted(results):
     to_65, to_72, _, _, lead, accuracy_lead = row(results, "STC (a run diverged)")
     assert to_65.endswith(", 1 missed")
     assert to_72.startswith("16.00 (") and to_72.endswith(", 2 missed")
-    assert lead.startswith("+2.00 (") and accuracy_lead == "–"
+    assert lead.startswith("+2.00 ±") and accuracy_lead == "–"
 
 
 def test_two_methods_that_always_miss_a_target_do_not_tie(results):
@@ -74,9 +76,9 @@ def test_two_methods_that_always_miss_a_target_do_not_tie(results):
             results.values[run_id(method, seed)]["cycles to 72"] = None
     _, to_72, _, _, lead, _ = row(results, "pDFL")
     assert to_72 == r"over 20 \[13.80\], 7 missed"
-    assert lead == r"unknown \[+2.05\]"
+    assert lead == "unknown"
     _, _, _, _, lead, _ = row(results, "STC")
-    assert lead.startswith("-7.00 (")
+    assert lead.startswith("-7.00 ±")
 
 
 def test_a_seed_counts_only_once_all_methods_have_a_result(results):
@@ -99,10 +101,18 @@ def test_the_figure_shows_the_lead_over_each_baseline_that_did_not_diverge(resul
 
 
 @pytest.mark.slow
-def test_the_manual_shows_the_recorded_column():
+@pytest.mark.parametrize(
+    ("path", "block"),
+    [
+        (reproductions.PAGES / "ssdfl.md", ssdfl_column.BLOCK),
+        (reproductions.SIDE_EXPERIMENTS, ssdfl_column.DETAILS_BLOCK),
+    ],
+    ids=["leads", "details"],
+)
+def test_the_manual_shows_the_recorded_column(path, block):
     recorded = reproductions.Summary.load("ssdfl", "paper").results()
-    text = (reproductions.PAGES / "ssdfl.md").read_text()
-    assert ssdfl_column.BLOCK.search(text)
+    text = path.read_text()
+    assert block.search(text)
     advice = "Run: python -m analysis.reproductions render"
     assert ssdfl_column.render_page(text, Column(recorded)) == text, advice
 

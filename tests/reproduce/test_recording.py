@@ -23,6 +23,8 @@ def empty_manual(tmp_path, monkeypatch):
     tuned.FILE.write_text("{}")
     monkeypatch.setattr(reproductions, "FOLDER", tmp_path / "summaries")
     monkeypatch.setattr(reproductions, "PAGES", tmp_path / "pages")
+    monkeypatch.setattr(reproductions, "SIDE_EXPERIMENTS", tmp_path / "README.md")
+    reproductions.SIDE_EXPERIMENTS.write_text("<!-- column details -->\n<!-- end -->")
     reproductions.PAGES.mkdir()
     (tmp_path / "images").mkdir()
     (reproductions.PAGES / "ssdfl.md").write_text("<!-- column -->\n<!-- end -->")
@@ -35,7 +37,18 @@ def test_the_manual_shows_the_recorded_results(paper):
     text = reproductions.page(paper).read_text()
     advice = "Run: python -m analysis.reproductions render"
     assert reproductions.render_page(paper, text) == text, advice
-    text = (reproductions.PAGES / f"{paper}.md").read_text()
+
+
+def test_the_manual_shows_the_recorded_scores_of_dfrost():
+    text = (reproductions.PAGES / "dfrost.md").read_text()
+    assert "| D-FROST |" in reproductions.SCORES_BLOCK.search(text)[0]
+    advice = "Run: python -m analysis.reproductions render"
+    assert reproductions.render_main_scores(text) == text, advice
+
+
+def test_the_side_experiments_show_every_study_of_the_theory():
+    text = reproductions.SIDE_EXPERIMENTS.read_text()
+    assert {match[2] for match in publish.BLOCK.finditer(text)} == set(publish.STUDIES)
     assert publish.render_page(text) == text, "Run: python -m analysis.theory.publish"
 
 
@@ -164,7 +177,8 @@ def test_a_recorded_column_has_the_curves_traffic_and_clusters_of_its_runs(small
     assert run_command(cli, line.split()) == 0
     line = "record ssdfl --seeds 0-6 --hardware CPU"
     assert run_command(reproductions.main, line.split()) == 0
-    page = (reproductions.PAGES / "ssdfl.md").read_text()
+    assert "1 of 7 seeds" in (reproductions.PAGES / "ssdfl.md").read_text()
+    page = reproductions.SIDE_EXPERIMENTS.read_text()
     assert page.count("1 missed") == 10 and (reproductions.PAGES / ssdfl_column.IMAGE).exists()
 
     folder = "results/reproduce/ssdfl-paper"
