@@ -7,6 +7,19 @@ that any group will do by setting `cohort_aware`.
 A custom component without that declaration also gets small groups, but under the checks of this
 module. If a check fails, it raises `DenseLayoutError`, and the engine repeats the work with all
 clients in one call.
+
+A run switches to this dense layout in the following cases. For a hook that also works on groups,
+both layouts give the same results up to rounding.
+
+- `merge` or `receive` reads the neighbourhood's `received`, `weights` or `sender_indices`, or in
+  gossip its `loss`.
+- With a server, `merge` reads the receivers' IDs, data or payload, or `receive` is defined at all.
+- `initial` treats clients differently according to their position in the group.
+- `train` indexes or reduces over the client axis, reads `clients.ids`, `clients.active` or the
+  clients' data, or uses a tensor operation that is not known to treat clients separately.
+- `train` modifies `kept.*` entries in place while a server samples clients.
+- A hook that gets several clients draws from the global generators of torch, NumPy or `random`.
+- A hook raises an exception on a group, for example because it expects `clients.ids` to be a range.
 """
 
 from __future__ import annotations
