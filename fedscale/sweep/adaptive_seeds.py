@@ -61,6 +61,7 @@ class AdaptiveSeeds:
             if label and config.seed == first_seed:
                 run_ids = [config.replace({"seed": seed}).run_id for seed in self.seeds]
                 self.plan.progress.labels |= dict.fromkeys(run_ids, label)
+        self.plan._declare_swept_references()
 
     def next(self, at_once: int = 1) -> list[tuple[RunConfig, str]]:
         """Return the next batch of runs, which repeat inconclusive comparisons with new seeds.

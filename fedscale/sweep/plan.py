@@ -29,6 +29,7 @@ from fedscale.identity import fingerprint, serialization
 from fedscale.placement import sessions
 from fedscale.records import files, lock, reading, schemas, store, tuning
 from fedscale.records.reuse import rename
+from fedscale.report._results import _swept_references
 from fedscale.sweep import reuse
 from fedscale.sweep._execution import earlier_results
 from fedscale.sweep._execution.compaction import Compaction
@@ -38,7 +39,7 @@ from fedscale.sweep._planning.metric_choice import MetricChoice
 from fedscale.sweep.axes import Space
 from fedscale.sweep.ledger import Ledger
 from fedscale.sweep.request import Request
-from fedscale.sweep.resolving import _planned_points, resolve_runs
+from fedscale.sweep.resolving import _planned_points, _resolve
 from fedscale.sweep.spec import SweepSpec
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ class Plan:
     """What was requested for one results folder. Whatever changes later is in `progress`.
 
     Attributes:
-        base: The first method's configuration without any swept values.
+        base: The configuration of the grid's first point, or the base of a search's first method.
         space: The search space; None for a grid.
         address: The address of the Ray cluster, or "local".
         notes: Warnings and hints to print before the runs start.
@@ -148,9 +149,7 @@ class Plan:
         with fingerprint.cache_fingerprints(), stored_hashes(folder):
             # A `Point` is a method together with the values of its swept settings.
             points = _planned_points(sweep, request)
-            # `resolve_runs` builds a configuration for each point and seed. Its four results
-            # become the plan's fields of the same names.
-            base, grid, notes, space = resolve_runs(sweep, request, points)
+            base, grid, notes, space, swept_references = _resolve(sweep, request, points)
             address = sessions.resolve(request.address)
             plan = Plan(sweep, request, base=base, space=space, address=address, grid=grid)
             plan._metric_choice.check()
@@ -159,6 +158,7 @@ class Plan:
                 plan._preflight()
             plan._check_serializable()
         plan.set_grid(grid)
+        plan.progress.swept_references = swept_references
         return plan
 
     def set_grid(self, grid: list[tuple[RunConfig, str]]) -> None:
@@ -373,6 +373,7 @@ class Plan:
             reused_ids, len(self.run_ids), self.folder, self.request, saved_runs, console
         )
         self._relabel_reused(saved_runs, console)
+        self._declare_swept_references()
 
         self.progress.grid = [
             (config, label) for config, label in self.grid if config.run_id not in self.done
@@ -384,6 +385,12 @@ class Plan:
         if self._reports_other_runs and not self.request.tune:
             for line in reuse.describe_other_settings(planned_runs, self.sweep.axes, saved_runs):
                 console.print(line)
+
+    def _declare_swept_references(self) -> None:
+        """Tell the reports which of the labelled runs are also points of the grid."""
+        cases = self.progress.swept_references
+        swept = {run_id: cases[label] for run_id, label in self.labels.items() if label in cases}
+        _swept_references.add(self.folder, swept)
 
     def _relabel_reused(self, saved_runs: pd.DataFrame, console: Console) -> None:
         """Give reused runs this sweep's label and case (scenario name), if they had others."""

@@ -32,19 +32,21 @@ _LabelledRun = tuple[RunConfig, str]
 
 
 class _Resolved(NamedTuple):
-    """The result of `resolve_runs`.
+    """The runs of a sweep, and what planning has found out about them.
 
     Attributes:
-        base: The configuration of the sweep's first method, without any grid values.
+        base: The configuration of the grid's first point, or the base of a search's first method.
         runs: The distinct runs.
         notes: Warnings for the user.
         space: The search space, or None for a grid.
+        swept_references: For each reference that is also a grid point, that point's case by label.
     """
 
     base: RunConfig
     runs: list[_LabelledRun]
     notes: tuple[str, ...]
     space: Space | None
+    swept_references: dict[str, str]
 
 
 def resolve_runs(
@@ -53,11 +55,15 @@ def resolve_runs(
     """Build one run configuration for each method, combination of grid values and seed.
 
     Duplicate runs are dropped, and a method ignores settings that it does not have. `_Resolved`
-    describes the four items of the result.
+    describes the items of the result in its first four attributes.
 
     Raises:
         ConfigError: A configuration is invalid, or no method has one of the keys.
     """
+    return _resolve(sweep, request, points)[:4]
+
+
+def _resolve(sweep: SweepSpec, request: Request, points: Sequence[Point]) -> _Resolved:
     if request.search == "grid":
         return _resolve_grid(sweep, request, points)
     return _resolve_search(sweep, request, points)
@@ -65,14 +71,15 @@ def resolve_runs(
 
 def _resolve_grid(sweep: SweepSpec, request: Request, points: Sequence[Point]) -> _Resolved:
     """Resolve a grid, whose `points` are its baselines and all combinations of its values."""
-    base = _build_config(sweep, request, Point(sweep.methods[0], {}))
-    runs, notes = _expand(sweep, request, points, only_check=[])
+    base = _build_config(sweep, request, next(point for point in points if not point.label))
+    distinct, notes = _expand(sweep, request, points, only_check=[])
+    runs = list(distinct.by_run_id.values())
     without_baselines = [run for run, label in runs if not label]
     notes += comparability.replaced_component_notes(runs)
     notes += comparability.data_mismatch_notes(without_baselines, sweep.axes)
     notes += _single_fold_notes(request, without_baselines, user_keys(sweep, request))
     notes += _seed_count_hint(request)
-    return _Resolved(base, runs, tuple(notes), space=None)
+    return _Resolved(base, runs, tuple(notes), None, distinct.swept_references)
 
 
 def _resolve_search(sweep: SweepSpec, request: Request, baselines: Sequence[Point]) -> _Resolved:
@@ -88,7 +95,8 @@ def _resolve_search(sweep: SweepSpec, request: Request, baselines: Sequence[Poin
     space = (EqualTrainingSpace if trains_equally else Space)(base_by_method, sweep.axes)
     space.check()  # This rejects invalid ranges, and searched settings that no method has.
 
-    runs, expansion_notes = _expand(sweep, request, baselines, only_check=base_points)
+    distinct, expansion_notes = _expand(sweep, request, baselines, only_check=base_points)
+    runs = list(distinct.by_run_id.values())
     base = base_by_method[sweep.methods[0]]
     notes = _ignored_case_notes(sweep, base, user_keys(sweep, request))
     notes += expansion_notes
@@ -97,7 +105,7 @@ def _resolve_search(sweep: SweepSpec, request: Request, baselines: Sequence[Poin
     notes += comparability.replaced_component_notes(runs)
     notes += comparability.data_mismatch_notes(list(base_by_method.values()), sweep.axes)
     notes += _seed_count_hint(request)
-    return _Resolved(base, runs, tuple(notes), space)
+    return _Resolved(base, runs, tuple(notes), space, swept_references={})
 
 
 def _build_config(sweep: SweepSpec, request: Request, point: Point) -> RunConfig:
@@ -136,7 +144,7 @@ def _on_every_fold(baselines: Sequence[Point], grid: Sequence[Point]) -> list[Po
 
 def _expand(
     sweep: SweepSpec, request: Request, points: Sequence[Point], only_check: Sequence[Point]
-) -> tuple[list[_LabelledRun], list[str]]:
+) -> tuple[_DistinctRuns, list[str]]:
     """Return one run per point and seed, and warnings about settings and duplicate runs.
 
     The points in `only_check` get no runs, but the keys that they ignore are reported too.
@@ -153,10 +161,7 @@ def _expand(
             distinct.add(config.replace({"seed": seed}), point.label)
 
     ignored_keys.check()
-    return list(distinct.by_run_id.values()), [
-        *ignored_keys.notes(),
-        *distinct.note_by_name.values(),
-    ]
+    return distinct, [*ignored_keys.notes(), *distinct.note_by_name.values()]
 
 
 class _DistinctRuns:
@@ -165,11 +170,13 @@ class _DistinctRuns:
     Attributes:
         by_run_id: The runs that were kept. A run's ID is a hash of its settings.
         note_by_name: A warning for each case or baseline that repeats a run of another name.
+        swept_references: The labels of the baselines that a grid point repeats, each with its case.
     """
 
     def __init__(self) -> None:
         self.by_run_id: dict[str, _LabelledRun] = {}
         self.note_by_name: dict[str, str] = {}
+        self.swept_references: dict[str, str] = {}
 
     def add(self, run: RunConfig, label: str) -> None:
         """Keep a new run, or record a warning if it was added before under another name."""
@@ -178,6 +185,8 @@ class _DistinctRuns:
             self.by_run_id[run_id] = (run, label)
             return
         earlier_run, earlier_label = self.by_run_id[run_id]
+        if earlier_label and not label:
+            self.swept_references.setdefault(earlier_label, run.case)
         # A baseline is named by its label, and any other run by its case, which may be "".
         name = label or run.case
         earlier_name = earlier_label or earlier_run.case

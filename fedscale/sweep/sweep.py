@@ -693,28 +693,9 @@ class Sweep:
         The tuned sweep may have several winners for the method, such as one for each value of
         `data.alpha`. The value of that setting in `changes` then selects one of them.
         """
-        # Besides its runs, a `Plan` builds a base configuration from a point without any values,
-        # to read the settings that all runs share. That point cannot select a winner. Listing the
-        # grid's keys as swept lets it take the first one instead of failing as ambiguous.
-        is_base_point = not point.overrides and not point.label
-        is_grid = request.search == "grid"
-        swept_keys = self._varied_keys(request.scale) if is_base_point and is_grid else []
         method = self._algorithms.get(point.method, point.method)
         build_preset = partial(preset, method, request.scale, benchmark=request.benchmark)
-        return winners.inherited(
-            method,
-            label=point.label,
-            changes=changes,
-            swept_keys=swept_keys,
-            build_preset=build_preset,
-        )
-
-    def _varied_keys(self, scale: str) -> list[str]:
-        """Return the keys of all settings that the axes or the cases vary."""
-        keys = list(self.axes)
-        for case_overrides in self.cases_at(scale).values():
-            keys += ["case", *case_overrides]
-        return keys
+        return winners.inherited(method, point.label, changes, build_preset)
 
 
 def _default_results() -> str:

@@ -105,6 +105,7 @@ def test_duplicate_configurations_are_reported():
     sweep = Sweep("dfrost", grid={"merge.epsilon": (0.01, 0.1)}, references={"preset": "dfrost"})
     plan = Plan.make(sweep, Request(seeds=(0,), address="local"))
     assert plan.notes == ("a swept run has the same settings as 'preset' and is listed once",)
+    assert plan.progress.swept_references == {"preset": ""}
 
 
 def test_ignored_key_is_reported_with_its_method():

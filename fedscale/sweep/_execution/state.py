@@ -28,6 +28,8 @@ class Progress:
     """IDs of the runs known so far, including reused ones and those of a search's trials."""
     labels: dict[str, str] = field(default_factory=dict)
     """Labels of reference runs, by run ID."""
+    swept_references: dict[str, str] = field(default_factory=dict)
+    """For each reference that is also a grid point, that point's case by the reference's label."""
     planned: int = 0
     """Number of grid and reference runs, including reused ones."""
     done: frozenset[str] = frozenset()

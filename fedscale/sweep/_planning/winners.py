@@ -153,7 +153,6 @@ class Winners:
         method: Any,
         label: str,
         changes: Mapping[str, Any],
-        swept_keys: Collection[str],
         build_preset: Callable[[], RunConfig],
     ) -> dict[str, Any]:
         """Return the overrides that turn a method's preset into its winner.
@@ -163,14 +162,12 @@ class Winners:
                 gets its parent's winner.
             label: The label under which the sweep lists the method as a baseline, or "".
             changes: The user's overrides, which select a grid point and are applied afterwards.
-            swept_keys: The keys that the new sweep varies. If `changes` has no value for one of
-                them, the winner at any value is accepted.
             build_preset: Returns the method's preset without overrides.
 
         Raises:
             ConfigError: No winner or several match, or a custom component is missing.
         """
-        winner = self._winner_at(self.candidates(method, label), changes, swept_keys)
+        winner = self._winner_at(self.candidates(method, label), changes)
         self._check_fold(winner, _as_settings(changes))
         preset_settings = _preset_settings(winner, build_preset)
         differences = inheritance.differences(
@@ -222,9 +219,7 @@ class Winners:
             "subclass of a custom method"
         )
 
-    def _winner_at(
-        self, candidates: Sequence[Winner], changes: Mapping[str, Any], swept_keys: Collection[str]
-    ) -> Winner:
+    def _winner_at(self, candidates: Sequence[Winner], changes: Mapping[str, Any]) -> Winner:
         """Return the one of a method's winners that was tuned at the point `changes`.
 
         For example, a sweep over `data.alpha` has one winner for each value of that setting, and
@@ -243,14 +238,8 @@ class Winners:
         # conditions. Where the user's settings do not choose among these, the latest one counts.
         matching = _latest_per_condition(matching)
         if not matching and len(latest := _latest_per_condition(candidates)) < len(candidates):
-            return self._winner_at(latest, changes, swept_keys)
+            return self._winner_at(latest, changes)
         if len(matching) == 1:
-            return matching[0]
-        # Besides its runs, a sweep builds one base configuration per method, without grid values.
-        # If the old and the new sweep both vary `data.alpha`, that configuration matches the
-        # winners at all values of it. Any of them will do, because each actual run has its own
-        # value of `data.alpha`, and so gets its own winner.
-        if matching and _sweeps_open_key(grid_keys, changes, swept_keys):
             return matching[0]
         listed = candidates[:_LISTED_CONDITIONS]
         conditions = "; ".join(winner.selection.condition for winner in listed)
@@ -321,16 +310,6 @@ def _as_settings(changes: Mapping[str, Any]) -> dict[str, Any]:
         for field in component.model_fields_set:
             settings[f"{slot}.{field}"] = getattr(component, field)
     return {**settings, **changes}
-
-
-def _sweeps_open_key(
-    grid_keys: set[str], changes: Mapping[str, Any], swept_keys: Collection[str]
-) -> bool:
-    """Return whether the new sweep varies one of the `grid_keys` that is not in `changes`."""
-    open_keys = {key for key in swept_keys if key not in changes}
-    # A swept key may be a slot, such as "merge", which is stored as "merge.name".
-    open_selectors = {selector_key(key) for key in open_keys}
-    return bool((open_keys | open_selectors) & grid_keys)
 
 
 def _preset_settings(winner: Winner, build_preset: Callable[[], RunConfig]) -> Mapping[str, Any]:

@@ -1,0 +1,32 @@
+"""The runs of a sweep's references that are also points of its grid.
+
+Such a run is stored once, with the reference's label, so the sweep declares its second role here.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+
+from fedscale.records import _revisions, files
+
+NAME = "_swept_references.json"
+
+
+def read(folder: files.Place) -> dict[str, str]:
+    """Return the case of each such run's grid point, which may be "", by run ID."""
+    try:
+        stored = json.loads(_revisions.read(folder, NAME) or "{}")
+        return {run_id: str(case) for run_id, case in stored.items()}
+    except (ValueError, AttributeError):  # Repeating the command rebuilds a damaged file.
+        return {}
+
+
+def add(folder: files.Place, case_by_run_id: Mapping[str, str]) -> None:
+    """Declare further runs. The earlier ones stay, because they stay in the sweep's tables."""
+    if not case_by_run_id:
+        return
+    stored = read(folder)
+    declared = {**stored, **case_by_run_id}
+    if declared != stored:
+        _revisions.write(folder, NAME, json.dumps(declared).encode())
