@@ -43,12 +43,12 @@ from fedscale.payload import PROMPT_COUNTS, Outputs, Payload
 from fedscale.tasks.base import Task, padding_label
 from fedscale.tasks.classification import CLASSES
 
-CHUNK_VALUES = {"cpu": 2**21, "cuda": 2**23}
+CHUNK_VALUES = {"cpu": 2**19, "cuda": 2**23}
 """The chunk size by device type, in activation values (images × tokens × width).
 
-It applies to everything but training on a CPU. The CPU value was tuned with
-benchmarks/local_update.py. The CUDA value limits activations to about 2 GB for ViT-B in bfloat16 on
-the reference GPU, and `pass_size` adapts it to the memory of other GPUs.
+It applies to everything but training on a CPU. On a CPU, larger chunks need more memory and are no
+faster (benchmarks/paper_runs.py). The CUDA value limits activations to about 2 GB for ViT-B in
+bfloat16 on the reference GPU, and `pass_size` adapts it to the memory of other GPUs.
 """
 PASSES = 8
 """The preferred number of chunks of a training step on a CPU, where they run in parallel."""
