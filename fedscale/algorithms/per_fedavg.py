@@ -1,11 +1,13 @@
 """Per-FedAvg: federated model-agnostic meta-learning (MAML)."""
 
+from contextlib import nullcontext
 from itertools import chain, islice, repeat
 from typing import Any
 
 import torch
 from pydantic import Field
 from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 import fedscale as fs
 
@@ -37,10 +39,20 @@ class PerFedAvg(fs.Algorithm):
         """Search the size of the adaptation step."""
         return {"alpha": "0.003..0.3:log"}
 
+    def check(self, run: Any) -> None:
+        """Reject second derivatives with a prompt pool, whose loss term they would count twice."""
+        if self.second_order and run.prompts and run.prompts.selects[0]:
+            raise ValueError(
+                f"{self.as_setting}: the loss of a prompt pool has no second derivatives; set "
+                "algorithm.second_order=false"
+            )
+
     def adapted(self, client: fs.Client, x: Any, y: Tensor, graph: bool) -> dict[str, Tensor]:
         """Return w − α ∇f(w) for one batch; `graph` keeps the gradient differentiable."""
         w = {name: value for name, value in client.model.named_parameters() if value.requires_grad}
-        loss = client.loss(client.predict(client.model, x), y)
+        # The fused attention kernels have no second derivatives.
+        with sdpa_kernel(SDPBackend.MATH) if graph else nullcontext():
+            loss = client.loss(client.predict(client.model, x), y)
         grads = torch.autograd.grad(loss, [*w.values()], create_graph=graph, materialize_grads=True)
         return {name: w[name] - self.alpha * grad for name, grad in zip(w, grads, strict=True)}
 

@@ -48,6 +48,11 @@ class _AuxiliaryLoss(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor, Tensor]:
+        if torch.is_grad_enabled():  # A later pass through this graph would add `loss` again.
+            raise RuntimeError(
+                "the loss of a prompt pool has no second derivatives; remove create_graph=True, or "
+                "use prompts without a pool"
+            )
         # The gradient of `x` passes through unchanged. The scalar `loss` gets a gradient of 1,
         # exactly as if it were a summand of the total loss.
         return grads[0], grads[0].new_ones(())

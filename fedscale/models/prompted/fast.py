@@ -4,7 +4,8 @@ Prompts are trainable tokens that are inserted into each image's token sequence.
 images, which does not depend on the prompts, and `features` runs the transformer on the result.
 
 Only the prompts need gradients, so the frozen layers bypass autograd. A layer's `forward` returns
-its output and a tape, which holds the tensors that its `backward` needs.
+its output and a tape, which holds the tensors that its `backward` needs. Second derivatives, and
+gradients of the image tokens, are left to autograd.
 
 In the shapes, there are B images of T tokens of width d, and C clients with n prompts each.
 """
@@ -123,7 +124,6 @@ class FastPrompted:
 
         return torch.cat([*parallel_map(tokens_from, range(0, len(images), batch), self.device)])
 
-    @torch.no_grad()
     def project(self, tokens: Tensor) -> Tensor:
         """Append the first attention layer's query, key and value to each image token.
 
@@ -142,7 +142,7 @@ class FastPrompted:
     ) -> Tensor:
         """Run the frozen transformer on embedded images and prompts; return the CLS features.
 
-        The result is float32 (B, d) and differentiable with respect to the prompts. There are B
+        The result is float32 (B, d) and differentiable with respect to both inputs. There are B
         images of T tokens of width d, and C clients with n prompts each.
 
         Args:
@@ -154,10 +154,20 @@ class FastPrompted:
         sizes = [1] * len(tokens) if counts is None else [int(n) for n in counts]
         if prompts is None:
             prompts = tokens.new_empty(len(sizes), 0, self.width, dtype=torch.float32)
-        # The autograd function `_Backbone`, defined below, calls `self._forward` now and
-        # `self._backward` during the backward pass.
-        outputs: Tensor = _Backbone.apply(tokens, prompts, sizes, self)
+        if tokens.requires_grad:
+            outputs = self._forward_with_autograd(tokens, prompts, sizes)
+        else:
+            # The autograd function `_Backbone`, defined below, calls `self._forward` now and
+            # `self._backward` during the backward pass.
+            outputs = _Backbone.apply(tokens, prompts, sizes, self)
         return F.layer_norm(outputs, (self.width,), self.norm.weight, self.norm.bias, self.norm.eps)
+
+    def _forward_with_autograd(self, tokens: Tensor, prompts: Tensor, counts: list[int]) -> Tensor:
+        """Return the CLS outputs with a graph that autograd can differentiate repeatedly."""
+        # Autograd cannot follow the copies that `_insert_prompts` makes for unequal counts.
+        owners = np.repeat(range(len(counts)), counts).tolist()
+        outputs, _ = self._forward(tokens, prompts[owners], [1] * len(tokens), keep_tapes=False)
+        return outputs.float()
 
     def _forward(
         self, tokens: Tensor, prompts: Tensor, counts: list[int], keep_tapes: bool
@@ -269,16 +279,21 @@ class _Backbone(torch.autograd.Function):
     ) -> Tensor:
         prompts_need_grad = ctx.needs_input_grad[1]
         x, ctx.tapes = model._forward(tokens, prompts, counts, prompts_need_grad)
-        ctx.backward_arguments = counts, prompts.shape[1], model
+        ctx.arguments = tokens, prompts, counts, model
         return x.float()
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[None, Tensor, None, None]:
-        counts, prompt_count, model = ctx.backward_arguments
+        tokens, prompts, counts, model = ctx.arguments
         grad = grads[0]
+        if torch.is_grad_enabled():  # The caller has passed create_graph=True.
+            prompts = prompts.clone()  # The hooks of the original must not run a second time.
+            outputs = model._forward_with_autograd(tokens, prompts, counts)
+            (grad_prompts,) = torch.autograd.grad(outputs, prompts, grad, create_graph=True)
+            return None, grad_prompts, None, None
         if grad.is_cpu:
             grad = grad.hardshrink(_NEGLIGIBLE_GRADIENT)
-        grad_prompts = model._backward(ctx.tapes, grad.to(model.dtype), counts, prompt_count)
+        grad_prompts = model._backward(ctx.tapes, grad.to(model.dtype), counts, prompts.shape[1])
         return None, grad_prompts, None, None
 
 

@@ -7,11 +7,15 @@ gradients are never computed. On GPUs or without oneDNN, PyTorch's public operat
 
 `forward` returns the output and a tape: the tensors saved for `backward(tape, g)`, which maps the
 output gradient to the input gradient. The N tokens of each of B images form one (B·N, d) matrix.
+
+If an input requires a gradient, `forward` uses only operators that autograd can differentiate any
+number of times, and the tape is not meant for `backward`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Literal
 
 import torch
@@ -48,18 +52,23 @@ class FrozenLinear:
 
     def forward(self, x: Tensor, residual: Tensor | None = None) -> Tensor:
         """Return x·Wᵀ + b for a matrix of input rows `x`, plus `residual` if it is given."""
-        if self.packed is not None:
+        if self.packed is not None and not x.requires_grad:
             return _product(x, residual, self.packed[0], self.bias)
-        assert self.weight is not None
-        y = F.linear(x, self.weight, self.bias)
+        y = F.linear(x, self._plain_weight, self.bias)
         return y if residual is None else y.add_(residual)
 
     def backward(self, g: Tensor) -> Tensor:
         """Return the gradient of the linear layer's input, given the gradient `g` of its output."""
         if self.packed is not None:
             return _product(g, None, self.packed[1], None)
+        return g @ self._plain_weight
+
+    @cached_property
+    def _plain_weight(self) -> Tensor:
+        if self.packed is not None:
+            return self.packed[0].to_dense()
         assert self.weight is not None
-        return g @ self.weight
+        return self.weight
 
 
 def _product(x: Tensor, residual: Tensor | None, packed: Tensor, bias: Tensor | None) -> Tensor:
@@ -181,7 +190,16 @@ def attention(qkv: Tensor, images: int, heads: int) -> tuple[Tensor, Tape]:
     """
     head_width = qkv.shape[1] // 3 // heads  # A row has three parts: query, key and value.
     qkv = qkv.view(images, -1, 3, heads, head_width)
+    if qkv.requires_grad:
+        return _differentiable_attention(qkv), ()
     return _plain_attention(qkv) if qkv.device.type == "cpu" else _fused_attention(qkv)
+
+
+def _differentiable_attention(qkv: Tensor) -> Tensor:
+    """Attend with operators that have second derivatives, which the fused kernels lack."""
+    q, k, v = qkv.permute(2, 0, 3, 1, 4)  # each (images, heads, tokens, head width)
+    weights = torch.softmax((q @ k.mT).float(), -1).to(v.dtype)
+    return (weights @ v).transpose(1, 2).flatten(2).flatten(0, 1)
 
 
 def _fused_attention(qkv: Tensor) -> tuple[Tensor, Tape]:
@@ -234,7 +252,8 @@ def _fused_attention_backward(tape: Tape, grad: Tensor, positions: slice) -> Ten
     qkv, out = tape
     num_images, heads, num_tokens, head_width = out.shape
     grad_out = grad.view(num_images, num_tokens, heads, head_width).transpose(1, 2)
-    (grad_qkv,) = torch.autograd.grad(out, qkv, grad_out)
+    # The caller may backpropagate again. The graph is freed with the tape.
+    (grad_qkv,) = torch.autograd.grad(out, qkv, grad_out, retain_graph=True)
     return grad_qkv[:, positions].reshape(-1, 3 * heads * head_width)
 
 
