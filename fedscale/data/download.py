@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import http.client
+import math
 import os
 import shutil
 import ssl
@@ -22,12 +23,15 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import IO, Any
 
+from fedscale._version import __version__
 from fedscale.data._origins import Listing, Origin, Torchvision
 from fedscale.data.layouts import SOURCES
 
 DOWNLOAD_TIMEOUT = 20.0
 HEAD_TIMEOUT = 5.0
-AGENT = {"User-Agent": "fedscale"}
+AGENT = {"User-Agent": f"fedscale/{__version__}"}
+_MAX_WAIT_S = 300
+"""How long the download of one file waits in total for servers that send `Retry-After`."""
 _RETRY_DELAYS_S = (1.0, 4.0, 15.0)
 _BLOCK_BYTES = 2**16
 _TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
@@ -51,6 +55,13 @@ def checksums(kind: str) -> dict[str, str]:
     return _origin(kind).checksums() if kind else {}
 
 
+class _Redirects(urllib.request.HTTPRedirectHandler):
+    """Also follows status 308, which Python 3.10 does not know."""
+
+    def http_error_308(self, request: Any, body: Any, _: int, reason: str, headers: Any) -> Any:
+        return self.http_error_307(request, body, HTTPStatus.TEMPORARY_REDIRECT, reason, headers)
+
+
 def _request(
     address: str, method: str, timeout: float, headers: dict[str, str] | None = None
 ) -> Any:
@@ -60,7 +71,8 @@ def _request(
     if constants.HF_HUB_OFFLINE and address.startswith(f"{constants.ENDPOINT}/"):
         raise OSError("HF_HUB_OFFLINE forbids requests to the Hugging Face Hub")
     request = urllib.request.Request(address, headers=AGENT | (headers or {}), method=method)
-    return urllib.request.urlopen(request, timeout=timeout)
+    opener = urllib.request.build_opener(_Redirects, urllib.request.HTTPCookieProcessor)
+    return opener.open(request, timeout=timeout)
 
 
 def download_size(kind: str) -> int:
@@ -84,7 +96,8 @@ def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str]
     """Download a file to `path`, trying each URL until the checksum, if any, matches.
 
     URLs with a transient failure, such as a timeout or an interrupted transfer, are tried again,
-    from the first missing byte if possible. Only retries that get no further are limited.
+    from the first missing byte if possible. Only retries that get no further are limited. If a
+    server sends `Retry-After`, the download waits as asked, for up to five minutes in total.
 
     Raises:
         OSError: all URLs failed; the message gives the last reason for each.
@@ -93,8 +106,9 @@ def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str]
     transfer = _Transfer(path, digest)
     delays = iter(_RETRY_DELAYS_S)
     most_bytes = 0
+    waited_s = 0
     while True:
-        to_retry = []
+        to_retry: dict[str, int] = {}  # the seconds that each server has asked for, or 0
         for address in addresses:
             try:
                 transfer.attempt(address, tell)
@@ -102,17 +116,27 @@ def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str]
             # An interrupted chunked response raises HTTPException rather than OSError.
             except (OSError, http.client.HTTPException) as error:
                 reasons[address] = " ".join(f"{type(error).__name__}: {error}".split())
-                if _is_transient(error):
-                    to_retry.append(address)
+                asked_s = _retry_after(error)
+                if waited_s + asked_s > _MAX_WAIT_S:
+                    reasons[address] += (
+                        f", and the server asks to wait {asked_s:,} s, but a download waits at "
+                        f"most {_MAX_WAIT_S} s in total"
+                    )
+                elif asked_s or _is_transient(error):
+                    to_retry[address] = asked_s
         if transfer.size > most_bytes:
             most_bytes = transfer.size
             delays = iter(_RETRY_DELAYS_S)
-        delay_s = next(delays, None)
-        if not to_retry or delay_s is None:
+        if not to_retry:
             break
-        tell(f"retrying {path.name} in {delay_s:g} s ({reasons[to_retry[0]]})")
+        slowest = max(to_retry, key=to_retry.__getitem__)
+        waited_s += to_retry[slowest]
+        delay_s = to_retry[slowest] or next(delays, None)
+        if delay_s is None:
+            break
+        tell(f"retrying {path.name} in {delay_s:g} s ({reasons[slowest]})")
         time.sleep(delay_s)
-        addresses = to_retry
+        addresses = list(to_retry)
     raise OSError("; ".join(f"{address}: {reason}" for address, reason in reasons.items()))
 
 
@@ -193,6 +217,19 @@ class _Transfer:
                 out.write(block)
                 self._hasher.update(block)
                 self.size += len(block)
+
+
+def _retry_after(error: Exception) -> int:
+    """Return the seconds for which a server asks the client to wait, or 0 if it does not say."""
+    from urllib3.exceptions import InvalidHeader
+    from urllib3.util import Retry
+
+    if not isinstance(error, urllib.error.HTTPError):
+        return 0
+    try:  # The header holds seconds or a date.
+        return math.ceil(Retry().parse_retry_after(error.headers.get("Retry-After", "0")))
+    except (InvalidHeader, ValueError, OverflowError):
+        return 0
 
 
 def _is_transient(error: Exception) -> bool:

@@ -1,6 +1,7 @@
 """HTTP downloads: concurrent processes download once, and partial files are never read."""
 
 import contextlib
+import email.utils
 import hashlib
 import http.server
 import os
@@ -11,11 +12,14 @@ import sys
 import tarfile
 import threading
 import time
+import urllib.request
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from fedscale import __version__
 from fedscale.data import sources
 from fedscale.data.download import download, unpack
 from fedscale.data.layouts import SOURCES
@@ -28,15 +32,23 @@ class Server:
 
     def __init__(self, folder: Path) -> None:
         server, self.requests, self.behave = self, [], "whole"
-        self.script = []  # the behaviours or HTTP statuses of the next requests
+        self.script = []  # the next requests' behaviours, HTTP statuses or (status, headers)
 
         class Handler(http.server.BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
 
             def do_GET(self):
                 server.requests.append(self.path)
+                server.headers = self.headers
                 if server.script:
                     server.behave = server.script.pop(0)
+                if isinstance(server.behave, tuple):
+                    status, headers = server.behave
+                    self.send_response(status)
+                    for name, value in {**headers, "Content-Length": "0"}.items():
+                        self.send_header(name, value)
+                    self.end_headers()
+                    return
                 if isinstance(server.behave, int):
                     self.send_error(server.behave)
                     return
@@ -145,6 +157,59 @@ def test_only_transient_failures_are_retried(svhn, tmp_path):
         with pytest.raises(OSError, match=r"HTTP Error|expected 0"):
             download(tmp_path / file, addresses, "0", print)
         assert len(server.requests) == attempts
+
+
+@pytest.fixture
+def waits(monkeypatch):
+    """The seconds for which downloads would have slept."""
+    seconds = []
+    monkeypatch.setattr("fedscale.data.download.time", SimpleNamespace(sleep=seconds.append))
+    return seconds
+
+
+def limited(wait, status=429):
+    return status, {"Retry-After": str(wait)}
+
+
+def test_a_download_waits_as_long_as_the_server_asks(svhn, tmp_path, waits):
+    server, [(file, addresses, md5), _], *_ = svhn
+    date = email.utils.formatdate(time.time() + 100, usegmt=True)
+    server.script = [*[limited(40)] * 4, limited(date, 503), limited("soon"), limited(0), "whole"]
+    messages = []
+    download(tmp_path / file, addresses, md5, messages.append)
+    assert waits == [40, 40, 40, 40, pytest.approx(90, abs=10), 0, 0]
+    assert messages[0].startswith(f"retrying {file} in 40 s (HTTPError: HTTP Error 429")
+
+
+def test_a_mirror_is_tried_before_any_wait(svhn, tmp_path, waits):
+    server, [(file, [address], md5), _], *_ = svhn
+    server.script = [limited(40), "whole"]
+    download(tmp_path / file, [f"{address}.limited", address], md5, print)
+    assert not waits
+
+
+@pytest.mark.parametrize(("asked", "expected"), [(3600, []), (120, [120, 120])])
+def test_beyond_the_limit_the_error_says_where_to_put_the_files(svhn, waits, asked, expected):
+    server, listing, content, root = svhn
+    server.behave = limited(asked)
+    with pytest.raises(DataUnavailableError, match=f"wait {asked:,} s, .* 300 s") as caught:
+        sources.load("svhn", True)
+    assert waits == expected and listing[0][1][0] in str(caught.value)
+    assert f"put train_32x32.mat and test_32x32.mat into {root / 'svhn'}" in str(caught.value)
+    (root.parent / "origin").rename(root / "svhn")
+    assert np.array_equal(sources.load("svhn", True)[0], content[True][0])
+
+
+def test_all_redirects_are_followed_and_the_client_is_named(svhn, tmp_path, monkeypatch):
+    # Python 3.10 lacks this method.
+    monkeypatch.delattr(urllib.request.HTTPRedirectHandler, "http_error_308", raising=False)
+    server, [(file, _, md5), _], *_ = svhn
+    server.script = [(status, {"Location": f"/{status}"}) for status in (301, 302, 303, 307)]
+    server.script += [(308, {"Location": file, "Set-Cookie": "session=1"}), "whole"]
+    download(tmp_path / file, [server.address], md5, print)
+    assert server.requests == ["/", "/301", "/302", "/303", "/307", f"/{file}"]
+    assert server.headers["User-Agent"] == f"fedscale/{__version__}"
+    assert server.headers["Cookie"] == "session=1"
 
 
 def test_a_killed_download_is_not_read_and_is_fetched_again(svhn):

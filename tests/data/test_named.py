@@ -146,7 +146,7 @@ def test_a_copy_with_other_shards_is_read_but_fails_the_check(root):
 def test_offline_mode_sends_no_request_to_the_hub(monkeypatch):
     monkeypatch.setattr(sources, "remote", download.remote)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
-    monkeypatch.setattr("urllib.request.urlopen", lambda *_, **__: pytest.fail("sent a request"))
+    monkeypatch.setattr("urllib.request.build_opener", lambda *_: pytest.fail("sent a request"))
     with pytest.raises(sources.DataUnavailableError, match="HF_HUB_OFFLINE forbids"):
         sources.fetch("pacs")
     assert download.download_size("pacs") == 0
