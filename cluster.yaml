@@ -83,9 +83,11 @@ rsync_exclude: [.venv, /venv, /results, /build, /dist, /wandb, /mlruns, .env, /.
 rsync_filter: []
 
 setup_commands:
+    # Ray runs these commands on a terminal at which nobody types, so none may ask a question.
     - >-
         test -x ~/fedscale-venv/bin/pip || python3 -m venv ~/fedscale-venv ||
-        (sudo apt-get -qq update && sudo apt-get -qq -y -o DPkg::Lock::Timeout=300 install python3-venv
+        (sudo apt-get -qq update && sudo DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+        apt-get -qq -y -o DPkg::Lock::Timeout=300 install python3-venv
         && python3 -m venv --clear ~/fedscale-venv)
     # Set the environment, authentication and results location for every shell, including `ray exec`.
     - >-
@@ -97,7 +99,7 @@ setup_commands:
         echo 'export LD_LIBRARY_PATH=$(echo "$LD_LIBRARY_PATH" | tr : "\n" |
         grep -v ^/usr/local/cuda | paste -sd :)' >> ~/.fedscale.sh
     # Add further extras (such as wandb) and packages here, so that every node gets them.
-    - cd ~/fedscale && python -m pip install --quiet -c constraints.txt boto3==1.44.8 -e ".[language,huggingface]"
+    - cd ~/fedscale && python -m pip install --quiet --no-input -c constraints.txt boto3==1.44.8 -e ".[language,huggingface]"
     - python -c 'import importlib.metadata as m; assert m.version("ray") == "2.60.0", m.version("ray")'
 head_setup_commands: []  # Ray's default would call pip again, without the pinned versions.
 

@@ -9,4 +9,4 @@ RUN mkdir /home/ray/fedscale
 WORKDIR /home/ray/fedscale
 COPY --chown=ray . .
 # Add further extras (such as wandb) and packages here.
-RUN pip install --no-cache-dir -c constraints.txt -e ".[language,huggingface]"
+RUN pip install --no-input --no-cache-dir -c constraints.txt -e ".[language,huggingface]"

@@ -39,7 +39,7 @@ setup_commands:
         export RAY_AUTH_MODE=token FEDSCALE_RESULTS=file:///SHARED-DISK/fedscale' > ~/.fedscale.sh &&
         (grep -qs fedscale.sh ~/.bashrc || echo 'source ~/.fedscale.sh' >> ~/.bashrc)
     # Add further extras (such as wandb) and packages here, so that every node gets them.
-    - cd ~/fedscale && python -m pip install --quiet -c constraints.txt -e ".[language,huggingface]"
+    - cd ~/fedscale && python -m pip install --quiet --no-input -c constraints.txt -e ".[language,huggingface]"
     - python -c 'import ray; assert ray.__version__ == "2.60.0", ray.__version__'
 
 # Autoscaler 2, the default of `ray up`, never starts the workers of the `local` provider.

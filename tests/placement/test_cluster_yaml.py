@@ -92,6 +92,17 @@ def test_every_command_is_valid_bash(path):
         assert subprocess.run(["bash", "-n", "-c", line]).returncode == 0, line
 
 
+@pytest.mark.parametrize("path", ALL, ids=lambda path: path.name)
+def test_no_installer_can_ask_a_question(path):
+    """Ray runs the setup on a terminal at which nobody types, and sudo drops exported variables."""
+    lines = [line for line in path.read_text().splitlines() if not line.lstrip().startswith("#")]
+    for command in re.split(r"&&|\|\||;|\s- |RUN ", " ".join(lines)):
+        if "pip install" in command:
+            assert "--no-input" in command
+        elif re.search(r"apt(-get)? .*install", command):
+            assert " -y " in command and "sudo DEBIAN_FRONTEND=noninteractive " in command
+
+
 def test_aws_cluster_has_an_idle_head_and_bounded_spot_workers():
     content = read(AWS)
     head, gpu = content["available_node_types"]["head"], content["available_node_types"]["gpu"]
