@@ -1,7 +1,8 @@
 """Read the edges of a topology from an edge-list file or from text such as `0-1 1-2`.
 
 Clients are given by number, from 0, or by their names in the dataset. A file may have a header, an
-index column as pandas and R write it, and columns of remarks.
+index column as pandas and R write it, and columns of remarks. A file that is no edge list may have
+one of the formats of `_graph_file`.
 
 `read_edges` tries `_by_number` and then `_by_name`. Each of them turns the input into a
 `TextTable`, which has a header, rows of (line number, cells), and notes about skipped lines. For a
@@ -23,6 +24,8 @@ from fedscale.data._client_names import NameIndex
 from fedscale.data._text_tables import Line, TextTable, split_header, to_number
 from fedscale.data.custom.table import join_first
 from fedscale.data.settings_files import read_unchanged
+from fedscale.graphs._graph_file import parse_markup, parse_matrix
+from fedscale.lazy import nx
 
 _SENDER_WORDS = {
     "sender", "source", "src", "from", "origin", "tail", "start", "tx", "u", "i", "1",
@@ -54,11 +57,73 @@ def read_edges(path: str, digest: str, text: str, clients: int, names: NodeNames
     """
     setting = f"graph.file={path}" if path else f"graph.edges={text:.40}"
     try:
-        content = read_unchanged(path, digest, comments=True) if path else text
-        pairs, warnings = _by_number_or_name(content, clients, names)
+        if path:
+            pairs, warnings = _read_file(path, digest, clients, names)
+        else:
+            pairs, warnings = _by_number_or_name(text, clients, names)
     except ValueError as error:
         raise ValueError(f"{setting}: {error}") from None
     return pairs, [f"{setting}: {warning}" for warning in warnings]
+
+
+def _read_file(path: str, digest: str, clients: int, names: NodeNames) -> _Edges:
+    """Read a file as an edge list if that is possible, and otherwise in another graph format."""
+    from fedscale.data.custom.delimited import read_text
+
+    lines = read_unchanged(path, digest, comments=True)
+    matrix_graph = parse_matrix(lines)
+    try:
+        pairs, warnings = _by_number_or_name(lines, clients, names)
+    except ValueError:
+        text, _ = read_text(path)
+        graph = matrix_graph or parse_markup(text)
+        if not graph:
+            raise
+        return _edges_of_graph(graph, clients, names)
+    if matrix_graph:
+        warnings.append(
+            "the file is read as an edge list, although it may be an adjacency matrix; if it is "
+            "one, put zeros on its diagonal"
+        )
+    return pairs, warnings
+
+
+def _edges_of_graph(graph: nx.Graph, clients: int, names: NodeNames) -> _Edges:
+    """Return the edges of a file's graph, in both directions if it is undirected."""
+    for *_, weight in graph.edges(data="weight", default=1):
+        if to_number(str(weight)) != 1:
+            raise ValueError(
+                f"the graph or adjacency matrix has the edge weight {weight!s:.40}; make every "
+                "weight 1, or return your mixing matrix from the draw() of an fs.Graph"
+            )
+    labels = {
+        node: str(attributes.get("label", attributes.get("name", node)))
+        for node, attributes in graph.nodes(data=True)
+    }
+    ends = [*graph.to_directed().edges()]
+    index = NameIndex([*names.training, *names.held_out])
+    is_numbered = sorted(labels.values()) == sorted(map(str, range(len(graph))))
+    if not is_numbered and any(index.find(label) is not None for label in labels.values()):
+        client_of = {node: index.number(label) for node, label in labels.items()}
+        pairs = _as_pairs([[client_of[u], client_of[v]] for u, v in ends])
+        return _among_training_clients(pairs, clients, names), []
+
+    if len(graph) != clients:
+        raise ValueError(
+            f"the graph or adjacency matrix has {len(graph)} nodes, but the run has {clients} "
+            f"clients; set data.clients={len(graph)}"
+        )
+    nodes = [*graph]
+    if all(label.isdecimal() for label in labels.values()):
+        nodes.sort(key=lambda node: int(labels[node]))
+    client_of = {node: client for client, node in enumerate(nodes)}
+    pairs = _as_pairs([[client_of[u], client_of[v]] for u, v in ends])
+    order = join_first([repr(labels[node]) for node in nodes], 3)
+    return pairs, [] if is_numbered else [f"the nodes {order} are the clients 0, 1, 2 and so on"]
+
+
+def _as_pairs(edges: list[list[int]]) -> np.ndarray:
+    return np.array(edges, np.int64).reshape(-1, 2)  # Without edges, the shape is (0, 2).
 
 
 def _by_number_or_name(content: list[Line] | str, clients: int, names: NodeNames) -> _Edges:
@@ -244,10 +309,9 @@ def _parse(table: TextTable, to_clients: Callable[[list[str]], list[int]], row_n
                 raise ValueError(
                     f"in the edge list, {row_noun} {line_number} has more than two values "
                     f"({cell[:40]!r}{column}); remove weights and attributes, and keep only the "
-                    "two client IDs"
+                    "two client IDs, or give a square adjacency matrix of zeros and ones"
                 )
-    edges = np.array(pairs, np.int64).reshape(-1, 2)  # Without edges, the shape is (0, 2).
-    return edges, [*notes, *columns.warnings]
+    return _as_pairs(pairs), [*notes, *columns.warnings]
 
 
 def _is_harmless(cell: str) -> bool:

@@ -108,13 +108,14 @@ def _hops(clients: int, distances: list[int]) -> np.ndarray:
 
 
 class GivenEdges(Directed):
-    """A fixed topology from an edge-list file or a NetworkX graph."""
+    """A fixed topology from a file or a NetworkX graph."""
 
     key: ClassVar[str] = "edge_list"
     derived: ClassVar[tuple[str, ...]] = ("sha256",)
 
     file: str = ""
-    """Path of a text or CSV file with a `sender receiver` pair of client IDs or names per line."""
+    """Path of an edge list with a `sender receiver` pair of client IDs or names per line, of an
+    adjacency matrix, or of a GML or GraphML file."""
     sha256: str = ""
     """Hash of the file, which is set automatically and replaces its path in the run ID."""
     edges: str = ""
@@ -322,9 +323,10 @@ def require_undirected(run: RunSettings) -> None:
 def _needs_symmetry(run: RunSettings) -> ValueError:
     """Return the error for a directed graph under a protocol that needs two-way links."""
     is_edge_list = isinstance(run.graph, GivenEdges)
-    remedy = "set graph.directed=false" if is_edge_list else "an undirected graph"
+    subject = "the edges are read as" if is_edge_list else "the graph is"
+    remedy = "set graph.directed=false" if is_edge_list else "choose an undirected graph"
     return ValueError(
-        f"{run.graph.as_setting}: the graph is directed, but {getattr(run, 'method', 'this run')} "
-        f"({run.regime.as_setting}) needs symmetric weights; use sgp (stochastic gradient "
-        f"push) or {remedy}"
+        f"{run.graph.as_setting}: {subject} directed, but {getattr(run, 'method', 'this run')} "
+        f"({run.regime.as_setting}) needs symmetric weights; {remedy}, or use sgp (stochastic "
+        "gradient push)"
     )
