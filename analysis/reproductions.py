@@ -166,7 +166,7 @@ def _tuned_values(paper: Paper) -> Iterator[str]:
             f"- {correct(row)}: `{_chosen(search)}`, of {len(search['trials'])} trials.{edge}\n"
         )
     if lines:
-        yield "[Races](../reference/reproduce.md#contributing-a-result) on validation data chose:\n"
+        yield "[Races](../../CONTRIBUTING.md#a-papers-results) on validation data chose:\n"
         yield "".join(lines)
     if untuned := trials.untuned_rows(paper, "cpu"):
         yield f"Not tuned yet: {', '.join(map(correct, untuned))}.\n"
