@@ -26,6 +26,7 @@ from tests.support import languages, records
 ROOT = Path(__file__).parents[2]
 PATHS = [
     ROOT / "README.md",
+    ROOT / "docs/index.md",
     ROOT / "docs/guide/installation.md",
     *sorted(ROOT.glob("docs/reference/*.md")),
     ROOT / "docs/results/performance.md",
