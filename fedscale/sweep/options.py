@@ -15,6 +15,7 @@ from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, scales
 from fedscale.config.overrides import COMMON_KEY_NAMES, normalize_flag, normalize_value
 from fedscale.placement import output
+from fedscale.placement._warning_filters import show_own_warnings
 from fedscale.records._credentials import without_credentials
 from fedscale.records.files import StoreError
 from fedscale.sweep.interrupt import STOPPED, build_resume_command, qualify_commands
@@ -302,6 +303,7 @@ def run_command(command: click.Command, arguments: Sequence[str] | None = None) 
 
     Invalid user input is reported in one line on stderr, without a traceback, and gives status 2.
     """
+    show_own_warnings()
     # A failed write to stdout or stderr is recorded instead of raised. `READER_GONE` holds the
     # errors of a closed pipe or terminal, which are no failure of the command.
     with output.tolerate_write_errors() as streams:
