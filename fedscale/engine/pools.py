@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 from fedscale.config import RunConfig
 from fedscale.engine._diagnosis import attach, blaming_this_node, diagnose
+from fedscale.engine._shared_arrays import fetch_arrays
 from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError
 from fedscale.lazy import quick_imports
 from fedscale.machine import describe_out_of_memory
+from fedscale.models.problem import Problem
 from fedscale.placement import output
 from fedscale.placement._gpus import UnusableGpuError, require_device
 from fedscale.placement._node_check import enter_folder, working_folder
@@ -145,6 +147,7 @@ class ClientWorkerActor:
 
     def call(self, method: Method, *args: Any) -> Any:
         """Call a method of the worker."""
+        args = tuple(fetch_arrays(arg) if isinstance(arg, Problem) else arg for arg in args)
         with self.capture.active(), blaming_this_node():
             return _dispatch(self.worker, method, args)
 

@@ -56,14 +56,16 @@ def _status(console: Console, text: str) -> AbstractContextManager[object]:
 
 def _cached_loader() -> Callable[[RunConfig], Problem]:
     """Return a function that loads a run's data and weights (its `Problem`), each only once."""
+    from fedscale.engine._shared_arrays import DistinctArrays
+    from fedscale.engine.problems import load_problem, problem_key
+
     problems: dict[tuple[Any, ...], Problem] = {}
+    arrays = DistinctArrays()
 
     def load(run: RunConfig) -> Problem:
-        from fedscale.engine.problems import load_problem, problem_key
-
         key = problem_key(run)
         if key not in problems:
-            problems[key] = load_problem(run)
+            problems[key] = arrays.share(load_problem(run))
         return problems[key]
 
     return load

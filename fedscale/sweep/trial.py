@@ -27,6 +27,7 @@ from fedscale.data.custom import loading
 from fedscale.data.custom.loading import UserData
 from fedscale.engine import pools
 from fedscale.engine._diagnosis import Diagnosis, diagnose
+from fedscale.engine._shared_arrays import fetch_arrays
 from fedscale.engine.orchestrator import RUN_ERRORS, RoundOrchestrator, Sink
 from fedscale.engine.problems import Problem, load_problem, problem_key
 from fedscale.lazy import quick_imports
@@ -214,9 +215,10 @@ class Trial(tune.Trainable):
         pool._on_progress = self._note_progress
 
         problem_ref = self.shared.problems.get(problem_key(config), self._problem_ref)
-        problem: Problem = (
-            self._load_problem(config) if problem_ref is None else ray.get(problem_ref)
-        )
+        if problem_ref is None:
+            problem = self._load_problem(config)
+        else:
+            problem = fetch_arrays(ray.get(problem_ref))
         # Workers in other processes fetch the data from Ray's object store themselves.
         problem_or_ref = problem_ref if has_actors and problem_ref is not None else problem
         label = self.shared.labels.get(config.run_id, "")
@@ -257,7 +259,7 @@ class Trial(tune.Trainable):
         for key, problem_ref in self.shared.problems.items():
             has_same_split = all(setting in key for setting in held_out)
             if config.warm_start and config.warm_start.sha256 in key and has_same_split:
-                shared_problem: Problem = ray.get(problem_ref)
+                shared_problem = fetch_arrays(ray.get(problem_ref))
                 return load_problem(config, shared_problem.saved_weights)
         return load_problem(config)
 

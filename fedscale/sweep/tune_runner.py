@@ -102,6 +102,8 @@ class TuneRunner:
         It is measured when it is first needed. With `--tune`, the runner of the test runs instead
         receives the value of the earlier runner, whose workers it reuses.
         """
+        self._problem_references: list[Any] = []
+        """The problems in Ray's object store, including those of the trials of `--tune`."""
         self._proposers: list[Proposer] = []
         self._started_runs = 0
         self._started_rounds = 0
@@ -143,6 +145,7 @@ class TuneRunner:
                 _activity.report("preparing", "sending the data and checking the nodes")
                 self._delete_replaced_results()
                 self.shared = self._broadcast(problems)
+                del problems  # From now on, only the object store needs to hold the arrays.
                 try:
                     yield from self._grid_and_search_stages()
                 finally:
@@ -281,12 +284,13 @@ class TuneRunner:
 
         Return the references to them, together with the settings that all trials share.
         """
-        import ray
-
+        from fedscale.engine._shared_arrays import put_problems
         from fedscale.sweep.trial import TrialContext
 
         plan = self.plan
         max_num_nodes = capacity.max_node_count(plan.address)
+        references = put_problems(problems.values(), max_num_nodes, self._problem_references)
+        self._problem_references += references
         searches_data = plan.space and any(key.startswith("data.") for key in plan.space.axes)
         # If the search varies data settings, each trial loads its own data. A dataset that the user
         # has passed as a Python object cannot be loaded from a file, so it is sent to the trials.
@@ -302,11 +306,7 @@ class TuneRunner:
             arrays=in_memory_datasets,
             axes=tuple(plan.sweep.axes),
             labels=plan.labels,
-            # Other nodes cannot read this machine's files, so `sent` includes their contents if
-            # there are several nodes.
-            problems={
-                key: ray.put(problem.sent(max_num_nodes)) for key, problem in problems.items()
-            },
+            problems=dict(zip(problems, references, strict=True)),
         )
 
     def _grid_and_search_stages(self) -> Stages:
@@ -494,18 +494,20 @@ def _tune_session(address: str) -> Iterator[None]:
 
 
 def load_problems(runs: list[RunConfig], stop: StopHandler) -> dict[tuple[Any, ...], Problem]:
-    """Load the datasets and pretrained weights that `runs` need, each only once.
+    """Load the datasets and pretrained weights that `runs` need, and keep one copy of each.
 
     Raise ConfigError if a run cannot partition its data, or its model or metric rejects the data.
     """
+    from fedscale.engine._shared_arrays import DistinctArrays
     from fedscale.engine.problems import load_problem, problem_key
     from fedscale.sweep._planning import run_checks
 
     problems: dict[tuple[Any, ...], Problem] = {}
+    arrays = DistinctArrays()
     for config in counted(runs, "loading data"):  # `counted` shows the loop's progress.
         key = problem_key(config)
         if key not in problems:
-            problems[key] = load_problem(config)
+            problems[key] = arrays.share(load_problem(config))
         stop.check()
 
     run_checks.check(runs, problems)

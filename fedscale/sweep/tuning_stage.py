@@ -278,6 +278,7 @@ def _test_runner(test_plan: Plan, validation_runner: ValidationRunner) -> TuneRu
     # The free memory was measured before the trials. A new measurement would be too low, because
     # the workers that the test runs will reuse already occupy memory.
     runner.free_memory = validation_runner.free_memory
+    runner._problem_references = validation_runner._problem_references
     return runner
 
 

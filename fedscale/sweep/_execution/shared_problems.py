@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Mapping
 from typing import Any
 
-import ray
-
 from fedscale.config import RunConfig
+from fedscale.engine._shared_arrays import put_problems
 from fedscale.engine.problems import load_problem, problem_key
 
 MAX_KEPT = 4
@@ -17,7 +16,7 @@ MAX_KEPT = 4
 class SearchedProblems:
     """Loads the problems other than the `known` ones, which all trials have from the start."""
 
-    def __init__(self, known: Collection[tuple[Any, ...]], num_nodes: int) -> None:
+    def __init__(self, known: Mapping[tuple[Any, ...], Any], num_nodes: int) -> None:
         self._known = known
         self._num_nodes = num_nodes
         self._references: dict[tuple[Any, ...], Any] = {}
@@ -34,5 +33,6 @@ class SearchedProblems:
                 return None
             if len(self._references) == MAX_KEPT:
                 del self._references[next(iter(self._references))]
-            self._references[key] = ray.put(problem.sent(self._num_nodes))
+            earlier = [*self._known.values(), *self._references.values()]
+            (self._references[key],) = put_problems([problem], self._num_nodes, earlier)
         return self._references[key]
