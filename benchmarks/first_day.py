@@ -1,4 +1,4 @@
-"""Rehearse the README's cluster commands with different numbers of granted GPUs.
+"""Rehearse the guide's cluster commands with different numbers of granted GPUs.
 
 Command: python benchmarks/first_day.py [--gpus 1 --gpus 3] [--log FILE]
 
@@ -58,7 +58,7 @@ def main(grants: tuple[int, ...], log: TextIO) -> None:
     """Rehearse once for each number of GPUs, and compare the results."""
     if not cloud.is_available():
         raise click.UsageError(f"this needs user namespaces and {', '.join(cloud.TOOLS)}")
-    commands = [first_day.shrink(line, first_day.SHRUNKEN) for line in first_day.readme_commands()]
+    commands = [first_day.shrink(line, first_day.SHRUNKEN) for line in first_day.guide_commands()]
     has_aws_cli = shutil.which("aws") is not None
     tell = partial(click.echo, err=True)
     outcomes = []

@@ -1,4 +1,4 @@
-"""The README's AWS commands work from the preview to `ray down`, and use every granted GPU.
+"""The guide's AWS commands work from the preview to `ray down`, and use every granted GPU.
 
 benchmarks/first_day.py is the long form. It also runs the doctor and the trial, trains all 24 runs,
 and compares the results of one GPU and of three.
@@ -24,13 +24,13 @@ def test_three_of_eight_gpus_are_granted_and_all_train():
         pytest.skip(f"needs user namespaces and {', '.join(cloud.TOOLS)}")
     commands = [
         first_day.shrink(command, first_day.SHRUNKEN | FEWER_RUNS)
-        for command in first_day.readme_commands()
+        for command in first_day.guide_commands()
         if not re.search("fedscale doctor|--name trial", command)
     ]
     with tempfile.TemporaryDirectory(prefix="day", dir="/tmp", ignore_cleanup_errors=True) as root:
         day = first_day.rehearse(Path(root), commands, GPUS, RUNS)
         first_day.check(day, GPUS, RUNS)
-    (promised,) = re.findall(r"estimated (\d+ GPU-hours)", (cloud.ROOT / "README.md").read_text())
+    (promised,) = re.findall(r"estimated (\d+ GPU-hours)", first_day.GUIDE.read_text())
     assert promised in day.output_of("--dry-run")
 
 
@@ -45,7 +45,5 @@ def test_the_lockstep_holds_a_run_while_another_gpu_idles_and_runs_wait(tmp_path
     assert may_train == [False, True, False, False, True]
 
 
-def test_the_readme_and_the_guide_give_the_same_commands():
-    guide = (cloud.ROOT / "docs/guide/clusters.md").read_text()
-    assert all(f"\n{command}\n" in guide for command in first_day.readme_commands())
-    assert first_day.DRIVER_OUTPUT in guide
+def test_the_guide_gives_the_command_that_prints_the_drivers_output():
+    assert first_day.DRIVER_OUTPUT in first_day.GUIDE.read_text()

@@ -138,7 +138,7 @@ def test_paper_scale_run_fits_on_the_aws_cluster():
 def test_the_manual_states_the_size_of_the_paid_sweep():
     sweep = runpy.run_path(str(ROOT / "sweeps/dfrost_eps.py"))["SWEEP"]._at_scale("paper")
     runs = (len(sweep.points("paper")) + len(sweep.reference_points())) * len(sweep.seeds)
-    assert f"full sweep has {runs} runs" in (ROOT / "docs/reference/clusters.md").read_text()
+    assert f"full sweep has {runs} runs" in (ROOT / "docs/guide/clusters.md").read_text()
 
 
 def test_on_premises_cluster_uses_autoscaler_v1():

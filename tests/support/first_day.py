@@ -1,6 +1,6 @@
-"""Run the README's cluster commands against the mock of AWS, with simulated GPUs.
+"""Run the guide's cluster commands against the mock of AWS, with simulated GPUs.
 
-The commands come from the README's text, and cluster.yaml changes only in its bucket's name. The
+The commands come from the guide's text, and cluster.yaml changes only in its bucket's name. The
 sweeps on the cluster get smaller data, a smaller model and fewer rounds. Nothing is installed:
 `pip` does nothing, and all machines use this environment.
 """
@@ -14,9 +14,10 @@ from pathlib import Path
 
 import psutil
 
-from tests.support import cloud, gpu_turns
+from tests.support import cloud, gpu_turns, tiny_datasets
 from tests.support.launcher import create_machine
 
+GUIDE = cloud.ROOT / "docs/guide/clusters.md"
 SCRIPT = "sweeps/dfrost_eps.py"
 SHRUNKEN = {
     "data.name": "fashion",
@@ -32,6 +33,21 @@ PATIENCE_S = 1200
 """The sweep counts as stuck if no GPU has worked for so long."""
 DRIVER_OUTPUT = "ray exec cluster.yaml 'tmux capture-pane -p -J -S -'"
 """The manual's command that prints the driver's output."""
+HOOK_CHECK = (
+    "ray exec cluster.yaml 'echo warnings: $PYTHONWARNINGS; "
+    "cd ~/fedscale && fedscale run fedavg local.name=mine.py:Mine --dry-run'"
+)
+"""Loads a class with a misspelt hook, in the environment that Ray gives a command."""
+MISSPELT_HOOK = """
+import fedscale as fs
+
+class Mine(fs.Local):
+    def train(self, clients):
+        return clients.fit().params
+
+    def recieve(self, neighbourhood, merged):
+        return merged
+"""
 AWS = '''#!{python}
 """`aws s3 sync BUCKET/PREFIX FOLDER`, for machines without the AWS CLI."""
 import sys
@@ -67,9 +83,16 @@ class Day:
         return output
 
 
-def readme_commands():
-    readme = (cloud.ROOT / "README.md").read_text()
-    (block,) = [text for text in re.findall(r"```sh\n(.*?)```", readme, re.S) if "ray up" in text]
+def guide_commands():
+    """Return the guide's recipe, with the copy of a dataset and `HOOK_CHECK` after `ray up`."""
+    recipe = _commands_beside("ray up")
+    started = recipe.index("ray up -y cluster.yaml") + 1
+    return [*recipe[:started], *_commands_beside("ray rsync-up"), HOOK_CHECK, *recipe[started:]]
+
+
+def _commands_beside(command):
+    blocks = re.findall(r"```sh\n(.*?)```", GUIDE.read_text(), re.S)
+    (block,) = [text for text in blocks if command in text]
     return [line for line in block.splitlines() if not line.startswith("#")]
 
 
@@ -108,6 +131,8 @@ def _prepare(laptop, real_aws_cli):
     create_machine(laptop.root, laptop.home.name, **({} if real_aws_cli else {"aws": AWS}))
     (laptop.project / SCRIPT).parent.mkdir()
     shutil.copy(cloud.ROOT / SCRIPT, laptop.project / SCRIPT)
+    (laptop.project / "mine.py").write_text(MISSPELT_HOOK)
+    tiny_datasets.mmafedb(laptop.home / ".cache/fedscale/mmafedb", per_class=1, rare=1)
     cluster = (cloud.ROOT / "cluster.yaml").read_text()
     (laptop.project / "cluster.yaml").write_text(cluster.replace("YOUR-BUCKET", cloud.BUCKET))
 
@@ -154,6 +179,9 @@ def check(day, gpus, runs):
     """Assert that all runs completed on all GPUs, were reported, and that nothing still costs."""
     import fedscale as fs
 
+    assert "warnings: ignore" in day.outputs[HOOK_CHECK], day.outputs[HOOK_CHECK]
+    assert "did you mean receive()?" in day.outputs[HOOK_CHECK], day.outputs[HOOK_CHECK]
+    assert re.search(r"mmafedb: \S+/.cache/fedscale/mmafedb", day.output_of("data fetch"))
     driver_output = day.outputs[DRIVER_OUTPUT]
     assert f"run {runs}/{runs}" in driver_output and "Traceback" not in driver_output, driver_output
     table = fs.load(day.results / "dfrost_eps", "runs")
