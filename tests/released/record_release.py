@@ -2,7 +2,8 @@
 
 With that release on PYTHONPATH, run `python ../record_release.py` in its folder here. It executes
 the runs of `interrupted.py` without Ray, then the sweep of `tuned.py` and the commands of
-`benchmark.py`, `stopped.py`, `merged.py` and `hospitals.py`, and writes `interrupted.tar.xz`.
+`benchmark.py`, `stopped.py`, `merged.py`, `hospitals.py` and `analysis.py`, and writes
+`interrupted.tar.xz`.
 """
 
 import inspect
@@ -95,6 +96,7 @@ def record_runs(folder):
             record_attempts(config, f"{folder}/results", label)
             continue
         sink = partial(api.Sink, sweep="interrupted", label=label)
+        sink.sweep = "interrupted"  # Since 0.11, the command is recorded in this folder.
         with mock.patch.object(api, "Sink", sink), suppress(KeyboardInterrupt):
             fs.run(
                 config, results=f"{folder}/results", on_measure=None if is_complete else interrupt
@@ -122,6 +124,8 @@ def record_tuning(folder):
 
 def record_benchmark(folder):
     """Store a benchmark's baselines and a comparison with them, and return the latter's table."""
+    if not Path("benchmark.py").exists():
+        return {}
     script = runpy.run_path("benchmark.py")
     with tempfile.TemporaryDirectory() as discarded:
         assert not run_command(cli, [*script["STORE"].split(), "--results", discarded])
@@ -230,6 +234,28 @@ def record_hospitals(folder):
         return script["read"]("hospitals")
 
 
+def analysis_tables():
+    """Return the values of each table of `analysis.py` by column."""
+    tables = runpy.run_path("analysis.py")["tables"]("analysis")
+    return {
+        name: {
+            str(key): json.loads(column.to_json(orient="values")) for key, column in table.items()
+        }
+        for name, table in tables.items()
+    }
+
+
+def record_analysis(folder):
+    """Store the sweeps of a Python program, and return the tables that it reads."""
+    if not Path("analysis.py").exists():
+        return {}
+    program = shutil.copy("analysis.py", folder)
+    with working_in(folder):
+        tables = analysis_tables()
+    Path(program).unlink()
+    return tables
+
+
 def custom_run_ids():
     """Return the run ID of a preset with each component and model in `parts`."""
     run_ids = {}
@@ -288,6 +314,7 @@ if __name__ == "__main__":
             "cleaned": record_cleaned(output),
             "merged": record_merged(output),
             "hospitals": record_hospitals(output),
+            "analysis": record_analysis(output),
             "definitions": definitions(),
             "hashed_names": hashed_names(),
         }

@@ -27,6 +27,7 @@ VERSIONS = (
     "dade2ebb",
     "d17800a2",
     "a3e8e23f",
+    "b1f9b944",
 )
 FOLDER = "results/interrupted"
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore:Field name")
@@ -67,7 +68,7 @@ def test_a_new_run_has_the_recorded_id_and_results(release):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", VERSIONS[3:], indirect=True)
+@pytest.mark.parametrize("release", VERSIONS[3:9], indirect=True)
 def test_models_train_as_they_did_on_every_path(release, monkeypatch):
     problems = []
     for label, expected in release.unstored.items():
@@ -128,7 +129,7 @@ def test_an_interrupted_sweep_resumes_to_the_same_results(release):
 @pytest.fixture
 def recorded_rounding(release, monkeypatch):
     """Round Optuna's suggestions as the recording CPU did, because run IDs hash every digit."""
-    if release.version in ("d17800a2", "a3e8e23f"):  # These search no real-valued setting.
+    if release.version in VERSIONS[7:]:  # These search no real-valued setting.
         return
     searched = "test-runs" if "test-runs" in release.stopped else "race-finalists"
     trials = fs.load(f"{searched}/main-validation", "runs")
@@ -154,6 +155,7 @@ def recorded_rounding(release, monkeypatch):
         *(("dade2ebb", name) for name in ("race-trials", "race-finalists")),
         ("d17800a2", "two-objectives"),
         ("a3e8e23f", "private-folds"),
+        ("b1f9b944", "search"),
     ],
     indirect=["release"],
 )

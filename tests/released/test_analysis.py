@@ -1,0 +1,20 @@
+"""A program of release 0.11 reuses its stored runs, and its tables keep their rows and columns."""
+
+import pytest
+from record_release import analysis_tables
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("without_ray", "without_figures")
+def test_tables_have_the_recorded_rows_and_columns(unpack_release, monkeypatch, capsys):
+    release = unpack_release("b1f9b944")
+    if not release.same_ids:
+        pytest.skip("the fixtures were recorded with another Python version")
+    monkeypatch.chdir(release.folder)
+    tables = analysis_tables()
+    assert "rounds in total" not in capsys.readouterr().out, "nothing is trained again"
+    assert tables.keys() == release.analysis.keys()
+    for name, expected in release.analysis.items():
+        assert [key for key in tables[name] if key in expected] == list(expected), name
+        for key, values in expected.items():
+            assert tables[name][key] == pytest.approx(values, abs=1e-6), (name, key)
