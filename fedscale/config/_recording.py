@@ -17,7 +17,7 @@ from fedscale.config import _setting_columns, _source_files
 from fedscale.config.run import RunConfig
 from fedscale.data.custom.loading import with_earlier_hashes
 from fedscale.identity._portable_hash import python_of
-from fedscale.identity._snapshot import Snapshot, take_snapshot
+from fedscale.identity._snapshot import Snapshot, read_script, take_snapshot
 from fedscale.part import Part
 from fedscale.records import _commands, _inputs, _invocation, _versions, files
 from fedscale.records._commands import COMMANDS, Command
@@ -51,7 +51,9 @@ def recording(
     time = datetime.now(timezone.utc).isoformat(timespec="microseconds")
     configs = list(configs)
     snapshots = {}
-    uses = list(_input_uses(configs, time))
+    project = _commands.file_digest(os.fsencode(os.getcwd()))[:16]
+    uses = list(_input_uses(configs, time, project))
+    read_script()  # The user may edit its modules while this command trains.
     for version, component in custom_components(configs).items():
         snapshot = snapshots[version.code] = _snapshot(component, version.code)
         use = Use(
@@ -62,7 +64,10 @@ def recording(
             is_object=snapshot.is_object,
             dependencies=snapshot.dependencies,
             file_digests=_source_files.digests(snapshot),
+            project=project,
             definitions=snapshot.definitions,
+            compiled=snapshot.compiled,
+            origins=snapshot.origins,
             architecture=snapshot.architecture,
             arguments=snapshot.arguments,
             python=python_of(version.code),
@@ -113,7 +118,7 @@ def _snapshot(component: type[Part], code: str) -> Snapshot:
     return taken[key]
 
 
-def _input_uses(configs: Sequence[RunConfig], time: str) -> Iterator[Use]:
+def _input_uses(configs: Sequence[RunConfig], time: str, project: str) -> Iterator[Use]:
     """Yield a use of each distinct file that the configurations read."""
     examples = {_input_settings(config): config for config in configs}
     readers = {
@@ -121,7 +126,6 @@ def _input_uses(configs: Sequence[RunConfig], time: str) -> Iterator[Use]:
         for config in examples.values()
         for version in _inputs.of_settings(config.flat())
     }
-    project = _commands.file_digest(os.fsencode(os.getcwd()))[:16]
     for version, config in readers.items():
         path = os.path.expanduser(version.location)
         definition = os.path.relpath(path) if os.path.exists(path) else ""

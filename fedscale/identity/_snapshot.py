@@ -14,6 +14,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cache
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from types import CodeType, FunctionType
@@ -33,6 +34,8 @@ from fedscale.records._versions import Architecture, Definition
 
 _Namespace = Mapping[str, Any]
 """The global variables of a module."""
+_first_contents: dict[int, tuple[SourceFileLoader, bytes]] = {}
+"""Each module's loader and source, by the loader's ID. Reloading a module gives it a new loader."""
 
 
 @dataclass
@@ -49,6 +52,8 @@ class Snapshot:
     is_object: bool = False
     dependencies: dict[str, str] = field(default_factory=dict)
     definitions: dict[str, Definition] = field(default_factory=dict)
+    compiled: dict[str, Definition] = field(default_factory=dict)
+    origins: dict[str, str] = field(default_factory=dict)
     architecture: Architecture | None = None
     arguments: str = ""
     portable_code: str = ""
@@ -81,7 +86,9 @@ def take_snapshot(component: type[Part]) -> Snapshot:
         snapshot.reference = snapshot.reference or _reference(target, namespace, path, content)
         module_path = path.removeprefix("external/").removesuffix(".py").replace("/", ".")
         module_path = module_path.removesuffix(".__init__")
-        tree = _parse(b"" if path in snapshot.edited else content)
+        snapshot.origins[module_path] = digest([os.path.realpath(namespace["__file__"])])
+        imported = _first_content(namespace, content)
+        tree = _parse(b"" if _was_edited(namespace, imported, functions) else imported)
         package = namespace.get("__package__") or ""
         sources[namespace["__name__"]] = ModuleSource(module_path, package, tree)
         if not snapshot.is_object and namespace["__name__"] == target.__module__:
@@ -94,6 +101,8 @@ def take_snapshot(component: type[Part]) -> Snapshot:
         snapshot.files[f"notebook_{component.slot}.py"] = cells.encode(errors="replace")
     text = SourceText(sources)
     snapshot.definitions = definitions(walk, text)
+    without_text = {module: source._replace(tree=_parse(b"")) for module, source in sources.items()}
+    snapshot.compiled = definitions(walk, SourceText(without_text))
     nodes = walk.nodes
     if component.slot == "backbone":
         nodes, snapshot.architecture = without_weights(walk)
@@ -104,17 +113,35 @@ def take_snapshot(component: type[Part]) -> Snapshot:
     return snapshot
 
 
+def read_script() -> tuple[tuple[str, str, bytes], ...]:
+    """Return the name, package and source of the running script and of the modules it imports."""
+    return tuple(
+        (namespace["__name__"], namespace.get("__package__") or "", _first_content(namespace, text))
+        for namespace, text in _with_imports([vars(sys.modules["__main__"])])
+    )
+
+
+def _first_content(namespace: _Namespace, content: bytes) -> bytes:
+    """Return what a module's file held when it was first read here after the module's import."""
+    loader = namespace.get("__loader__")
+    if not isinstance(loader, SourceFileLoader):
+        return content
+    return _first_contents.setdefault(id(loader), (loader, content))[1]
+
+
 def _with_script(architecture: Architecture) -> Architecture:
     """Add the running script's code, since an instance does not show what has set its weights."""
-    script = vars(sys.modules["__main__"])
-    sources = {}
-    for namespace, content in _with_imports([script]):
-        package = namespace.get("__package__") or ""
-        sources[namespace["__name__"]] = ModuleSource("", package, _parse(content))
-    if not sources:
+    files = read_script()
+    if not files:
         return architecture
-    texts = SourceText(sources).of_all_definitions()
-    return architecture._replace(script=_stored_paths(script)[1], script_code=digest(texts))
+    script = _stored_paths(vars(sys.modules["__main__"]))[1]
+    return architecture._replace(script=script, script_code=_hash_definitions(files))
+
+
+@cache
+def _hash_definitions(files: tuple[tuple[str, str, bytes], ...]) -> str:
+    sources = {name: ModuleSource("", package, _parse(content)) for name, package, content in files}
+    return digest(SourceText(sources).of_all_definitions())
 
 
 def _definition_hashes(walk: Walk, namespace: _Namespace) -> Iterator[tuple[str, str]]:
@@ -145,7 +172,7 @@ def _with_imports(namespaces: Iterable[_Namespace]) -> Iterator[tuple[_Namespace
         yield namespace, content
         package = namespace.get("__package__") or ""
         loaded = {**sys.modules, **namespace.get(modules.SIBLINGS, {})}
-        for name in [package, *_imported_names(_parse(content), package)]:
+        for name in [package, *_imports_of(content, package)]:
             if name in loaded:
                 pending.append(getattr(loaded[name], "__dict__", {}))
         parent_package = package.rpartition(".")[0]
@@ -157,6 +184,11 @@ def _parse(content: bytes) -> ast.Module:
         return ast.parse(content)
     except (SyntaxError, ValueError):  # The user is editing the file.
         return ast.parse("")
+
+
+@cache
+def _imports_of(content: bytes, package: str) -> list[str]:
+    return list(_imported_names(_parse(content), package))
 
 
 def _imported_names(node: ast.AST, package: str) -> Iterator[str]:

@@ -224,41 +224,13 @@ class StoredSweep:
 
         The later content may be a correction, or a program may have reused the file's name.
         """
-        versions = set(filter(self._was_overwritten, self._in_use))
+        outdated = set(filter(self._lineages.age, self._in_use))
         return {
             run_id: version
             for run_id in sorted(self.superseded)
             for version in self.dependencies[run_id]
-            if version in versions
+            if version.is_input and version in outdated
         }
-
-    def certainly_replaced(self, saved: Collection[str]) -> set[str]:
-        """Return the superseded runs whose models nobody needs, given the runs that are `saved`.
-
-        A completed run needs a completed and saved repetition, with the same settings and seed.
-        """
-        candidates = self.superseded - self.overwritten.keys()
-        completed = set(self.runs.loc[self.runs["status"] == "completed", "run_id"])
-        repetitions = self._verdict.repetitions
-        return {
-            run_id
-            for run_id in candidates
-            if run_id not in completed or any(other in saved for other in repetitions[run_id])
-        }
-
-    def _was_overwritten(self, version: Version) -> bool:
-        is_outdated_file = version.is_input and bool(self._lineages.age(version))
-        return is_outdated_file and not self._stems_from_edited_code(version, frozenset())
-
-    def _stems_from_edited_code(self, version: Version, visited: frozenset[Version]) -> bool:
-        """Return whether a version is outdated code, or weights that such code has trained."""
-        if not version.is_input:
-            return bool(self._lineages.age(version))
-        for source, run_ids in self.warm_start_sources(version):
-            used = {each for run_id in run_ids for each in source.dependencies[run_id]} - visited
-            if any(source._stems_from_edited_code(each, visited | used) for each in used):
-                return True
-        return False
 
     @cached_property
     def trials(self) -> dict[str, _trials.Trial]:
@@ -391,7 +363,7 @@ class StoredSweep:
     def _judge(self, runs: pd.DataFrame) -> _reruns.Verdict:
         was_edited = self.was_edited
         if not (was_edited or _reruns.may_have_versions(runs) or _reruns.evaluation_varies(runs)):
-            return _reruns.Verdict(set(runs["run_id"].tolist()), repetitions={}, copied=set())
+            return _reruns.Verdict(set(runs["run_id"].tolist()), copied=set())
         trials = self.trials if was_edited else {}
         tuned_keys = {}
         if was_edited:

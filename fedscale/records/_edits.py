@@ -19,11 +19,16 @@ def is_edit(first: Use, second: Use) -> bool:
     """Return whether the source of a component was edited between two uses, in either order."""
     if first.definitions is None or second.definitions is None:
         return _is_edit_by_files(first, second)
+    return _has_edit(first, second) or _has_edit(second, first)
+
+
+def _has_edit(first: Use, second: Use) -> bool:
+    """Compare each definition of `first` with that of `second` in the same form."""
+    others = [*(second.definitions or {}).items(), *second.compiled.items()]
     return any(
-        _was_edited(definition, second.definitions[other])
-        for name, definition in first.definitions.items()
-        for other in second.definitions
-        if _is_same_name(name, other)
+        _was_edited(definition, other) and _is_same_name(first, name, second, other_name)
+        for name, definition in (first.definitions or {}).items()
+        for other_name, other in others
     )
 
 
@@ -32,9 +37,12 @@ def _was_edited(first: Definition, second: Definition) -> bool:
     return first.form == second.form and first.text != second.text and first.value != second.value
 
 
-def _is_same_name(first: str, second: str) -> bool:
-    """Compare names such as "lab.rule:Rule", whose paths depend on the working directory."""
-    return first == second or first.endswith(f".{second}") or second.endswith(f".{first}")
+def _is_same_name(first: Use, name: str, second: Use, other_name: str) -> bool:
+    """Return whether two names such as "lab.rule:Rule" denote one definition."""
+    if first.resolve(name) == second.resolve(other_name):
+        return True
+    # A moved project and a co-author's copy keep only the paths from the working directory.
+    return name == other_name and first.project != second.project
 
 
 def _is_edit_by_files(first: Use, second: Use) -> bool:

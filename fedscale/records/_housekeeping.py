@@ -77,13 +77,13 @@ def resumable(sweep: StoredSweep) -> set[str]:
     return possibly_active(sweep).union(runs.loc[is_unfinished, "run_id"])
 
 
-def unneeded_checkpoints(sweep: StoredSweep) -> set[str]:
-    """Return the replaced runs and the runs of losing trials that still have a checkpoint."""
+def losing_checkpoints(sweep: StoredSweep) -> set[str]:
+    """Return the runs of losing trials that still have a checkpoint."""
     runs = sweep.runs
     ended = set(runs.loc[runs["status"] != "running", "run_id"])
     losers = {run_id for run_id, trial in sweep.trials.items() if trial.has_lost}
     saved = checkpoint_sizes(sweep.folder).keys()
-    unneeded = sweep.certainly_replaced(saved) | ((losers & ended) - _selected_trials(sweep))
+    unneeded = (losers & ended) - _selected_trials(sweep)
     return (unneeded & saved) - possibly_active(sweep)
 
 

@@ -18,8 +18,8 @@ _Entry = tuple[str, Use]
 class Lineages:
     """Groups the versions in one or several sweeps by component, however it was referred to.
 
-    `rule.py:Rule`, `rule:Rule` and `package.rule:Rule` are one component, but `a.py:Rule` and
-    `b.py:Rule` are two. The methods take the versions of the sweep whose uses are `own`.
+    `rule.py:Rule` and `rule:Rule` are one component, but `rule.py:Rule` and `old/rule.py:Rule`
+    are two. The methods take the versions of the sweep whose uses are `own`.
     """
 
     def __init__(
@@ -270,7 +270,7 @@ def _input_links(entries: Sequence[_Entry]) -> Iterator[tuple[Hashable, Hashable
 
 def _code_links(entries: Sequence[_Entry]) -> Iterator[tuple[Hashable, Hashable]]:
     """Yield pairs of keys that denote the same component."""
-    # A short name, such as "rule:Rule", is linked to a longer one only if it is unambiguous.
+    # A short name, such as "Rule", is linked to a definition only if it is unambiguous.
     expansions: dict[Hashable, set[Hashable]] = defaultdict(set)
     for sweep, use in entries:
         version = use.version
@@ -283,12 +283,10 @@ def _code_links(entries: Sequence[_Entry]) -> Iterator[tuple[Hashable, Hashable]
         if not location:
             continue
         scope = sweep if use.is_object else None
-        path = location.removesuffix(".py").split(".")
-        definition = ("definition", scope, version.slot, class_name, *path)
+        definition = ("definition", scope, version.slot, class_name, location.removesuffix(".py"))
         yield entry, definition
-        for start in range(1, len(path)):
-            suffix = ("definition", scope, version.slot, class_name, *path[start:])
-            expansions[suffix].add(definition)
+        if use.definition:
+            yield entry, ("origin", version.slot, use.resolve(use.definition))
         if ":" in version.name:
             expansions["name", sweep, version.slot, class_name].add(definition)
     for short_name, definitions in expansions.items():

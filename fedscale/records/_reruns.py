@@ -61,11 +61,9 @@ class _Run:
 
 
 class Verdict(NamedTuple):
-    """The runs of a sweep that still count, and what has replaced the others."""
+    """The runs of a sweep that still count."""
 
     kept: set[str]
-    repetitions: dict[str, set[str]]
-    """For a replaced run, the kept and completed runs with its settings, variant and seed."""
     copied: set[str]
     """The replaced runs that are kept under another run ID."""
 
@@ -140,50 +138,7 @@ def judge(
     distinct = sorted(by_seed.values(), key=lambda run: ranks[run.code])
     latest = {run.execution: run for run in distinct}
     copied = {run.id for run in described if latest.get(run.execution, run).is_copy_of(run)}
-    kept = [run for run in distinct if run.id not in copied]
-    kept_ids = {run.id for run in kept}
-    others = [run for run in described if run.id not in kept_ids]
-    return Verdict(kept_ids, _repetitions(others, kept, lineages), copied)
-
-
-def _repetitions(
-    replaced: Sequence[_Run], kept: Sequence[_Run], lineages: Lineages
-) -> dict[str, set[str]]:
-    """Match each replaced run with the completed runs that have certainly repeated it."""
-    peers: dict[tuple[str, int], list[_Run]] = defaultdict(list)
-    for run in [*replaced, *kept]:
-        peers[run.settings, run.seed].append(run)
-    completed = {run.id for run in kept if run.is_completed}
-
-    def repeats(new: _Run, old: _Run) -> bool:
-        by_slot = {version.slot: version for version in new.versions}
-        changed = [version for version in old.versions if version.slot in by_slot]
-        changed = [version for version in changed if by_slot[version.slot].code != version.code]
-        others = [peer for peer in peers[old.settings, old.seed] if peer.id != new.id]
-        in_use = {version for peer in others for version in peer.versions}
-        if not all(_is_same_variant(lineages, by_slot[v.slot], v, in_use) for v in changed):
-            return False
-        return not changed or _difference(lineages, new.versions, old.versions) is not None
-
-    return {
-        old.id: {
-            new.id
-            for new in peers[old.settings, old.seed]
-            if new.id in completed and (new.is_copy_of(old) or repeats(new, old))
-        }
-        for old in replaced
-    }
-
-
-def _is_same_variant(
-    lineages: Lineages, new: Version, old: Version, in_use: Collection[Version]
-) -> bool:
-    """Return whether `new` was built like `old`, and like no other variant that is `in_use`."""
-    arguments = lineages.arguments(old)
-    if arguments and lineages.arguments(new) not in (arguments, ""):
-        return False
-    siblings = [other for other in in_use if lineages.is_variant(old, other)]
-    return not any(lineages.arguments(other) == arguments for other in siblings)
+    return Verdict({run.id for run in distinct} - copied, copied)
 
 
 class _Difference(Enum):

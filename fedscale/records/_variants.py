@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedscale.records import _reruns
@@ -41,7 +41,7 @@ class _Model:
     """The instances that tables average. The first one lends its hash to the others."""
 
     first: Version
-    results: set[Hashable] = field(default_factory=set)
+    results: set[Hashable]
     """The configurations and seeds with which they have completed."""
 
 
@@ -49,7 +49,8 @@ def shown_hashes(runs: pd.DataFrame, versions: _Versions, lineages: Lineages) ->
     """Return the hash to show for each further instance of a model with other random weights.
 
     A model has one result for each seed. An instance that repeats a seed therefore starts another
-    model, which also keeps apart the weights that only seem to be random.
+    model, which also keeps apart the weights that only seem to be random. An instance that could
+    belong to several models joins none of them.
     """
     in_use = {version for run_id in runs["run_id"] for version in versions[run_id]}
     instances = lineages.instances(in_use)
@@ -65,13 +66,12 @@ def shown_hashes(runs: pd.DataFrame, versions: _Versions, lineages: Lineages) ->
     shown = {}
     for version in instances:
         lacking = (model for model in models if model.results.isdisjoint(results[version]))
-        model = next((m for m in lacking if lineages.is_same_model(m.first, version)), None)
-        if model is None:
-            model = _Model(version)
-            models.append(model)
-        else:
-            shown[version] = model.first.code
-        model.results |= results[version]
+        matches = [model for model in lacking if lineages.is_same_model(model.first, version)]
+        if not matches:
+            models.append(_Model(version, results[version]))
+        elif len(matches) == 1:
+            shown[version] = matches[0].first.code
+            matches[0].results |= results[version]
     return shown
 
 

@@ -104,7 +104,7 @@ class Use:
     steps: dict[str, Step] = field(default_factory=dict)
     """The place of each of the `hashes` in its history. Releases before 0.9 did not store it."""
     project: str = ""
-    """For a file, a hash of the working directory."""
+    """A hash of the working directory. Releases before 0.12 stored it only for files."""
     sources: list[str] = field(default_factory=list)
     """For a warm start, the IDs of the runs whose weights it reads."""
     source_digests: list[str] = field(default_factory=list)
@@ -113,6 +113,10 @@ class Use:
     """For a warm start, the hashes of the weights from which the saved runs have started."""
     definitions: dict[str, Definition] | None = None
     """The user's classes and functions, by "module:Name". Releases before 0.11 stored none."""
+    compiled: dict[str, Definition] = field(default_factory=dict)
+    """The bytecode of the user's functions, to compare with a use whose text is unknown."""
+    origins: dict[str, str] = field(default_factory=dict)
+    """A hash of the resolved path of each module in `definitions`."""
     architecture: Architecture | None = None
     """None unless it is a model that holds its initial weights."""
     arguments: str = ""
@@ -128,6 +132,11 @@ class Use:
     def hashes(self) -> dict[str, str]:
         """The version's own hash under the key "", and its `dependencies`."""
         return {"": self.version.code, **self.dependencies}
+
+    def resolve(self, definition: str) -> str:
+        """Return a form of "module:Name" that does not depend on the working directory."""
+        module, _, name = definition.rpartition(":")
+        return f"{self.origins.get(module, module)}:{name}"
 
 
 USES = Documents("_versions", Use)

@@ -241,7 +241,7 @@ def test_tuned_sweeps_add_up_and_know_their_code(project, capsys, monkeypatch):
     assert set(fs.load("results/ablation")["version_status"]) == {"current"}
 
     assert fedscale("runs clean results/main --yes") == 0
-    assert "kept the models of" in capsys.readouterr().out  # No run has repeated the old winner.
+    assert "kept the models of" in capsys.readouterr().out
     assert fedscale("runs clean results/main-validation version_status=superseded --yes") == 0
     kept = list(checkpoint.saved_runs("results", "main-validation"))
     winners = fs.load("results/main", "runs")

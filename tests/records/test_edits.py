@@ -1,5 +1,6 @@
 """What counts as an edit, as a variant and as the same model, and what may then be deleted."""
 
+import importlib
 import json
 import runpy
 import shutil
@@ -130,6 +131,12 @@ def test_other_weights_or_a_repeated_seed_make_another_model():
     assert groups == [[0], [0, 1], [2, 3]] and "several variants of Linear" in said
 
 
+def test_an_instance_that_fits_two_models_joins_neither():
+    for seed in [0, 1, 0, 1, 2, 3]:
+        save(nn.Linear(20, 20), seed)
+    assert hashes_by_seed()[0] == [[0, 1], [0, 1], [2], [3]]
+
+
 @pytest.mark.slow
 def test_a_loop_of_release_0_10_loads_whole():
     configs = [save(nn.Sequential(nn.Linear(4, width))) for width in (2, 3)]
@@ -170,10 +177,8 @@ def test_an_edit_replaces_only_the_variants_that_were_repeated(capsys):
     assert statuses("results/s", *old) == "current current"
     run_rules(3, [2], status="failed")
     assert statuses("results/s", *old) == "stale superseded"
-    assert fedscale("runs clean --yes") == 0
-    assert "kept the models of 1 superseded run" in capsys.readouterr().out
     run_rules(4, [2])
-    assert fedscale("runs clean --yes") == 0
+    assert fedscale("runs clean results version_status=superseded --yes") == 0
     assert "cannot see other results folders" in capsys.readouterr().out
     saved = checkpoint.saved_runs("results", "s")
     assert [config.run_id in saved for config in old] == [True, False]
@@ -233,10 +238,6 @@ def test_an_edit_replaces_only_the_same_value_of_a_command_line_argument():
     old = [run_with_width("4"), run_with_width("16")]
     run_with_width("4", "nn.functional.tanh")
     assert statuses("results/s", *old) == "superseded stale"
-    run_with_width("32", "nn.functional.tanh")
-    assert fedscale("runs clean --yes") == 0
-    saved = checkpoint.saved_runs("results", "s")
-    assert [config.run_id in saved for config in old] == [False, True]
 
 
 def test_a_docstring_does_not_turn_a_variant_into_an_edit():
@@ -271,3 +272,76 @@ def test_the_shown_hash_selects_all_instances_of_a_model(prefix):
     configs = [save(nn.Linear(9, width), seed) for seed, width in enumerate([8, 8, 9])]
     assert fedscale(f"runs clean results/s {prefix}{configs[0].code('backbone')} --yes") == 0
     assert set(checkpoint.saved_runs("results", "s")) == {configs[2].run_id}
+
+
+MODEL = """
+from torch import nn
+
+SLOPE = 0.25
+
+def make(width=4):
+    return nn.Sequential(nn.Linear(9, width), nn.LeakyReLU(SLOPE))
+"""
+
+
+def write_model(path, source=MODEL):
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).write_text(source)
+
+
+@pytest.mark.slow_except("mine.py-lab/mine.py")
+@pytest.mark.parametrize(
+    ("first", "second"), [("mine.py", "lab/mine.py"), ("../a/lab/mine.py", "../b/lab/mine.py")]
+)
+def test_files_with_one_name_are_no_versions_of_each_other(first, second):
+    write_model(first)
+    write_model(second, MODEL.replace("0.25", "0.5"))
+    configs = [save(f"{path}:make") for path in (second, first)]
+    assert statuses("results/s", *configs) == "current current"
+
+
+def test_an_edit_is_found_from_another_working_directory(project, monkeypatch):
+    write_model("lab/mine.py")
+    old = save("lab/mine.py:make")
+    write_model("lab/mine.py", MODEL.replace("0.25", "0.5"))
+    monkeypatch.chdir("lab")
+    Path("results").symlink_to(project / "results")
+    assert statuses("results/s", old, save("mine.py:make")) == "superseded current"
+
+
+STUDY = """
+from functools import partial
+import mine
+
+if has_baseline:
+    save("mlp")
+for width in (4, 6):
+    edit(width)
+    configs.append(save(partial(mine.make, width)))
+"""
+
+
+@pytest.mark.slow_except("LeakyReLU-ELU-False-4")
+@pytest.mark.parametrize(
+    ("old", "new", "has_baseline", "edited_before"),
+    [
+        ("LeakyReLU", "ELU", False, 4),
+        ("LeakyReLU", "ELU", False, 6),
+        ("0.25", "0.5", True, 4),
+        ("0.25", "0.5", False, 6),
+    ],
+)
+def test_an_edit_while_a_script_runs_is_an_edit(old, new, has_baseline, edited_before):
+    def edit(width):
+        if width == edited_before:
+            write_model("mine.py", MODEL.replace(old, new))
+
+    write_model("mine.py")
+    Path("study.py").write_text(STUDY)
+    configs = []
+    names = {"save": save, "edit": edit, "configs": configs, "has_baseline": has_baseline}
+    runpy.run_path("study.py", names, run_name="__main__")
+    assert statuses("results/s", *configs) == "current current"
+    importlib.reload(sys.modules["mine"])
+    runpy.run_path("study.py", names, run_name="__main__")
+    assert statuses("results/s", *configs) == "superseded superseded current current"

@@ -51,8 +51,10 @@ def test_a_wrong_selector_removes_nothing(run_ids, tmp_path, capsys, selectors):
     assert capsys.readouterr().err.count("\n") == 1 and len(checkpoint_files(tmp_path)) == 8
 
 
-@pytest.mark.slow_except("clean results-4")
-@pytest.mark.parametrize(("command", "left"), [("clean results", 4), ("remove results aaaa", 2)])
+@pytest.mark.slow_except("clean results aaaa-4")
+@pytest.mark.parametrize(
+    ("command", "left"), [("clean results aaaa", 4), ("remove results aaaa", 2)]
+)
 def test_deleting_asks_and_respects_the_lock(run_ids, tmp_path, monkeypatch, capsys, command, left):
     def answer(text, options=""):
         monkeypatch.setattr("sys.stdin", io.StringIO(text))
@@ -72,6 +74,15 @@ def test_deleting_asks_and_respects_the_lock(run_ids, tmp_path, monkeypatch, cap
     assert len(fs.load("results/s", "runs", replaced=True)) == left
 
 
+def test_plain_cleaning_lists_superseded_models_and_keeps_them(run_ids, tmp_path, capsys):
+    assert fedscale("runs clean --yes") == 0
+    output = capsys.readouterr().out
+    assert [run_id in output for run_id in run_ids.values()] == [True, False, True, False]
+    assert "2 superseded runs (4.0 kB)" in output and len(checkpoint_files(tmp_path)) == 8
+    remedy = output.split("`")[1].removeprefix("fedscale ")
+    assert fedscale(f"{remedy} --yes") == 0 and len(checkpoint_files(tmp_path)) == 4
+
+
 @pytest.mark.slow
 def test_an_unfinished_single_run_is_removed_only_by_its_id(run_ids):
     run_id = records.write("results", "runs", records.config(), status="running", upto=2)
@@ -88,7 +99,7 @@ def test_tuning_another_method_warns_and_frees_no_further_checkpoint(run_ids, tm
         _selection_updates.add(folder, [winner])
     (warning,) = caplog.messages
     assert "its earlier runs of dfrost count as unselected" in warning
-    assert fedscale("runs clean results/s --yes") == 0
+    assert fedscale("runs clean results/s version_status=superseded --yes") == 0
     kept = {path.stem for path in checkpoint_files(tmp_path)}
     assert kept == {run_ids["bbbb", 0], run_ids["bbbb", 1], "a"}
 

@@ -114,12 +114,12 @@ def test_a_changed_file_replaces_all_seeds_once_it_repeats_one():
 
 
 @pytest.mark.slow
-def test_warm_starts_that_were_repeated_after_an_edit_are_cleaned():
+def test_warm_starts_that_were_repeated_after_an_edit_keep_their_models():
     for factor in (1, 2):
         write_method(factor)
         train("results", method="mine.py:Mine")
         train("results", "results/runs", **{"warm_start.run": "Mine"})
-    assert models_after_cleaning("results") == 2
+    assert models_after_cleaning("results") == 4
 
 
 def fine_tune(results, source):

@@ -9,6 +9,7 @@ import sys
 import warnings
 from collections import defaultdict
 from itertools import product
+from pathlib import Path
 from unittest import mock
 
 import numpy as np
@@ -73,7 +74,13 @@ class Project:
         self.stored["main", "Mine", dataset, self.latest][0] = False
 
     def clean(self):
+        """Add a search, whose losing trial is the only run that loses its model."""
+        assert sweep("fedavg local.lr=0.01..1 --search optuna --num-samples 2 --seeds 0", "s") == 0
+        best = fs.load_study("results/s").best_trial.user_attrs["trial"]
+        (loser,) = fs.load("results/s", "runs").query(f"trial != {best}")["run_id"]
+        before = set(Path("results").glob("*/_state/*.safetensors"))
         assert fedscale("runs clean --yes") == 0
+        assert [path.stem for path in before if not path.exists()] == [loser]
 
     def remove_superseded(self):
         superseded = self.stored.keys() - self.shown()

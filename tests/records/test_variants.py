@@ -21,7 +21,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.engine.orchestrator import RoundOrchestrator
-from fedscale.records import checkpoint
+from fedscale.records import _edits, checkpoint
 from tests.support.edited_project import SMALL, fedscale
 
 pytestmark = pytest.mark.usefixtures("project")
@@ -99,7 +99,6 @@ class User:
         self.namespace = {"train": self.train}
         self.gain = 1
         self.runs = {}
-        self.deleted = set()
 
     def loop(self, widths, seeds, fault=None):
         model = KINDS[self.kind]
@@ -160,16 +159,12 @@ class User:
             assert ("leaves out" in table.to_markdown()) == bool(hidden)
 
     def clean(self):
+        """Clean, also while every difference is mistaken for an edit."""
         before = checkpoint.saved_runs("results", self.name)
-        assert fedscale("runs clean results --yes") == 0
-        saved = checkpoint.saved_runs("results", self.name)
-        completed = self.completed
-        kept = {(run.width, run.gain, run.seed) for key, run in completed.items() if key in saved}
-        deleted = (before - saved) & completed.keys()
-        for run in map(completed.get, deleted):
-            assert run.gain != self.gain
-            assert any((run.width, gain, run.seed) in kept for gain in range(run.gain + 1, 99))
-        return len(deleted)
+        for mistake in (nullcontext(), mock.patch.object(_edits, "is_edit", return_value=True)):
+            with mistake:
+                assert fedscale("runs clean results --yes") == 0
+            assert checkpoint.saved_runs("results", self.name) == before >= self.completed.keys()
 
 
 def load(*arguments, **options):
@@ -201,9 +196,9 @@ def test_the_three_rules_hold_after_any_history(kind, where, sweeps):
     user = User(kind, where, sweeps)
     user.loop([4], [0, 1])
     user.loop([6], [0])  # The script changes, but the model's source does not.
-    assert user.clean() == 0
+    user.clean()
     user.edit([4], [0])
-    assert user.clean() == 1
+    user.clean()
     faults = [None] if sweeps else ["fail", "diverge", "interrupt"]
     steps = [
         lambda: user.edit([rng.choice([4, 6])], [0], rng.choice(faults)),

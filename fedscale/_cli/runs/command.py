@@ -56,8 +56,8 @@ def _show(
 
 @runs.command(
     "clean",
-    help="Delete the checkpoints of the selected runs or, by default, of losing trials and of "
-    "superseded runs that a completed run has repeated. All results stay.",
+    help="Delete the checkpoints of the selected runs or, by default, of losing trials. "
+    "Superseded runs are only listed unless they are selected. All results stay.",
     epilog=_SELECTORS,
 )
 @_optional_folder

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -12,7 +13,6 @@ from fedscale._cli.runs import listing, selecting
 from fedscale.config import ConfigError
 from fedscale.records import (
     _checkpoint_files,
-    _conflicts,
     _housekeeping,
     _retention,
     files,
@@ -29,7 +29,10 @@ _OTHER_FOLDERS = (
 
 
 def clean(folder: str, *, yes: bool, dry_run: bool) -> None:
-    """Delete the checkpoints of losing trials, and of runs that a completed run has replaced."""
+    """Delete the checkpoints of losing trials, and list those of superseded runs.
+
+    That a run is superseded is an inference, which can be wrong. Only a selector acts on it.
+    """
     sweeps = selecting.open_sweeps(folder)
     trials = files.join(sweeps[0].root, sweeps[0].name + VALIDATION)
     if len(sweeps) == 1 and reading.is_sweep(trials):
@@ -42,14 +45,14 @@ def clean(folder: str, *, yes: bool, dry_run: bool) -> None:
         print(f"skipped, because a sweep is running there: {running}")
     with _reopened(idle, dry_run) as reopened:
         chosen = _without_sources(
-            {sweep: _housekeeping.unneeded_checkpoints(sweep) for sweep in reopened}
+            {sweep: _housekeeping.losing_checkpoints(sweep) for sweep in reopened}
         )
         for sweep in reopened:
-            _explain_kept_models(sweep)
+            _list_superseded(sweep)
             for run_id in _housekeeping.duplicate_checkpoints(sweep):
                 listing.echo(f"{run_id} has a duplicate checkpoint, which cleaning deletes")
         if not chosen:
-            print("no losing trial or superseded run has a checkpoint to delete")
+            print("no losing trial has a checkpoint to delete")
         elif _is_confirmed(chosen, "the checkpoints", yes=yes, dry_run=dry_run):
             _remove_checkpoints(chosen)
         else:
@@ -59,17 +62,18 @@ def clean(folder: str, *, yes: bool, dry_run: bool) -> None:
                 _housekeeping.remove_leftovers(sweep)
 
 
-def _explain_kept_models(sweep: StoredSweep) -> None:
+def _list_superseded(sweep: StoredSweep) -> None:
     saved = _housekeeping.checkpoint_sizes(sweep.folder).keys()
-    for note in _conflicts.left_out(sweep, sweep.overwritten):
-        listing.echo(f"{note} Cleaning keeps their models.")
-    kept = (sweep.superseded & saved) - sweep.overwritten.keys()
-    if kept := kept - _housekeeping.unneeded_checkpoints(sweep):
-        listing.echo(
-            f"kept the models of {len(kept)} superseded {'run' if len(kept) == 1 else 'runs'} in "
-            f"'{sweep.name}' that no completed run has certainly repeated with the same settings "
-            "and seed; to delete them, run `fedscale runs clean FOLDER version_status=superseded`"
-        )
+    kept = (sweep.superseded & saved) - _housekeeping.losing_checkpoints(sweep)
+    if not kept:
+        return
+    size = listing.print_runs({sweep: sweep.runs[sweep.runs["run_id"].isin(kept)]})
+    folder = shlex.quote(files.display_path(sweep.folder))
+    listing.echo(
+        f"kept the models of {len(kept)} superseded {'run' if len(kept) == 1 else 'runs'} "
+        f"({decimal(size)}); to delete them, run `fedscale runs clean {folder} "
+        "version_status=superseded`"
+    )
 
 
 def clean_selected(folder: str, selectors: Sequence[str], *, yes: bool, dry_run: bool) -> None:
