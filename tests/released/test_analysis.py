@@ -1,5 +1,6 @@
 """A program of release 0.11 reuses its stored runs, and its tables keep their rows and columns."""
 
+import pandas as pd
 import pytest
 from record_release import analysis_tables
 
@@ -16,5 +17,5 @@ def test_tables_have_the_recorded_rows_and_columns(unpack_release, monkeypatch, 
     assert tables.keys() == release.analysis.keys()
     for name, expected in release.analysis.items():
         assert [key for key in tables[name] if key in expected] == list(expected), name
-        for key, values in expected.items():
-            assert tables[name][key] == pytest.approx(values, abs=1e-6), (name, key)
+        actual = pd.DataFrame(tables[name])[list(expected)]
+        pd.testing.assert_frame_equal(actual, pd.DataFrame(expected), atol=1e-6, obj=name)
