@@ -1,5 +1,6 @@
 """Effect of τ_a, SSD-FL's training instances per cycle (paper: figures 2 and 10a).
 
+`ssdfl_periods` answers in minutes, with SSD-FL alone.
 For the other readings of the paper, add `--objective accuracy`, or
 `--objective accuracy regime.mix_after=batch local.steps=94` (one epoch with `--scale paper`).
 """
@@ -9,7 +10,7 @@ from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="ssdfl_taua",
-    about="Sweep τ_a, the training instances per cycle.",
+    about="Sweep τ_a, the training instances per cycle. ssdfl_periods is much quicker.",
     methods=("ssdfl", "sdfl", "pdfl", "stc", "cstc"),
     cases={
         "mild": {"data.labels_per_client": 3},

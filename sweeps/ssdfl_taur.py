@@ -1,5 +1,6 @@
 """Effect of τ_r, SSD-FL's global mixing steps per cycle.
 
+`ssdfl_periods` answers in minutes, with SSD-FL alone.
 The thresholds are relative to the best score. `fedscale reproduce ssdfl table1` has the paper's.
 """
 
@@ -8,7 +9,7 @@ from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="ssdfl_taur",
-    about="Sweep τ_r, the number of global mixing steps per cycle.",
+    about="Sweep τ_r, the global mixing steps per cycle. ssdfl_periods is much quicker.",
     methods=("ssdfl", "sdfl", "pdfl", "stc", "cstc"),
     cases={
         "mild": {"data.labels_per_client": 3},

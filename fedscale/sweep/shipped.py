@@ -21,7 +21,7 @@ from fedscale.sweep.sweep import Sweep
 _GENERAL = "Baselines, benchmarks and features"
 _PAPERS = {"dfrost": "D-FROST", "ssdfl": "SSD-FL", "fedopal": "FedOPAL"}
 """The heading of the sweeps whose names start with each prefix."""
-_MAIN = ("dfrost_eps", "dfrost_lambda", "fedopal_mu", "ssdfl_taua", "ssdfl_taur")
+_MAIN = ("dfrost_eps", "dfrost_lambda", "fedopal_mu", "ssdfl_periods", "ssdfl_taua", "ssdfl_taur")
 _SUPERSEDED = {
     "dfrost_anneal": "dfrost figure13",
     "dfrost_backbones": "dfrost figure11",

@@ -57,7 +57,7 @@ def test_listing_and_hints_for_unknown_names(capsys):
     output = capsys.readouterr().out
     assert re.search(r"(?m)^dfrost_topology +fedscale reproduce dfrost table3", output)
     names = re.findall(r"(?m)^(\w+)  ", shipped.format_list())
-    assert names[:5] == ["dfrost_eps", "dfrost_lambda", "fedopal_mu", "ssdfl_taua", "ssdfl_taur"]
+    assert names[:4] == ["dfrost_eps", "dfrost_lambda", "fedopal_mu", "ssdfl_periods"]
     assert sorted(names) == sorted(shipped.scripts())
     assert shipped.scripts().keys() & METHODS.keys() == {"fedopal_gossip"}
     assert shipped.find("fedopal_gossip") is None
