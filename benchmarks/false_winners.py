@@ -2,16 +2,19 @@
 
 Command: python benchmarks/false_winners.py [--datasets 400] [--patients 300]
 
-Two logistic regressions of scikit-learn, trained by SGD with three seeds, stand in for two methods.
-Each reads its own ten features. The five folds and the intervals are fedscale's. In "noise", the
-labels are coin flips. In "tie", both sets of features are equally informative. In the planted
+Two logistic regressions of scikit-learn, trained by SGD, stand in for two methods. Each reads its
+own ten features. The five folds and the intervals are fedscale's. In "noise", the labels are coin
+flips. In "tie", both sets of features are equally informative. In "seed matters", they are too, but
+training starts from large random weights, which the folds of a seed share. In the planted
 scenarios, the second set is more informative, and only that winner counts. The true difference is
-measured on 5,000 new patients. The interval over seeds ignores the choice of patients.
+measured on 5,000 new patients. A table has three seeds, unless its name says otherwise. The
+interval over seeds ignores the choice of patients, and that over folds ignores the initial weights.
 """
 
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
 
 import click
 import numpy as np
@@ -25,8 +28,16 @@ from fedscale.report._table.samples import RunValue, Sample, collect, with_diffe
 FOLDS = Folds(total=5, tested=(0, 1, 2, 3, 4))
 SEEDS = (0, 1, 2)
 FEATURES = 10
-SCENARIOS = {"noise": (0, 0), "tie": (1, 1), "planted, small": (1, 1.6), "planted, large": (1, 2.4)}
-"""For each method, the distance between the classes' means in its features."""
+SCENARIOS = {
+    "noise": (0, 0, 0),
+    "tie": (1, 1, 0),
+    "planted, small": (1, 1.6, 0),
+    "planted, large": (1, 2.4, 0),
+    "seed matters": (2, 2, 3),
+}
+"""The distance between the classes' means in each method's features, and the standard deviation of
+the initial weights."""
+TABLES = {"1 seed": 1, "2 seeds": 2, "table": 3}
 TOLERATED_RATE = 0.05
 
 
@@ -37,10 +48,12 @@ def draw(labels: np.ndarray, distance: float, rng: np.random.Generator) -> np.nd
 
 
 def cross_validate(
-    labels: np.ndarray, folds: np.ndarray, distance: float, rng: np.random.Generator
-) -> tuple[Sample, float]:
-    """Return a method's cell of the table, and the accuracy of its last model on new patients."""
+    labels: np.ndarray, folds: np.ndarray, distance: float, scale: float, rng: np.random.Generator
+) -> tuple[list[RunValue], float]:
+    """Return a method's runs, and the accuracy of its last model on new patients."""
     features = draw(labels, distance, rng)
+    shape = (len(SEEDS), FEATURES)
+    initial_weights = rng.normal(0, scale, shape) if scale else np.zeros(shape)
     runs = []
     for fold in FOLDS.tested:
         is_test = folds == fold
@@ -48,12 +61,18 @@ def cross_validate(
             model = SGDClassifier(
                 "log_loss", learning_rate="constant", eta0=0.01, max_iter=5, tol=None
             )
-            model.set_params(random_state=seed).fit(features[~is_test], labels[~is_test])
+            model.set_params(random_state=seed)
+            model.fit(features[~is_test], labels[~is_test], coef_init=initial_weights[seed].copy())
             accuracy = float(np.mean(model.predict(features[is_test]) == labels[is_test]))
             runs.append(RunValue(f"{seed}-{fold}", seed, "completed", accuracy, fold=fold))
     new_labels = rng.integers(2, size=5000)
     true_accuracy = np.mean(model.predict(draw(new_labels, distance, rng)) == new_labels)
-    return collect(runs, None, FOLDS), float(true_accuracy)
+    return runs, float(true_accuracy)
+
+
+def cell(runs: list[RunValue], num_seeds: int = len(SEEDS)) -> Sample:
+    """Return the cell of a table with the first seeds."""
+    return collect([run for run in runs if run.seed in SEEDS[:num_seeds]], None, FOLDS)
 
 
 def winner(first: Sample, second: Sample, is_adaptive: bool = False) -> int:
@@ -63,21 +82,33 @@ def winner(first: Sample, second: Sample, is_adaptive: bool = False) -> int:
     return int(np.sign(mean)) if abs(mean) > half_width else 0
 
 
+def winner_over_folds(first: Sample, second: Sample) -> int:
+    """Return the `winner` by the interval over folds alone."""
+    by_fold = second.folds.minus(first.folds)
+    mean = second.mean - first.mean
+    return int(np.sign(mean)) if abs(mean) > by_fold.half_width(1) else 0
+
+
 def rates(scenario: str, datasets: int, patients: int) -> tuple[dict[str, float], float]:
     """Return each interval's share of datasets with a winner, and the mean true difference."""
-    distances = SCENARIOS[scenario]
-    winners: dict[str, list[int]] = {"table": [], "--until": [], "over seeds": []}
+    *distances, scale = SCENARIOS[scenario]
+    winners: dict[str, list[int]] = defaultdict(list)
     true_differences = []
     for number in range(datasets):
         rng = np.random.default_rng([[*SCENARIOS].index(scenario), number])
         labels = rng.integers(2, size=patients)
         folds = assign_folds(FOLDS.total, labels, sites=None, groups=None)
-        first, first_truth = cross_validate(labels, folds, distances[0], rng)
-        second, second_truth = cross_validate(labels, folds, distances[1], rng)
+        first_runs, first_truth = cross_validate(labels, folds, distances[0], scale, rng)
+        second_runs, second_truth = cross_validate(labels, folds, distances[1], scale, rng)
         true_differences.append(second_truth - first_truth)
-        winners["table"].append(winner(first, second))
+        for name, num_seeds in TABLES.items():
+            winners[name].append(winner(cell(first_runs, num_seeds), cell(second_runs, num_seeds)))
+        first = cell(first_runs)
+        second = cell(second_runs)
         winners["--until"].append(winner(first, second, is_adaptive=True))
         winners["over seeds"].append(winner(Sample(first.by_seed), Sample(second.by_seed)))
+        one_seed = cell(first_runs, 1), cell(second_runs, 1)
+        winners["over the folds of 1 seed"].append(winner_over_folds(*one_seed))
         print(f"\r{scenario}: {number + 1} of {datasets}", end="", file=sys.stderr)
     print("\r", end="", file=sys.stderr)
     counted = (1,) if distances[0] < distances[1] else (-1, 1)
@@ -92,13 +123,14 @@ def main(datasets: int, patients: int) -> None:
     """Print the rates of each scenario, and exit with 1 if too many winners are false."""
     sklearn.set_config(assume_finite=True, skip_parameter_validation=True)
     has_too_many = False
-    for scenario, (first, second) in SCENARIOS.items():
+    for scenario, (first, second, _) in SCENARIOS.items():
         count = datasets if first == second else datasets // 2
         shares, truth = rates(scenario, count, patients)
         text = ", ".join(f"{name} {share:.1%}" for name, share in shares.items())
         print(f"{scenario} ({count} datasets, true difference {100 * truth:+.1f} points): {text}")
         standard_error = np.sqrt(TOLERATED_RATE * (1 - TOLERATED_RATE) / count)
-        has_too_many |= first == second and shares["table"] > TOLERATED_RATE + 2 * standard_error
+        worst = max(shares[name] for name in TABLES)
+        has_too_many |= first == second and worst > TOLERATED_RATE + 2 * standard_error
     sys.exit(int(has_too_many))
 
 

@@ -209,8 +209,7 @@ def _count_configurations(runs: pd.DataFrame, keys: Sequence[str]) -> int:
     """Count those with enough seeds for an interval, or all if there are no two of them yet."""
     num_seeds = runs.groupby(["name", *keys], dropna=False)["seed"].nunique()
     with_interval = int((num_seeds >= MIN_SEEDS).sum())
-    has_folds = _problems.AVERAGED_FOLD in runs  # Folds give an interval with any number of seeds.
-    return len(num_seeds) if with_interval < 2 or has_folds else with_interval
+    return len(num_seeds) if with_interval < 2 else with_interval
 
 
 def critical_value(seeds: Any, count: float) -> Any:

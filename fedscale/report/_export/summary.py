@@ -43,6 +43,7 @@ from fedscale.report._table.model import Cell, TextTable
 from fedscale.report._table.samples import Sample, paired_differences, with_differences
 
 _ARROWS = {"max": " ↑", "min": " ↓", None: ""}
+_NEEDS_SEEDS = "A difference needs at least 3 common seeds."
 
 
 class _Column(NamedTuple):
@@ -233,6 +234,14 @@ class Summary:
         return [*_intervals.tuning_caveats(self._uncovered_searches), *margins]
 
     @property
+    def _has_differences(self) -> bool:
+        return any(math.isfinite(cell.difference.mean) for cell in self._compared.values())
+
+    @property
+    def _has_intervals(self) -> bool:
+        return any(cell.difference.half_width >= 0 for cell in self._compared.values())
+
+    @property
     def _has_folds(self) -> bool:
         return any(cell.folds for cell in self._compared.values())
 
@@ -285,7 +294,7 @@ class Summary:
         yield _caption.evaluation_note(grid, self.last, self.seeds, final=True)
         if any(run.is_stored for run in grid.runs):
             yield f"{STORED} Stored result."
-        if any(math.isfinite(cell.difference.mean) for cell in self._compared.values()):
+        if self._has_intervals:
             covered, _ = self._coverage
             yield (
                 f"In parentheses: paired difference from {self._baseline_title} ± 95 % interval "
@@ -295,8 +304,10 @@ class Summary:
             for prefix, margin in self._margins.items():
                 amount = self.values[0].factor * margin
                 yield f"{prefix}A difference must clear the margin of {amount:.2g}."
+        elif self._has_differences:
+            yield f"In parentheses: paired difference from {self._baseline_title}."
         elif self._pairs:
-            yield "A difference needs at least 3 common seeds."
+            yield _NEEDS_SEEDS
 
     @cached_property
     def _row_notes(self) -> dict[Position, _footnotes.Note]:
@@ -347,19 +358,23 @@ class Summary:
         targets = [f"{target:g}" for target in _finals.target_suffixes(self.target)]
         if targets:
             yield f"The target is a score of {' or '.join(targets)}."
-        if self._pairs:
+        difference = f"the paired difference from {self._baseline_title}" if self._pairs else ""
+        if self._has_intervals:
             reasons = [f"{self._num_comparisons} comparisons"] if self._num_comparisons > 1 else []
             if self.grid.sweeps.is_adaptive:
                 reasons.append("adaptive stopping")
             corrected = f", corrected for {' and '.join(reasons)}" if reasons else ""
             needed = "" if self._has_folds else ", given at least 3 common seeds"
             yield (
-                f"In parentheses{needed}: the paired difference from {self._baseline_title}, with "
-                f"its 95 % confidence interval{corrected}."
+                f"In parentheses{needed}: {difference}, with its 95 % confidence "
+                f"interval{corrected}."
             )
-        if any(cell.difference.half_width >= 0 for cell in self._compared.values()):
             _, covered = self._coverage
             yield covered
+        elif self._has_differences:
+            yield f"In parentheses: {difference}."
+        elif self._pairs:
+            yield _NEEDS_SEEDS
 
     def _about_gaps(self, cells: Sequence[Cell]) -> Iterator[str]:
         """Yield the sentences on missing differences, seeds and rounds."""

@@ -126,8 +126,7 @@ def _seeds_needed(entry: Difference) -> int | None:
     assert entry.cell.baseline is not None
     by_seed, by_fold = paired_differences(entry.cell, entry.cell.baseline)
     num_seeds = len(by_seed)
-    # One seed cannot separate the noise of training from the variation between folds.
-    if num_seeds < (differences.MIN_SEEDS if by_fold is None else 2):
+    if num_seeds < differences.MIN_SEEDS:
         return differences.MIN_SEEDS
     mean, half_width = interval(by_seed, (), entry.comparisons)
     deviation = half_width / _in_deviations(num_seeds, entry.comparisons)  # It may be NaN.

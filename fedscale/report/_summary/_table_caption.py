@@ -130,13 +130,14 @@ def _evaluation_note(summary: SweepSummary) -> str:
     evaluation = summary.reported_round
     if summary.last > 1:  # A short run may have fewer evaluations.
         evaluation = evaluation.replace("evaluations", "evaluations (at most)")
+    has_spread = summary.rows["runs"].max() > 1
+    seeds = "Mean ± standard deviation over seeds" if has_spread else "One seed per row"
     if summary.folds:
         return (
-            "Mean ± standard deviation over seeds, each averaged over "
-            f"{_folds.count_text(summary.folds)} cross-validation folds; {evaluation} on the "
-            f"{split} set."
+            f"{seeds}, each averaged over {_folds.count_text(summary.folds)} cross-validation "
+            f"folds; {evaluation} on the {split} set."
         )
-    return f"Mean ± standard deviation over seeds; {evaluation} on the {same}{split} set."
+    return f"{seeds}; {evaluation} on the {same}{split} set."
 
 
 def _objective_notes(summary: SweepSummary) -> list[str]:
@@ -166,10 +167,11 @@ def _option_notes(summary: SweepSummary) -> list[str]:
     if summary.tuned_keys is not None:
         has_race = "race" in summary.tuners
         choice = "selected from" if has_race else "the best of"
+        has_edge = summary.rows["tuned.at_edge"].ne("").any()
+        edge = "; (edge) marks a value near the end of its range" if has_edge else ""
         notes.append(
             f"Chosen values: {choice} up to {summary.rows['tuned.trials'].max()} trials by "
-            f"{summary.tuning_metric} on validation data, with separate seeds; (edge) "
-            "marks a value near the end of its range."
+            f"{summary.tuning_metric} on validation data, with separate seeds{edge}."
         )
         if has_race:
             notes.append(RACE_NOTE)
@@ -184,25 +186,22 @@ def _option_notes(summary: SweepSummary) -> list[str]:
 
 def _difference_notes(summary: SweepSummary) -> list[str]:
     """Return the caption's sentences on the paired differences and their intervals."""
-    is_sequential = "verdict" in summary.rows.columns  # The sweep used `--until`.
-    notes = []
-    if summary.rows["difference"].notna().any():
-        count = summary.comparisons
-        stopping = SEQUENTIAL_NOTE if is_sequential else ""
-        corrected = (
-            f", Bonferroni-corrected for {count:,} possible comparisons" if count > 1 else ""
-        )
-        pairing = "seed and fold" if summary.folds else "seed"
-        needed = "" if summary.folds else " given at least 3 seeds"
-        notes.append(
-            f"Difference: relative to {_method_title(summary.baseline)}, paired by {pairing}, with "
-            f"its 95 % confidence interval{stopping}{needed}{corrected}; "
-            f"* marks intervals that {'clear the margin' if summary.margin else 'exclude 0'}."
-        )
-    if summary.rows["difference_ci"].notna().any():
-        _, covered = _coverage(summary)
-        notes.append(covered)
-    return notes
+    rows = summary.rows
+    if rows["difference"].isna().all():
+        return []
+    pairing = "seed and fold" if summary.folds else "seed"
+    paired = f"Difference: relative to {_method_title(summary.baseline)}, paired by {pairing}"
+    if rows["difference_ci"].isna().all():
+        return [f"{paired}."]
+    count = summary.comparisons
+    stopping = SEQUENTIAL_NOTE if "verdict" in rows else ""  # The sweep used `--until`.
+    corrected = f", Bonferroni-corrected for {count:,} possible comparisons" if count > 1 else ""
+    _, covered = _coverage(summary)
+    return [
+        f"{paired}, with its 95 % confidence interval{stopping} given at least 3 seeds{corrected}; "
+        f"* marks intervals that {'clear the margin' if summary.margin else 'exclude 0'}.",
+        covered,
+    ]
 
 
 def caveats(summary: SweepSummary) -> list[str]:

@@ -202,15 +202,15 @@ def _difference(
     if not by_seed:
         return NO_DIFFERENCE
     mean, half_width = interval(by_seed, [*cell.searches, *baseline.searches], comparisons)
-    has_enough_seeds = len(by_seed) >= differences.MIN_SEEDS
-    if is_adaptive and cell.missing in _LOST:
+    # Folds do not replace seeds, because a seed's initial weights shift all of its folds alike.
+    if len(by_seed) < differences.MIN_SEEDS or (is_adaptive and cell.missing in _LOST):
         return Interval(factor * mean, math.nan)
     if by_fold:
         half_width = _folds.wider(by_fold.half_width(comparisons), half_width)
-        if is_adaptive and has_enough_seeds:
+        if is_adaptive:
             half_width = sequential._judge_folds(by_fold, within=0, count=comparisons).half_width
         return Interval(factor * mean, factor * half_width)
-    if is_adaptive and has_enough_seeds:
+    if is_adaptive:
         worst = pd.Series([run.worst for run in (*cell.runs, *baseline.runs)], dtype=float)
         scores, others = (pd.Series(side.by_seed) / factor for side in (cell, baseline))
         resolution = sequential.score_resolution(scores, others, worst)
@@ -219,7 +219,7 @@ def _difference(
         )
         half_width = verdict.half_width or math.nan
     # Identical differences get no interval, which would suggest significance. A tie cannot do so.
-    if has_enough_seeds and math.isnan(half_width) and not any(by_seed.values()):
+    if math.isnan(half_width) and not any(by_seed.values()):
         half_width = 0.0
     return Interval(factor * mean, factor * half_width)
 
