@@ -26,7 +26,8 @@ def test_each_name_shows_its_own_column(tmp_path):
             expected = local.loc[SITES, name] * (100 if "accuracy" in name else 1)
             assert [*table[name][SITES]] == pytest.approx([*expected])
 
-    check(names)
+    with pytest.warns(UserWarning, match="all sites; use roc_auc_score_own"):
+        check(["roc_auc_score"])
     check(all_names)
     fs.run(config(patients(), **AUC), results=tmp_path)
     check(all_names)

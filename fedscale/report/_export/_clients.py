@@ -178,11 +178,28 @@ def adapt(values: Sequence[Value], loaded: Sweeps) -> list[Value]:
     adapted = []
     for value in values:
         local_column = value.column.removesuffix("_mean") + "_own_mean"
-        is_pooled = value.column in loaded.pooled_columns and local_column not in requested
-        shown = _instead_of_pooled(value, local_column, loaded) if is_pooled else value
+        shown = value
+        if value.column in loaded.pooled_columns and local_column not in requested:
+            shown = _instead_of_pooled(value, local_column, loaded)
+        elif local_column not in requested and _differs_on_own_samples(value, local_column, loaded):
+            warnings.warn(
+                f"value {value.name}: each site's model is scored on the test samples of all "
+                f"sites; use {local_column.removesuffix('_mean')} for each site's own samples",
+                stacklevel=5,
+            )
         # The column `loss` is the training loss in `rounds`, but the evaluation loss in `clients`.
         adapted.append(replace(shown, title="evaluation loss") if shown.column == "loss" else shown)
     return adapted
+
+
+def _differs_on_own_samples(value: Value, local_column: str, loaded: Sweeps) -> bool:
+    """Return whether the sites have test samples of their own, on which they get other values."""
+    if not _runs_with(loaded.rounds, "own_weighted"):
+        return False
+    return any(
+        local_column in metrics and not metrics[local_column].equals(metrics.get(value.column))
+        for metrics in loaded.by_client.values()
+    )
 
 
 def _instead_of_pooled(value: Value, local_column: str, loaded: Sweeps) -> Value:
