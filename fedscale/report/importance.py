@@ -30,10 +30,8 @@ _LIMITED_DEPTH = 7
 """fANOVA's time is quadratic in the leaves of its trees, so larger searches limit their depth."""
 
 
-def evaluator(_trials: int = 0) -> optuna.importance.FanovaImportanceEvaluator:
+def evaluator() -> optuna.importance.FanovaImportanceEvaluator:
     """Return a seeded fANOVA evaluator. Optuna's default evaluator varies between versions."""
-    if _trials > _MAX_TRIALS_OF_FULL_TREES:
-        return optuna.importance.FanovaImportanceEvaluator(seed=0, max_depth=_LIMITED_DEPTH)
     return optuna.importance.FanovaImportanceEvaluator(seed=0)
 
 
@@ -69,9 +67,12 @@ def _fanova(trials: _Trials) -> dict[str, float]:
         params = {key: param for key, _, param in settings}
         distributions = {key: distribution for key, distribution, _ in settings}
         study.add_trial(create_trial(params=params, distributions=distributions, value=value))
+    if len(trials.values) > _MAX_TRIALS_OF_FULL_TREES:
+        fanova = optuna.importance.FanovaImportanceEvaluator(seed=0, max_depth=_LIMITED_DEPTH)
+    else:
+        fanova = evaluator()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Optuna warns about constant hyperparameters.
-        fanova = evaluator(len(trials.values))
         return dict(optuna.importance.get_param_importances(study, evaluator=fanova))
 
 
