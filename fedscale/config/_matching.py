@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from fedscale.records._rounding import cleaned
+
 _MIN_HASH_PREFIX = 8
 """A shorter word could match the start of a hash by chance."""
 
@@ -16,7 +18,7 @@ def matches(value: Any, word: Any) -> bool:
         return text.lower() in (("true", "yes") if value else ("false", "no"))
     if isinstance(value, int | float):
         try:
-            return float(text) == value
+            return cleaned(float(text)) == cleaned(value)
         except ValueError:
             return False
     own_name = str(value).rpartition(":")[2]  # "Name" stands for "FILE.py:Name".

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedscale.records import _rounding
 from fedscale.records.keys import SPELLINGS
 from fedscale.records.schemas import SCHEMAS
 
@@ -76,6 +77,9 @@ def filter_rows(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.Data
             # Some values are stored under another name, such as "classes" for "classification".
             spellings = SPELLINGS.get(name, {})
             aliases = [stored for documented, stored in spellings.items() if documented in values]
+            if "." in name and frame[name].dtype.kind == "f":  # a numeric setting
+                stored = frame[name].dropna().unique().tolist()
+                aliases += [number for value in values for number in _rounding.meant(value, stored)]
             frame = frame[frame[name].isin([*values, *aliases])]
     return frame
 

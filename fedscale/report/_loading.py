@@ -39,9 +39,9 @@ def load(
         table: "rounds", "clients", "runs", "clusters" or "final". The last has one row for each
             run of the sweep's tables, with the scores that these use and the total costs. Both are
             null unless the run has completed. Its column `reference` marks the sweep's references.
-        where: Row filter, as column → value or list of values. `{"reference": False}` excludes
-            the references from any table, and `{"round": "last"}` selects each run's last stored
-            round.
+        where: Row filter, as column → value or list of values. `{"reference": False}` selects
+            the swept runs in any table, including a reference that is also a point of the grid.
+            `{"round": "last"}` selects each run's last stored round.
         replaced: Also return runs that were superseded by a rerun with edited code, data or
             evaluation settings.
         short: Return only the method, the settings that vary, the seed, the status, the round and
@@ -90,6 +90,8 @@ def load(
             f"table={table!r}: there is no result table of that name; choose from "
             f"{', '.join(SCHEMAS)}, {_final_table.NAME}"
         )
+    if {*wanted_kinds} == {False}:
+        select = partial(_with_swept_references, select)
     read = partial(_user_tables.read, select=select, where=filters, replaced=replaced)
     if isinstance(path_or_uri, list | tuple):
         rows, notes = _read_several(path_or_uri, read)
@@ -102,8 +104,26 @@ def load(
         rows = rows[rows["label"].ne("").isin(wanted_kinds)].reset_index(drop=True)
     if table == _final_table.NAME and not mentions_references:
         notes += _final_table.reference_notes(rows)
+    if table == _final_table.NAME and "reference_metric" in rows:
+        notes.append(
+            "the column reference marks the sweep's references; read the logged value of that "
+            "name from the column reference_metric"
+        )
     for note in notes:
         warnings.warn(note, stacklevel=4)  # The decorator adds two frames.
+    return rows
+
+
+def _with_swept_references(
+    select: _user_tables.Selector, sweep: _current.StoredSweep, where: Mapping[str, Any]
+) -> pd.DataFrame:
+    """Select rows, in which the references that are also points of the grid have that role."""
+    from fedscale.report._results import _final_table, _roles
+
+    rows = select(sweep, where)
+    rows = _roles.as_swept(rows, _roles.swept_references(sweep.folder, rows))
+    if select is _final_table.select:
+        rows[_final_table.REFERENCE] = rows["label"] != ""
     return rows
 
 

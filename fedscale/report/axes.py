@@ -68,6 +68,8 @@ _PANELS = {
         Panel("bytes_sent", "bytes_sent", 1e-3, "kB sent per client and round"),
     )
 }
+_LOSS = Panel("_loss", "loss", 1.0, "training loss")
+_VISIBLE_GAP = 0.01
 
 
 def score_label(score: Measure, on: str = "on the test set") -> str:
@@ -88,7 +90,8 @@ def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
     The first two available ones of these are used: the objective, the primary metrics (such as
     accuracy), a backdoor's success rate, the user's additional metric, the column named by
     `beside`, consensus error, prompt spread, and the score on each client's local data. Diagnostics
-    that never vary are skipped.
+    that never vary are skipped, and the training loss replaces a local score that would repeat the
+    first panel.
     """
     primary_metrics = scores.primary_metrics(done)
     candidates = _objective_panels(done)
@@ -96,7 +99,11 @@ def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
     candidates += _backdoor_panels(done, earlier=candidates)
     candidates += _custom_metric_panels(done)
     candidates += _diagnostic_panels(done, beside)
-    candidates.append(_local_score_panel(primary_metrics[0], done))
+    score = primary_metrics[0]
+    local = _local_score_panel(score, done)
+    gap = done.reindex(columns=[score.mean, local.recorded]).astype(float).diff(axis=1).abs()
+    repeats_score = score.percent and gap[local.recorded].max() < _VISIBLE_GAP
+    candidates.append(_LOSS if repeats_score and _has_values(done, _LOSS.recorded) else local)
     return candidates[:2]
 
 

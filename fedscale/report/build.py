@@ -28,10 +28,10 @@ from fedscale.report import (
     scores,
     tuning,
 )
+from fedscale.report._effects.api import for_report
 from fedscale.report._effects.figure import effects_figure
-from fedscale.report._effects.table import SweepEffects
 from fedscale.report._notes import _subsets
-from fedscale.report._results import _folds, _order
+from fedscale.report._results import _folds, _order, _roles
 from fedscale.report._search.study import has_several_settings, searched_in
 from fedscale.report._summary import _personalization, _terminal, _worst_case
 from fedscale.report._summary._layout import summary_table, with_remarks
@@ -40,6 +40,7 @@ from fedscale.report._summary._ranking import ranked
 from fedscale.report._table import _fitting, _latex, typesetting
 from fedscale.report._table.model import TextTable
 from fedscale.report.canvas import save
+from fedscale.report.escaping import csv_text
 from fedscale.report.figures import rounds_curve, sweep_curve
 from fedscale.report.layout import _from_rich
 from fedscale.report.tables import varying_keys
@@ -61,6 +62,8 @@ def report(
     figure: Callable[..., Figure] | None = None,
     order: Sequence[object] = (),
     over_rounds: bool = True,
+    *,
+    by_fold: bool = False,
 ) -> list[str]:
     """Print a sweep's summary table, and save it with the figures under `<results>/figures`.
 
@@ -71,6 +74,7 @@ def report(
         figure: A replacement for `sweep_curve`, called as `(rounds, key, runs=runs, order=order)`.
         order: Values of the first key in display order; sorted by default.
         over_rounds: Also plot learning curves if several rounds were evaluated.
+        by_fold: Give each fold of a cross-validation its own row in the table and its CSV file.
 
     Returns:
         The paths of the written files.
@@ -82,9 +86,9 @@ def report(
     folder = files.join(results, sweep)
     if legends._legend.get() is legends.AS_RECORDED:  # The caller is a program, and not a command.
         with legends.use_legend(folder, reading.load(folder, "runs")):
-            return report(results, sweep, key, figure, order, over_rounds)
-    write = partial(_report_scale, results, sweep, key, figure, order, over_rounds=over_rounds)
-    return _scales.each(folder, write)
+            return report(results, sweep, key, figure, order, over_rounds, by_fold=by_fold)
+    write = partial(_report_scale, results, sweep, key, figure, order)
+    return _scales.each(folder, partial(write, over_rounds=over_rounds, by_fold=by_fold))
 
 
 def _report_scale(
@@ -95,6 +99,7 @@ def _report_scale(
     order: Sequence[object],
     *,
     over_rounds: bool,
+    by_fold: bool,
 ) -> list[str]:
     folder = files.join(results, sweep)
     # `rounds` has one row per round of each run, and `runs` one row per run. Their dotted columns,
@@ -109,7 +114,7 @@ def _report_scale(
     if keys and not len(order):
         order = _order.read(folder).get(keys[0], ())
     _steps.announce("computing the table", len(runs))
-    summary = tuning._full_summary(folder, rounds, runs, keys, order)
+    summary = tuning._full_summary(folder, rounds, runs, keys, order, by_fold=by_fold)
     displayed, title_suffix = _shortened(summary, sweep)
     displayed = ranked(displayed, ordered_key)
     title = f"{_scales.titled(sweep)}: {describe(runs)}{title_suffix}"
@@ -117,15 +122,15 @@ def _report_scale(
     _terminal.print_comparison(console, displayed, title)
     all_rows = with_remarks(summary.rows, summary.stored_remarks)  # A CSV file is never shortened.
     paths = _save(results, sweep, replace(summary_table(displayed, title, PAGE), data=all_rows))
-    if summary.folds and (fold_means := _fold_means.table(results, sweep, summary.swept_keys)):
-        paths += _save(results, f"{sweep}_fold_means", fold_means)
+    if summary.folds:
+        paths += _save_folds(results, sweep, rounds, runs, summary.swept_keys)
     # A tuned sweep also gets a plot of its best validation score against the number of trials.
     paths += tuning.save_budget_curve(results, sweep)
     if not (runs["status"] == "completed").any():
         console.print("no figure: no run has completed yet")
         return paths
     _steps.announce("drawing the figures", len(runs))
-    paths += _show_effects(results, sweep, summary, runs)
+    paths += _show_effects(results, sweep, summary, rounds, runs)
     paths += _show_worst_cases_and_claims(results, sweep, rounds, runs)
 
     # The main figure shows the score against one setting. If the requested setting is unknown,
@@ -136,6 +141,8 @@ def _report_scale(
     has_curve = bool(x_key) and len(curve_runs) > 0
     if has_curve:
         curve_rounds = rounds[rounds["run_id"].isin(curve_runs["run_id"])] if study else rounds
+        if _is_built_in(figure):
+            curve_rounds, curve_runs = _roles.in_both_roles(folder, curve_rounds, curve_runs)
         draw = partial(figure or sweep_curve, curve_rounds, x_key, runs=curve_runs, order=order)
         paths += draw_figure(results, sweep, draw)
     if study:
@@ -156,12 +163,31 @@ def _report_scale(
     return paths
 
 
+def _save_folds(
+    results: files.Place, sweep: str, rounds: pd.DataFrame, runs: pd.DataFrame, keys: Sequence[str]
+) -> list[str]:
+    """Save a cross-validation's rows per fold, and its means in a paper's layout."""
+    folder = files.join(results, sweep)
+    rows = tuning.comparison_table(folder, rounds, runs, by_fold=True)
+    name = f"{sweep}_by_fold.csv"
+    print(f"one row per fold: {name}, or table(by_fold=True) in Python")
+    text = csv_text(rows)
+    paths = [files.write_bytes(_scales.figures_folder(results), name, text.encode())]
+    if fold_means := _fold_means.table(results, sweep, keys):
+        paths += _save(results, f"{sweep}_fold_means", fold_means)
+    return paths
+
+
 def _show_effects(
-    results: files.Place, sweep: str, summary: SweepSummary, runs: pd.DataFrame
+    results: files.Place,
+    sweep: str,
+    summary: SweepSummary,
+    rounds: pd.DataFrame,
+    runs: pd.DataFrame,
 ) -> list[str]:
     """Print and save the effects of a grid of several settings, and return the paths."""
     # Single runs were not planned as a grid.
-    found = None if sweep == RUNS else SweepEffects.for_report(summary, runs)
+    found = None if sweep == RUNS else for_report(files.join(results, sweep), summary, rounds, runs)
     if found is None:
         return []
     name = f"{sweep}_effects"
@@ -175,12 +201,15 @@ def _runs_along_one_axis(
     runs: pd.DataFrame, study: optuna.Study | None, figure: Callable[..., Figure] | None
 ) -> pd.DataFrame:
     """Leave out a search over several settings, where a built-in figure has a line per trial."""
-    function = getattr(figure, "func", figure) or sweep_curve
-    is_built_in = function.__module__.startswith("fedscale.")
-    if not (study and is_built_in and has_several_settings(study)):
+    if not (study and _is_built_in(figure) and has_several_settings(study)):
         return runs
     others = runs[runs[_trials.COLUMN].isna()]
     return others if others["label"].eq("").any() else others[:0]
+
+
+def _is_built_in(figure: Callable[..., Figure] | None) -> bool:
+    function = getattr(figure, "func", figure) or sweep_curve
+    return function.__module__.startswith("fedscale.")
 
 
 def _has_learning_curves(rounds: pd.DataFrame) -> bool:

@@ -28,9 +28,10 @@ from fedscale.records._folds import FOLD
 from fedscale.report._plots._learning_curves import draw_learning_curves, shade_attack
 from fedscale.report._plots._setting_curve import MARKERS as MARKERS  # a released name
 from fedscale.report._plots._setting_curve import SettingCurve
-from fedscale.report._results import _folds, _problems
+from fedscale.report._results import _folds
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report.axes import (
+    _LOSS,
     Panel,
     axis_label,
     is_wide,
@@ -92,7 +93,8 @@ def sweep_curve(
     """
     if y:  # Filling forward puts each run's last recorded value into its final round.
         rounds = rounds.assign(**{_CHOSEN: rounds.groupby("run_id")[y].ffill()})
-    table = sweep_table(rounds, key, runs=runs, order=order)
+    rounds = rounds.assign(**{_LOSS.column: rounds.get(_LOSS.recorded)})  # as for `_CHOSEN`
+    table = sweep_table(rounds, key, runs=runs, order=order, by_fold=False)
     finals = summarize_runs(rounds)  # one row per completed run, with its final metrics
     if finals.empty:
         raise ValueError(_NOTHING_TO_DRAW)
@@ -146,7 +148,7 @@ def _averaged_folds(table: pd.DataFrame, records: pd.DataFrame) -> _folds.FoldsB
     """Return the cross-validations whose folds a summary table averages."""
     if not SweepSummary.from_frame(table).folds:
         return {}
-    return _folds.averaged_folds(_problems.dataset_settings(records.drop_duplicates("run_id")))
+    return _folds.of_runs(records)
 
 
 def _line_keys(table: pd.DataFrame, x_key: str, varying: Sequence[str]) -> list[str]:
@@ -257,7 +259,7 @@ def rounds_curve(
         ValueError: A key is unknown or no run has completed.
     """
     requested = _folds.without_fold([key] if isinstance(key, str) else key, rounds)
-    table = sweep_table(rounds, requested, runs=runs)
+    table = sweep_table(rounds, requested, runs=runs, by_fold=False)
     keys = _swept_columns(table)
     evaluated = completed_rounds(rounds)
     folds = _averaged_folds(table, rounds if runs is None else runs)

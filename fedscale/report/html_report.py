@@ -24,6 +24,7 @@ import pandas as pd
 from fedscale.records import _baselines, _current, files, provenance, reading, schemas
 from fedscale.records.keys import RUNS
 from fedscale.report import _scales, _steps, legends, scores, searches, tuning
+from fedscale.report._effects.api import for_report
 from fedscale.report._effects.figure import effects_figure
 from fedscale.report._effects.table import SweepEffects
 from fedscale.report._html._runs import MAX_CLIENT_SCORES as MAX_CLIENT_SCORES  # a released name
@@ -116,7 +117,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     grid_rounds = tuning.as_grid(place, tables.rounds)
     grid_runs = tuning.as_grid(place, tables.runs)
     evidence = tuning._evidence(place, grid_rounds, grid_runs)
-    effects = None if name == RUNS else SweepEffects.for_report(summary, grid_runs)
+    effects = None if name == RUNS else for_report(place, summary, grid_rounds, grid_runs)
     study = searched_in(place, tables.runs)
     notes = _transport.notes(tables.rounds[tables.rounds["status"] == "completed"])
     return {

@@ -31,12 +31,13 @@ from fedscale.records._folds import FOLD
 from fedscale.records.timeline import ACTIVITIES, Timeline
 from fedscale.report import legends, scores, tuning
 from fedscale.report._notes._evidence import Evidence
+from fedscale.report._results import _folds
 from fedscale.report._summary import _note_columns
 from fedscale.report._table.cells import reached_note
 from fedscale.report._table.model import Cell, TextTable
 from fedscale.report._table.typesetting import for_terminal
 from fedscale.report.axes import is_wide, split_label
-from fedscale.report.build import _show, draw_figure
+from fedscale.report.build import _save, _show, draw_figure
 from fedscale.report.canvas import COLORS, canvas, finish
 from fedscale.report.escaping import plot_text
 from fedscale.report.figures import MAX_LINES
@@ -74,8 +75,13 @@ def time_report(results: files.Place, sweep: str) -> list[str]:
     """
     folder = files.join(results, sweep)
     rounds, runs = tuning.load_for_report(results, sweep)
-    table = _annotated_table(tuning._evidence(folder, rounds, runs))
-    paths = _show(results, f"{sweep}_time", table, runs)
+    evidence = tuning._evidence(folder, rounds, runs)
+    table = _annotated_table(evidence)
+    if _folds.are_swept(runs):
+        paths = _save(results, f"{sweep}_time", _annotated_table(evidence, by_fold=True))
+        paths += _show(results, f"{sweep}_time_fold_means", table, runs)
+    else:
+        paths = _show(results, f"{sweep}_time", table, runs)
     paths += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))
     run_ids = _timeline_runs(rounds)
     paths += draw_figure(results, f"{sweep}_activity", partial(activity_figure, folder, run_ids))
@@ -91,7 +97,11 @@ def has_clock(runs: pd.DataFrame) -> bool:
 
 
 def time_to_target(
-    rounds: pd.DataFrame, targets: float | Sequence[float] = (), runs: pd.DataFrame | None = None
+    rounds: pd.DataFrame,
+    targets: float | Sequence[float] = (),
+    runs: pd.DataFrame | None = None,
+    *,
+    by_fold: bool | None = None,
 ) -> pd.DataFrame:
     """Return the simulated time at which each configuration first reaches each target score.
 
@@ -100,6 +110,8 @@ def time_to_target(
         targets: Scores as they are stored, such as 0.8 for 80 % accuracy. The default is 50, 75
             and 95 % of the best configuration's final score.
         runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
+        by_fold: False averages the folds of a cross-validation. A seed then reaches a target only
+            if all of its folds do. Without this argument, rows per fold cause a warning.
 
     Returns:
         One row per configuration and `target`. `sim_seconds` and `sim_seconds_std` cover the
@@ -107,21 +119,29 @@ def time_to_target(
     """
     # `finished_rounds` keeps the runs that completed, diverged or failed. It adds an empty row for
     # each such run in `runs` that stored no round.
-    timed, keys = _timed_rounds(finished_rounds(rounds, rounds if runs is None else runs))
+    finished = finished_rounds(rounds, rounds if runs is None else runs)
+    if by_fold is None:
+        _folds.warn_of_default("time_to_target", finished, averages=False)
+    folds = _folds.of_runs(rounds if runs is None else runs) if by_fold is False else {}
+    timed, keys = _timed_rounds(finished, folds)
     target_scores = np.atleast_1d(targets).tolist() or _default_targets(timed, keys)
     rows = []
     for values, group in timed.groupby(keys, dropna=False):
+        by_run = group.drop_duplicates("run_id")
+        num_runs = by_run["seed"].nunique() if folds else len(by_run)
         for target in target_scores:
-            # The rows are sorted by round, so `drop_duplicates` keeps each run's earliest one.
-            first_rounds_at_target = group[group["score"] >= target].drop_duplicates("run_id")
-            times = first_rounds_at_target["sim_seconds"]
-            num_runs = group["run_id"].nunique()
+            # The rows are sorted by round, so `first` gives each run's earliest time.
+            reached = group[group["score"] >= target].groupby("run_id")["sim_seconds"].first()
+            by_run = by_run.assign(time=by_run["run_id"].map(reached))
+            times = _folds.seed_means(by_run, [], ["time"], folds, ["time"])["time"].dropna()
             rows.append((*values, target, times.mean(), times.std(), len(times), num_runs))
     columns = [*keys, "target", "sim_seconds", "sim_seconds_std", "reached", "runs"]
     return pd.DataFrame(rows, columns=columns)
 
 
-def _timed_rounds(rounds: pd.DataFrame) -> tuple[pd.DataFrame, list[str]]:
+def _timed_rounds(
+    rounds: pd.DataFrame, folds: _folds.FoldsByDataset
+) -> tuple[pd.DataFrame, list[str]]:
     """Return the rounds of runs with simulated time, and the columns that identify a configuration.
 
     The rounds gain the columns "name", the run's label or method, and "score", its primary metric.
@@ -133,7 +153,7 @@ def _timed_rounds(rounds: pd.DataFrame) -> tuple[pd.DataFrame, list[str]]:
         )
     timed = rounds[rounds["devices.name"].notna()]
     varying = _shown_keys(timed.drop_duplicates("run_id"), ())
-    settings = [key for key in varying if key != "method"]
+    settings = [key for key in varying if key != "method" and (key != FOLD or not folds)]
     timed = timed.assign(name=run_names(timed), score=scores.round_scores(timed))
     keys = _necessary_keys(timed, settings)
     return timed.sort_values("round", kind="stable"), keys
@@ -170,9 +190,9 @@ def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
     return for_terminal(_text_table(table, runs))
 
 
-def _annotated_table(evidence: Evidence) -> TextTable:
+def _annotated_table(evidence: Evidence, *, by_fold: bool = False) -> TextTable:
     """Return the table of times to the default targets, with its rows' notes and caveats."""
-    table = time_to_target(evidence.rounds, runs=evidence.runs)
+    table = time_to_target(evidence.rounds, runs=evidence.runs, by_fold=by_fold)
     keys = [*table.columns[: [*table.columns].index("target")]]
     rounds = evidence.rounds.dropna(subset="devices.name")
     runs = evidence.runs.dropna(subset="devices.name")
@@ -199,6 +219,8 @@ def _text_table(table: pd.DataFrame, runs: pd.DataFrame, is_measured: bool = Tru
         "Time of the first evaluation at or above each target: mean ± standard deviation over the "
         "seeds that reach it. A dash means that none does."
     )
+    if FOLD not in keys and _folds.are_swept(runs):
+        caption += " A seed counts with its mean over the folds, if all of them reach the target."
     if len(configurations) > MAX_ROWS:
         caption += f" Only the first {MAX_ROWS} rows are shown."
         configurations = configurations[:MAX_ROWS]
@@ -238,9 +260,14 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
     Raises:
         ValueError: No completed run has simulated time.
     """
-    all_timed, configuration_keys = _timed_rounds(rounds)
+    folds = _folds.of_runs(rounds)
+    all_timed, configuration_keys = _timed_rounds(rounds, folds)
     score = scores.primary_metrics(all_timed)[0]
     timed = completed_rounds(all_timed)
+    if folds:  # All seeds that remain have equally many runs, and so the same weight.
+        seed = [*configuration_keys, "seed"]
+        complete = _folds.seed_means(timed.drop_duplicates("run_id"), configuration_keys, [], folds)
+        timed = timed.merge(complete[seed].drop_duplicates(), on=seed)
     panel_key = _panel_key(timed, configuration_keys)
     line_keys = [key for key in configuration_keys if key != panel_key]
     all_lines = [_Line(values, rows) for values, rows in timed.groupby(line_keys, dropna=False)]
@@ -336,7 +363,7 @@ def _configuration_label(keys: Sequence[str], values: Sequence[object]) -> str:
 
 def _timeline_runs(rounds: pd.DataFrame) -> dict[str, str]:
     """Return the run ID of each configuration's first seed, by the title of its activity panel."""
-    timed, keys = _timed_rounds(rounds)
+    timed, keys = _timed_rounds(rounds, _folds.of_runs(rounds))
     # Sorting by the settings before the name puts methods with equal settings next to each other.
     ordered = completed_rounds(timed).sort_values([*keys[1:], "name", "seed"])
     first_seeds = ordered.drop_duplicates(keys).head(MAX_TIMELINES)

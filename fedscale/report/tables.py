@@ -28,6 +28,7 @@ import pandas as pd
 from fedscale.config import ConfigError
 from fedscale.records import _trials
 from fedscale.records._folds import FOLD
+from fedscale.records._rounding import PRINTED_DIGITS
 from fedscale.records.files import StoreError
 from fedscale.records.schemas import SCHEMAS, STATUSES
 from fedscale.report import _objective, legends, scores
@@ -89,6 +90,7 @@ def sweep_table(
     runs: pd.DataFrame | None = None,
     order: Sequence[Any] = (),
     until: float | None = None,
+    by_fold: bool | None = None,
 ) -> pd.DataFrame:
     """Summarize a sweep over seeds, with one row per configuration or baseline (reference).
 
@@ -102,6 +104,8 @@ def sweep_table(
         runs: `fedscale.load(folder, "runs")`, to also count runs that ended before storing a round.
         order: Values of the first key in display order; sorted by default.
         until: The `--until` precision in points; adds sequential intervals and a `verdict` column.
+        by_fold: True gives each fold its own row. Without this argument, averaged folds cause a
+            warning.
 
     Returns:
         A table with `name` (method or reference label), `reference`, the keys (null where they do
@@ -118,8 +122,13 @@ def sweep_table(
     Raises:
         ValueError: A key is unknown, or a completed run was never evaluated.
     """
-    by_run, keys = compared_runs(rounds, key, runs)
     all_runs = rounds if runs is None else runs
+    keys = _checked_keys(all_runs, key)
+    if by_fold is None and FOLD not in keys:
+        _folds.warn_of_default("sweep_table", all_runs, averages=True)
+    if by_fold:
+        keys = _shown_keys(all_runs.drop_duplicates("run_id"), keys)
+    by_run, keys = compared_runs(rounds, keys, runs)
     return _summarize(rounds, all_runs, by_run, keys, order=order, until=until).to_frame()
 
 
@@ -601,7 +610,7 @@ def format_value(value: Any) -> str:
     """Format a setting for display, shortening numbers and hashes. Null becomes ""."""
     if value is None or value != value:  # Only NaN differs from itself.
         return ""
-    shown = f"{value:.4g}" if isinstance(value, float | np.floating) else str(value)
+    shown = f"{value:.{PRINTED_DIGITS}g}" if isinstance(value, float | np.floating) else str(value)
     if HASH.fullmatch(shown):
         shown = shown[:8]
     return legends.name(shown)  # The user may have chosen another name for it.

@@ -10,6 +10,7 @@ other runs, `non_default_settings` finds them by a comparison with the methods' 
 
 from __future__ import annotations
 
+import re
 from functools import cache
 from typing import Any
 
@@ -20,6 +21,7 @@ from fedscale.records import _current
 from fedscale.records.keys import LATER
 from fedscale.report import legends
 from fedscale.report._notes import _privacy, _subsets
+from fedscale.report._notes._experiment import CYCLE_KEY
 from fedscale.report.tables import format_value
 
 MAX_SETTINGS = 4
@@ -242,6 +244,10 @@ def describe(records: pd.DataFrame) -> str:
     mentioned_keys = {"data.name", "data.partition", "data.clients", "rounds"}
     mentioned_keys |= {*_PARTITION_PARAMETERS.values()}
     mentioned_keys |= {"data.train_size", "data.test_size"}
+    dataset = re.sub(r"\barrays:[0-9a-f]{12}", "data in memory", values_text("data.name"))
+    has_cycles = swept.reindex(columns=[CYCLE_KEY])[CYCLE_KEY].notna()
+    periods = ["cycle" if flag else "round" for flag in sorted(has_cycles.unique())]
+    plural = "s" if values_text("rounds") != "1" else ""
     num_seeds = swept["seed"].nunique()
     num_methods = swept["method"].nunique()
     other_changes = [
@@ -252,10 +258,10 @@ def describe(records: pd.DataFrame) -> str:
     parts = [
         _benchmark_text(swept, tuned_keys),
         values_text("method") if num_methods <= _MAX_VALUES else f"{num_methods} methods",
-        f"{values_text('data.name')} ({partition})" if partition else values_text("data.name"),
+        f"{dataset} ({partition})" if partition else dataset,
         _subsets.title(records),  # the sample counts, if the runs use only a part of the dataset
         f"{values_text('data.clients')} clients",
-        f"{values_text('rounds')} round{'s' if values_text('rounds') != '1' else ''}",
+        f"{values_text('rounds')} {' or '.join(period + plural for period in periods)}",
         f"{num_seeds} seed{'s' if num_seeds != 1 else ''}",
         "tuned" if tuned_keys else "",
         _privacy.with_level("privacy", records),

@@ -20,17 +20,18 @@ from typing import Any
 
 import pandas as pd
 
-from fedscale.records import _baselines, _caveats, _inherited, files, tuning
+from fedscale.records import _baselines, _caveats, _inherited, _rounding, files, tuning
 from fedscale.records._folds import FOLD, fold_of
 from fedscale.records._nested import leaves
 from fedscale.records._run_ids import selections_by_run_id
 from fedscale.records.keys import fill_added_settings
 from fedscale.records.tuning import Selection
-from fedscale.report import _objective, _scales, scores, sequential
+from fedscale.report import _objective, _scales, scores, sequential, tables
 from fedscale.report._notes import _subsets
 from fedscale.report._notes._evidence import Evidence
 from fedscale.report._plots._budget_curve import budget_curve
 from fedscale.report._results import _folds, _intervals
+from fedscale.report._results._varying import setting_columns
 from fedscale.report._scales import load
 from fedscale.report._summary import _note_columns, _personalization, _tuned
 from fedscale.report._summary._model import SweepSummary
@@ -65,6 +66,7 @@ def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
     # returned a copy, so the caller's table is not modified.
     _reset_to_untuned(records, selections)
     records = _without_values_of_folds(records, _inherited.read(folder))
+    records = _with_one_spelling(records)
 
     # Step 3 appends the stored baselines, and names the tuned settings.
     records = _baselines.append_stored(folder, records)
@@ -119,6 +121,20 @@ def _without_values_of_folds(
     return cleared
 
 
+def _with_one_spelling(records: pd.DataFrame) -> pd.DataFrame:
+    """Give the runs with 0.3 and with 0.30000000000000004 one value, and keep one per seed."""
+    settings = setting_columns(records)
+    floats = [key for key in settings if records[key].dtype.kind == "f"]
+    changes = {key: _rounding.respellings(records[key].unique().tolist()) for key in floats}
+    if not any(changes.values()):
+        return records
+    records = records.replace({key: change for key, change in changes.items() if change})
+    runs = records.drop_duplicates("run_id").sort_values("run_id")
+    runs = runs.sort_values("status", key=lambda status: status != "completed", kind="stable")
+    kept = runs.drop_duplicates(["method", "label", "seed", *settings])["run_id"]
+    return records[records["run_id"].isin(kept)]
+
+
 def _changed_keys(selections: Sequence[Selection]) -> set[str]:
     """Return the settings in which a winner differs from its configuration before tuning."""
     # A selection's `defaults` maps each of these settings to its value before tuning.
@@ -139,11 +155,13 @@ def comparison_table(
     runs: pd.DataFrame,
     keys: Sequence[str] = (),
     order: Sequence[Any] = (),
+    *,
+    by_fold: bool | None = None,
 ) -> pd.DataFrame:
     """Summarize a sweep over seeds, with one row per configuration.
 
     `keys` are the swept settings, and `order` is the display order of the first key's values.
-    The folds of a cross-validation are averaged.
+    The folds of a cross-validation are averaged, unless `by_fold` is True; see `sweep_table`.
     Sweeps that add seeds adaptively get sequential confidence intervals. `sweep_table` builds the
     table, and this function adds the following, where they apply:
 
@@ -158,7 +176,9 @@ def comparison_table(
     - `attrs["rising"]`, the names of the rows whose score was still rising at the last round.
     - `caveats.row`, the sentences that qualify a row, such as that its tuned values are unstable.
     """
-    return _full_summary(folder, rounds, runs, keys, order).to_frame()
+    if by_fold is None:
+        _folds.warn_of_default("comparison_table", runs, averages=True)
+    return _full_summary(folder, rounds, runs, keys, order, by_fold=bool(by_fold)).to_frame()
 
 
 def _full_summary(
@@ -167,11 +187,13 @@ def _full_summary(
     runs: pd.DataFrame,
     keys: Sequence[str] = (),
     order: Sequence[Any] = (),
+    *,
+    by_fold: bool = False,
 ) -> SweepSummary:
     """Return the summary that `comparison_table` describes."""
     rounds = as_grid(folder, rounds)
     runs = as_grid(folder, runs)
-    keys = _folds.without_fold(keys, runs)
+    keys = tables._shown_keys(runs, keys) if by_fold else _folds.without_fold(keys, runs)
     evidence = _evidence(folder, rounds, runs)
     until = sequential.load_precision(folder)
     with _objective.use(folder=folder):

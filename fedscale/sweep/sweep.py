@@ -325,6 +325,7 @@ class Sweep:
         target: float | Sequence[float] | None = None,
         objective: str = "",
         at: int | Sequence[int] = (),
+        by_fold: bool | None = None,
     ) -> pd.DataFrame:
         """Return one row per configuration, with its final scores averaged over seeds.
 
@@ -334,13 +335,18 @@ class Sweep:
                 each of several.
             objective: Rank and compare by this result column instead of the sweep's objective.
             at: Add the score at these rounds.
+            by_fold: True gives each fold of a cross-validation its own row, and False averages
+                the folds. Without this argument, they are averaged with a warning.
         """
         from fedscale.report import _objective
+        from fedscale.report._results import _folds
         from fedscale.report.tables import summary_options
         from fedscale.report.tuning import comparison_table
 
         rounds = self.rounds
         runs = self.runs
+        if by_fold is None:
+            _folds.warn_of_default("table", runs, averages=True)
         # The two context managers set the options that `comparison_table` reads inside the block.
         # Without an `objective` argument, the table uses the sweep's own objective. The plan holds
         # it together with its direction in `ranking`, as in "loss:min".
@@ -348,7 +354,7 @@ class Sweep:
             summary_options(last, target, at),
             _objective.use(objective, default=self._plan.ranking),
         ):
-            table = comparison_table(self._plan.folder, rounds, runs)
+            table = comparison_table(self._plan.folder, rounds, runs, by_fold=bool(by_fold))
         # The columns of baseline labels and of run counts by status are dropped if they are empty.
         optional_columns = [name for name in ("reference", *schemas.STATUSES) if name in table]
         empty_columns = [name for name in optional_columns if not table[name].any()]
@@ -367,7 +373,9 @@ class Sweep:
         with _objective.use(objective, default=self._plan.ranking):
             return api.to_frame([("", api.of_results(self._plan.folder, rounds, self.runs))])
 
-    def pareto_front(self, objective: str | Sequence[str] = "") -> pd.DataFrame:
+    def pareto_front(
+        self, objective: str | Sequence[str] = "", *, by_fold: bool | None = None
+    ) -> pd.DataFrame:
         """Return the configurations that no other one dominates in two objectives.
 
         Each row has the method's `name`, the varying settings, the number of `runs`, and each
@@ -376,14 +384,20 @@ class Sweep:
 
         Args:
             objective: Two result columns to use instead of the sweep's objectives.
+            by_fold: True gives each fold of a cross-validation its own front, and False averages
+                the folds. Without this argument, they are kept apart with a warning.
         """
         from fedscale.report import _objective, tuning
         from fedscale.report._pareto.front import trade_off
+        from fedscale.report._results import _folds
 
         rounds = self.rounds
         folder = self._plan.folder
+        runs = tuning.as_grid(folder, self.runs)
+        if by_fold is None:
+            _folds.warn_of_default("pareto_front", runs, averages=False)
         with _objective.use(_objective_text(objective), default=self._plan.ranking):
-            compared = trade_off(tuning.as_grid(folder, rounds), tuning.as_grid(folder, self.runs))
+            compared = trade_off(tuning.as_grid(folder, rounds), runs, by_fold=by_fold is not False)
         return compared.to_frame()
 
     def figure(self, key: str = "", *, y: str = "") -> Figure:
@@ -403,6 +417,7 @@ class Sweep:
         from fedscale.report._effects.figure import effects_figure
         from fedscale.report._pareto.figure import pareto_figure
         from fedscale.report._pareto.front import trade_off
+        from fedscale.report._results._roles import in_both_roles
         from fedscale.report._search.figure import search_figure
         from fedscale.report._search.study import has_several_settings, searched_in
         from fedscale.report.build import axis_of
@@ -447,6 +462,7 @@ class Sweep:
                 return pareto_figure(trade_off(rounds, runs), runs)
             if key == "round":
                 return rounds_curve(rounds, varying_settings, runs=runs, y=y)
+            rounds, runs = in_both_roles(self._plan.folder, rounds, runs)
             return sweep_curve(rounds, key, runs=runs, y=y)
 
     def _swept_among(self, keys: Sequence[str]) -> list[str]:

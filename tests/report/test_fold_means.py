@@ -9,9 +9,19 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale.report import dispatch, figures, html_report, sequential, tables
+from fedscale.report import (
+    _objective,
+    dispatch,
+    figures,
+    html_report,
+    sequential,
+    simulated_time,
+    tables,
+    tuning,
+)
 from fedscale.report._notes import _decisions
 from fedscale.report._notes._evidence import Evidence
+from fedscale.report._pareto.front import trade_off
 from fedscale.report._results._folds import Folds
 from fedscale.report._summary import _worst_case
 from fedscale.report._table.samples import RunValue, collect, mean_of, with_differences
@@ -55,9 +65,17 @@ def load(folder):
     return fs.load(folder), fs.load(folder, "runs")
 
 
-@pytest.mark.parametrize("seeds", [1, 3])
-def test_the_interval_is_that_of_nadeau_and_bengio(seeds):
-    one, other = draw((2, seeds, 5))
+@pytest.mark.parametrize("seeds", [1, 2])
+@pytest.mark.parametrize("lead", [0, 0.3])
+def test_folds_do_not_replace_seeds(seeds, lead):
+    scores = draw((seeds, 5))
+    better = scores + lead * draw((seeds, 5), by_fold=0.001)
+    mean, half_width = difference(cell(better), cell(scores))
+    assert mean == pytest.approx((better - scores).mean()) and np.isnan(half_width)
+
+
+def test_the_interval_is_that_of_nadeau_and_bengio():
+    one, other = draw((2, 3, 5))
     expected = (one - other).mean(), corrected(one - other)
     assert difference(cell(one), cell(other)) == pytest.approx(expected)
 
@@ -108,6 +126,9 @@ def test_every_output_has_the_same_means_and_interval(study, capsys):
     means = scores.mean(axis=2)
     lead = scores[1] - scores[0]
     dispatch.report_all(str(root))
+    by_fold = pd.read_csv(root / "figures/s_by_fold.csv")
+    assert by_fold["data.fold"].tolist() == [0, 0, 1, 1, 2, 2]
+    np.testing.assert_allclose(by_fold["accuracy"][::2], scores[0].mean(0), rtol=1e-5)
     table = pd.read_csv(root / "figures/s.csv")
     assert table[["runs", "data.fold"]].to_numpy().tolist() == [[3, "0,1,2"]] * 2
     np.testing.assert_allclose(table["accuracy"], means.mean(1), rtol=1e-5)
@@ -138,15 +159,57 @@ def test_figures_and_until_use_each_seeds_mean(study):
     np.testing.assert_allclose(np.sort(axes.lines[-1].get_ydata()), np.sort(means.ravel()))
     curves = figures.rounds_curve(rounds, runs=runs).axes[0].lines
     np.testing.assert_allclose([line.get_ydata()[-1] for line in curves], means.mean(1))
-    adaptive = tables.sweep_table(rounds, runs=runs, until=0)
+    adaptive = tables.sweep_table(rounds, runs=runs, until=0, by_fold=False)
     assert adaptive["verdict"].tolist() == ["", "worse"]
     assert adaptive["difference_ci"][1] == pytest.approx(corrected(scores[1] - scores[0]))
     assert len(tables.sweep_table(rounds, "data.fold", runs=runs)) == 6
 
 
+def test_rows_per_fold_are_an_argument_that_a_warning_names(study):
+    root, scores = study
+    rounds, runs = load(root / "s")
+    with pytest.warns(UserWarning, match=r"comparison_table\(by_fold=True\)"):
+        assert len(tuning.comparison_table(root / "s", rounds, runs)) == 2
+    with pytest.warns(UserWarning, match=r"sweep_table\(by_fold=True\)"):
+        assert len(tables.sweep_table(rounds)) == 2
+    table = tuning.comparison_table(root / "s", rounds, runs, by_fold=True)
+    assert table["data.fold"].tolist() == [0, 0, 1, 1, 2, 2]
+    np.testing.assert_allclose(table["accuracy"][::2], scores[0].mean(0))
+    assert tables.sweep_table(rounds, by_fold=True)["accuracy"].equals(table["accuracy"])
+
+
+@pytest.mark.slow
+def test_pareto_fronts_times_and_exported_curves_average_the_folds(tmp_path):
+    scores = draw((2, 3, 2))
+    scores[1] += 0.2
+    scores[1, 2, 1] = 0.1  # This fold misses the target.
+    for (size, seed, fold), score in np.ndenumerate(scores):
+        settings = {EPS: size, "data.folds": 2, "data.fold": fold, "devices.name": "lognormal"}
+        seconds = 10.0 * fold + seed
+        grids.write(tmp_path, settings, seed, score, bytes_sent=4 + size, sim_seconds=seconds)
+    rounds, runs = load(tmp_path / "s")
+    means = scores.mean(axis=2)
+    with _objective.use("accuracy,total_bytes_sent"):
+        rows = trade_off(rounds, runs).rows
+        assert len(trade_off(rounds, runs, by_fold=True).rows) == 4
+        dispatch.report_all(str(tmp_path))
+    np.testing.assert_allclose(rows["accuracy_mean"], means.mean(1))
+    np.testing.assert_allclose(rows["accuracy_mean_std"], means.std(1, ddof=1))
+    for name in ("pareto", "time"):
+        assert "data.fold" in pd.read_csv(tmp_path / f"figures/s_{name}.csv")
+        assert "data.fold" not in pd.read_csv(tmp_path / f"figures/s_{name}_fold_means.csv")
+
+    times = simulated_time.time_to_target(rounds, 0.4, by_fold=False)
+    assert times[["sim_seconds", "reached", "runs"]].to_numpy().tolist() == [[6, 3, 3], [5.5, 2, 3]]
+    with pytest.warns(UserWarning, match=r"time_to_target\(by_fold=False\)"):
+        assert len(simulated_time.time_to_target(rounds, 0.4)) == 4
+    curves = fs.compare(tmp_path, rows=EPS).figure(x="round").axes[0].lines
+    np.testing.assert_allclose([line.get_ydata()[-1] for line in curves], 100 * means.mean(1))
+
+
 @pytest.mark.slow
 def test_effects_have_the_corrected_interval(tmp_path):
-    scores = draw((2, 2, 1, 3))
+    scores = draw((2, 2, 3, 3))
     for epsilon, lam in np.ndindex(2, 2):
         write(tmp_path, scores[epsilon, lam], {EPS: epsilon, LAM: lam})
     row = fs.effects(tmp_path / "s").query("other_setting.isna()").set_index("setting").loc[EPS]
@@ -197,8 +260,9 @@ def advice(one, other):
     return " ".join(_decisions.undecided(found, can_add_seeds=True, with_until=False))
 
 
-def test_one_seed_does_not_blame_the_folds():
-    one, other = draw((2, 1, 5))
+@pytest.mark.parametrize("seeds", [1, 2])
+def test_few_seeds_do_not_blame_the_folds(seeds):
+    one, other = draw((2, seeds, 5))
     assert advice(cell(one), cell(other)) == "Undecided: row. Rerun with --seeds 0-2."
 
 

@@ -91,7 +91,7 @@ def test_tuning_never_sees_the_test_rows_of_its_fold(rows, without_ray, capsys):
     references = {"long": ("fedavg", {"rounds": 2})}
     same = fs.Sweep("fedavg", grid=FOLDS, name="same", references=references, **later)
     same.run()
-    assert same.table()["runs"].tolist() == [1, 1]
+    assert same.table(by_fold=False)["runs"].tolist() == [1, 1]
     assert fs.compare("results", "same").to_frame("seeds").iloc[:, 0].tolist() == [1, 1]
     with pytest.raises(fs.ConfigError, match="has seen test samples"):
         fs.Sweep("fedavg", grid=FOLDS, **later, **{"data.folds": 3}).run()
@@ -108,7 +108,7 @@ def test_a_later_sweep_averages_folds_that_have_inherited_different_values(witho
     final = fs.load("results/later", "final")
     assert final["local.lr"].nunique() == 2
     expected = final.groupby("local.epochs")["accuracy_mean"].mean()
-    np.testing.assert_allclose(later.table()["accuracy"], expected)
+    np.testing.assert_allclose(later.table(by_fold=False)["accuracy"], expected)
     np.testing.assert_allclose(later.effects()["effect"], expected.diff()[9])
     exported = fs.compare("results", "later", rows="local.epochs", versus="1")
     np.testing.assert_allclose(exported.to_frame().iloc[:, 0], 100 * expected)

@@ -13,6 +13,8 @@ from fedscale.config import ConfigError
 from fedscale.records import _user_tables, files
 from fedscale.report import _objective, _scales, tuning
 from fedscale.report._effects.table import SweepEffects
+from fedscale.report._results import _roles
+from fedscale.report._summary._model import SweepSummary
 
 
 def effects(
@@ -54,7 +56,7 @@ def effects(
             'fs.effects("results/NAME"), and select runs with its argument where'
         )
     filters = dict(where or {})
-    if filters.get("reference") is False:  # The effects leave the references out in any case.
+    if filters.get("reference") is False:  # The effects cover only the grid in any case.
         del filters["reference"]
 
     def of_scale() -> list[tuple[str, SweepEffects]]:
@@ -71,7 +73,24 @@ def effects(
 
 def of_results(folder: files.Place, rounds: pd.DataFrame, runs: pd.DataFrame) -> SweepEffects:
     """Return the effects among some of a sweep's runs."""
-    return SweepEffects.of(tuning._full_summary(folder, rounds, runs), tuning.as_grid(folder, runs))
+    cases = _roles.swept_references(folder, runs)
+    rounds = _roles.as_swept(tuning.as_grid(folder, rounds), cases)
+    runs = _roles.as_swept(tuning.as_grid(folder, runs), cases)
+    return SweepEffects.of(tuning._full_summary(folder, rounds, runs), runs)
+
+
+def for_report(
+    folder: files.Place, summary: SweepSummary, rounds: pd.DataFrame, runs: pd.DataFrame
+) -> SweepEffects | None:
+    """Return the effects if several settings vary; the comparison table covers a single one."""
+    if _roles.swept_references(folder, runs):
+        found = of_results(folder, rounds, runs)
+    elif len({*summary.swept_keys} - {"case"}) > 1:
+        found = SweepEffects.of(summary, runs)
+    else:
+        return None
+    has_several = any(len({*grid.settings} - {"case"}) > 1 for grid in found.grids)
+    return found if has_several else None
 
 
 def to_frame(by_scale: Sequence[tuple[str, SweepEffects]]) -> pd.DataFrame:

@@ -23,11 +23,12 @@ from fedscale.tasks import measures
 
 _BRIEF_INTERACTIONS = 3
 """A terminal shows this many of the largest interactions, and all significant ones."""
-_LEGEND = (
+_EFFECT = (
     "Effect: the largest difference between two values of a setting, averaged over the other "
-    "settings within each seed. A × B: how much the change of B alters the effect of A. All "
-    "intervals together hold with 95 % confidence{}; * excludes 0."
+    "settings within each seed."
 )
+_INTERACTION = "A × B: how much the change of B alters the effect of A."
+_INTERVALS = "All intervals together hold with 95 % confidence{}; * excludes 0."
 
 
 @dataclass(frozen=True, eq=False)
@@ -42,15 +43,6 @@ class SweepEffects:
     def of(cls, summary: SweepSummary, runs: pd.DataFrame) -> SweepEffects:
         found = [*grids.find(summary, runs)]
         return cls(summary, found, contrasts.estimate(found, "verdict" in summary.rows))
-
-    @classmethod
-    def for_report(cls, summary: SweepSummary, runs: pd.DataFrame) -> SweepEffects | None:
-        """Return the effects if several settings vary; the comparison table covers a single one."""
-        if len({*summary.swept_keys} - {"case"}) < 2:
-            return None
-        found = cls.of(summary, runs)
-        has_several = any(len({*grid.settings} - {"case"}) > 1 for grid in found.grids)
-        return found if has_several else None
 
     @property
     def sign(self) -> int:
@@ -122,13 +114,20 @@ class SweepEffects:
         few_words, sentence = _intervals.coverage(
             [bool(grid.folds) for grid in self.grids], self.summary.split
         )
+        terms = [_EFFECT]
+        if any(len(effect.keys) > 1 for effect in self.effects):
+            terms.append(_INTERACTION)
+        caption = legend = terms
+        if any(effect.cell.difference.half_width >= 0 for effect in self.effects):
+            caption = [*terms, _INTERVALS.format(""), sentence]
+            legend = [*terms, _INTERVALS.format(f" {few_words}")]
         return TextTable(
             stubs=["method", "setting", "change"],
             headings=[("seeds",), (f"effect on {self.score_title}",)],
             rows=rows,
             title=title,
-            caption=" ".join([_LEGEND.format(""), sentence, *self.notes]),
-            legend=_LEGEND.format(f" {few_words}"),
+            caption=" ".join([*caption, *self.notes]),
+            legend=" ".join(legend),
             caveats=self.summary.interval_caveats,
             notes=footnotes,
             problems=[*_decisions.one_line(self._decided()), *self.notes],

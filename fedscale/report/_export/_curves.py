@@ -25,8 +25,10 @@ from fedscale.report._export._figure_data import (
     is_stored,
     wrapped,
 )
-from fedscale.report._export.arrangement import Position
+from fedscale.report._export.arrangement import Arrangement, Position
+from fedscale.report._export.sweeps import Run
 from fedscale.report._export.values import Value
+from fedscale.report._results._folds import of_runs, seed_means
 from fedscale.report._table import markup
 
 
@@ -54,12 +56,7 @@ def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:
         client = runs[0].client
         if client is not None:
             points = overall_points.assign(y=_client_values(data, quantity, client))
-        by_seed = _folds.complete_seeds(data.grid, runs)
-        completed_ids = [run.id for own in by_seed.values() for run in own]
-        if data.grid.averaged_folds:  # As in the table, folds without the value are left out.
-            scored = set(rounds["run_id"][points["y"].dropna().index])
-            completed_ids = [run_id for run_id in completed_ids if run_id in scored]
-        mean, std = _over_seeds(points, rounds, completed_ids)
+        mean, std = _over_seeds(points, data.grid, runs)
         if len(mean):
             handles[row] = _draw_curve(
                 data,
@@ -99,21 +96,21 @@ def _client_values(data: FigureData, quantity: Value, client: str) -> pd.Series:
 
 
 def _over_seeds(
-    points: pd.DataFrame, rounds: pd.DataFrame, run_ids: Sequence[str]
+    points: pd.DataFrame, grid: Arrangement, runs: Sequence[Run]
 ) -> tuple[pd.DataFrame, pd.Series]:
     """Return the mean of "x" and "y" and the standard deviation of "y" over seeds, by round.
 
-    The two frames share their index: `points.loc[7]` was computed from the record `rounds.loc[7]`,
-    which has that point's run ID and round. `points` may lack some of the records.
+    `points` has the index of the sweeps' `rounds`, but may lack some of those records.
     """
-    record_is_selected = rounds["run_id"].isin(run_ids)
-    selected_points = points[record_is_selected[points.index]]
-    by_round = selected_points.groupby(rounds["round"])  # pandas matches the two by their index.
+    rounds = grid.sweeps.rounds
+    own = rounds[rounds["run_id"].isin([run.id for run in runs])]
+    own = own.assign(x=points["x"], y=points["y"])
+    if folds := _folds.of_cell(grid, runs):
+        own = seed_means(own, ["round"], ["x", "y"], dict.fromkeys(of_runs(own), folds))
+    by_round = own.dropna(subset=["x", "y"]).groupby("round")[["x", "y"]]
     # A mean over fewer seeds in some rounds would bend the curve, so those rounds are left out.
-    has_all_seeds = by_round["y"].count() == len(run_ids)
-    fold_means = selected_points["y"].groupby([rounds["round"], rounds["seed"]]).mean()
-    std = fold_means.groupby(level="round").std()
-    return by_round.mean()[has_all_seeds], std[has_all_seeds].fillna(0)
+    has_all_seeds = by_round.size() == len(_folds.complete_seeds(grid, runs))
+    return by_round.mean()[has_all_seeds], by_round.std()["y"][has_all_seeds].fillna(0)
 
 
 def _draw_curve(

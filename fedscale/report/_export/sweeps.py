@@ -11,7 +11,7 @@ from __future__ import annotations
 import difflib
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -21,7 +21,7 @@ import pandas as pd
 from fedscale.config import ConfigError
 from fedscale.config._matching import matches
 from fedscale.config._own_data import is_own_data
-from fedscale.records import _baselines, files, loading, store
+from fedscale.records import _baselines, _rounding, files, loading, store
 from fedscale.records._current import split_folder, with_common_hashes
 from fedscale.records._folds import fold_of
 from fedscale.records._nested import leaves
@@ -212,7 +212,7 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
         for name, folder, runs_table in zip(names, folders, runs_tables, strict=True)
         for run in _runs(name, runs_table, folder)
     ]
-    all_runs = runs
+    all_runs = runs = _with_one_spelling(runs)
     for key, wanted in where.items():
         _check_key(key, runs)
         runs = _select(runs, key, wanted)
@@ -243,6 +243,15 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
         adaptive_comparisons=adaptive_comparisons,
         declared_order=declared_order,
     )
+
+
+def _with_one_spelling(runs: list[Run]) -> list[Run]:
+    """Give the runs with 0.3 and with 0.30000000000000004 one value, so that they share a cell."""
+    changes = _rounding.respellings({value for run in runs for value in run.settings.values()})
+    return [
+        replace(run, settings={key: changes.get(old, old) for key, old in run.settings.items()})
+        for run in runs
+    ]
 
 
 def _sweep_names(results: files.Place, requested: Sequence[str]) -> list[str]:

@@ -17,11 +17,13 @@ from fedscale.report import legends
 from fedscale.report._notes import _guarantee
 from fedscale.report._table import markup
 
+CYCLE_KEY = "regime.tau_a"
+"""In a run with this setting, `rounds` counts cycles of several rounds."""
 _KEYS = (
     *("backbone.name", "backbone.width", "backbone.train", "backbone.rank"),
     *("graph.name", "regime.mix_after"),
     *("regime.participation", "regime.clients_per_round"),
-    *("rounds", "local.epochs", "local.steps", "local.batch_size"),
+    *("rounds", CYCLE_KEY, "local.epochs", "local.steps", "local.batch_size"),
     *("early_stopping.patience", "warm_start.sha256"),
     *("attack.name", "attack.fraction", "attack.scale", "attack.first_round", "attack.last_round"),
 )
@@ -106,7 +108,7 @@ def _communication(settings: Settings) -> str:
 def _rounds(settings: Settings) -> str:
     if "rounds" not in settings:
         return ""
-    text = counted(settings["rounds"], "round")
+    text = counted(settings["rounds"], "cycle" if CYCLE_KEY in settings else "round")
     if settings.get("early_stopping.patience"):
         text = f"at most {text}"
     # Only a run that starts from a weights file records that file's hash.

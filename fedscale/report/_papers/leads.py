@@ -70,7 +70,7 @@ def lead_curve(
     Raises:
         ValueError: There are not exactly two methods, or they share no seed.
     """
-    table = sweep_table(rounds, key, runs=runs, order=order, until=until)
+    table = sweep_table(rounds, key, runs=runs, order=order, until=until, by_fold=False)
     method_names = [method, *sorted({*table["name"]} - {method})]
     if len(method_names) != 2 or method not in {*table["name"]}:
         raise ValueError(

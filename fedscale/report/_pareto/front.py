@@ -11,11 +11,12 @@ import pandas as pd
 
 from fedscale.config import ConfigError
 from fedscale.records._dominance import non_dominated
+from fedscale.records._folds import FOLD
 from fedscale.report import _objective, tables
 from fedscale.report._export import values as quantities
 from fedscale.report._export.values import Value
 from fedscale.report._notes import _privacy
-from fedscale.report._results import _problems
+from fedscale.report._results import _folds, _problems
 
 ON_FRONT = "pareto.on_front"
 RUN_IDS = "pareto.run_ids"
@@ -32,6 +33,7 @@ class TradeOff:
     """The configurations in which every run has both values, sorted by the second objective."""
     num_omitted: int
     """The number of other configurations."""
+    averages_folds: bool
 
     @property
     def front(self) -> pd.DataFrame:
@@ -48,8 +50,10 @@ class TradeOff:
         return objective.factor / unit, objective.title + symbol
 
 
-def trade_off(rounds: pd.DataFrame, runs: pd.DataFrame) -> TradeOff:
+def trade_off(rounds: pd.DataFrame, runs: pd.DataFrame, *, by_fold: bool = False) -> TradeOff:
     """Compare a sweep's configurations by the objectives of the enclosing `_objective.use` block.
+
+    Each seed counts with its mean over the folds of a cross-validation, unless `by_fold` is set.
 
     Raises:
         ConfigError: There are not two objectives, or no completed run has recorded one of them.
@@ -74,22 +78,27 @@ def trade_off(rounds: pd.DataFrame, runs: pd.DataFrame) -> TradeOff:
             stacklevel=3,
         )
 
-    keys = tables._shown_keys(runs, ())
-    by_run = runs[["run_id", *keys]].assign(name=tables.run_names(runs), **_problems.columns(runs))
+    folds = {} if by_fold else _folds.of_runs(runs)
+    keys = [key for key in tables._shown_keys(runs, ()) if key != FOLD or not folds]
+    by_run = runs[["run_id", "seed", "status", *keys]].assign(name=tables.run_names(runs))
+    by_run = by_run.assign(**(_folds.columns(runs) if folds else _problems.columns(runs)))
     for objective in objectives:
         finals = quantities.final_values(objective, done, runs, tables._options.get().last)
         by_run[objective.column] = finals.reindex(by_run["run_id"]).to_numpy() / objective.factor
-    # Averaging only the seeds that have survived would favour unstable configurations.
-    by_run["is_complete"] = by_run[columns].abs().lt(np.inf).all(axis=1)
 
     grouped = by_run.groupby([_problems.DATASET, "name", *keys], dropna=False, observed=True)
-    rows = grouped.size().to_frame("runs")
+    by_seed = _folds.seed_means(by_run.assign(row=grouped.ngroup()), ["row"], columns, folds)
+    by_seed = by_seed[by_seed[columns].abs().lt(np.inf).all(axis=1)]
+    seeds = by_seed.groupby("row")
+    rows = grouped["run_id"].agg(" ".join).reset_index(name=RUN_IDS).assign(runs=seeds.size())
     for column in columns:
-        rows[column] = grouped[column].mean().to_numpy()
-        rows[f"{column}_std"] = grouped[column].std().to_numpy()
-    rows[RUN_IDS] = grouped["run_id"].agg(" ".join).to_numpy()
-    is_complete = grouped["is_complete"].all().to_numpy()
-    rows = rows[is_complete].reset_index().sort_values([_problems.DATASET, columns[1]])
+        rows[column] = seeds[column].mean()
+        rows[f"{column}_std"] = seeds[column].std()
+    # Averaging only the seeds that have survived would favour unstable configurations.
+    is_complete = (
+        rows["runs"] == (grouped["seed"].nunique() if folds else grouped.size()).to_numpy()
+    )
+    rows = rows[is_complete].astype({"runs": int}).sort_values([_problems.DATASET, columns[1]])
 
     # A sample-level ε must not dominate a client-level one, so each level has its own front.
     levels = _privacy.levels(rounds) if _privacy.EPSILON in columns else {}
@@ -99,4 +108,4 @@ def trade_off(rounds: pd.DataFrame, runs: pd.DataFrame) -> TradeOff:
         points = dict(zip(of_dataset.index, of_dataset[columns].to_numpy().tolist(), strict=True))
         front += non_dominated(points, modes)
     rows[ON_FRONT] = rows.index.isin(front)
-    return TradeOff(objectives, keys, rows, num_omitted=len(is_complete) - len(rows))
+    return TradeOff(objectives, keys, rows, len(is_complete) - len(rows), bool(folds))

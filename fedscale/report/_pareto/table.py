@@ -19,7 +19,13 @@ def report(results: str, sweep: str) -> list[str]:
     compared = trade_off(rounds, runs)
     evidence = tuning._evidence(files.join(results, sweep), rounds, runs)
     name = f"{sweep}_pareto"
-    paths = build._show(results, name, _table(compared, evidence, sweep), runs)
+    table = _table(compared, evidence, sweep)
+    if compared.averages_folds:
+        by_fold = _table(trade_off(rounds, runs, by_fold=True), evidence, sweep)
+        paths = build._save(results, name, by_fold)
+        paths += build._show(results, f"{name}_fold_means", table, runs)
+    else:
+        paths = build._show(results, name, table, runs)
     return paths + build.draw_figure(results, name, lambda: pareto_figure(compared, runs))
 
 
@@ -44,6 +50,8 @@ def _table(compared: TradeOff, evidence: Evidence, sweep: str) -> TextTable:
         f"No other configuration has a better mean in one objective without a worse one in the "
         f"other ({scores.split_name(evidence.runs)} data; ± standard deviation over seeds)."
     )
+    if compared.averages_folds:
+        caption += " Each seed counts with its mean over the folds."
     if compared.num_omitted:
         caption += (
             f" Omitted because a run is incomplete, has diverged or lacks an objective: "
@@ -52,7 +60,7 @@ def _table(compared: TradeOff, evidence: Evidence, sweep: str) -> TextTable:
     titles = [compared.display(objective)[1] for objective in compared.objectives]
     return TextTable(
         stubs=["point", "method", *compared.keys],
-        headings=[(title,) for title in ("runs", *titles)],
+        headings=[(title,) for title in ("seeds" if compared.averages_folds else "runs", *titles)],
         rows=rows,
         title=f"{sweep}: Pareto front, {len(rows)} of {len(compared.rows)} configurations",
         caption=caption,

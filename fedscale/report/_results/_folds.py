@@ -8,6 +8,7 @@ corrects it as Nadeau and Bengio do ("Inference for the generalization error", 2
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import fmean
@@ -168,19 +169,39 @@ def dataset_of(settings: Mapping[str, object]) -> str:
 
 
 def are_folds(runs: pd.DataFrame) -> pd.Series:
-    """Return which runs test a fold. A custom partition's own setting `folds` may be a text."""
-    totals = runs.reindex(columns=[FOLDS])[FOLDS]
-    return pd.to_numeric(totals, errors="coerce").astype(float) > 0
+    """Return which runs test a fold of a cross-validation."""
+    positions = map(fold_of, _problems.dataset_settings(runs))
+    return pd.Series([*map(bool, positions)], runs.index, dtype=bool)
 
 
 def are_swept(runs: pd.DataFrame) -> bool:
     """Return whether some configuration was tested on several folds of a cross-validation."""
-    settings = runs.reindex(columns=[FOLDS, FOLD])
+    if FOLD not in runs:
+        return False
+    runs = runs.drop_duplicates("run_id")
     has_folds = are_folds(runs)
     # Without `data.folds`, a setting named `fold` belongs to a custom partition.
-    if settings.loc[has_folds, FOLD].nunique() < 2 or settings.loc[~has_folds, FOLD].nunique() > 1:
+    if runs.loc[has_folds, FOLD].nunique() < 2 or runs.loc[~has_folds, FOLD].nunique() > 1:
         return False
     return FOLD in varying_keys(runs)
+
+
+def of_runs(records: pd.DataFrame) -> dict[str, Folds]:
+    """Return the cross-validations that a table of these results averages."""
+    if not are_swept(records):
+        return {}
+    return averaged_folds(_problems.dataset_settings(records.drop_duplicates("run_id")))
+
+
+def warn_of_default(function: str, runs: pd.DataFrame, *, averages: bool) -> None:
+    """Tell a caller who has not passed `by_fold` which rows a cross-validation gets."""
+    if are_swept(runs):
+        rows = "average the folds" if averages else "keep the folds apart"
+        warnings.warn(
+            f"these rows {rows}; call {function}(by_fold=True) for one row per fold, or "
+            f"{function}(by_fold=False) for the means over the folds",
+            stacklevel=3,
+        )
 
 
 def without_fold(keys: Iterable[str], runs: pd.DataFrame) -> list[str]:

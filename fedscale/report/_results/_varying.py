@@ -17,6 +17,13 @@ _SPLIT_HASH = "data.split_sha256"
 """This setting follows from others, such as early stopping, which tables show in its place."""
 
 
+def setting_columns(records: pd.DataFrame) -> list[str]:
+    """Return the columns of the settings that affect results."""
+    # `TOP_LEVEL_KEYS` are the settings without a dot, such as `rounds`.
+    keys = [name for name in records.columns if "." in name or name in TOP_LEVEL_KEYS]
+    return [name for name in keys if name != _SPLIT_HASH]
+
+
 def varying_keys(records: pd.DataFrame) -> list[str]:
     """Infer from a sweep's results which settings were swept, and return their names.
 
@@ -28,10 +35,7 @@ def varying_keys(records: pd.DataFrame) -> list[str]:
         records: Any table that `fedscale.load` returns.
     """
     runs = records.drop_duplicates("run_id")
-    # `TOP_LEVEL_KEYS` are the settings without a dot, such as `rounds`.
-    keys = [name for name in runs.columns if "." in name or name in TOP_LEVEL_KEYS]
-    keys = [name for name in keys if name != _SPLIT_HASH]
-    keys = _not_constant(runs, keys)
+    keys = _not_constant(runs, setting_columns(runs))
     group_columns = [name for name in ("label", "method", "case") if name in runs.columns]
     varying = _keys_with_several_values(runs, keys, group_columns)
     varying += _keys_that_some_runs_lack(runs, keys, group_columns, found=varying)
