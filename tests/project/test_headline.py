@@ -22,6 +22,13 @@ def test_the_readme_has_at_most_150_lines():
     assert len(TEXT.splitlines()) <= 150
 
 
+def test_the_cluster_commands_and_their_cost_are_those_of_the_rehearsed_guide():
+    guide = (headline.ROOT / "docs/guide/clusters.md").read_text()
+    commands = re.findall(r"^ray .*|(?<=`)ray [^`]*", TEXT, re.M)
+    assert commands and set(commands) <= set(guide.splitlines())
+    assert re.search(r"estimated \d+ GPU-hours", TEXT)[0] in guide
+
+
 def test_the_table_shows_the_stored_and_recorded_scores():
     assert RECORD["example"] == headline.example_hash(), ADVICE
     stored = _benchmarks.find(BENCHMARK)._stored()
@@ -37,6 +44,8 @@ def test_the_table_shows_the_stored_and_recorded_scores():
         expected.append(f"{scores.mean():.1f} ± {scores.std(ddof=1):.1f} ({lead})")
     on_page = headline.BLOCK.search(headline.PAGE.read_text())[2]
     assert on_page == headline.excerpt(RECORD["table"]), ADVICE
+    example_lead = np.mean(others[-1] - baseline)
+    assert f"beats D-PSGD by {example_lead:.1f} points" in TEXT
     table = "\n".join(RECORD["table"])
     shown = re.findall(r"\| (\d.*) \|$", table.replace("**", ""), re.M)
     assert sorted(shown) == sorted(expected), ADVICE

@@ -118,14 +118,16 @@ def test_the_manual_shows_the_recorded_column(path, block):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", ["README.md", "docs/results/ssdfl.md"])
-def test_the_headline_has_the_recorded_leads(path):
+def test_the_headlines_agree_with_the_recorded_leads():
     column = Column(reproductions.Summary.load("ssdfl", "paper").results())
     over_pdfl = column.lead("pDFL", 65)
     over_sdfl = column.lead("sDFL", 65)
-    text = (reproductions.PAGES.parents[1] / path).read_text()
+    text = (reproductions.PAGES / "ssdfl.md").read_text()
     assert not column.missing
     assert f" {over_pdfl.estimate:.2f} cycles before pDFL" in text
     assert f" {-over_sdfl.estimate:.2f} cycles after our sDFL" in text
     is_undecided = all(lead.low < 0 < lead.high for lead in (over_pdfl, over_sdfl))
     assert ("neither difference is significant" in text.lower()) == is_undecided
+    readme = (reproductions.PAGES.parents[1] / "README.md").read_text()
+    is_open = over_pdfl.low < 0 < over_pdfl.high
+    assert ("lead over the paper's best one is undecided" in readme) == is_open
