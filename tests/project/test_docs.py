@@ -48,7 +48,8 @@ def commands(text):
     prose = re.sub(r"^```.*?^```", "", text, flags=re.S | re.M)
     joined = re.sub(r"\\\n\s*", "", prose)
     lines = re.findall(r"^    ([a-z]+ .*)$", joined, re.M)
-    return [re.split(r"\s+#", line)[0].strip() for line in lines if line.isascii()]
+    uncommented = [re.split(r"\s+#", line)[0].strip() for line in lines]
+    return [line for line in uncommented if line.isascii()]
 
 
 SHOWN = [(page, line) for page, text in PAGES.items() for line in commands(text)]
