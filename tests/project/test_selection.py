@@ -117,3 +117,12 @@ def test_the_time_of_each_folder_is_printed(run_pytest, tmp_path):
     rows = re.findall(r"([\d.]+) s +(\d+) tests  (\S+)", run_pytest(whole_output=True))
     assert {folder: count for _, count, folder in rows} == {"tests/long": "1", "tests": "6"}
     assert float(rows[0][0]) >= 0.2
+
+
+@pytest.mark.slow
+def test_both_suites_append_their_times_per_file(run_pytest, tmp_path):
+    (tmp_path / "tests/test_sample.py").write_text(SELECTION)
+    for markers in ("not slow", "slow"):
+        run_pytest("-m", markers, "--file-times=times.csv")
+    expected = r"markers,file,seconds,tests\nnot slow,(\S+\.py),[\d.]+,4\nslow,\1,[\d.]+,4\n"
+    assert re.fullmatch(expected, (tmp_path / "times.csv").read_text())
