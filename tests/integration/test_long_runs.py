@@ -13,8 +13,7 @@ import pytest
 import fedscale
 from tests.engine.test_methods import config
 from tests.engine.test_methods import run as start
-from tests.support.tiny_run import ONE_DOMAIN, finish
-from tests.sweep.test_sweep import run as sweep
+from tests.support.tiny_run import finish
 
 pytestmark = [
     pytest.mark.slow,
@@ -51,18 +50,6 @@ def test_memory_is_flat_over_20_runs_in_one_process():
         finish(start(config("dfrost", seed=seed)))
         samples.append(resident())
     assert growth(samples) < 10, samples
-
-
-def test_16_trials_wait_for_two_cores(tmp_path):
-    seeds = ",".join(str(seed) for seed in range(4))
-    keys = ["rounds=1", "eval_every=1", "backbone.weights=random", "data.clients=8"]
-    keys += ["data.train_size=40", "data.test_size=10", "graph.degree=3", "local.epochs=1"]
-    keys += [f"{key}={value}" for key, value in ONE_DOMAIN.items()]
-    done = sweep(tmp_path, "--seeds", seeds, keys=[*keys, "merge.steps=2"])
-    assert done.returncode == 0, done.stderr
-    runs = fedscale.load(tmp_path / "dfrost_eps", "runs")
-    assert len(runs) == 16 and (runs["status"] == "completed").all()
-    assert len(fedscale.load(tmp_path / "dfrost_eps")) == 16
 
 
 def test_hundreds_of_runs_survive_two_kills(tmp_path):

@@ -1,7 +1,8 @@
-"""Run `ray up`, a sweep on the head node and `ray down` with clusters/own.yaml.
+"""Run `ray up` and `ray down` with clusters/own.yaml, and check its nodes and its token.
 
 The two nodes are loopback addresses with separate home folders (tests/support/launcher.py). They
 share a network namespace, because Ray seeks its own address through a public DNS server.
+test_aws.py and test_first_day.py run sweeps on a cluster that `ray up` has started.
 """
 
 import hashlib
@@ -29,11 +30,6 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 HEAD, WORKER = "127.0.0.2", "127.0.0.3"
-TINY = (
-    "--workers 0 "
-    "--seeds 0 rounds=1 eval_every=1 data.clients=8 graph.degree=3 data.train_size=20 "
-    "data.test_size=10 backbone.weights=random local.epochs=1 merge.steps=2 precision=float32"
-)
 
 
 def cluster_file(root, name, port):
@@ -89,31 +85,21 @@ def laptop():
             shutil.rmtree(left, ignore_errors=True)
 
 
-def test_up_sweep_results_down(laptop, monkeypatch):
+def test_own_machines_join_with_the_token_and_leave_again(laptop, monkeypatch):
     file = str(laptop.file)
     laptop.ray("get-auth-token", "--generate")
     laptop.ray("up", "-y", file)
     assert laptop.ray("get-head-ip", file).split()[-1] == HEAD
 
-    sweep = f"python sweeps/dfrost_eps.py {TINY} --results $FEDSCALE_RESULTS"
+    joined = "timeout 300 sh -c 'until ray status | grep /2.0.CPU; do sleep 1; done'"
     wrong = f"RAY_AUTH_TOKEN=wrong python sweeps/dfrost_eps.py --address {HEAD}:{laptop.port} 2>&1"
-    stdout = laptop.ray(
-        *("exec", file, f"cd ~/fedscale && {sweep} && ray status && {wrong} || echo status $?")
-    )
-    assert "run 4/4" in stdout and "accuracy %" in stdout
+    commands = f"cd ~/fedscale && echo $FEDSCALE_RESULTS && {joined} && {wrong} || echo status $?"
+    stdout = laptop.ray("exec", file, commands)
+    assert f"file://{laptop.root}/disk/fedscale" in stdout
     assert "/2.0 CPU" in stdout  # of both machines
-    assert "the cluster rejected the authentication token" in stdout and stdout.split()[-2:] == [
-        "status",
-        "2",
-    ]
+    assert "the cluster rejected the authentication token" in stdout
+    assert stdout.split()[-2:] == ["status", "2"]
 
-    import pandas as pd
-
-    tables = laptop.root / "disk" / "fedscale" / "dfrost_eps"
-    runs = pd.read_parquet(tables / "runs")
-    assert len(runs) == 4 and (runs["status"] == "completed").all()
-    assert pd.read_parquet(tables / "rounds").groupby("run_id", observed=True).size().eq(1).all()
-    assert len(pd.read_parquet(tables / "clients")) == 4 * 8
     token = (laptop.home / ".ray" / "auth_token").read_text()
     for machine in (HEAD, WORKER):
         home = laptop.root / machine

@@ -1,6 +1,7 @@
 """Each sweep script has a valid grid without duplicate runs, and a report."""
 
 import importlib.util
+import inspect
 import json
 import shlex
 from pathlib import Path
@@ -29,6 +30,24 @@ def load(path) -> Sweep:
     return module.SWEEP
 
 
+def declaration(sweep):
+    """Return the keys of a sweep's declared report, and what determines the report's code path."""
+    arguments = inspect.getclosurevars(sweep.report).nonlocals
+    arguments |= inspect.getclosurevars(arguments["write_scale"]).nonlocals
+    keys = [arguments["key"]] if isinstance(arguments["key"], str) else arguments["key"]
+    has_further_axes = bool(sweep.axes.keys() - keys)
+    kind = (arguments["function"], arguments["figure"], has_further_axes, *arguments["options"])
+    return keys, kind
+
+
+def one_script_per_report():
+    """Return the first script with each kind of report."""
+    first = {}
+    for path in SCRIPTS:
+        first.setdefault(declaration(load(path))[1], path)
+    return list(first.values())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("scale", ["offline", "paper"])
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
@@ -45,10 +64,12 @@ def test_the_grid_is_valid(path, scale):
     points = len(sweep.methods) * max(1, len(sweep.cases_at(scale))) * values
     assert len(plan.grid) == (points + len(sweep.references)) * len(sweep.seeds)
     assert all(config.scale == scale for config, _ in plan.grid)
+    swept = {"case", "method"}.union(plan.sweep.axes, *sweep.cases_at(scale).values())
+    assert set(declaration(sweep)[0]) <= swept, "the report's axis is not swept"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", one_script_per_report(), ids=lambda path: path.stem)
 def test_the_report_has_every_point_of_the_grid(path, tmp_path, monkeypatch):
     # Skip rendering, which takes seconds per figure; tests/report covers it.
     monkeypatch.setattr(Figure, "savefig", lambda _, sink, **__: sink.write(b"figure"))

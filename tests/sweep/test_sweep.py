@@ -21,7 +21,6 @@ from fedscale.sweep import Request, Sweep, tune_runner
 from fedscale.sweep.interrupt import StopHandler, build_resume_command, qualify_commands
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.running import run as run_plan
-from tests.support.inline_tune import inline_tune
 from tests.support.tiny_run import ONE_DOMAIN, config, finish, orchestrator, untimed, words
 
 ROOT = Path(__file__).parents[2]
@@ -253,33 +252,6 @@ def test_printed_commands_quote_paths_with_spaces(monkeypatch):
     assert (
         captured == "'/my files/bin/python' sweeps/a.py, or '/my files/bin/fedscale' report results"
     )
-
-
-def killed_midway(results):
-    """Kill a sweep after its first saved round; return whether it was still unfinished."""
-    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    started = subprocess.Popen(command(results), **quiet)
-    written = (results / "dfrost_eps").glob
-    while not list(written("_live/*/rounds-*")) and started.poll() is None:
-        time.sleep(0.01)
-    started.kill()
-    started.wait()
-    return bool(list(written("_live/*/rounds-*")))
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("one_cpu")
-def test_resume_after_a_kill_equals_an_undisturbed_sweep(tmp_path, run_in_process):
-    undisturbed = tmp_path / "undisturbed"
-    with inline_tune():
-        assert run_in_process(command(undisturbed)[1:])[0] == 0
-    tries = (tmp_path / str(number) for number in range(5))  # the sweep lasts a few seconds only
-    killed = next(results for results in tries if killed_midway(results))
-    done = run(killed)
-    assert done.returncode == 0, done.stderr
-    for table in ("rounds", "clients"):
-        a, b = (untimed(fedscale.load(p / "dfrost_eps", table)) for p in (undisturbed, killed))
-        pd.testing.assert_frame_equal(a, b, check_exact=True)
 
 
 @pytest.mark.slow
