@@ -15,9 +15,7 @@ from torch import Tensor, nn
 
 from fedscale.models._modules import ModuleFactory, check_arguments
 from fedscale.models.full._channels_last import use_channels_last
-
-MIN_POOLED_SIDE = 4
-"""The built-in CNN pools only feature maps of at least this height, so that 2 × 2 pixels remain."""
+from fedscale.models.full._cnn_sizes import MIN_POOLED_SIDE
 
 
 class ConvNet(nn.Module):

@@ -28,7 +28,8 @@ from torch import Tensor
 from fedscale import seeds
 from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
-from fedscale.models.full._convnet import MIN_POOLED_SIDE, CNNModules
+from fedscale.models.full._cnn_sizes import parameter_shapes, pooled_sides
+from fedscale.models.full._convnet import CNNModules
 from fedscale.models.full._plain import ConvNetPath
 from fedscale.models.learner import Learner
 from fedscale.models.passes import (
@@ -101,26 +102,12 @@ class Cnn(Learner):
     @property
     def sides(self) -> tuple[int, ...]:
         """The side length of the feature map after each convolution and its pooling."""
-        side = self.image_size
-        sides = []
-        for _ in self.widths:
-            if side >= MIN_POOLED_SIDE:
-                side //= 2
-            sides.append(side)
-        return tuple(sides)
+        return pooled_sides(self.image_size, len(self.widths))
 
     @property
     def shapes(self) -> dict[str, tuple[int, ...]]:
         """The shape of each weight and bias of one client's CNN, by name, in layer order."""
-        shapes: dict[str, tuple[int, ...]] = {}
-        in_channels = self.channels
-        for layer, width in enumerate(self.widths, 1):
-            shapes[f"conv{layer}.weight"] = (width, in_channels, 3, 3)
-            shapes[f"conv{layer}.bias"] = (width,)
-            in_channels = width
-        shapes["head.weight"] = (self.num_classes, in_channels * self.sides[-1] ** 2)
-        shapes["head.bias"] = (self.num_classes,)
-        return shapes
+        return parameter_shapes(self.image_size, self.channels, self.widths, self.num_classes)
 
     @property
     def width(self) -> int:

@@ -6,12 +6,15 @@ parameters of the papers' models are counted.
 
 from __future__ import annotations
 
+import math
+
 from fedscale.config import RunConfig
 from fedscale.data.catalogue import CATALOGUE
 from fedscale.data.component import source_domains
 from fedscale.engine._measured_sizes import measured_sizes
 from fedscale.engine.footprint import PayloadSizes
 from fedscale.models.base import CNN
+from fedscale.models.full._cnn_sizes import parameter_shapes
 from fedscale.models.full.mlp import MLP
 from fedscale.sweep._reproduce import cost
 
@@ -67,13 +70,9 @@ def _count_model(run: RunConfig) -> tuple[int, int] | None:
         return (0, width) if trained_layers == "head" else None
     side, channels = cost._image_shape(run)
     if isinstance(model, CNN):
-        num_weights = 0
-        for width in map(int, model.channels.split("-")):
-            num_weights += (3 * 3 * channels + 1) * width
-            channels = width
-            if side >= 4:  # Pooling leaves at least 2 × 2 pixels.
-                side //= 2
-        return num_weights, channels * side**2
+        widths = [int(width) for width in model.channels.split("-")]
+        *body, (_, num_features), _ = parameter_shapes(side, channels, widths, 1).values()
+        return sum(map(math.prod, body)), num_features
     num_pixels = channels * side**2
     if isinstance(model, MLP) and trained_layers == "all":
         return (num_pixels + 1) * model.width, model.width

@@ -8,6 +8,7 @@ instead.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
@@ -16,6 +17,7 @@ from fedscale.data.component import source_domains
 from fedscale.engine.problems import evaluated_clients
 from fedscale.merge.distilled import Distilled
 from fedscale.models.base import CNN
+from fedscale.models.full._cnn_sizes import parameter_shapes, pooled_sides
 from fedscale.models.full.mlp import MLP
 from fedscale.placement import capacity, sessions
 from fedscale.regimes.ssdfl.formation import GRADIENT_SAMPLES
@@ -105,13 +107,13 @@ def forward_flops(run: RunConfig) -> float:
     if isinstance(model, MLP):
         return 2 * side**2 * channels * model.width
     if isinstance(model, CNN):
-        operations = 0
-        for width in map(int, model.channels.split("-")):
-            operations += 2 * 3 * 3 * channels * width * side**2
-            channels = width
-            if side >= 4:  # Pooling leaves at least 2 × 2 pixels.
-                side //= 2
-        return operations
+        widths = [int(width) for width in model.channels.split("-")]
+        shapes = parameter_shapes(side, channels, widths, 1)
+        input_sides = (side, *pooled_sides(side, len(widths) - 1))
+        return sum(
+            2 * math.prod(shapes[f"conv{layer}.weight"]) * input_side**2
+            for layer, input_side in enumerate(input_sides, 1)
+        )
 
     side = getattr(model, "image_size", 0) or FULL_IMAGE_SIZE
     if model.display_name in TRANSFORMERS:
