@@ -9,7 +9,6 @@ and the code for the longer outputs is in `fedscale._cli`.
 from __future__ import annotations
 
 import contextlib
-import shlex
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -133,9 +132,7 @@ def _parse_config(
     try:
         return preset(method, scale, parse_overrides(words), benchmark=benchmark)
     except ConfigError as error:
-        if sweep_command := suggest_sweep_command(method, scale, words):
-            if benchmark:
-                sweep_command += f" --benchmark {shlex.quote(benchmark)}"
+        if sweep_command := suggest_sweep_command(method, scale, words, benchmark=benchmark):
             raise ConfigError(
                 f"{error}; `fedscale run` takes one value per setting, so to compare several "
                 f"values, run {sweep_command}"

@@ -14,10 +14,11 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
-from itertools import islice
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import islice, product
 from typing import Any
 
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
@@ -32,6 +33,9 @@ from fedscale.sweep.request import MAX_RUNS
 
 MAX_COUNTED_POINTS = 200
 """Searches with up to this many samples count their distinct points before they start."""
+_Plain = bool | int | float | str | None
+"""The values that Optuna can store."""
+_Builder = Callable[[str, Mapping[str, Any]], RunConfig]
 
 
 # The field `values` used to be called `grid`. The first decorator keeps `Axis(grid=…)` working for
@@ -116,10 +120,12 @@ class Axis:
                 "positive lower bound or a linear range"
             )
         if not self.values and not search:
+            remedy = "--search optuna (in Python: search=20)"
+            if _is_tunable(key):
+                remedy = "--tune 16 or --search optuna (in Python: tune=16 or search=20)"
             raise ConfigError(
                 f"{key}={self.text(search=True)}: a range needs a search, but this sweep is a "
-                "grid; list the values with commas, or add --tune 16 or --search optuna (in "
-                "Python: tune=16 or search=20)"
+                f"grid; list the values with commas, or add {remedy}"
             )
 
     @property
@@ -127,13 +133,25 @@ class Axis:
         """Whether the axis has a range from `low` to `high`, and not only a list of values."""
         return self.low < self.high
 
-    @property
+    @cached_property
     def choices(self) -> dict[Any, Any]:
         """A mapping from Optuna's categorical choices to the setting values that they stand for.
 
-        Optuna stores only plain values, so a component object is represented by its text form.
+        Optuna stores only plain values, so an object is represented by its text form. Objects with
+        the same text, such as two lambdas, are numbered.
         """
-        return {label(value): value for value in self.values}
+        choices: dict[Any, Any] = {}
+        for position, value in enumerate(self.values, 1):
+            name = label(value)
+            earlier = choices.get(name, value)
+            is_same = earlier == value if isinstance(value, _Plain | Part) else earlier is value
+            choices[name if is_same else f"{name} #{position}"] = value
+        return choices
+
+    def _label_of(self, value: Any) -> Any:
+        """Return the name under which `choices` has one of the `values`."""
+        names = (name for name, choice in self.choices.items() if choice is value)
+        return next(names, label(value))
 
     def text(self, search: bool) -> str:
         """Format the setting's values as "1, 2, 3", or its range as "1 … 3" if `search` is true."""
@@ -211,12 +229,15 @@ def check_name(sweep: str) -> None:
 def label(value: Any) -> Any:
     """Represent a swept value as a number or string, for display and for Optuna.
 
-    A component object becomes text such as `Trimmed(trim=1)`, and a URI loses its credentials.
+    A component object becomes text such as `Trimmed(trim=1)`, a class or function becomes its
+    name, and a URI loses its credentials. The result is the same in every process.
     """
-    if isinstance(value, type):
-        return value.__name__
-    if not isinstance(value, Part):
+    if isinstance(value, _Plain):
         return without_credentials(value)
+    if not isinstance(value, Part):
+        text = getattr(value, "__name__", None) or str(value)
+        is_unfit = "\n" in text or " at 0x" in text
+        return type(value).__name__ if is_unfit else without_credentials(text)
     # `model_fields_set` has the names of the settings that were given explicitly.
     settings = ", ".join(
         f"{name}={without_credentials(getattr(value, name))}"
@@ -238,6 +259,8 @@ class Space:
     bases: Mapping[str, RunConfig]
     """The base configuration of each method, to which sampled values are applied."""
     axes: Mapping[str, Axis]
+    _builder: _Builder | None = field(default=None, kw_only=True, compare=False, repr=False)
+    """Builds a method's run with the given overrides, instead of applying them to its base."""
 
     def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:
         """Return the run configuration with the sampled hyperparameter values in `point`.
@@ -245,17 +268,24 @@ class Space:
         Raises:
             ConfigError: The values are incompatible.
         """
-        first_method = next(iter(self.bases))
-        base = self.bases[point.get("method", first_method)]
-        changes = {}
-        for key, value in point.items():
-            if key != "method":
-                axis = self.axes[key]
-                # For a list of values, the point holds a label, which `choices` maps to its value.
-                changes[key] = value if axis.searched else axis.choices[value]
+        method = point.get("method", next(iter(self.bases)))
+        changes = self._settings(point)
         if seed is not None:
             changes["seed"] = seed
-        return _replace_if_used(base, changes)
+        return self._build(method, changes)
+
+    def _settings(self, point: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the overrides for `point`, which has only the label of a listed value."""
+        return {
+            key: value if self.axes[key].searched else self.axes[key].choices[value]
+            for key, value in point.items()
+            if key != "method"
+        }
+
+    def _build(self, method: str, changes: Mapping[str, Any]) -> RunConfig:
+        if self._builder:
+            return self._builder(method, changes)
+        return _replace_if_used(self.bases[method], changes)
 
     def error(self, point: Mapping[str, Any]) -> str:
         """Return why the hyperparameter values in `point` are invalid, or "" if they are valid."""
@@ -317,7 +347,15 @@ class Space:
     def _is_integer(self, key: str) -> bool:
         """Return whether the hyperparameter named `key` takes integer values."""
         runs = self._candidate_runs(_slot(key))
-        return any(type(setting_value(run, key)) is int for run in runs)
+        with_integer = [run for run in runs if type(setting_value(run, key)) is int]
+        axis = self.axes[key]
+        fractions = [bound for bound in (axis.low, axis.high) if isinstance(bound, float)]
+        # The argument of a user's function may take fractions, although its default is 0.
+        with suppress(ConfigError):
+            for run, bound in product(with_integer, fractions):
+                run.replace({key: bound})
+            return bool(with_integer) and not fractions
+        return True
 
     def _candidate_runs(self, slot: str) -> Iterator[RunConfig]:
         """Yield a run configuration for each component that a trial can have in `slot`.
@@ -325,13 +363,13 @@ class Space:
         For the slot `merge`, these are each method's base configuration and one variant of it for
         each value of the axis `merge.name`.
         """
-        for base in self.bases.values():
+        for method, base in self.bases.items():
             yield base
             for name, axis in self.axes.items():
                 selects_component = _is_selector(name) and _slot(name) == slot
                 if selects_component and self._can_assign(base, name):
                     for value in axis.values:
-                        yield base.replace({name: value})
+                        yield self._build(method, {name: value})
 
     def size(self, most: int) -> int:
         """Return the number of distinct hyperparameter combinations, capped at `most`."""
@@ -349,16 +387,41 @@ class Space:
     def examples(self) -> list[RunConfig]:
         """Return sample run configurations for validating the search and estimating its cost.
 
-        They cover every method and every searched component. If `data.clients` is searched, they
-        use its largest value.
+        They cover every method and every searched component. Other lists have their first value,
+        and ranges the one nearest to the default. `data.clients` has its largest value.
         """
-        # `BASES` maps each slot to the base class of its components.
-        runs = [run for slot in BASES for run in self._candidate_runs(slot)]
-        if axis := self.axes.get("data.clients"):
-            max_clients = axis.high if axis.searched else max(axis.values, key=int)
-            runs = [run.replace({"data.clients": max_clients}) for run in runs]
+        runs = [self._build(*example) for example in self._example_settings]
         distinct_runs = {run.run_id: run for run in runs}
         return list(distinct_runs.values())
+
+    @cached_property
+    def _example_settings(self) -> list[tuple[str, dict[str, Any]]]:
+        """The method and the overrides of each of the `examples`."""
+        choices = [
+            {key: name}
+            for key, axis in self.axes.items()
+            if _is_selector(key)
+            for name in axis.choices
+        ]
+        examples = []
+        for method, choice in product(self.bases, choices or [{}]):
+            point = {"method": method}
+            for key in sorted(self.axes, key=lambda name: not _is_selector(name)):
+                if self.applies(point, key):
+                    point[key] = choice.get(key, self._example_value(method, key))
+            if self.error(point):  # Some values may be valid only with those of other settings.
+                point = self._lowest_point(method, self.distributions())
+            examples.append((method, self._settings(point)))
+        return examples
+
+    def _example_value(self, method: str, key: str) -> Any:
+        axis = self.axes[key]
+        if key == "data.clients":
+            return axis.high if axis.searched else max(axis.values, key=int)
+        default = setting_value(self.bases[method], key)
+        if axis.searched and isinstance(default, int | float):
+            return min(max(default, axis.low), axis.high)
+        return _first_value(axis)
 
     def check(self) -> None:
         """Validate the search space before any trial starts.
@@ -382,7 +445,7 @@ class Space:
             # The key is unusable. Assigning it to a run may raise a more specific ConfigError than
             # the one below, such as one that corrects its spelling, so that is tried first.
             first_base = next(iter(self.bases.values()))
-            first_base.replace({key: _first_value(axis)})
+            first_base.replace(self._settings({key: _first_value(axis)}))
             raise ConfigError(
                 f"{key}: no run in this search has this setting; remove it from the search "
                 "space, or add a method that uses it"
@@ -482,6 +545,11 @@ def _replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
 def _slot(key: str) -> str:
     """Return the slot to which a setting belongs, such as "merge" for "merge.epsilon"."""
     return key.partition(".")[0]
+
+
+def _is_tunable(key: str) -> bool:
+    """Return whether `--tune` may choose a setting, which must not define the problem itself."""
+    return _slot(key) not in ("data", "task", "metric")
 
 
 def _is_selector(key: str) -> bool:

@@ -7,6 +7,7 @@ data, build the models and time a few training steps. Time limits keep these mea
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import chain
@@ -17,8 +18,9 @@ from rich.console import Console
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, RunConfig, gpu_share
 from fedscale.placement import sessions
+from fedscale.placement._unattended import no_breakpoints
 from fedscale.placement.capacity import Machine
-from fedscale.records import files, reading
+from fedscale.records import files
 from fedscale.records._credentials import without_credentials
 from fedscale.sweep import downloads, duration
 from fedscale.sweep._estimates import computing
@@ -26,6 +28,7 @@ from fedscale.sweep._estimates.schedule import Wave
 from fedscale.sweep._execution.gpu_sharing import plan_gpus
 from fedscale.sweep._execution.state import Progress
 from fedscale.sweep._tuning.search import Search
+from fedscale.sweep._tuning.shared_searches import assume_copied
 from fedscale.sweep.axes import Axis
 from fedscale.sweep.memory_budget import MemoryBudget
 from fedscale.sweep.plan import Plan
@@ -33,6 +36,9 @@ from fedscale.sweep.tuning_plan import TuningPlan
 
 if TYPE_CHECKING:
     from fedscale.engine.problems import Problem
+
+_OFFLINE = re.compile(r"(?i)offline.?mode|HF_HUB_OFFLINE|LocalEntryNotFound|couldn't connect")
+"""Matches the errors of Hugging Face's libraries about a download that a dry run has prevented."""
 
 
 # The decorator adds warnings about saved runs that a bug in an earlier release may have affected.
@@ -78,6 +84,18 @@ def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
     # The sweep runs on this machine unless it names a cluster or the machine is too small.
     runs_here = plan.address == "local" and not shortage_lines
 
+    if tuning and not plan.request.fresh:
+        assume_copied(tuning)
+    tests = _remaining_tests(plan, tuning) if tuning else plan
+    pending = duration._pending_runs(tests)
+    # Like the real command, a dry run checks only what it has to train.
+    checked = list(pending)
+    if plan.space and duration._num_remaining_trial_runs(plan):
+        checked += plan.space.examples()
+    if tuning and pending:
+        checked += tuning.every
+    check_lines = _check(checked, load) if plan.request.train else []
+
     # `plan.every` has the configurations to estimate: all runs of a grid, and a few
     # examples of those that a search may try.
     budget, memory_lines = _estimate_memory(plan.every, load)
@@ -94,20 +112,20 @@ def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
     # The preview has lines on completed runs and pending downloads, and ends with the duration.
     if tuning:
         searches = [_remaining_waves(search) for search in tuning.searches]
-        tests = _remaining_tests(plan, tuning)
         preview = duration.preview(tests, max_parallel, load, searches)
         # A validation run stores as much as a test run, whose model has been measured.
         work = [Wave(run, 1) for run, _ in tests.grid]
         work += [Wave(search.base, sum(search._waves())) for search in tuning.searches]
     else:
         preview = duration.preview(plan, max_parallel, load)
-        work = computing.remaining_work(plan, duration._pending_runs(plan))
+        work = computing.remaining_work(plan, pending, finished_trials=plan._num_finished_trials)
     storage_lines = _describe_storage([wave for wave in work if wave.size], plan.folder)
     duration_lines = preview[-1:]
     status_lines = [_describe_run_count(plan), *preview[:-1]]
     return [
         *duration_lines,
         *status_lines,
+        *check_lines,
         *shortage_lines,
         *memory_lines,
         *storage_lines,
@@ -155,7 +173,6 @@ def _remaining_waves(search: Search) -> list[Wave]:
 
 def _remaining_tests(plan: Plan, tuning: TuningPlan) -> Plan:
     """Return the plan of the unfinished test runs; untuned runs stand in for unknown winners."""
-    completed = reading.completed_run_ids(plan.request.results, plan.sweep.name)
     runs = []
     for search in tuning.searches:
         if search.remaining:
@@ -163,7 +180,7 @@ def _remaining_tests(plan: Plan, tuning: TuningPlan) -> Plan:
         elif selected := search.select():
             winner, _ = selected
             test_runs = [winner.replace({"seed": seed}) for seed in search.test_seeds]
-            runs += [run for run in test_runs if run.run_id not in completed]
+            runs += plan._without_stored(test_runs)
     return plan._replace(progress=Progress([(run, "") for run in runs]))
 
 
@@ -174,10 +191,13 @@ def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -
     or the sweep runs on a cluster.
 
     Raises:
-        ConfigError: `address` is "local" and a run does not fit on this machine.
+        ConfigError: A run rejects its data or model, or `address` is "local" and a run does not
+            fit on this machine.
     """
-    budget, lines = _estimate_memory(runs, _cached_loader())
-    for line in lines:
+    load = _cached_loader()
+    check_lines = _check(runs, load)
+    budget, lines = _estimate_memory(runs, load)
+    for line in [*check_lines, *lines]:
         console.print(line, highlight=False, markup=False)
     return _runs_that_fit(budget) if address == "local" else math.inf
 
@@ -185,6 +205,42 @@ def describe_memory(runs: Sequence[RunConfig], address: str, console: Console) -
 def _measurement_time_limit() -> AbstractContextManager[object]:
     """Return a context that interrupts a measurement after `duration.FIRST_BUDGET` seconds."""
     return duration.time_limit(duration.FIRST_BUDGET)
+
+
+def _check(runs: Sequence[RunConfig], load: Callable[[RunConfig], Problem]) -> list[str]:
+    """Make the checks that precede training, without downloads; say if they were cut short.
+
+    Raises:
+        ConfigError: The real command would refuse one of the runs.
+    """
+    if not duration.BUDGET:
+        return []
+    from fedscale.engine.problems import problem_key
+
+    by_problem = {problem_key(run): run for run in runs}
+    available = {key: run for key, run in by_problem.items() if not downloads.pending([run])}
+    if not available:
+        return []
+    from fedscale.engine import pools
+    from fedscale.sweep._planning import run_checks
+
+    pools.import_worker()  # This imports torch, which the time limit below must not interrupt.
+    try:
+        with downloads.hub_offline(), no_breakpoints():
+            problems = {key: load(run) for key, run in available.items()}
+            with _measurement_time_limit():
+                run_checks.check([run for run in runs if problem_key(run) in problems], problems)
+    except Exception as error:
+        if _is_refusal(error):
+            raise
+        return [f"the data and models could not be checked: {files.one_line(error)}"]
+    return []
+
+
+def _is_refusal(error: Exception) -> bool:
+    """Return whether the real command, which may download files, would refuse to start too."""
+    needs_download = downloads._FAILED_DOWNLOAD.search(str(error)) or _OFFLINE.search(str(error))
+    return isinstance(error, ConfigError) and not needs_download
 
 
 def _estimate_memory(
@@ -205,6 +261,8 @@ def _estimate_memory(
             with _measurement_time_limit():
                 budget = MemoryBudget.estimate(runs, load)
     except Exception as error:  # a real run reports the error in full
+        if _is_refusal(error):
+            raise
         return None, [f"memory could not be estimated: {files.one_line(error)}"]
     return budget, [budget.describe(), *_describe_training_paths(runs, load)]
 
@@ -318,10 +376,7 @@ def _resources(plan: Plan) -> Iterator[str]:
 
 def _describe_run_count(plan: Plan) -> str:
     """Return the line with the sweep's number of runs, and their number of rounds."""
-    # A search space has one base configuration per method.
-    bases = plan.space.bases.values() if plan.space else [plan.base]
-    runs = [*bases, *(run for run, _label in plan.grid)]
-    round_counts = {run.total_steps for run in runs}  # A step is one communication round.
+    round_counts = {run.total_steps for run in plan.every}  # A step is one communication round.
     rounds_text = f"{min(round_counts)}"
     if len(round_counts) > 1:
         rounds_text += f" to {max(round_counts)}"

@@ -26,7 +26,6 @@ from fedscale.config import RunConfig, preset
 from fedscale.config._custom_methods import preset_source
 from fedscale.placement import sessions
 from fedscale.placement._unattended import no_breakpoints
-from fedscale.records import reading
 from fedscale.records.loading import RerunKey
 from fedscale.sweep import downloads
 from fedscale.sweep._counting import counted
@@ -85,18 +84,19 @@ def preview(
         num_validation_runs = sum(wave.size for waves in searches for wave in waves)
         status = f"{num_validation_runs} validation runs and {len(pending)} test runs remain"
     else:
-        status = f"{len(plan.grid) - len(pending)} of the runs are already complete"
+        num_complete = plan.count - len(pending) - _num_remaining_trial_runs(plan)
+        status = f"{num_complete} of the runs are already complete"
     # `downloads.pending` returns a message for each dataset or model that the given runs still have
     # to download. No training step can be timed without these files.
     download_lines = downloads.pending(pending or plan.every)
-    if not pending and not plan.space:
+    if not (pending or _num_remaining_trial_runs(plan)):
         return [status, *download_lines, "nothing is left to run"]
     if download_lines:
         estimate = _from_image_timings(plan, pending, schedule)
-        failure = "timing needs the data and weights; add --download to fetch them"
+        failure = "timing needs the data and weights; use --download instead of --dry-run first"
     else:
         estimate, failure = _estimate_for_dry_run(plan, pending, schedule, load)
-    work = computing.remaining_work(plan, pending, searches)
+    work = computing.remaining_work(plan, pending, searches, plan._num_finished_trials)
     estimate += computing.describe(work, only_if_long=bool(estimate))
     text = "\n".join(estimate) or f"the duration could not be estimated: {failure}"
     return [status, *download_lines, text]
@@ -104,12 +104,17 @@ def preview(
 
 def _pending_runs(plan: Plan) -> list[RunConfig]:
     """Return those of a dry run's planned runs that have no stored result to reuse."""
-    done: frozenset[str] = frozenset()
+    runs = [config for config, _ in plan.grid]
     # With --tune, the caller has already left out the completed runs.
-    if not (plan.request.fresh or plan.request.tune):
-        done = reading.completed_run_ids(plan.request.results, plan.sweep.name)
-    # `plan.grid` has a (configuration, label) pair for each run that is known in advance.
-    return [config for config, _ in plan.grid if config.run_id not in done]
+    return runs if plan.request.tune else plan._without_stored(runs)
+
+
+def _num_remaining_trial_runs(plan: Plan) -> int:
+    """Return the number of runs that a search has yet to train."""
+    if not plan.space:
+        return 0
+    num_finished = plan._num_finished_trials if plan.request.dry_run else len(plan.study.told)
+    return max(0, plan.samples - num_finished) * len(plan.request.seeds)
 
 
 def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
@@ -386,12 +391,12 @@ def _run_counts(plan: Plan, pending: Sequence[RunConfig]) -> Counter[str]:
     run_counts = Counter(_cost_key(config) for config in counted(pending, "estimating time"))
     if not plan.space:
         return run_counts
-    # A search adds `plan.searched` runs, whose configurations are not known yet. They are divided
+    # A search adds runs whose configurations are not known yet. They are divided
     # evenly among the examples that come from the search space rather than from `pending`. With 30
     # such runs and three such examples, each example counts ten times.
     search_keys = _examples(plan, pending).keys() - run_counts.keys()
     for key in search_keys:
-        run_counts[key] = round(plan.searched / len(search_keys))
+        run_counts[key] = round(_num_remaining_trial_runs(plan) / len(search_keys))
     return run_counts
 
 
@@ -401,5 +406,5 @@ def _parallel_runs(plan: Plan, max_parallel: float) -> int:
         return 1
     # `plan.widest` is the run with the most workers, and its `blocks()` has one item per worker.
     workers = max(1, len(plan.widest.blocks())) if plan.widest.uses_ray else 1
-    cpus_per_run = workers * plan.base.cpus  # `base` is the configuration without swept values.
+    cpus_per_run = workers * plan.base.cpus
     return max(1, int(min(max_parallel, sessions.cpu_count() // cpus_per_run)))

@@ -19,7 +19,7 @@ from rich.console import Console
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, RunConfig
 from fedscale.records import _logs, checkpoint, files, packs, reading, reuse
-from fedscale.records._copying import copy_checkpoints, copy_stopped, stored_run_ids
+from fedscale.records._copying import copy_checkpoints, copy_stopped, matching_runs, stored_run_ids
 from fedscale.records._retention import Retention
 from fedscale.records.listing import folder_of, list_results
 from fedscale.sweep._counting import counted
@@ -98,6 +98,19 @@ class Ledger:
             checkpoint.copy(root, source, sweep, run_id)
         return set(copied)
 
+    def _copyable(self, runs: Sequence[RunConfig]) -> set[str]:
+        """Return the IDs that `copy` would return for `runs`, without writing anything."""
+        root, sweep = self.place
+        started_ids = stored_run_ids(root, sweep)
+        new_runs = [run for run in runs if run.run_id not in started_ids]
+        sources, json_by_id = self._find_elsewhere(new_runs, with_started=True)
+        copyable: set[str] = set()
+        for source in sources:
+            wanted_ids = json_by_id.keys() - copyable
+            for batch in matching_runs(root, source, json_by_id, wanted_ids, {"completed"}):
+                copyable.update(batch)
+        return copyable
+
     def _copy_incomplete(
         self, runs: Sequence[RunConfig], labels: Mapping[str, str], ended: Collection[str] = ()
     ) -> int:
@@ -124,7 +137,7 @@ class Ledger:
         The runs that this sweep has already started are left out, unless `with_started` is true.
         """
         wanted = {
-            run.run_id: run for run in runs if run.run_id not in self._existing_ids or with_started
+            run.run_id: run for run in runs if with_started or run.run_id not in self._existing_ids
         }
         if not wanted:  # The other sweeps need not be listed.
             return [], {}

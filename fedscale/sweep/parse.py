@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Sequence
 
-from fedscale.config import ConfigError, parse_overrides, preset
+from fedscale.config import LAYOUT_KEYS, ConfigError, parse_overrides, preset
 from fedscale.config.presets import check_method
 from fedscale.sweep.axes import parse_axis
 from fedscale.sweep.sweep import Sweep
@@ -47,15 +47,18 @@ def parse_sweep(
     return Sweep(chosen, grid=axes, name=name, tune=tune, benchmark=benchmark), fixed
 
 
-def suggest_sweep_command(method: str, scale: str, words: Sequence[str]) -> str:
+def suggest_sweep_command(
+    method: str, scale: str, words: Sequence[str], *, benchmark: str | None = None
+) -> str:
     """Suggest a `fedscale sweep` command to a user who gave `fedscale run` a list or range.
 
     `words` holds the KEY=VALUE arguments. Return "" if they do not describe a valid sweep.
     """
     overrides = parse_overrides(words)
     seeds = overrides.pop("seed", "")
+    workers = overrides.pop("workers", "")
     axes = {key: axis for key, value in overrides.items() if (axis := parse_axis(key, value))}
-    if not axes and "," not in seeds:
+    if (not axes and "," not in seeds) or "," in workers or axes.keys() & set(LAYOUT_KEYS):
         return ""
     values_by_key = {key: axis.values or (axis.low, axis.high) for key, axis in axes.items()}
     first_values = {key: values[0] for key, values in values_by_key.items()}
@@ -66,7 +69,8 @@ def suggest_sweep_command(method: str, scale: str, words: Sequence[str]) -> str:
     try:
         for key, values in values_by_key.items():
             for value in values:
-                preset(method, scale, {**overrides, **first_values, key: value})
+                settings = {**overrides, **first_values, key: value}
+                preset(method, scale, settings, benchmark=benchmark)
     except ConfigError:  # the arguments would be invalid for a sweep too
         return ""
 
@@ -74,6 +78,10 @@ def suggest_sweep_command(method: str, scale: str, words: Sequence[str]) -> str:
     command += [f"{key}={value}" for key, value in overrides.items()]
     if seeds:
         command += ["--seeds", seeds]
+    if workers:
+        command += ["--workers", workers]
+    if benchmark:
+        command += ["--benchmark", benchmark]
     if scale != "offline":
         command += ["--scale", scale]
     if any(axis.searched for axis in axes.values()):

@@ -14,7 +14,7 @@ from __future__ import annotations
 import copy
 import signal
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -23,11 +23,11 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from rich.console import Console
 
 from fedscale.compat.decorators import backward_compatible
-from fedscale.config import ConfigError, RunConfig
+from fedscale.config import BASES, ConfigError, RunConfig
 from fedscale.config._other_pythons import stored_hashes
 from fedscale.identity import fingerprint, serialization
 from fedscale.placement import sessions
-from fedscale.records import files, lock, reading, schemas, store, tuning
+from fedscale.records import files, journal, lock, reading, schemas, store, tuning
 from fedscale.records.reuse import rename
 from fedscale.report._results import _swept_references
 from fedscale.sweep import reuse
@@ -35,8 +35,10 @@ from fedscale.sweep._execution import earlier_results
 from fedscale.sweep._execution.compaction import Compaction
 from fedscale.sweep._execution.requeue import Attempt
 from fedscale.sweep._execution.state import Progress
+from fedscale.sweep._planning import computed_values
 from fedscale.sweep._planning.metric_choice import MetricChoice
-from fedscale.sweep.axes import Space
+from fedscale.sweep._planning.trial_configs import TrialConfigs
+from fedscale.sweep.axes import Space, _is_tunable
 from fedscale.sweep.ledger import Ledger
 from fedscale.sweep.request import Request
 from fedscale.sweep.resolving import _planned_points, _resolve
@@ -138,13 +140,15 @@ class Plan:
         # With `--scale paper`, a sweep may have other values for its swept settings.
         sweep = sweep._at_scale(request.scale)
         sweep.check(request)
+        sweep = copy.copy(sweep)
         # Tuned and untuned runs never share a folder, so a request that switches tuning on or off
         # renames the sweep.
         if bool(request.tune) != bool(sweep.tune):
-            sweep = copy.copy(sweep)
             sweep.name += "-tuned" if request.tune else "-untuned"
 
         folder = files.join(request.results, sweep.name)
+        if request.search == "grid":  # The values of a search are part of its identity.
+            sweep.axes = computed_values.as_stored(sweep.axes, folder)
         # Custom code is hashed only once for all run IDs.
         with fingerprint.cache_fingerprints(), stored_hashes(folder):
             # A `Point` is a method together with the values of its swept settings.
@@ -203,10 +207,6 @@ class Plan:
         grid_runs = [config for config, _label in self.grid]
         remaining_runs = [*search_examples, *grid_runs]
         return remaining_runs or [self.base]
-
-    def _trained_or_reused(self) -> list[RunConfig]:
-        """Return the configurations in `every`, followed by those of the whole grid."""
-        return [*self.every, *(config for config, _label in self.full_grid)]
 
     @cached_property
     def _metric_choice(self) -> MetricChoice:
@@ -273,14 +273,13 @@ class Plan:
             return []
         if self.base.data.validation or "data.validation" in self.sweep.axes:
             return []
-        if self.request._has_two_objectives:
-            return [
-                "this search selects on the test set, so its Pareto front is optimistic; add "
-                "data.validation=0.2 to select on validation data"
-            ]
+        result = "Pareto front" if self.request._has_two_objectives else "best score"
+        remedy = "use --tune N instead of --search (in Python: tune=N)"
+        if self.request._has_two_objectives or not all(map(_is_tunable, self.sweep.axes)):
+            remedy = "add data.validation=0.2"
         note = (
-            "this search selects on the test set, so its best score is optimistic; use --tune N "
-            "(in Python: tune=N) to select on validation data"
+            f"this search selects on the test set, so its {result} is optimistic; {remedy} to "
+            "select on validation data"
         )
         return [note] if self.base.total_steps else []  # Without rounds, nothing is tested.
 
@@ -351,6 +350,22 @@ class Plan:
         except files.StoreError:
             return schemas.SCHEMAS["runs"].empty_table().to_pandas()
 
+    @cached_property
+    def _num_finished_trials(self) -> int:
+        """The number of search trials that a dry run finds finished."""
+        if not self.space or self.request.fresh or not journal.read(self.folder):
+            return 0
+        return min(self.samples, len(self._load_study().told))
+
+    def _without_stored(self, runs: Sequence[RunConfig]) -> list[RunConfig]:
+        """Return those of `runs` that this sweep can neither reuse nor copy, for a dry run."""
+        if self.request.fresh:
+            return list(runs)
+        done = self.ledger._completed()
+        missing = [run for run in runs if run.run_id not in done]
+        copyable = self.ledger._copyable(missing)
+        return [run for run in missing if run.run_id not in copyable]
+
     # The decorator first copies the runs that older releases stored under other IDs to their
     # current IDs, so that they are reused too.
     @backward_compatible("records.skip_completed")
@@ -365,12 +380,15 @@ class Plan:
             self.progress.done |= earlier_results.copy_from_other_sweeps(
                 self.ledger, missing, self.labels, self.request, console
             )
+        if self.space:
+            self.study  # noqa: B018 (Resuming the search adds its finished runs to `run_ids`.)
         planned_runs = self.every  # The completed runs are removed from `grid` only below.
         saved_runs = self.recorded()
         earlier_results.prefer_planned_versions(self.folder, planned_runs, saved_runs)
         reused_ids = self.done & self.run_ids
+        num_runs = max(self.count, len(self.run_ids))  # A stored search may have more trials.
         earlier_results.report_reused(
-            reused_ids, len(self.run_ids), self.folder, self.request, saved_runs, console
+            reused_ids, num_runs, self.folder, self.request, saved_runs, console
         )
         self._relabel_reused(saved_runs, console)
         self._declare_swept_references()
@@ -472,6 +490,16 @@ class Plan:
         Raises:
             StoreError: The log is damaged or was written by an incompatible Optuna version.
         """
+        study = self._load_study()
+        # `told` maps the numbers of the finished trials to their scores. Only a resumed search has
+        # any at this point. Their runs are added to the plan, and any stored status that a crash
+        # has left out of date is corrected. This happens only once, since the property is cached.
+        if study.told:
+            self.restore_search_runs(study, self.runs, self.recorded())
+        return study
+
+    def _load_study(self) -> Study:
+        """Replay the saved search without changing the results folder."""
         from fedscale.sweep._tuning.pareto_study import ParetoStudy
         from fedscale.sweep.search import Study, startup_trials
 
@@ -480,7 +508,7 @@ class Plan:
         make_study: Callable[..., Study] = Study
         if objectives := self._metric_choice.two_objectives:
             make_study = partial(ParetoStudy, objectives, self.runs)
-        study = make_study(
+        return make_study(
             place=self.folder,
             space=space.distributions(),
             mode=self.mode,
@@ -492,12 +520,6 @@ class Plan:
             rounds=self.base.total_steps,
             startup=startup_trials(self.request.num_samples),  # the initial random trials
         )
-        # `told` maps the numbers of the finished trials to their scores. Only a resumed search has
-        # any at this point. Their runs are added to the plan, and any stored status that a crash
-        # has left out of date is corrected. This happens only once, since the property is cached.
-        if study.told:
-            self.restore_search_runs(study, self.runs, self.recorded())
-        return study
 
     def _search_identity(self, space: Space) -> dict[str, Any]:
         """Return the settings outside the search space that a saved search must have to resume."""
@@ -514,14 +536,15 @@ class Plan:
         # by name. Their content hashes go under "chosen", so that editing one starts a new search.
         content_hashes = {
             str(value)
-            for run in space.examples()
+            for slot in BASES
+            for run in space._candidate_runs(slot)
             for key, value in run.flat().items()
             if key.endswith((".code", ".sha256")) and value
         }
         already_included = {str(value) for value in identity.values()}
         if new_hashes := sorted(content_hashes - already_included):
             identity["chosen"] = new_hashes
-        return identity
+        return identity | TrialConfigs(self.sweep, self.request).identity(space.examples())
 
     def restore_search_runs(
         self,

@@ -192,6 +192,8 @@ class Display:
         # This is the name of that score: `self.metric`, or else the main metric of the run's task.
         run_metric = result["metric"]
         has_ended = status != "running"
+        # Two searches may propose the same run, which is counted and printed only once.
+        is_newly_ended = has_ended and result["run_id"] not in self.finished
         self.observe(result)
         self.track(result)
         if has_ended:
@@ -207,7 +209,7 @@ class Display:
         self._first_result = self._first_result or (time.monotonic(), self.done)
         self._show(best_text)
 
-        if has_ended:
+        if is_newly_ended:
             has_score = status == "completed" and not math.isnan(latest_score)
             outcome = scores.format_named(run_metric, latest_score) if has_score else status
             if best_text:
@@ -219,7 +221,7 @@ class Display:
     def _count_ended_run(self, result: dict[str, Any]) -> None:
         """Record the last result of a run that has completed, diverged or failed."""
         run_id = result["run_id"]
-        self.runs += 1
+        self.runs += run_id not in self.finished
         self.finished.add(run_id)
         if result["status"] == "completed":
             self.complete(run_id)

@@ -18,6 +18,7 @@ from fedscale.records._folds import FOLD, FOLDS
 from fedscale.sweep._counting import counted
 from fedscale.sweep._planning import comparability
 from fedscale.sweep._planning.ignored_keys import IgnoredKeys, user_keys
+from fedscale.sweep._planning.trial_configs import TrialConfigs
 from fedscale.sweep._tuning.equal_training import EqualTrainingSpace
 from fedscale.sweep.axes import Space
 from fedscale.sweep.request import Point, Request
@@ -88,14 +89,17 @@ def _resolve_search(sweep: SweepSpec, request: Request, baselines: Sequence[Poin
     Each trial creates its own runs later, by applying sampled values to the base configuration of
     a method.
     """
-    base_points = [Point(method, {}) for method in sweep.methods]
-    base_by_method = {point.method: _build_config(sweep, request, point) for point in base_points}
+    configs = TrialConfigs(sweep, request)
+    base_by_method = configs.bases
     # Otherwise, a front of accuracy against cost would mainly show that longer training helps.
     trains_equally = request._has_two_objectives and "rounds" not in sweep.axes
-    space = (EqualTrainingSpace if trains_equally else Space)(base_by_method, sweep.axes)
+    space_class = EqualTrainingSpace if trains_equally else Space
+    space = space_class(base_by_method, sweep.axes, _builder=configs.build)
     space.check()  # This rejects invalid ranges, and searched settings that no method has.
 
-    distinct, expansion_notes = _expand(sweep, request, baselines, only_check=base_points)
+    examples = [Point(*example) for example in space._example_settings]
+    base_points = [Point(method, {}) for method in sweep.methods]
+    distinct, expansion_notes = _expand(sweep, request, baselines, [*base_points, *examples])
     runs = list(distinct.by_run_id.values())
     base = base_by_method[sweep.methods[0]]
     notes = _ignored_case_notes(sweep, base, user_keys(sweep, request))
@@ -155,7 +159,7 @@ def _expand(
     # `counted` prints the progress.
     for index, point in enumerate(counted(all_points, "planning", "configurations")):
         config = ignored_keys.build(index)
-        if point in only_check:
+        if index >= len(points):
             continue
         for seed in counted(request.seeds, "planning", "seeds"):
             distinct.add(config.replace({"seed": seed}), point.label)

@@ -57,6 +57,7 @@ def run(plan: Plan) -> int:
 
     console = _console()
     if plan.request.dry_run:
+        plan.check_storage()
         # The trial steps of a dry run need the same imports as training.
         with pin_fingerprints(part for config in plan.every for part in config.parts):
             dry_run.describe(plan, console, tuning)

@@ -64,6 +64,9 @@ class SweepSpec(Protocol):
         Keys that the method does not have are appended to `spare`, or are an error without it.
         """
 
+    def _preset(self, request: Request, point: Point, spare: list[str] | None) -> RunConfig:
+        """Like `config`, but keep the defaults of the settings that have yet to be sampled."""
+
     def cases_at(self, scale: str) -> Mapping[str, Mapping[str, Any]]:
         """Return the sweep's scenarios (cases), each a name with a group of setting overrides.
 

@@ -32,7 +32,13 @@ from fedscale.part import Part
 from fedscale.records import _current, schemas
 from fedscale.records.tuning import read as read_selections
 from fedscale.sweep._boards import stored_baselines
-from fedscale.sweep._planning import definition_checks, request_fields, script_axes, selection
+from fedscale.sweep._planning import (
+    definition_checks,
+    nested_grids,
+    request_fields,
+    script_axes,
+    selection,
+)
 from fedscale.sweep._planning.winners import Winners
 from fedscale.sweep.axes import Axis
 from fedscale.sweep.options import run_command, sweep_options
@@ -62,9 +68,10 @@ class Sweep:
     Args:
         methods: One method or several: names that `fedscale methods` lists, or custom algorithms
             as in `preset`.
-        grid: The values of each swept key: numbers, strings, component objects, or an `Axis` with a
-            search range, for which `tune.loguniform` and the like can stand. Methods ignore keys
-            that they do not have. Stored as `axes`.
+        grid: The values of each swept key: numbers, strings, components, functions, graphs, or an
+            `Axis` with a search range, for which `tune.loguniform` and the like can stand. A nested
+            dictionary stands for its dotted keys. Methods ignore keys that they do not have. Stored
+            as `axes`.
         cases: Named groups of overrides that vary together; saved in the `case` column.
         seeds: The seeds, or their number: 3 means (0, 1, 2). The default is 3, or the seeds of
             the stored baselines.
@@ -157,8 +164,8 @@ class Sweep:
         # what the user passed: a class, an instance, or a text such as "FILE.py:Class".
         self.methods, self._algorithms = _named_methods(methods)
         # An axis holds the values of one swept setting, or the range in which to search for it.
-        self.axes = {key: Axis.of(values) for key, values in (grid or {}).items()}
-        self._paper_axes = {key: Axis.of(values) for key, values in (paper_grid or {}).items()}
+        self.axes = _axes_of(grid or {})
+        self._paper_axes = _axes_of(paper_grid or {})
         if unknown := sorted(self._paper_axes.keys() - self.axes.keys()):
             raise ConfigError(
                 f"paper_grid: {unknown[0]} is not a key of grid; add it there with its values "
@@ -670,12 +677,43 @@ class Sweep:
     def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
         """Return the run configuration for `point`, a method with one combination of settings.
 
+        A setting that has yet to be sampled keeps its default. If the defaults are invalid, such
+        settings get the first values of their axes instead, because no run may have the defaults.
+
         Args:
             request: The options of this invocation.
             point: A method and its overrides.
             spare: A list that receives the names of settings that the method does not have. If it
                 is None, such settings raise ConfigError.
         """
+        if spare is None:
+            return self._preset(request, point, spare)
+        ignored: list[str] = []
+        try:
+            config = self._preset(request, point, ignored)
+        except ConfigError:
+            if not (unsampled := self._unsampled_values(request, point)):
+                raise
+            completed = replace(point, overrides={**unsampled, **point.overrides})
+            return self._preset(request, completed, spare)
+        spare += ignored
+        return config
+
+    def _unsampled_values(self, request: Request, point: Point) -> dict[str, Any]:
+        """Return the first value of each axis from which `point` has yet to get one."""
+        axes = {**self.axes, **request.ranges}
+        if request.search == "grid":  # Tuning samples the ranges, also for the references.
+            axes = {key: axis for key, axis in axes.items() if not axis.values}
+        elif point.label:
+            return {}
+        return {
+            key: axis.low if axis.searched else axis.values[0]
+            for key, axis in axes.items()
+            if key not in point.overrides
+        }
+
+    def _preset(self, request: Request, point: Point, spare: list[str] | None) -> RunConfig:
+        """Return the configuration that `fedscale run` builds from the settings at `point`."""
         changes = self.changes(request, point)
         # In a tuned sweep, only the tuning trials hold out validation data. The runs that are
         # scored on the test set train on all the data.
@@ -712,6 +750,10 @@ class Sweep:
         method = self._algorithms.get(point.method, point.method)
         build_preset = partial(preset, method, request.scale, benchmark=request.benchmark)
         return winners.inherited(method, point.label, changes, build_preset)
+
+
+def _axes_of(grid: Mapping[str, Any]) -> dict[str, Axis]:
+    return {key: Axis.of(values) for key, values in nested_grids.with_dotted_keys(grid).items()}
 
 
 def _default_results() -> str:

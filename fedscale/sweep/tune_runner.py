@@ -38,6 +38,7 @@ from fedscale.report.sequential import save_precision
 from fedscale.sweep._counting import counted
 from fedscale.sweep._execution import admission, backlog, paced_writes
 from fedscale.sweep._execution.dispatcher import Dispatcher
+from fedscale.sweep._output import table_runs
 from fedscale.sweep._proposers.base import Proposer, Work
 from fedscale.sweep._proposers.grid import Grid, GrowingGrid
 from fedscale.sweep._proposers.trials import SearchTrials
@@ -353,6 +354,7 @@ class TuneRunner:
             mode=plan.mode,
             complete=self._on_completed,
         )
+        self.progress.best = table_runs.best_score(plan)
         # The display receives every result of a trial, and passes it to the next two functions.
         # This one records, for a Slurm job, that the sweep is making progress.
         self.progress.observe = plan.attempt.observe
@@ -452,8 +454,8 @@ class TuneRunner:
     def _prepare(self, run: RunConfig) -> None:
         """Make a proposed run ready to start or resume, and correct the display's totals."""
         self.plan.prepare_runs([run])
-        self._started_runs += 1
         if run.run_id not in self.progress.finished:  # Two searches may propose the same run.
+            self._started_runs += 1
             self._started_rounds += self.plan._rounds_left(run)
         self.progress.total_runs, self.progress.total = self._total_work()
 

@@ -288,10 +288,12 @@ def _check_axes(
             f"setting; {_remedy(key, searches)}"
         )
     if not tuned_axes:
+        remedy = "remove --tune"
+        if any(search.base.trains for search in searches):
+            remedy += ", or give a range, such as local.lr=0.001..1:log"
         raise ConfigError(
             f"tune={final.request.tune}: there is nothing to tune, because every hyperparameter of "
-            f"{', '.join(final.sweep.methods)} is fixed or has no default search range; give a "
-            "range, such as local.lr=0.001..1:log"
+            f"{', '.join(final.sweep.methods)} is fixed or has no default search range; {remedy}"
         )
 
 

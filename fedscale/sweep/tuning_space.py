@@ -19,15 +19,10 @@ from fedscale.config import ConfigError, RunConfig
 from fedscale.sweep._tuning import edges
 from fedscale.sweep._tuning.default_ranges import default_axes, untuned_value
 from fedscale.sweep._tuning.equal_training import EqualTrainingSpace
-from fedscale.sweep.axes import Axis, has_setting, setting_value
+from fedscale.sweep.axes import Axis, _is_tunable, has_setting, setting_value
 
 EDGE = 0.1
 """A continuous value within this fraction of either end of its range is at the edge."""
-_EXPERIMENT_SLOTS = ("data", "task", "metric")
-"""The slots of the components that define the problem, which tuning must not change.
-
-A slot is the role of a component in a run, and is the part of a setting's key before the dot.
-"""
 
 
 class TuningSpace(EqualTrainingSpace):
@@ -177,7 +172,7 @@ def _check_ranges(space: TuningSpace) -> None:
     # Building Optuna's distributions fails if an integer setting has fractional bounds.
     space.distributions()
     for key, axis in space.axes.items():
-        if key.partition(".")[0] in _EXPERIMENT_SLOTS:
+        if not _is_tunable(key):
             raise ConfigError(
                 f"{key}={axis.text(search=True)}: settings of the data, task or metric cannot "
                 "be tuned, because they change the problem being solved; give one value, or a "

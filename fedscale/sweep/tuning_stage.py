@@ -234,6 +234,8 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
             final.folder, selections
         )  # Reports read the chosen values there.
         for earlier in kept:
+            if final.request.typed:  # The command's table shows this winner too.
+                final.progress.findings += _selection_warnings(earlier)
             if earlier.metric != final.metric:
                 final.progress.findings.append(
                     f"warning: {earlier.name} stays in this sweep's table, but was tuned for "
@@ -244,30 +246,37 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
 
 def _warnings(search: Search, selection: tuning.Selection) -> Iterator[str]:
     """Yield the signs that a search's ranges or budget should change."""
-    if unvaried := selection.unvaried:
-        yield (
-            f"warning: {search.title}: the trials tried only one value of {', '.join(unvaried)}; "
-            "raise --tune to search the range"
-        )
+    yield from _selection_warnings(selection)
     if isinstance(search, Race) and search._check.error:
         yield (
             f"warning: {search.title}: {selection.inherited_from} could not try the chosen values, "
             f"so a lead over it may come from tuning ({search._check.error})"
         )
+
+
+def _selection_warnings(selection: tuning.Selection) -> Iterator[str]:
+    """Yield those of the `_warnings` that the stored record of a search supports."""
+    repeat = f"repeat {selection.repeat + 1}" if selection.repeat else ""
+    title = ", ".join(filter(None, [selection.name, selection.condition, repeat]))
+    if unvaried := selection.unvaried:
+        yield (
+            f"warning: {title}: the trials tried only one value of {', '.join(unvaried)}; "
+            "raise --tune to search the range"
+        )
     for key, search_range in selection.ranges.items():
         if WIDENED in search_range:
-            yield f"{search.title}: {key} was searched in {search_range}"
+            yield f"{title}: {key} was searched in {search_range}"
     for key in selection.at_edge:
-        search_range = search.space.axes[key].text(search=True)
-        if selection.tuner == "race":  # Its range may bound the effective rate.
-            search_range = selection.ranges[key]
+        search_range = selection.ranges.get(key, "not stored")
+        if selection.tuner != "race":  # A race's range may bound the effective rate, and says so.
+            search_range = search_range.removesuffix(" (log)")
         yield (
-            f"warning: {search.title}: {key}={selection.chosen[key]:.4g} is at the edge of its "
+            f"warning: {title}: {key}={selection.chosen[key]:.4g} is at the edge of its "
             f"range ({search_range}); a wider range may score better"
         )
     if selection.finalists and not any(finalist["stable"] for finalist in selection.finalists):
         yield (
-            f"warning: {search.title}: the loss of every finalist spiked or diverged; lower the "
+            f"warning: {title}: the loss of every finalist spiked or diverged; lower the "
             "range of local.lr, or clip gradients with optimizer.max_grad_norm"
         )
 

@@ -7,6 +7,7 @@ import shlex
 from fedscale.config import ConfigError, RunConfig
 from fedscale.config._rerun import command_for
 from fedscale.records import files
+from fedscale.sweep.axes import _Plain
 from fedscale.sweep.interrupt import qualify_commands
 from fedscale.sweep.plan import Plan
 
@@ -30,10 +31,12 @@ def advice(plan: Plan) -> list[str]:
     if not commands:
         split = ", without data.validation" if best_run.data.validation else ""
         best_values = f"fs.load_study({files.display_path(plan.folder)!r}).best_params"
-        return [
-            f"{_START}: run a sweep with cases={{'defaults': {{}}, 'best': {best_values}}} and "
-            f"seeds=range({first}, {first + _NUM_SEEDS}){split}"
-        ]
+        cases = f"cases={{'defaults': {{}}, 'best': {best_values}}}"
+        settings = plan.space._settings(point)  # `best_params` has only the label of an object.
+        if not all(key != "method" and isinstance(settings[key], _Plain) for key in point):
+            cases = "the best and the default values"
+        seeds = f"seeds=range({first}, {first + _NUM_SEEDS})"
+        return [f"{_START}: run a sweep with {cases} and {seeds}{split}"]
     options = ["--seeds", f"{first}-{first + _NUM_SEEDS - 1}"]
     options += ["--name", f"{plan.sweep.name}-confirm"]
     if request.objective:

@@ -16,6 +16,7 @@ from rich.console import Console
 from fedscale.data.custom.loading import omit_reported
 from fedscale.placement._unattended import NO_TERMINAL
 from fedscale.records import _logs, files
+from fedscale.sweep._output import table_runs
 from fedscale.sweep.options import FAILED
 from fedscale.sweep.plan import ABORTED, Plan
 
@@ -27,7 +28,7 @@ MAX_LISTED = 20
 
 
 def report(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str) -> int:
-    """Print the failures and warnings of a plan's runs, and return the exit status.
+    """Print the failures of a plan's runs and the warnings of its table's; return the exit status.
 
     `runs` is the table of all runs in the results folder, some of which may not be in the plan.
     """
@@ -50,7 +51,7 @@ def report(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str
     is_incomplete = bool(missing_ids) or errors.has_aborted_sweep
     if is_incomplete or _has_resumable_run(unsuccessful):
         console.print(f"resume with: {resume_command}")
-    _report_warnings(plan, planned, console)
+    _report_warnings(runs[runs["run_id"].isin(table_runs.run_ids(plan))], console)
 
     # Divergence is a result of the experiment, and not a failure of the sweep.
     has_failed_run = unsuccessful["status"].ne("diverged").any()
@@ -115,10 +116,10 @@ def _has_resumable_run(unsuccessful: pd.DataFrame) -> bool:
     return bool((is_unfinished | was_cut_off).any())
 
 
-def _report_warnings(plan: Plan, planned: pd.DataFrame, console: Console) -> None:
-    """Print each distinct warning in the table `planned`, with the number of runs that have it."""
+def _report_warnings(runs: pd.DataFrame, console: Console) -> None:
+    """Print each distinct warning of the `runs`, with the number of runs that have it."""
     # `omit_reported` removes the warnings about the dataset, which were printed before training.
-    warnings = [omit_reported(text) for text in planned["warnings"].dropna()]
+    warnings = [omit_reported(text) for text in runs["warnings"].dropna()]
     counts = Counter(warning for warning in warnings if warning)
     for warning, count in sorted(counts.items()):
-        console.print(f"warning: {count} of {len(plan.run_ids)} runs: {warning}")
+        console.print(f"warning: {count} of {len(runs)} runs: {warning}")

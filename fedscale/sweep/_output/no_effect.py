@@ -65,7 +65,7 @@ def find(runs: pd.DataFrame, rounds: pd.DataFrame) -> Iterator[str]:
     runs_with_rounds = runs_by_id[runs_by_id.index.isin(full_digests.index)]
     for method, method_runs in runs_with_rounds.groupby("method", observed=True):
         varied = _varied_settings(method_runs)
-        for key in varied.columns:
+        for key in varied.filter(like=".").columns:
             digests = built_in_digests if key.startswith(TRAINING_SETTINGS) else full_digests
             method_digests = digests.loc[method_runs.index]
             seeds = method_runs["seed"]
@@ -86,7 +86,9 @@ def _is_built_in(column: str) -> bool:
 
 def _varied_settings(runs: pd.DataFrame) -> pd.DataFrame:
     """Return the columns of the settings that have more than one value among `runs`."""
-    settings = runs[[column for column in runs.columns if "." in column]]
+    from fedscale.report.differences import TOP_LEVEL_KEYS  # It imports pandas.
+
+    settings = runs[[key for key in runs.columns if "." in key or key in TOP_LEVEL_KEYS]]
     return settings.loc[:, settings.nunique(dropna=False) > 1]
 
 

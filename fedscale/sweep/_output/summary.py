@@ -7,12 +7,11 @@ import shlex
 
 from rich.console import Console
 
-from fedscale.merge.ot import OT
 from fedscale.placement.output import in_notebook
 from fedscale.records import files, reading
 from fedscale.records._snapshot import runs_and_rounds
 from fedscale.report import _written
-from fedscale.sweep._output import confirmation, failures, no_effect
+from fedscale.sweep._output import confirmation, failures, no_effect, table_runs
 from fedscale.sweep.interrupt import build_resume_command, qualify_commands
 from fedscale.sweep.plan import Plan
 
@@ -26,10 +25,12 @@ def report_results(plan: Plan, console: Console, resume_command: str) -> int:
         for line in _remarks_on_results(plan):
             console.print(line, highlight=False)
     folder = files.display_path(plan.folder)
-    if written:
-        console.print(f"results: {folder} (Parquet), {_written.one_line(written)}")
-    elif tables := ", ".join(reading.tables(plan.folder)):
-        console.print(f"results: {folder} ({tables}: Parquet)")
+    if tables := reading.tables(plan.folder):
+        figures = f", {_written.one_line(written)}" if written else ""
+        console.print(f"results: {folder} ({', '.join(tables)}: Parquet){figures}")
+        # pandas would stack the tables if it read the sweep's folder itself.
+        rounds = files.display_path(files.join(plan.folder, "rounds"))
+        console.print(f"pandas:  fs.load({folder!r}, 'final') or pd.read_parquet({rounds!r})")
     if _is_from_command_line(plan):
         console.print(f"next:    {qualify_commands(_next_command(plan))}")
     return status
@@ -56,24 +57,30 @@ def _print_findings(plan: Plan, console: Console, resume_command: str) -> tuple[
 
 def _remarks_on_results(plan: Plan) -> list[str]:
     """Return the distinct lines on what the searches have found, and on suspicious results."""
+    shown_ids = table_runs.run_ids(plan)
     findings = [*plan.findings, *confirmation.advice(plan)]
     # These warnings name the settings that made no difference to the results.
-    warnings = no_effect.warnings(plan.folder, plan.run_ids)
-    return list(dict.fromkeys([*findings, *warnings, *_transport_notes(plan)]))
+    warnings = no_effect.warnings(plan.folder, shown_ids)
+    return list(dict.fromkeys([*findings, *warnings, *_transport_notes(plan, shown_ids)]))
 
 
-def _transport_notes(plan: Plan) -> list[str]:
+def _transport_notes(plan: Plan, shown_ids: set[str]) -> list[str]:
     """Return a note on runs in which optimal transport only averaged the prompts or collapsed."""
     from fedscale.report._notes import _transport
+    from fedscale.report.tables import varying_keys
 
-    if not any(isinstance(config.merge, OT) for config in plan._trained_or_reused()):
+    runs = plan.recorded()
+    runs = runs[runs["run_id"].isin(shown_ids)]
+    if "merge.epsilon" not in runs:
         return []
-    possible_causes = dict.fromkeys(["merge.epsilon", "merge.lam", *plan.sweep.axes])
+    possible_causes = dict.fromkeys(
+        ["merge.epsilon", "merge.lam", *plan.sweep.axes, *varying_keys(runs)]
+    )
     try:
         _, rounds = runs_and_rounds(plan.folder, [*possible_causes])
     except files.StoreError:  # The sweep's summary reports unreadable results.
         return []
-    is_used = rounds["run_id"].isin(plan.run_ids) & (rounds["status"] == "completed")
+    is_used = rounds["run_id"].isin(shown_ids) & (rounds["status"] == "completed")
     return _transport.notes(rounds[is_used])
 
 

@@ -77,7 +77,8 @@ def _check_folds(sweep: SweepSpec, request: Request) -> None:
         if key in axes and not (axes[key].values and _is_grid(request)):
             raise ConfigError(
                 f"{key}={axes[key].text(search=True)}: a search would pick the easiest fold; list "
-                "the values, as in 0,1,2 or 0-2, and use --tune to search within each fold"
+                "the values, as in 0,1,2 or 0-2, and use --tune 16 instead of --search to search "
+                "within each fold"
             )
 
 
@@ -138,10 +139,12 @@ def _check_tuner(request: Request) -> None:
     for name in ("tuner", "tune_batch", "tune_repeats"):
         value = getattr(request, name)
         if not request.tune and value != getattr(Request, name):
-            raise ConfigError(
-                f"{name}={value}: this option applies only to tuning; add --tune 12 (in Python: "
-                "tune=12)"
-            )
+            remedy = "add --tune 12 (in Python: tune=12)"
+            if not _is_grid(request):
+                remedy = "remove it"
+            elif request.tune_batch and request._chosen_tuner != "race":
+                remedy = "add --tune 12 --tuner race (in Python: tune=12, tuner='race')"
+            raise ConfigError(f"{name}={value}: this option applies only to tuning; {remedy}")
     is_race = request.tune and request._chosen_tuner == "race"
     if request.tune_batch and not is_race:
         raise ConfigError(
@@ -227,9 +230,12 @@ def _check_search_options(sweep: SweepSpec, request: Request) -> None:
         )
     if request.prune and _is_grid(request) and not request.tune:
         option = "--prune" if is_command_line else "prune=True"
+        remedy = "--tune 16 (in Python: tune=16)"
+        if request._chosen_tuner == "race":
+            remedy = "--tune 16 --tuner tpe (in Python: tune=16, tuner='tpe')"
         raise ConfigError(
             f"{option}: pruning applies only to searches, but this sweep is a grid; remove the "
-            "option, or add --tune 16 or --search optuna (in Python: tune=16 or search=20)"
+            f"option, or add {remedy}"
         )
     if _is_grid(request):
         return
@@ -237,7 +243,8 @@ def _check_search_options(sweep: SweepSpec, request: Request) -> None:
         option = "--until" if is_command_line else "until"
         raise ConfigError(
             f"{option}: seeds can be added automatically only to grids, not to hyperparameter "
-            "searches; remove this option, or use --search grid (in Python: search=0)"
+            "searches; remove this option, or use --tune 16 instead of --search (in Python: "
+            "tune=16)"
         )
     if not sweep.axes:
         raise ConfigError(

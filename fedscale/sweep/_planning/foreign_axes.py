@@ -1,9 +1,9 @@
-"""Read the search spaces of Ray Tune and Optuna, such as `tune.loguniform`, as a sweep's axes."""
+"""Read the search spaces of Ray Tune, Optuna and Weights & Biases as a sweep's axes."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from fedscale.config import ConfigError
 
@@ -25,8 +25,8 @@ def convert(space: object) -> AxisFields | None:
     Raises:
         ConfigError: An `Axis` cannot represent the distribution.
     """
-    if isinstance(space, Mapping) and list(space) == ["grid_search"]:  # from `tune.grid_search`
-        return AxisFields(tuple(space["grid_search"]))
+    if isinstance(space, Mapping):
+        return _from_mapping(space)
     module = type(space).__module__
     if not module.startswith(_LIBRARIES):
         return None
@@ -34,11 +34,29 @@ def convert(space: object) -> AxisFields | None:
         return fields
     if module.startswith("optuna.") and (fields := _from_optuna(space)):
         return fields
-    raise ConfigError(
-        f"grid: an axis cannot follow this distribution ({module}.{type(space).__name__}); use a "
-        "list of values, or a uniform or logarithmic range such as "
-        "fs.Axis(low=1e-4, high=0.1, log=True)"
+    raise _unsupported(f"{module}.{type(space).__name__}")
+
+
+def _unsupported(distribution: str) -> ConfigError:
+    return ConfigError(
+        f"grid: an axis cannot follow this distribution ({distribution}); use a list of values, or "
+        "a uniform or logarithmic range such as fs.Axis(low=1e-4, high=0.1, log=True)"
     )
+
+
+def _from_mapping(space: Mapping[object, Any]) -> AxisFields | None:
+    """Read the result of `tune.grid_search`, or a parameter of Weights & Biases."""
+    keys = space.keys() - {"distribution"}
+    if keys in ({"grid_search"}, {"values"}):
+        return AxisFields(tuple(space[keys.pop()]))
+    if keys == {"value"}:
+        return AxisFields((space["value"],))
+    if "min" not in keys or "max" not in keys:
+        return None
+    distribution = space.get("distribution", "uniform")
+    if len(keys) > 2 or distribution not in ("uniform", "int_uniform", "log_uniform_values"):
+        raise _unsupported(distribution)
+    return AxisFields(low=space["min"], high=space["max"], log=distribution.startswith("log"))
 
 
 def _from_tune(space: object) -> AxisFields | None:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
 from fedscale.config import BASES, ConfigError, RunConfig
 from fedscale.config._known_keys import known_keys
 from fedscale.config._similarity import key_similarity
+from fedscale.part import Part
 from fedscale.sweep.request import Point, Request
 from fedscale.sweep.spec import SweepSpec
 
@@ -61,6 +62,8 @@ class IgnoredKeys:
         """Return whether a key that all points ignore is not even a setting of some component."""
         if key in BASES or key in known_keys(RunConfig) or self._request._is_selection:
             return False
+        if self._may_belong_to_other_sweep(key):
+            return False
         # The command may have replaced the custom component to which the key belongs.
         as_defined = replace(self._request, overrides={})
         for index in self._receivers(key):
@@ -70,6 +73,17 @@ class IgnoredKeys:
                 if key not in ignored:
                     return False
         return True
+
+    def _may_belong_to_other_sweep(self, key: str) -> bool:
+        """Return whether `key` may belong to a custom component in a sweep with the same cases."""
+        slot, _, name = key.partition(".")
+        if slot not in BASES:
+            return False
+        if any(name in component.model_fields for component in _subclasses(BASES[slot])):
+            return True
+        # The user's class need not be imported, and no setting of an absent algorithm is mistyped.
+        has_algorithm = any(run.algorithm for run in self._ignoring[key].values())
+        return slot == "algorithm" and not has_algorithm
 
     def _refuse(self, key: str, configs: Mapping[int, RunConfig]) -> None:
         """Raise the error that a single run gets for `key`, which names the nearest keys."""
@@ -94,6 +108,12 @@ class IgnoredKeys:
 def user_keys(sweep: SweepSpec, request: Request) -> set[str]:
     """Return the keys that were set on the command line, in the sweep's definition, or as axes."""
     return {*request.overrides, *sweep.overrides, *sweep.axes}
+
+
+def _subclasses(base: type[Part]) -> Iterator[type[Part]]:
+    for subclass in base.__subclasses__():
+        yield subclass
+        yield from _subclasses(subclass)
 
 
 def _component(config: RunConfig, key: str) -> type:

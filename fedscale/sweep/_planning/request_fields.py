@@ -46,9 +46,11 @@ def from_command_line(sweep: _Sweep, overrides: Sequence[str], flags: Mapping[st
     cases = sweep.cases_at(inheritable["scale"]) if is_grid else {}
     _check_command_line_settings(sweep, settings, cases)
     if is_grid and flags["num_samples"] is not None:
+        is_tuned = sweep.tune if flags.get("tune") is None else flags["tune"]
+        alternative = "" if is_tuned else "add --search optuna or "
         raise ConfigError(
             f"--num-samples {flags['num_samples']}: applies only to searches, but this sweep "
-            "is a grid; add --search optuna or remove --num-samples"
+            f"is a grid; {alternative}remove --num-samples"
         )
 
     # Each flag is the field of `Request` with the same name, except for these three. They

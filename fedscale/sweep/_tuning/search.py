@@ -17,7 +17,7 @@ from fedscale.config import LAYOUT_KEYS, RunConfig
 from fedscale.records import files, journal
 from fedscale.records.tuning import Selection
 from fedscale.sweep._tuning import first_trials
-from fedscale.sweep.axes import label, setting_value
+from fedscale.sweep.axes import setting_value
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.request import Point
 from fedscale.sweep.tuning_space import TuningSpace
@@ -87,7 +87,7 @@ class Search:
         if not self.point.label:  # The overrides of a named baseline are not grid values.
             for key, value in self.point.overrides.items():
                 if key in self.final.sweep.axes:
-                    phrases.append(f"{key}={label(value)}")
+                    phrases.append(f"{key}={self.final.sweep.axes[key]._label_of(value)}")
         return ", ".join(phrases)
 
     @property

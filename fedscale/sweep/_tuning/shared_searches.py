@@ -42,6 +42,27 @@ def copy_searches(plan: TuningPlan, console: Console) -> None:
         console.print(f"{num_copied} tuning trials were copied from other sweeps in {place}")
 
 
+def assume_copied(plan: TuningPlan) -> None:
+    """Let a dry run count the trials that `copy_searches` would adopt, without writing anything."""
+    for search in plan.searches:
+        for study in _studies_in_other_sweeps(plan, search):
+            runs = [run for trial in _scored(study) for run in search.runs(study.points[trial])]
+            if len(study.events) <= len(search.study.events) or plan._without_stored(runs):
+                continue
+            if isinstance(search, Race):
+                log = RaceLog.read(str(study.place))
+                if any(run.run_id not in log.spikes for run in runs):
+                    continue  # The race would look for these runs in its own folder.
+                search._log = log
+            search.study = study
+
+
+def _scored(study: Study) -> list[int]:
+    """Return the trials that neither failed nor were pruned, and so have completed all runs."""
+    unpruned = study.told.keys() - study.pruned
+    return [trial for trial in unpruned if math.isfinite(study.told[trial])]
+
+
 def _copy_search(plan: TuningPlan, search: Search) -> int:
     """Adopt the longest usable log that another sweep has of `search`.
 
@@ -123,17 +144,12 @@ def _copy_runs(plan: TuningPlan, search: Search, study: Study) -> bool:
     copied_ids = plan.ledger.copy(missing_runs(all_trials), labels={}, replace=True)
     plan.progress.done |= copied_ids
 
-    # `told` maps each finished trial to its score, which is infinite if the trial failed. A trial
-    # that neither failed nor was pruned has completed all its runs, so none may be missing now.
-    finished_trials = study.told.keys()
-    unpruned_trials = finished_trials - study.pruned
-    scored_trials = [trial for trial in unpruned_trials if math.isfinite(study.told[trial])]
-    if missing_runs(scored_trials):
+    if missing_runs(_scored(study)):
         return False
 
     # Next, copy the runs that ended early with one of these statuses, so that they are not rerun.
     ended = ["diverged", "failed", "pruned"]
-    plan.ledger._copy_incomplete(missing_runs(finished_trials), labels={}, ended=ended)
+    plan.ledger._copy_incomplete(missing_runs(study.told), labels={}, ended=ended)
     # Finally, copy the checkpoints of the unfinished (`waiting`) trials, so that they can resume.
     # With `--no-train`, nothing would resume from them.
     if plan.request.train:

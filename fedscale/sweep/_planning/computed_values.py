@@ -1,0 +1,57 @@
+"""Treat a computed grid value, such as 0.30000000000000004, and the typed 0.3 as one value.
+
+Run IDs hash the exact number, so rounding would change those of stored runs. A sweep instead takes
+the spelling that its folder already has, or else the first one in its grid.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+import numpy as np
+
+from fedscale.records import files, reading
+from fedscale.sweep.axes import Axis
+
+
+def as_stored(axes: Mapping[str, Axis], folder: str) -> dict[str, Axis]:
+    """Return the `axes` with one spelling of each number: that of the stored runs, if any."""
+    numeric = [key for key, axis in axes.items() if any(map(_fraction, axis.values))]
+    stored: dict[str, list[object]] = {}
+    if numeric:
+        with suppress(files.StoreError):  # The folder is new, or the sweep reports its damage.
+            runs = reading.load(folder, "runs")
+            stored = {key: runs[key].unique().tolist() for key in numeric if key in runs}
+    return {**axes, **{key: _respelled(axes[key], stored.get(key, [])) for key in numeric}}
+
+
+def _respelled(axis: Axis, stored: Iterable[object]) -> Axis:
+    numbers = [value for value in stored if isinstance(value, float)]
+    spellings = {_as_typed(number): number for number in numbers}
+    exact = set(numbers)  # An earlier release may have stored two spellings.
+    values = []
+    for value in axis.values:
+        number = _fraction(value)
+        if number is None or number in exact:
+            values.append(value)
+            continue
+        spelling = spellings.setdefault(_as_typed(number), number)
+        values.append(value if spelling == number else type(value)(spelling))
+    return replace(axis, values=tuple(values))
+
+
+def _fraction(value: object) -> float | None:
+    """Return a float, or the number in a command's text; None for any other value."""
+    if isinstance(value, float | str):
+        with suppress(ValueError):
+            return float(value)
+    return None
+
+
+def _as_typed(number: float) -> float:
+    """Remove the rounding error of a computation in double or single precision."""
+    with np.errstate(over="ignore"):
+        single = np.float32(number)
+    return float(str(single) if float(single) == number else f"{number:.12g}")
