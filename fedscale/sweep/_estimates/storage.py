@@ -1,6 +1,8 @@
 """Estimate the size of a sweep's results, and warn if the disk cannot hold them.
 
-Every completed run keeps its last checkpoint. Without a server, that holds a model per client.
+Every completed run keeps its last checkpoint. Without a server, that holds a model per client. The
+estimate omits figures. In two-run sweeps of five methods, it is within 5 % of the stored size
+(`tests/sweep/test_results_size.py`).
 """
 
 from __future__ import annotations

@@ -3,7 +3,12 @@
 A single seed favours values at the edge of stability. The finalists therefore run with two more
 seeds, and those whose loss spikes rank last. A method that extends a baseline spends its last trial
 on that baseline's winner, which is always a finalist. In return, the baseline runs with the
-values of the method's winner; see `baseline_check`.
+values of the method's winner; see `baseline_check`. That check is skipped if both winners have the
+same values, and if the search is repeated.
+
+The inherited trial copies every value that both methods tune, clipped to the method's ranges unless
+these can widen. Its other hyperparameters keep their defaults, except for FedProx's `local.mu`,
+which takes its lower bound because FedProx is closest to FedAvg there.
 """
 
 from __future__ import annotations
@@ -183,7 +188,8 @@ class Race(Search):
         """The learning rates that the further seeds raise to anticipate the test runs.
 
         The test runs also train on the validation data, so their epochs have more steps. A rate
-        that is higher by the same factor reveals the values that would not survive this.
+        that is higher by the same factor reveals the values that would not survive this. A fixed
+        rate is not raised, nor one whose steps `local.steps` limits. The winner keeps its own rate.
         """
         local = self.space.base.local
         if local is None or local.steps:
