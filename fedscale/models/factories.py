@@ -14,10 +14,11 @@ import inspect
 import math
 import types
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any, ClassVar, Literal, Union, get_args, get_origin
 
-from pydantic import Field
+from pydantic import Field, PlainSerializer, TypeAdapter, ValidationError, WrapValidator
 
 from fedscale import _annotations
 from fedscale.compat._member_names import EARLIER_NAMES, UNRESERVED
@@ -231,6 +232,20 @@ def _unwrap_annotation(annotation: Any) -> Any:
     return bare
 
 
+def _integer_or_fraction(value: Any, as_integer: Callable[[Any], int]) -> float:
+    """Validate a number. A whole one becomes an integer, because it may be a size or a count."""
+    with suppress(ValidationError):
+        number: float = TypeAdapter(SETTING_TYPES["float"]).validate_python(value)
+        if not number.is_integer():
+            return number
+    return as_integer(value)
+
+
+_INTEGER_OR_FRACTION = Annotated[
+    int, WrapValidator(_integer_or_fraction), PlainSerializer(lambda number: number)
+]
+
+
 def _type_and_default(parameter: inspect.Parameter) -> tuple[Any, Any] | None:
     """Return the (type, default) with which a function parameter becomes a configuration key.
 
@@ -251,4 +266,6 @@ def _type_and_default(parameter: inspect.Parameter) -> tuple[Any, Any] | None:
         return None
     if type(default) is int and annotation in (float, "float"):  # as in `dropout: float = 0`
         default = float(default)
+    if type(default) is int and annotation is parameter.empty:  # as in `dropout=0`
+        return _INTEGER_OR_FRACTION, default
     return SETTING_TYPES[type(default).__name__], default

@@ -130,3 +130,16 @@ def test_forwarded_options_can_be_searched():
 def test_a_default_with_braces_is_quoted_in_the_error():
     with pytest.raises(fs.ConfigError, match=r"defaults to \{'a': 1\} in make"):
         fs.preset("fedavg", backbone=partial(make, act={"a": 1}), **{"backbone.act": 2})
+
+
+def test_an_integer_default_without_annotation_accepts_fractions():
+    def with_dropout(num_classes, dropout=0, layers: int = 0):
+        return nn.Sequential(nn.Flatten(), nn.Dropout(dropout), nn.Linear(784, num_classes))
+
+    run, network = build(backbone=with_dropout, **{"backbone.dropout": "0.5"})
+    assert network[1].p == 0.5 and from_json(run.json_text(), backbone=with_dropout) == run
+    for whole in ("1", "1e0", 1.0):
+        assert type(run.replace({"backbone.dropout": whole}).backbone.dropout) is int
+    for key, value in (("dropout", "nan"), ("layers", 0.5)):
+        with pytest.raises(fs.ConfigError, match="input should be a"):
+            run.replace({f"backbone.{key}": value})
