@@ -22,6 +22,7 @@ from fedscale.models._lora_targets import PATTERN_SYNTAX
 from fedscale.models.factories import CallableComponent
 from fedscale.models.full.custom import ModuleBackbone
 from fedscale.models.named import PretrainedBackbone
+from fedscale.models.prompted.text import Aligned
 from fedscale.part import Part, has_custom_hook, overrides_hook
 from fedscale.records import _warning_kinds
 from fedscale.records.provenance import started_before
@@ -125,6 +126,19 @@ def _trains_custom_model(run: RunConfig) -> bool:
     if isinstance(run.backbone, PretrainedBackbone):
         return bool(run.optimizer.weight_decay)
     return True
+
+
+def _freezes_custom_body(run: RunConfig) -> bool:
+    """Return whether a run trains only the head or LoRA adapters of the user's module."""
+    backbone = run.backbone
+    if not isinstance(backbone, ModuleBackbone) or isinstance(backbone, PretrainedBackbone):
+        return False  # The affected runs of a named model have new IDs.
+    return bool(backbone.origin) and backbone.train != "all"
+
+
+def _aligns_patches_of_hybrid(run: RunConfig) -> object:
+    """Return a true value if FedOTP's prompts meet a ViT that embeds its patches with a CNN."""
+    return isinstance(run.prompts, Aligned) and run.backbone.origin and run.backbone.spec.grid
 
 
 def _has_algorithm(run: RunConfig, *names: str) -> bool:
@@ -255,6 +269,16 @@ def _has_metric_function_on_custom_task(run: RunConfig) -> bool:
 # Each entry gives the release, the condition on a planned run, and the cause. A warning names only
 # the first causes that apply, so the privacy bugs of a release come before its other bugs.
 CORRECTIONS = (
+    Correction(
+        "0.12.0",
+        _freezes_custom_body,
+        "the model's prediction combines several layers, of which only the last was trained",
+    ),
+    Correction(
+        "0.12.0",
+        _aligns_patches_of_hybrid,
+        "the model is a hybrid of CNN and ViT, whose CLS token FedOTP took for a patch",
+    ),
     Correction(
         "0.11.0",
         lambda run: run.privacy and run.warm_start,

@@ -27,7 +27,7 @@ class WeightsMismatchError(ValueError):
     """The file's tensors do not match the model. The message lists the differences."""
 
 
-def load_into(module: nn.Module, file: Path, spare: bool = False) -> None:
+def load_into(module: nn.Module, file: Path, spare: bool = False) -> State:
     """Load a weights file, as float32, into a model that has no classifier.
 
     Args:
@@ -35,6 +35,9 @@ def load_into(module: nn.Module, file: Path, spare: bool = False) -> None:
         file: a safetensors file. Tensor names may be the model's (optionally with a prefix such as
             `module.`), those of `transformers`, or any that timm can convert.
         spare: whether to ignore unexpected tensors. A classifier is always ignored.
+
+    Returns:
+        All tensors of the file under the model's names, including those of its head.
 
     Raises:
         WeightsMismatchError: a tensor is missing, unexpected or has the wrong shape.
@@ -47,13 +50,14 @@ def load_into(module: nn.Module, file: Path, spare: bool = False) -> None:
     if not _required_names(module) <= state.keys():
         state = _convert_names(state, module)
     expected = module.state_dict()
-    state = {
+    body = {
         name: value
         for name, value in state.items()
         if name in expected or not _is_classifier(name, module)
     }
-    _check_names_and_shapes(state, module, spare)
-    module.load_state_dict(state, strict=False)  # constant buffers may be missing
+    _check_names_and_shapes(body, module, spare)
+    module.load_state_dict(body, strict=False)  # constant buffers may be missing
+    return state
 
 
 def _read(file: Path) -> State:

@@ -21,7 +21,10 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from pydantic import Field, model_validator
 
 from fedscale.models import hub, sizes
+from fedscale.models._architecture import head_layers
+from fedscale.models._released_heads import head_correction, with_released_head
 from fedscale.models.base import Backbone, Frozen
+from fedscale.models.errors import UnknownModelError
 from fedscale.models.factories import make_component_class
 from fedscale.models.full.custom import ModuleBackbone
 from fedscale.models.problem import Problem
@@ -124,8 +127,45 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         """The input height and width in pixels (`image_size`); 0 means the default size."""
         return self.image_size  # `Frozen` reads the image size under the name `side`.
 
+    @property
+    def correction(self) -> str:
+        """A tag hashed into the run ID, so that results of a misread model are not reused.
+
+        It is "" for the models that earlier releases read correctly.
+        """
+        try:
+            description = self._description
+        except UnknownModelError:  # Loading the weights reports this.
+            return ""
+        # `legacy_normalization` is the wrong (mean, std) that those releases used, or None.
+        if description.legacy_normalization:
+            return "image processor's normalization"
+        return head_correction(description, self.train, self.weights)
+
+    def without_correction(self) -> PretrainedVisionBackbone:
+        """Return this backbone as earlier releases read it, which their saved models need."""
+        if not self.correction:
+            return self
+        description = self._description
+        if description.legacy_normalization:
+            mean, std = description.legacy_normalization
+            legacy_description = replace(description, mean=mean, std=std, legacy_normalization=None)
+        else:
+            legacy_description = with_released_head(description, self.train)
+        # A description belongs to a class, so changing it takes a new class. `make_component_class`
+        # creates a subclass of its first argument with the attribute `source = (description,)`.
+        legacy_class = make_component_class(
+            type(self).__base__,
+            source=legacy_description,
+            name=description.name,
+            module=__name__,
+            origin=self.origin,  # where the model was loaded from
+        )
+        explicit_settings = self.model_dump(exclude_unset=True)
+        return legacy_class(**explicit_settings)
+
     def check(self, run: RunSettings) -> None:
-        """Reject an image size that is not a multiple of the transformer's patch size."""
+        """Reject an image size to which the model cannot be adapted."""
         super().check(run)  # The base classes check the settings `weights`, `sha256` and `rank`.
         if self.image_size:
             sizes.check_image_size(self._description, self.image_size)
@@ -133,9 +173,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the key under which workers cache the model and its preprocessed images."""
         base_key = self._training_class.learner_key(self, run)
-        # Every component has a `correction`, a label for a bug fix that has changed its results. It
-        # is "" by default. `HuggingFaceVisionBackbone` below sets it for a fix of the image
-        # normalization, and images from before and after that fix must not share a cache entry.
+        # Models from before and after a `correction` must not share a cache entry.
         return *base_key, self.image_size, self.correction
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
@@ -146,11 +184,43 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         # The learner gets a backbone and run settings that include any automatically chosen size.
         backbone = self.sized(problem)
         sized_run = run.model_copy(update={"backbone": backbone})
-        learner = backbone._training_class.learner(backbone, sized_run, problem, precision, device)
+        build_learner = backbone._training_class.learner
+        try:
+            learner = build_learner(backbone, sized_run, problem, precision, device)
+        except ValueError as error:
+            if error.__cause__:  # The model itself has failed, perhaps because of the image size.
+                side = backbone._input_side or _longest_side(problem)
+                sizes._check_forward_pass(self._description, side)
+            raise
         is_automatic = backbone is not self  # `sized` returns a copy only if it chooses a size.
         if warning := backbone._resizing_warning(problem, is_automatic):
             _add_warning(learner, warning)
+        if warning := self._random_layer_warning(problem.weights):
+            _add_warning(learner, warning)
         return learner
+
+    def _random_layer_warning(self, weights: Weights) -> str:
+        """Return a warning if a frozen layer of the head has no pretrained weights, else ""."""
+        if not weights or self.train not in ("head", "lora"):
+            return ""
+        hidden_tensors = head_layers(self._description).hidden_tensors
+        loaded = self._usable(weights)
+        missing = [
+            name for name in hidden_tensors if name.endswith("weight") and name not in loaded
+        ]
+        if not missing:
+            return ""
+        return (
+            f"{self.display_name}: the weights lack {', '.join(missing)}, which stays untrained; "
+            "use weights that include the model's head"
+        )
+
+    def _usable(self, weights: Weights) -> Weights:
+        """Return `weights`, without those that the release of a stored run did not load."""
+        if not self._description.legacy_head:
+            return weights
+        lost = head_layers(self._description).hidden_tensors
+        return {name: value for name, value in weights.items() if name not in lost}
 
     def _resizing_warning(self, problem: Problem, is_automatic: bool) -> str:
         """Return a warning if `image_size` was chosen automatically or is very small, else ""."""
@@ -188,26 +258,29 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         """Build the model for RGB images, with the given weights and a new classifier."""
         from fedscale.models import weights as weight_files
 
-        return weight_files.build_trainable(self._description, classes, weights, self.image_size)
+        usable = self._usable(weights)
+        return weight_files.build_trainable(self._description, classes, usable, self.image_size)
+
+    @property
+    def _input_side(self) -> int:
+        """The size in pixels to which images are resized; 0 if they keep their own."""
+        # The flag `fixed` marks models, such as ViTs, that must be adapted to any size other than
+        # the pretraining size.
+        description = self._description
+        return self.image_size or (description.learned if description.fixed else 0)
 
     def prepare(self) -> dict[str, Any]:
         """Return the image size and normalization that the model expects."""
         # `ModuleBackbone`'s learner overrides its default image preprocessing with this dictionary.
         description = self._description
-        pretraining_size = description.learned
-        # The description's flag `fixed` marks models, such as ViTs, that must interpolate their
-        # position embeddings at any size other than the pretraining size.
-        prefers_pretraining_size = description.fixed
-        size = self.image_size
-        if not size and prefers_pretraining_size:
-            size = pretraining_size
+        size = self._input_side
         return {
             "size": (size, size) if size else None,  # None keeps the size of the dataset's images.
             "mean": description.mean,
             "std": description.std,
             # The run warns if its images are at most half the pretraining size, given as "learned".
             # Random weights have no pretraining size, and 0 disables the warning.
-            "learned": 0 if self.weights == "random" else pretraining_size,
+            "learned": 0 if self.weights == "random" else description.learned,
         }
 
 
@@ -240,37 +313,6 @@ class HuggingFaceBackbone(PretrainedBackbone):
 
 class HuggingFaceVisionBackbone(HuggingFaceBackbone, PretrainedVisionBackbone):
     """A Hugging Face vision model."""
-
-    @property
-    def correction(self) -> str:
-        """A tag hashed into the run ID so that wrongly normalized results are not reused.
-
-        It is "" for models that earlier releases already normalized correctly.
-        """
-        # `legacy_normalization` is the wrong (mean, std) that those releases used, or None.
-        return "image processor's normalization" if self._description.legacy_normalization else ""
-
-    def without_correction(self) -> HuggingFaceVisionBackbone:
-        """Return this backbone with the wrong image mean and std that earlier releases used.
-
-        Models saved by those releases need the normalization that they were trained with.
-        """
-        description = self._description
-        if description.legacy_normalization is None:
-            return self
-        mean, std = description.legacy_normalization
-        legacy_description = replace(description, mean=mean, std=std, legacy_normalization=None)
-        # A description belongs to a class, so changing it takes a new class. `make_component_class`
-        # creates a subclass of its first argument with the attribute `source = (description,)`.
-        legacy_class = make_component_class(
-            HuggingFaceVisionBackbone,
-            source=legacy_description,
-            name=description.name,
-            module=__name__,
-            origin=self.origin,  # where the model was loaded from
-        )
-        explicit_settings = self.model_dump(exclude_unset=True)
-        return legacy_class(**explicit_settings)
 
 
 def _add_warning(learner: Learner, warning: str) -> None:

@@ -1,12 +1,16 @@
-"""Chooses a vision transformer's input size and resizes its position embeddings to match."""
+"""Chooses a vision model's input size, and adapts the model to it."""
 
 from __future__ import annotations
 
+import copy
 import math
+import warnings
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
+from fedscale import machine
 from fedscale.lazy import F, torch
+from fedscale.models._architecture import meta_model
 from fedscale.models.specs import BackboneSpec, VisionModelSpec
 
 if TYPE_CHECKING:
@@ -14,13 +18,6 @@ if TYPE_CHECKING:
 
 STANDARD_IMAGE_SIZE = 224
 """The image size, in pixels, at which most vision models are pretrained."""
-
-
-@lru_cache(maxsize=16)
-def _meta_model(network: VisionModelSpec) -> Any:
-    """Build the timm model that `network` describes on the meta device, without any weights."""
-    with torch.device("meta"):
-        return network.make(0)  # With 0 classes, the model has no classifier.
 
 
 @lru_cache(maxsize=16)
@@ -34,36 +31,51 @@ def backbone_spec(network: VisionModelSpec, side: int = 0) -> BackboneSpec:
     """
     from fedscale.models.prompted.dispatch import check_supports_prompts
 
-    module = _meta_model(network)
+    module = meta_model(network)
     check_supports_prompts(module, network.name)
     embedding = module.patch_embed
+    side = side or embedding.img_size[0]
+    grid = 0
+    if _is_hybrid(embedding):
+        resized = copy.deepcopy(embedding)
+        with torch.device("meta"):
+            resized.set_input_size(img_size=(side, side))
+        grid = resized.grid_size[0]
     return BackboneSpec(
         name=network.name,
-        image_size=side or embedding.img_size[0],
+        image_size=side,
         patch=embedding.patch_size[0],
         width=module.embed_dim,
         mean=network.mean,
         std=network.std,
+        grid=grid,
     )
+
+
+def _is_hybrid(embedding: Any) -> bool:
+    """Return whether a patch embedding takes its patches from the feature map of a CNN."""
+    return hasattr(embedding, "feature_size")
 
 
 def _patch_embedding(network: VisionModelSpec) -> Any:
     """Return a vision transformer's patch embedding layer, or None for other architectures."""
     from fedscale.models.prompted.general import TRANSFORMERS
 
-    module = _meta_model(network)
+    module = meta_model(network)
     # `TRANSFORMERS` holds timm's `VisionTransformer` and similar classes, such as `Beit`.
     return module.patch_embed if isinstance(module, TRANSFORMERS) else None
 
 
 def check_image_size(network: VisionModelSpec, side: int) -> None:
-    """Check that an image size is a multiple of the model's patch size.
+    """Check that a model which was built for one image size can be adapted to `side` pixels.
 
     Raises:
-        ValueError: it is not; the message suggests the nearest valid sizes.
+        ValueError: it cannot; the message suggests valid sizes.
     """
     embedding = _patch_embedding(network)
-    if embedding is None:
+    if embedding is None or _is_hybrid(embedding):
+        if network.fixed:
+            _check_forward_pass(network, side)
         return
     patch = embedding.patch_size[0]
     if side % patch:
@@ -75,20 +87,70 @@ def check_image_size(network: VisionModelSpec, side: int) -> None:
         )
 
 
+def _check_forward_pass(network: VisionModelSpec, side: int) -> None:
+    """Raise a ValueError if the model fails on images of `side` pixels, but not at its own size."""
+    embedding = getattr(meta_model(network), "patch_embed", None)
+    built_for = getattr(embedding, "img_size", None)
+    own_side = built_for[0] if isinstance(built_for, tuple) else network.learned
+    if side == own_side or _runs_at(network, side, resized=False):
+        return
+    if not _runs_at(network, side, resized=True) and _runs_at(network, own_side, resized=False):
+        raise ValueError(
+            f"backbone.image_size={side}: {network.name} cannot take images of {side} pixels; "
+            f"set backbone.image_size={own_side}"
+        ) from None
+
+
+@lru_cache(maxsize=64)
+def _runs_at(network: VisionModelSpec, side: int, *, resized: bool) -> bool:
+    """Return whether a model takes images of `side` pixels, as built or after timm's resizing."""
+    with torch.random.fork_rng(devices=[]), torch.no_grad():
+        try:
+            module = network.make(0).eval()
+            if resized:
+                _resize_with_timm(module, side)
+            module(torch.zeros(1, 3, side, side))
+        except Exception as error:  # Models report a wrong size with errors of many kinds.
+            return machine.is_out_of_memory(error, host=True)
+    return True
+
+
+def _set_input_size(module: Any, network: VisionModelSpec, side: int) -> None:
+    """Adapt a model of the architecture `network`, in place, to images of `side` pixels."""
+    resize_position_embeddings(module, side, network.antialias)
+    built_for = getattr(getattr(module, "patch_embed", None), "img_size", None)
+    if built_for == (side, side) or not hasattr(module, "set_input_size"):
+        return
+    # Resizing shrinks attention windows, so a model that takes the images as it is stays unchanged.
+    if not _runs_at(network, side, resized=False):
+        _resize_with_timm(module, side)
+
+
+def _resize_with_timm(module: Any, side: int) -> None:
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", module="timm.layers.interpolate")  # about timm's own code
+        module.set_input_size(img_size=(side, side))
+
+
 def default_image_size(network: VisionModelSpec, data_size: int) -> int:
     """Choose the model's input resolution, given the dataset's image size `data_size` in pixels.
 
     A result of 0 means that the model keeps its default resolution. A ViT pretrained above 224
     pixels would take hours at its native size. It gets the images' size rounded up to whole patches
-    instead, with at least 4 × 4 patches and at most 224 pixels.
+    instead, with at least 4 × 4 patches and at most 224 pixels. Images are always resized to
+    squares, so a model that accepts only other rectangles is adapted to their height.
     """
     from timm.models.vision_transformer import VisionTransformer
 
-    embedding = _patch_embedding(network)
-    if embedding is None or embedding.img_size[0] <= STANDARD_IMAGE_SIZE:
+    module = meta_model(network)
+    embedding: Any = getattr(module, "patch_embed", None)
+    built_for = getattr(embedding, "img_size", None)
+    if not isinstance(built_for, tuple):
         return 0
-    if not isinstance(_meta_model(network), VisionTransformer):
-        return 0
+    height, width = built_for
+    if height <= STANDARD_IMAGE_SIZE or not isinstance(module, VisionTransformer):
+        needs_square = height != width and not _runs_at(network, network.learned, resized=False)
+        return height if needs_square else 0
     patch: int = embedding.patch_size[0]
     patches_per_side = max(4, math.ceil(data_size / patch))
     return min(patches_per_side, STANDARD_IMAGE_SIZE // patch) * patch

@@ -38,6 +38,8 @@ class VisionModelSpec:
             embeddings; None selects timm's interpolation.
         legacy_normalization: the wrong mean and std that runs stored without a correction used
             for this model; None if they used the right ones.
+        legacy_head: whether the model is read as in runs stored without a correction, which lost
+            the hidden layers of its head and gave prompt tuning the CLS token for any pooling.
     """
 
     name: str
@@ -50,6 +52,7 @@ class VisionModelSpec:
     fixed: bool = True
     antialias: bool | None = None
     legacy_normalization: tuple[Channels, Channels] | None = None
+    legacy_head: bool = False
 
 
 @dataclass(frozen=True)
@@ -97,6 +100,8 @@ class BackboneSpec:
         patch: the patch size in pixels.
         width: the embedding dimension d.
         mean, std: per-channel normalization constants for pixels in [0, 1].
+        grid: the patches per side of a hybrid model, whose `patch` counts cells of a CNN's feature
+            map instead of pixels; 0 for other models.
     """
 
     name: str
@@ -105,11 +110,12 @@ class BackboneSpec:
     width: int
     mean: Channels
     std: Channels
+    grid: int = 0
 
     @property
     def patches(self) -> int:
         """The number of patch tokens, excluding the CLS token."""
-        return (self.image_size // self.patch) ** 2
+        return (self.grid or self.image_size // self.patch) ** 2
 
 
 def parse_channels(values: Any) -> Channels:

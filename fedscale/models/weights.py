@@ -17,12 +17,13 @@ from safetensors import numpy as safetensors_numpy
 
 from fedscale.lazy import torch
 from fedscale.models import hub, sizes
+from fedscale.models._architecture import head_layers
 from fedscale.models.errors import WeightsUnavailableError
 from fedscale.models.hub import verify_checksum
 from fedscale.models.specs import VisionModelSpec, Weights
 
 if TYPE_CHECKING:
-    from torch import nn
+    from torch import Tensor, nn
 
 ASSETS = Path(__file__).parent / "assets"
 """The folder of the weights that are bundled with the package."""
@@ -53,8 +54,13 @@ def load(network: VisionModelSpec, weights: str | Path = "pretrained", sha256: s
     # Any other file is loaded into a model, which converts and checks its tensors' names.
     file = _download(network, sha256) if is_pretrained else Path(weights)
     module = build_random(network)
-    _load_file(module, file, network.name, ignore_unexpected=is_pretrained)
-    return to_arrays(module)
+    saved = _load_file(module, file, network.name, ignore_unexpected=is_pretrained)
+    arrays = to_arrays(module)
+    if saved.keys() - arrays.keys() and not is_bundled:  # The file has a head.
+        for name, shape in head_layers(network).hidden_tensors.items():
+            if name in saved and saved[name].shape == shape:
+                arrays[name] = saved[name].numpy()
+    return arrays
 
 
 def available(network: VisionModelSpec) -> tuple[bool, str]:
@@ -112,7 +118,7 @@ def build_frozen(
     # `weights` is empty if `load` was asked for random weights.
     module = _build_from_arrays(network, weights) if weights else build_random(network)
     if side:
-        sizes.resize_position_embeddings(module, side, network.antialias)
+        sizes._set_input_size(module, network, side)
     return _freeze(module)
 
 
@@ -125,6 +131,9 @@ def _build_from_arrays(network: VisionModelSpec, weights: Mapping[str, np.ndarra
         # Arrays from Ray's object store are read-only, which is safe for a frozen model.
         warnings.filterwarnings("ignore", message="The given NumPy array is not writable")
         state = {name: torch.from_numpy(value) for name, value in weights.items()}
+    if state.keys() - module.state_dict().keys() and hasattr(module, "get_classifier"):
+        for name in head_layers(network).hidden_tensors:
+            state.pop(name, None)
     try:
         module.load_state_dict(state, strict=True, assign=True)
     except RuntimeError as error:
@@ -160,7 +169,7 @@ def build_trainable(
     unexpected = module.load_state_dict(state, strict=False).unexpected_keys
     assert not unexpected, unexpected
     if side:
-        sizes.resize_position_embeddings(module, side, network.antialias)
+        sizes._set_input_size(module, network, side)
     return module
 
 
@@ -168,13 +177,15 @@ def _freeze(module: nn.Module) -> nn.Module:
     return module.eval().requires_grad_(requires_grad=False)
 
 
-def _load_file(module: nn.Module, file: Path, name: str, ignore_unexpected: bool) -> None:
-    """Load a safetensors file into `module`; `name` is the model's name in error messages."""
+def _load_file(
+    module: nn.Module, file: Path, name: str, ignore_unexpected: bool
+) -> dict[str, Tensor]:
+    """Load a file into `module` and return all its tensors; errors call the model `name`."""
     from fedscale.models import checkpoint
 
     read_metadata(file)  # This raises an error if the file is missing or has another format.
     try:
-        checkpoint.load_into(module, file, ignore_unexpected)
+        return checkpoint.load_into(module, file, ignore_unexpected)
     except checkpoint.WeightsMismatchError as error:
         raise WeightsUnavailableError(
             f"backbone.weights={file}: the weights do not fit {name}: {error}"

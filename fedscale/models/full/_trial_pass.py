@@ -36,8 +36,10 @@ class TrialPass(NamedTuple):
     """The shape of the prediction."""
     head: str | None
     """The path of the layer that computed the prediction; None unless exactly one layer fits."""
-    num_features: int
-    """The size of the head's input or, without a head, of the prediction."""
+    class_layers: list[str]
+    """The paths of the layers whose output has an axis as long as the classes, by last call."""
+    input_sizes: dict[str | None, int]
+    """The size of each layer's input, by the layer's path."""
     activations: int
     """The total size of all layers' outputs."""
     largest_layer: int
@@ -81,11 +83,16 @@ def analyze_pass(
             "the model's output is not finite; check its initialization and the data"
         )
     sizes = [output.numel() for _, output in calls.outputs if isinstance(output, Tensor)]
-    head = output_layer_name(calls.outputs, returned, prediction)
+    last_calls_first = dict.fromkeys(
+        path
+        for path, output in reversed(calls.outputs)
+        if isinstance(output, Tensor) and shape[0] in output.shape[1:]
+    )
     return TrialPass(
         shape=shape,
-        head=head,
-        num_features=calls.input_sizes.get(head, prediction[0].numel()),
+        head=output_layer_name(calls.outputs, returned, prediction),
+        class_layers=list(reversed(last_calls_first)),
+        input_sizes=calls.input_sizes,
         activations=max(1, sum(sizes) // batch_size),
         largest_layer=max(1, max(sizes, default=0) // batch_size),
     )
@@ -136,9 +143,15 @@ def check_logits(logits: object, shape: tuple[int, ...], in_mode: str = "") -> N
             f"the model returns {returned}{in_mode}; it must return a number for each sample, "
             f"so make forward() return a tensor of shape {shape}"
         )
-    binary = classes == 2 and returned in ((samples,), (samples, 1))
-    binary_hint = ", one for each of two classes" if binary else ""
+    hint = ""
+    if classes == 2 and returned in ((samples,), (samples, 1)):
+        hint = ", one for each of two classes"
+    elif isinstance(logits, Tensor) and logits.ndim == 2 and logits.shape[1] > classes:
+        hint = (
+            ", because the labels that occur in the data are renumbered from 0, so build the model "
+            "in a function that takes num_classes"
+        )
     raise UnsupportedModelError(
         f"the model returns {returned}{in_mode} for {samples} samples of {classes} classes; "
-        f"it must return logits of shape {shape}{binary_hint}"
+        f"it must return logits of shape {shape}{hint}"
     )

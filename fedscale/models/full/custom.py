@@ -213,6 +213,9 @@ class ModuleBackbone(Backbone):
             # neither adapted nor trained.
             if run.lora is not None and hasattr(learner, "network"):
                 learner.network._check_lora_targets()
+            # The learner does not check this itself, because saved models must always load.
+            if run.head.from_statistics and hasattr(learner, "_check_closed_form"):
+                learner._check_closed_form()
             return learner
         finally:
             torch.set_num_threads(threads)

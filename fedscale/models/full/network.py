@@ -23,6 +23,7 @@ A `Network` belongs to a learner, the object that trains the clients. Its method
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -46,6 +47,7 @@ from fedscale.models._calling import (
 )
 from fedscale.models._client_module import same_values
 from fedscale.models._seeding import seed_rng
+from fedscale.models.full._classifiers import contributing_layers, has_weight_matrix
 from fedscale.models.full._paths import (
     canonical_paths,
     layer_path,
@@ -53,7 +55,12 @@ from fedscale.models.full._paths import (
     tensor_at,
     untrained_tensors,
 )
-from fedscale.models.full._trial_pass import analyze_pass, check_logits, record_layer_calls
+from fedscale.models.full._trial_pass import (
+    TrialPass,
+    analyze_pass,
+    check_logits,
+    record_layer_calls,
+)
 from fedscale.models.full._writes import written_tensors
 from fedscale.models.full.adapters import (
     Adapter,
@@ -95,6 +102,11 @@ class Network:
 
     _head_path: str | None
     """The path of the output layer, or None if the model has none."""
+    _other_classifiers: list[str]
+    """The paths of further layers that compute the prediction, such as DeiT's distillation head.
+
+    They are searched only if the body is frozen, and are then trained with the output layer.
+    """
     shape: tuple[int, ...]
     """The shape of the prediction for one sample."""
     num_features: int
@@ -163,14 +175,19 @@ class Network:
         # The first trial pass runs in eval mode.
         with preserve_rng_state(x.device):
             rng_before = rng_state(x.device)
-            self._head_path = self._record_sizes_and_find_head(x)
+            trial = self._record_sizes(x)
             rng_after = rng_state(x.device)
         self._detect_randomness_in_eval(x, rng_before, rng_after)
 
+        self._head_path = trial.head
+        self._other_classifiers = []
+        if train != "all":
+            self._find_classifiers(x, trial.class_layers)
+        self.num_features = trial.input_sizes.get(self._head_path, math.prod(self.shape))
         if self._head_path is None and train != "all":
             raise UnsupportedModelError(
                 f"backbone.train={train}: the model has no identifiable output layer; end it with "
-                "nn.Linear or use backbone.train=all"
+                "nn.Linear, or use backbone.train=all with a method that trains it, such as fedavg"
             )
         self._canonical_paths = canonical_paths(module)
         self._parameter_slots = parameter_slots(module, self._canonical_paths)
@@ -184,8 +201,8 @@ class Network:
 
     # 1. The trial passes, and the properties of the model that they establish.
 
-    def _record_sizes_and_find_head(self, x: Tensor) -> str | None:
-        """Run the samples `x`, store the model's sizes, and return the head's path or None."""
+    def _record_sizes(self, x: Tensor) -> TrialPass:
+        """Run the samples `x`, store the model's sizes, and return what the pass has shown."""
         with record_layer_calls(self.module, len(x)) as calls:
             self.set_mode(training=False, batch=len(x))
             copied = x.clone()
@@ -196,10 +213,26 @@ class Network:
         if trial.shape != self.shape:  # The model predicts a binary mask with one channel.
             self.shape = trial.shape
             self.foreground_only = True
-        self.num_features = trial.num_features
         self._activations_per_sample = trial.activations
         self._largest_layer_activations = trial.largest_layer
-        return trial.head
+        return trial
+
+    def _find_classifiers(self, x: Tensor, class_layers: Sequence[str]) -> None:
+        """Find all layers that compute the prediction, and make the last of them the head."""
+        candidates = [
+            path
+            for path in class_layers
+            if path == self._head_path or has_weight_matrix(self.module.get_submodule(path))
+        ]
+        if len(candidates) < 2:
+            return
+        with preserve_rng_state(x.device):
+            classifiers = contributing_layers(
+                self.module, partial(self.predict, self.module, x), candidates
+            )
+        # A single layer that the trial pass has not identified has another shape than the logits.
+        if len(classifiers) > 1 or (classifiers and self._head_path):
+            *self._other_classifiers, self._head_path = classifiers
 
     def count_activations(self, x: Tensor, classes: int) -> None:
         """Run the batch `x` and store the number of activations per sample.
@@ -207,7 +240,7 @@ class Network:
         The learner calls this with full-length texts if the constructor got shortened ones. It uses
         the count to choose how many samples fit into one pass. `classes` is not used.
         """
-        self._record_sizes_and_find_head(x)
+        self._record_sizes(x)
 
     def _detect_randomness_in_eval(self, x: Tensor, rng_before: bytes, rng_after: bytes) -> None:
         """Find out whether the module applies dropout, or draws other random numbers, in eval mode.
@@ -242,7 +275,8 @@ class Network:
             lora.fc1.weight.a, lora.fc1.weight.b    with backbone.train=lora
 
         The last two are the low-rank factors a (rank, inputs) and b (outputs, rank) of Hu et al.
-        (2021, arXiv:2106.09685).
+        (2021, arXiv:2106.09685). Further classifiers have their `body.` names in every run, so that
+        a warm start can change `backbone.train`.
         """
         head_prefix = f"{self._head_path}." if self._head_path else ""
         head_paths = {}
@@ -253,7 +287,7 @@ class Network:
                 continue
             if self._head_path is not None and path.startswith(head_prefix):
                 head_paths[f"head.{path.removeprefix(head_prefix)}"] = path
-            elif self.train == "all":
+            elif self.train == "all" or layer_path(path) in self._other_classifiers:
                 body_paths[f"body.{path}"] = path
             elif self.train == "lora" and parameter.ndim > 1 and path.endswith("weight"):
                 self._lora_prefixes[path] = f"lora.{path}"
@@ -514,7 +548,7 @@ class Network:
         Returns:
             The features of x, or None if features cannot be cached.
         """
-        if self.train != "head" or self.random_in_eval:
+        if self.train != "head" or self.random_in_eval or self._other_classifiers:
             return None
         if self._is_head_tied_to_body():  # Training the head would then change the features too.
             return None

@@ -28,6 +28,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from fedscale import seeds
+from fedscale.compat.decorators import backward_compatible
 from fedscale.models import passes
 from fedscale.models._aliases import alias
 from fedscale.models._fused_sgd import FusedSGD
@@ -37,6 +38,7 @@ from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
 from fedscale.models._state import survives_deepcopy
 from fedscale.models.base import _plain_reason
+from fedscale.models.full._classifiers import check_closed_form
 from fedscale.models.full._compiled import CompiledPasses
 from fedscale.models.full._direct import DirectPasses
 from fedscale.models.full._grouped import GroupedKernels
@@ -218,6 +220,11 @@ class Stacked(Learner):
             raise ValueError(
                 f"merge.head=local: {part.display_name} has no identifiable output layer; end the "
                 "model with nn.Linear"
+            )
+        if run.merge.head == "local" and self.network._other_classifiers:
+            self.notes += (
+                f"merge.head=local: only the classifier {self.network._head_path} is personal, and "
+                f"{', '.join(self.network._other_classifiers)} is averaged",
             )
 
     # Setup: the steps of the constructor, and the path that it has chosen.
@@ -427,6 +434,17 @@ class Stacked(Learner):
             # Reading `network.width` raises an error if there is none, and otherwise gives that
             # layer's input size. Other runs compute `self.width` on first use, without this check.
             self.width = self.network.width
+
+    def _check_closed_form(self) -> None:
+        """Raise a ValueError unless a closed-form head determines the model's prediction."""
+        uses_bfloat16 = self.network._uses_bfloat16
+        self.network._uses_bfloat16 = False  # Its rounding errors would fail the test.
+        try:
+            check_closed_form(self.network, self._input_transform.ready(self.examples))
+        except UnsupportedModelError as error:
+            raise ValueError(f"{self._backbone.as_setting}: {error}") from None
+        finally:
+            self.network._uses_bfloat16 = uses_bfloat16
 
     @property
     def _is_stateless(self) -> bool:
@@ -810,6 +828,7 @@ class Stacked(Learner):
             if path not in client_paths and isinstance(value, Tensor)
         }
 
+    @backward_compatible("_frozen_classifiers.fix")
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
         """Restore the frozen weights, `fixed`, when a saved model is loaded.
 
@@ -854,7 +873,8 @@ class Stacked(Learner):
         for name, path in network._buffer_paths.items():
             if name in payload:
                 tensor_at(module, path).data.copy_(payload[name][0])
-        module.eval()
+        # Training mode clears what a model has cached from its weights, as LeViT's attention does.
+        module.train().eval()
         return module.requires_grad_(False)  # noqa: FBT003
 
     def _new_module(self) -> torch.nn.Module:

@@ -78,7 +78,7 @@ def _position_encodings(block: Any, block_kwargs: dict[str, Tensor]) -> dict[str
     prompts there. It is computed here instead, and returned as the keyword argument through which
     the block accepts a bias from outside.
     """
-    attn = block.attn
+    attn: Any = getattr(block, "attn", None)  # A parallel block has no separate attention layer.
     if getattr(attn, "relative_position_bias_table", None) is not None:  # BEiT
         shared = block_kwargs.get("shared_rel_pos_bias", 0)
         return {"shared_rel_pos_bias": attn._get_rel_pos_bias() + shared}
@@ -146,7 +146,7 @@ class SlowPrompted:
         # `block_kwargs` now includes the blocks' own position biases, which are turned off here.
         for block in self.rest.blocks:
             for name in ("relative_position_bias_table", "rel_pos"):
-                if hasattr(block.attn, name):
+                if hasattr(getattr(block, "attn", None), name):
                     setattr(block.attn, name, None)
         self.notes = (  # These warnings are recorded with the run.
             f"{spec.name}: using the slower general implementation, because the optimized one "

@@ -47,7 +47,7 @@ def sample_prompts(model: Any, count: int, rng: np.random.Generator) -> Tensor:
     Each prompt comes from a different image. This makes the prompts distinct enough for aggregation
     methods that match similar prompts across clients.
     """
-    patch_count = (model.spec.image_size // model.spec.patch) ** 2
+    patch_count = model.spec.patches
 
     def embed_patches(images: np.ndarray, positions: np.ndarray) -> Tensor:
         """Return the embedding of patch `positions[i]` of each image i, as (images, width)."""

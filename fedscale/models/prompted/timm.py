@@ -28,6 +28,7 @@ from fedscale.models.prompted.layers import (
 )
 
 NORMS = (nn.LayerNorm, LayerNorm, LayerNormFp32)
+PATCH_POOLING = "pooling over the patches"
 GPU_BATCH_SIZE = 32
 """Images per GPU pass through ConViT's positional blocks. Each of ConViT-Base's attention maps then
 takes 79 MB (32 images × 16 heads × 196² float32 values)."""
@@ -106,6 +107,8 @@ def check_supported(model: Any) -> None:
         is_known_attention = type(block.attn) in (Attention, convit.MHSA)
         require(is_known_attention, model, f"attention {class_name(block.attn)}")
         _check_block(model, block)
+    # This check comes last, so that `_released_heads` can tell if it is the only obstacle.
+    require(model.global_pool in ("token", ""), model, PATCH_POOLING)
 
 
 def _check_block(model: nn.Module, block: Any) -> None:

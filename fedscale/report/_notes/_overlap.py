@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import pandas as pd
 
+from fedscale.compat.decorators import backward_compatible
 from fedscale.records import _current, _warning_kinds, files, store
 from fedscale.records._trials import VALIDATION
 from fedscale.records.tuning import Selection
@@ -65,6 +66,7 @@ def overlapping_splits(
     return from_trials | _caveats(runs)
 
 
+@backward_compatible("_frozen_classifiers.caveats")
 def _caveats(runs: pd.DataFrame) -> dict[str, str]:
     found = {}
     stored = runs.reindex(columns=["run_id", _warning_kinds.COLUMN, "warnings"])

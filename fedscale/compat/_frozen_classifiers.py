@@ -1,0 +1,82 @@
+"""Read the results of releases up to 0.11, which left parts of some models' heads untrained."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from fedscale.records.provenance import started_before
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from torch import Tensor
+
+    from fedscale.models.full.stacked import Stacked
+    from fedscale.payload import Payload
+
+
+def fix(
+    original: Callable[..., None], learner: Stacked, fixed: Mapping[str, Tensor], payload: Payload
+) -> None:
+    """Call `Stacked.fix`, after moving classifiers that were saved as frozen into `payload`."""
+    network = learner.network
+    fixed = dict(fixed)
+    for name, path in network._trained_paths.items():
+        if name in payload or path.rpartition(".")[0] not in network._other_classifiers:
+            continue
+        # A sweep stores no frozen weights. The run's seed has drawn the same ones again.
+        value = fixed.pop(path, network.module.get_parameter(path)).detach().to(learner.device)
+        prefix = f"lora.{path}"
+        if f"{prefix}.a" in payload:
+            adapter = {key: payload.pop(key)[0] for key in list(payload) if prefix in key}
+            residual = next((adapter[key] for key in adapter if key.endswith(prefix)), None)
+            value = network._adapter(prefix, adapter, residual).merge_into(value)
+        payload[name] = value[None]
+    original(learner, fixed, payload)
+
+
+def caveats(
+    original: Callable[[pd.DataFrame], dict[str, str]], runs: pd.DataFrame
+) -> dict[str, str]:
+    """Return the caveats of `original` by run ID, and one for each run of a misread model."""
+    found = original(runs)
+    stored = runs.reindex(columns=["run_id", "backbone.name", "config", "versions", "warnings"])
+    is_named = stored["backbone.name"].astype(str).str.startswith(("timm:", "hf:"))
+    for run_id, name, config, versions, warnings in stored[is_named].itertuples(index=False):
+        if not isinstance(config, str) or not started_before("0.12.0", versions, warnings):
+            continue
+        backbone = json.loads(config)["backbone"]
+        if backbone.get("code"):  # The run has a correction.
+            continue
+        if fault := _fault(name, backbone.get("train", "all"), backbone.get("weights", "")):
+            caveat = f"An earlier release {fault}, so the scores are wrong; run the command again."
+            found[run_id] = f"{found.get(run_id, '')} {caveat}".strip()
+    return found
+
+
+@lru_cache(maxsize=256)
+def _fault(name: str, train: str, weights: str) -> str:
+    """Return what those releases did wrong with a model; "" if nothing, or if it is unavailable."""
+    from fedscale.models import _released_heads, hub, registry
+    from fedscale.models.errors import UnknownModelError
+    from fedscale.models.specs import VisionModelSpec
+
+    faults = {
+        _released_heads.LOST_LAYER: "lost a pretrained layer of this model's head",
+        _released_heads.RANDOM_CLASSIFIER: "left one of this model's classifiers random",
+        _released_heads.OTHER_POOLING: "read this model's CLS token instead of its pooled features",
+    }
+    with suppress(ImportError, UnknownModelError, hub.HubError):
+        if name.startswith(hub.HUB_PREFIX):
+            # Only timm's exports are affected, and reading results must not download anything.
+            repo = name.removeprefix(hub.HUB_PREFIX)
+            is_on_disk = hub.cached_path(repo, "config.json")
+            if not (is_on_disk and "architecture" in hub.read_config(repo, "config.json")):
+                return ""
+        network = registry.find(name)
+        assert isinstance(network, VisionModelSpec)
+        return faults.get(_released_heads.head_correction(network, train, weights), "")
+    return ""
