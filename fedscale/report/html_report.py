@@ -1,7 +1,8 @@
 """The HTML report: one self-contained, offline file for all sweeps in a results folder.
 
-This module collects the data as JSON and inserts it into `page.html`, whose script draws the tables
-and charts. The keys of the dictionaries here are the names that the script reads.
+This module collects the data as JSON and inserts it into `page.html`, whose script shows the
+tables and draws the charts with Plotly. The keys of the dictionaries here are the names that the
+script reads.
 
 The data comes from three tables of `fedscale.load`: `runs` has one row per run, `rounds` one per
 run and round, and `clients` one per run, evaluation and client. In all of them, the dotted columns,
@@ -11,13 +12,12 @@ such as `local.lr`, hold the run's settings.
 from __future__ import annotations
 
 import json
-from base64 import b64encode
+import re
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pandas as pd
 
@@ -25,11 +25,11 @@ from fedscale.records import _baselines, _current, files, provenance, reading, s
 from fedscale.records.keys import RUNS
 from fedscale.report import _scales, _steps, legends, scores, searches, tuning
 from fedscale.report._effects.api import for_report
-from fedscale.report._effects.figure import effects_figure
-from fedscale.report._effects.table import SweepEffects
+from fedscale.report._html._effects import effects_data
+from fedscale.report._html._means import rows_data
 from fedscale.report._html._runs import MAX_CLIENT_SCORES as MAX_CLIENT_SCORES  # a released name
 from fedscale.report._html._runs import SECONDS as SECONDS  # a released name
-from fedscale.report._html._runs import Tables, runs_data
+from fedscale.report._html._runs import Tables, measurements, runs_data, sites_of
 from fedscale.report._html._topologies import MAX_NODES as MAX_NODES  # a released name
 from fedscale.report._html._values import json_value
 from fedscale.report._notes import _privacy, _subsets, _transport
@@ -45,13 +45,9 @@ from fedscale.report._table import markup
 from fedscale.report._table.typesetting import for_page
 from fedscale.report.answers import answers_html
 from fedscale.report.build import _shortened
-from fedscale.report.canvas import _png
 from fedscale.report.simulated_time import _annotated_table, has_clock
 from fedscale.report.tables import extra_metrics, format_statuses
 from fedscale.report.titles import describe
-
-if TYPE_CHECKING:
-    import optuna
 
 TEMPLATE = Path(__file__).with_name("page.html")
 SCORE_SUFFIXES = ("mean", "own_mean", "averaged", "min")
@@ -84,12 +80,11 @@ def write(results: files.Place, names: Sequence[str]) -> str:
     }
     # Escape "<" so that text in the results cannot close the enclosing script element.
     text = json.dumps(content, separators=(",", ":"), allow_nan=False).replace("<", "\\u003c")
-    # The data replaces the empty JSON object in a script element of the template.
-    page = TEMPLATE.read_text(encoding="utf-8").replace(">{}</script>", f">{text}</script>", 1)
-    # Two optional sections are plain HTML: the answers of language models, and the hyperparameter
-    # searches. Both go to the same placeholder.
-    sections = answers_html(results, names) + searches.html(results, names)
-    page = page.replace("<!-- searches -->", sections, 1)
+    # Two optional sections are plain HTML: the answers of language models, and the searches.
+    sections = answers_html(results, names) + searches._sections(results, names)
+    parts = {"plotly": searches._plotly_script(), "sections": sections, "data": text}
+    template = TEMPLATE.read_text(encoding="utf-8")
+    page = re.sub(r"<!-- (\w+) -->", lambda placeholder: parts[placeholder[1]], template)
     return files.write_bytes(results, "report.html", page.encode())
 
 
@@ -109,7 +104,9 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     metric_names = _objective_first(titles, summary)
     common_settings, varying_settings = _split_settings(tables.runs)
     _steps.announce("collecting the curves", len(tables.runs))
-    run_entries = runs_data(place, tables, list(titles), score.name, varying_settings)
+    sites = sites_of(tables.clients, score.name)
+    measured = measurements(tables, list(titles), sites)
+    run_entries = runs_data(place, tables, measured, sites, score.name, varying_settings)
 
     # Each run above shows its real hyperparameters. The tables below instead compare methods, so
     # two methods that were tuned to different learning rates must not look like a sweep over
@@ -123,7 +120,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     return {
         "name": _scales.titled(name),
         "effects": for_page(effects.table("Effects of the settings")) if effects else None,
-        "images": _images(effects, study, evidence),
+        "effect_charts": effects_data(effects) if effects else None,
         "scattered": bool(study and has_several_settings(study)),
         "score": score.mean,  # the main metric's column, such as "accuracy_mean"
         "comparison": _comparison_table(summary, name, notes),
@@ -141,26 +138,8 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         "titles": titles,
         "common": common_settings,
         "folds": bool(summary.folds),
-        "runs": _with_repetitions(run_entries, summary),
-    }
-
-
-def _images(
-    effects: SweepEffects | None, study: optuna.Study | None, evidence: Evidence
-) -> dict[str, str]:
-    """Return the figures of a grid's effects and of a search as data URLs, by their description."""
-    figures = {}
-    if effects:
-        with suppress(ValueError):  # No effect could be estimated.
-            figures["Effects of the settings"] = effects_figure(effects, describe(evidence.runs))
-    if study:
-        from fedscale.report._search.figure import search_figure  # It imports Optuna.
-
-        with suppress(ValueError):  # No trial has completed.
-            figures["Trials of the search"] = search_figure(study, evidence.rounds, evidence.runs)
-    return {
-        text: f"data:image/png;base64,{b64encode(_png(figure)).decode()}"
-        for text, figure in figures.items()
+        "runs": run_entries,
+        "rows": rows_data(summary, tables.runs, measured),
     }
 
 
@@ -250,20 +229,6 @@ def _comparison_table(
     table = summary_table(ranked(shortened), f"Comparison{title_suffix}")
     sentences = [markup.plain(f"{note[0].upper()}{note[1:]}.") for note in notes]
     return for_page(replace(table, problems=[*table.problems, *sentences]))
-
-
-def _with_repetitions(entries: list[dict[str, Any]], summary: SweepSummary) -> list[dict[str, Any]]:
-    """Give the folds of one row and seed a common "repetition", so that charts average them first.
-
-    It is None for a seed that the table leaves out.
-    """
-    fields = {
-        run.run_id: {"repetition": f"{row} {run.seed}" if run.seed in cell.by_seed else None}
-        for row, cell in enumerate(summary.cells)
-        if cell.folds
-        for run in cell.runs
-    }
-    return [entry | fields.get(entry["id"], {}) for entry in entries]
 
 
 def _worst_case_table(evidence: Evidence) -> dict[str, object] | None:

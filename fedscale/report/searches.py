@@ -6,13 +6,11 @@ import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
 from html import escape
-from importlib.util import find_spec
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
-from fedscale.install import install_command
 from fedscale.records import files, journal
-from fedscale.report import _scales
+from fedscale.report import _scales, scores
 from fedscale.report._search.study import latest, load_study
 
 if TYPE_CHECKING:
@@ -23,26 +21,30 @@ MAX_CONTOUR_PARAMETERS = 4
 """Maximum number of hyperparameters whose pairs get a contour plot."""
 _MAX_CONTOUR_TRIALS = 100
 """A contour plot has a cell for each pair of trials, so larger searches get scatter plots."""
+_BUTTONS = [["toImage", "zoom2d", "pan2d", "resetScale2d"]]
+"""Plotly's default toolbar has a button that uploads the chart."""
 
 
 def html(results: files.Place, names: Sequence[str]) -> str:
     """Return self-contained HTML with Optuna's plots of each sweep's hyperparameter search."""
+    sections = _sections(results, names)
+    return sections and _plotly_script() + sections
+
+
+def _plotly_script() -> str:
+    from plotly.offline import get_plotlyjs
+
+    return f"<script>{get_plotlyjs()}</script>"
+
+
+def _sections(results: files.Place, names: Sequence[str]) -> str:
     # A sweep that ran a search keeps its Optuna study in a journal file; others give None.
     studies: dict[str, optuna.Study | None] = {}
     for name in names:
         folder = files.join(results, name)
         if journal.read(folder):
             studies.update(_scales.each(folder, partial(_titled_study, folder, name)))
-    searches = {name: study for name, study in studies.items() if study is not None}
-    if not searches:
-        return ""
-    if find_spec("plotly") is None:
-        command = escape(install_command("plotly"))
-        return f"<p class=soft>Search plots need Plotly. Install it with: {command}</p>"
-    from plotly.offline import get_plotlyjs
-
-    sections = "".join(_section(name, study) for name, study in searches.items())
-    return f"<script>{get_plotlyjs()}</script>{sections}"
+    return "".join(_section(name, study) for name, study in studies.items() if study is not None)
 
 
 def _titled_study(folder: str, name: str) -> list[tuple[str, optuna.Study | None]]:
@@ -53,10 +55,10 @@ def _titled_study(folder: str, name: str) -> list[tuple[str, optuna.Study | None
 def _section(name: str, study: optuna.Study) -> str:
     from plotly.io import to_html
 
-    config = {"responsive": True, "displaylogo": False}
+    config = {"responsive": True, "displaylogo": False, "modeBarButtons": _BUTTONS}
     figures = "".join(
         f"<figure>{to_html(figure, config, include_plotlyjs=False, full_html=False)}</figure>"
-        for figure in figures_of(study)
+        for figure in _figures(study, _as_in_tables(study))
     )
     title = f"Hyperparameter search: {len(study.trials)} trials"
     return (
@@ -65,8 +67,50 @@ def _section(name: str, study: optuna.Study) -> str:
     )
 
 
+def _as_in_tables(study: optuna.Study) -> optuna.Study:
+    """Copy a study with the tables' trial numbers and units, and with text that Plotly keeps."""
+    import optuna
+    from optuna.distributions import CategoricalDistribution
+    from optuna.trial import TrialState, create_trial
+
+    def literal(value: Any) -> Any:
+        return escape(value, quote=False) if isinstance(value, str) else value
+
+    metric = study.user_attrs["metric"]
+    is_percent = len(study.directions) == 1 and scores.is_percent(metric)
+    factor = 100 if is_percent else 1
+    shown = optuna.create_study(directions=study.directions)
+    shown.set_user_attr("objectives", study.user_attrs.get("objectives"))
+    shown.set_user_attr("label", literal(metric) + (" (%)" if is_percent else ""))
+    # Optuna counts from 0, so failed trials, which no plot shows, fill the unused numbers.
+    by_number = {trial.user_attrs["trial"]: trial for trial in study.get_trials(deepcopy=False)}
+    unused = create_trial(state=TrialState.FAIL)
+    for number in range(max(by_number) + 1):
+        trial = by_number.get(number, unused)
+        spaces = {
+            key: CategoricalDistribution([*map(literal, space.choices)])
+            for key, space in trial.distributions.items()
+            if isinstance(space, CategoricalDistribution)
+        }
+        steps = trial.intermediate_values.items()
+        copy = create_trial(
+            state=trial.state,
+            values=trial.values and [factor * value for value in trial.values],
+            params={key: literal(value) for key, value in trial.params.items()},
+            distributions=trial.distributions | spaces,
+            intermediate_values={step: factor * value for step, value in steps},
+        )
+        shown.add_trial(copy)
+    return shown
+
+
 def figures_of(study: optuna.Study) -> list[Figure]:
     """Return the history, importance, parallel-coordinate, contour and pruning plots of a study."""
+    return _figures(study, study)
+
+
+def _figures(study: optuna.Study, shown: optuna.Study) -> list[Figure]:
+    """Plot the trials of `shown`, and the importances of the `study` that it is a copy of."""
     import optuna
     from optuna import visualization as draw
 
@@ -78,28 +122,30 @@ def figures_of(study: optuna.Study) -> list[Figure]:
     # Some hyperparameters belong to one method, so only those of all trials can be plotted
     # together.
     shared = [key for key in done[0].params if all(key in trial.params for trial in done)]
-    plots: list[tuple[Callable[..., Figure], dict[str, Any]]] = [
-        (draw.plot_optimization_history, {}),
-        (draw.plot_parallel_coordinate, {"params": shared}),
+    label = shown.user_attrs.get("label", "Objective Value")
+    plots: list[Callable[[], Figure]] = [
+        partial(draw.plot_optimization_history, shown, target_name=label),
+        partial(draw.plot_parallel_coordinate, shown, shared, target_name=label),
     ]
     if len(study.directions) == 1 and "" in importance._with_signal(study):
-        plots.insert(1, (importance.draw, {}))
+        plots.insert(1, partial(importance.draw, study))
         fractions = importance._estimate(done)
         shared = sorted(shared, key=lambda key: -fractions.get(key, 0))
     # Optuna's matrix of all pairs would be too small to read.
     pairs = combinations(shared[:MAX_CONTOUR_PARAMETERS], 2)
     plot_pair = draw.plot_contour if len(done) <= _MAX_CONTOUR_TRIALS else draw.plot_rank
-    plots += [(plot_pair, {"params": [*pair]}) for pair in pairs]
-    if any(trial.intermediate_values for trial in study.trials):
-        plots.append((draw.plot_intermediate_values, {}))
+    plots += [partial(plot_pair, shown, [*pair], target_name=label) for pair in pairs]
+    if any(trial.intermediate_values for trial in study.get_trials(deepcopy=False)):
+        plots.append(partial(draw.plot_intermediate_values, shown))
     if len(study.directions) > 1:  # The other plots need a single objective.
-        plots = [(draw.plot_pareto_front, {"target_names": study.user_attrs.get("objectives")})]
+        names = study.user_attrs.get("objectives")
+        plots = [partial(draw.plot_pareto_front, shown, target_names=names)]
     figures = []
-    for plot, options in plots:
+    for plot in plots:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             try:
-                figure = plot(study, **options)
+                figure = plot()
             except (RuntimeError, ValueError):  # There are too few trials for this plot.
                 continue
         _apply_page_style(figure)
@@ -119,6 +165,7 @@ def _apply_page_style(figure: Figure) -> None:
         paper_bgcolor="rgba(0,0,0,0)",
         plot_bgcolor="rgba(0,0,0,0)",
     )
+    figure.update_traces(colorbar_title_side="right", selector={"type": "contour"})
     for update_axes in (figure.update_xaxes, figure.update_yaxes):
         update_axes(gridcolor="rgba(138,144,153,0.3)", automargin=True)
 

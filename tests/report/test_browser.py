@@ -38,6 +38,10 @@ def browser():
         yield started.chromium.launch(executable_path=path, args=[*local_only, "--disable-gpu"])
 
 
+def is_remote(address):
+    return address.startswith("http") and not address.startswith("http://127.0.0.1")
+
+
 @contextmanager
 def open_tab(browser, address, width=1280, scheme="light"):
     """Open a page, and check that it fits the viewport and logs no errors."""
@@ -45,6 +49,7 @@ def open_tab(browser, address, width=1280, scheme="light"):
     with browser.new_page(viewport={"width": width, "height": 900}, color_scheme=scheme) as tab:
         tab.on("pageerror", lambda error: errors.append(str(error)))
         tab.on("console", lambda log: errors.append(log.text) if log.type == "error" else None)
+        tab.on("request", lambda sent: errors.append(sent.url) if is_remote(sent.url) else None)
         tab.goto(address)
         assert tab.evaluate("document.documentElement.scrollWidth") <= width, address
         yield tab
@@ -60,6 +65,16 @@ def table_rows(tab, section):
     headers = tab.locator(f"{section} th").all_text_contents()
     cells = np.reshape(tab.locator(f"{section} td").all_text_contents(), (-1, len(headers)))
     return pd.DataFrame(cells, columns=headers)
+
+
+def traces(tab, chart, section="#charts"):
+    """Return the traces of a Plotly chart that have hover texts."""
+    plot = tab.locator(f"{section} .js-plotly-plot").nth(chart)
+    return [trace for trace in plot.evaluate("(plot) => plot.data") if trace["hoverinfo"] == "text"]
+
+
+def last_lines(trace):
+    return [text.rpartition("<br>")[2] for text in trace["hovertext"]]
 
 
 def mean_std(values):
@@ -88,15 +103,21 @@ def test_displayed_values_match_the_parquet_files_of_a_real_sweep(browser, tmp_p
         assert table["method"].tolist() == ["FedAvg", "FedAvg", LABEL]
         by_rate = dict(zip(table["local.lr"], table["accuracy %"], strict=True))
         assert by_rate == dict(zip(["0.01", "0.1", "–"], final, strict=True))
-        charts = tab.locator("#charts svg")
-        points = charts.nth(0).locator("circle title").all_text_contents()
-        assert points == [f"FedAvg: {text} (2 runs)" for text in final[:2]]
-        points = charts.nth(1).locator("circle title").all_text_contents()
-        assert [text.rpartition(": ")[2] for text in points] == [
-            mean_std(values)
+        swept, reference = traces(tab, 0)
+        assert last_lines(swept) == final[:2] and last_lines(reference)[0] == final[2]
+        means = [100 * rows.query("round == 2")["accuracy_mean"].mean() for rows in groups]
+        np.testing.assert_allclose([*swept["y"], reference["y"][0]], means, atol=1e-3)
+        assert sorted(map(last_lines, traces(tab, 1))) == sorted(
+            [
+                f"round {n}: {mean_std(values)}"
+                for n, values in rows.groupby("round")["accuracy_mean"]
+            ]
             for rows in groups
-            for _, values in rows.groupby("round")["accuracy_mean"]
-        ]
+        )
+        assert LABEL in tab.locator("#charts .legendtext").all_text_contents()
+        plot = tab.locator("#charts .js-plotly-plot").first
+        plot.evaluate("(plot) => Plotly.Fx.hover(plot, [{curveNumber: 1, pointNumber: 0}])")
+        assert LABEL in plot.locator(".hovertext").text_content()
         stored = rounds.query("round == 2").set_index("run_id")
         for column, header, factor in [
             ("accuracy_mean", "final test accuracy (%)", 100),
@@ -129,15 +150,20 @@ def test_filters_change_the_charts(report, browser, width, scheme):
     with open_tab(browser, report, width, scheme) as tab:
         tab.get_by_text("show 10 more").click()
         assert tab.locator("#runs tbody tr").count() == 210
-        before = tab.locator("#charts svg").nth(1).inner_html()
+        others, *best = traces(tab, 1)
+        assert (others["name"], others["visible"]) == ("64 others (click to show)", "legendonly")
+        table = table_rows(tab, "#comparison")
+        assert [last_lines(trace)[-1] for trace in best] == [
+            f"round 2: {text}" for text in table["accuracy %"][:6]
+        ]
         tab.get_by_label("filter merge.epsilon").select_option(index=2)
-        assert tab.locator("#charts svg").nth(1).inner_html() != before
+        assert len(traces(tab, 1)) == 1
         assert tab.locator("#runs tbody tr").count() == 3
         tab.get_by_label("compare with").select_option(label="other")
         assert tab.locator("#charts section").count() == 2
         tab.get_by_label("group by").select_option("method")
-        curves = tab.locator("#charts section").nth(1).locator("svg").nth(1)
-        assert curves.locator("polyline").count() == 2
+        curves = traces(tab, 1, "#charts section:last-child")
+        assert sum(trace["showlegend"] for trace in curves) == 2
 
 
 TRY_EVERY_OPTION = """() => {
@@ -162,13 +188,15 @@ def test_every_control_works(report, browser):
             assert len(pages) >= 10
             for page in pages:
                 assert "NaN" not in page and "undefined" not in page
-                assert name == "failed" or page.count("<svg") >= 3
+                assert name == "failed" or page.count("js-plotly-plot") >= 3
         for index in (0, 4):
             tab.locator("#runs input").nth(index).click()
         tab.locator("#runs th button").first.click()
         assert table_rows(tab, "#runs")["run"].is_monotonic_increasing
         assert table_rows(tab, "#chosen")["setting"].tolist() == ["seed", "merge.epsilon"]
-        assert tab.locator(".js-plotly-plot:visible").count() == 5
+        assert tab.locator("[data-search] .js-plotly-plot:visible").count() == 5
+        history = tab.locator("[data-search] .js-plotly-plot").first
+        assert history.evaluate("(plot) => plot.data[0].x") == [1, 2, 3, *range(5, 12)]
 
 
 class SiteHandler(SimpleHTTPRequestHandler):

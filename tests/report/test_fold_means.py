@@ -145,8 +145,11 @@ def test_every_output_has_the_same_means_and_interval(study, capsys):
     assert numbers in fs.compare(root, rows=EPS, versus="0.1").to_markdown()
     data = html_report.sweep_data(root / "s", "s")
     assert numbers in json.dumps(data["comparison"], ensure_ascii=False)
-    repetitions = pd.Series([run["repetition"] for run in data["runs"]])
-    assert repetitions.value_counts().tolist() == [3] * 6 and repetitions.isna().sum() == 1
+    assert [len(row["runs"]) for row in data["rows"]] == [9, 9]
+    for statistic, expected in {"mean": means.mean(1), "std": means.std(1, ddof=1)}.items():
+        for row, value in zip(data["rows"], expected, strict=True):
+            assert row[statistic]["final"]["accuracy_mean"] == pytest.approx(value, rel=1e-5)
+            assert row[statistic]["metrics"]["accuracy_mean"][-1] == pytest.approx(value, rel=1e-5)
 
 
 @pytest.mark.slow

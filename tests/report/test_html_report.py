@@ -4,10 +4,12 @@ import json
 import re
 
 import pytest
+from plotly.offline import get_plotlyjs
 
 import fedscale as fs
 from fedscale.cli import cli
 from fedscale.records.journal import load_study as read_study
+from fedscale.report import html_report, tables
 from fedscale.sweep.options import run_command
 from tests.support import records
 
@@ -41,7 +43,6 @@ def write_journal(root):
 
 @pytest.mark.slow
 def test_search_adds_optuna_plots(tmp_path):
-    pytest.importorskip("plotly")
     records.write(tmp_path, "eps", records.config(0))
     write_journal(tmp_path / "eps")
     study = read_study(tmp_path / "eps")
@@ -102,8 +103,19 @@ def test_gossip_topology_is_rebuilt_from_settings(tmp_path):
     assert links == {frozenset(pair) for pair in run.graph.network(run, 1).edges}
 
 
+def test_plotted_means_follow_the_options_of_the_table(page):
+    folder = page.parent / "eps"
+    with tables.summary_options(last=2):
+        shown = html_report.sweep_data(folder, "eps")
+        table = tables.sweep_table(fs.load(folder)).sort_values("accuracy", ascending=False)
+    for statistic, column in {"mean": "accuracy", "std": "accuracy_std"}.items():
+        plotted = [row[statistic]["final"]["accuracy_mean"] for row in shown["rows"]]
+        assert plotted == pytest.approx(table[column].tolist(), rel=1e-5)
+
+
 def test_report_loads_no_external_resources(page):
-    text = page.read_text().replace("http://www.w3.org/2000/svg", "")
+    # `test_browser` checks that Plotly sends no request.
+    text = page.read_text().replace(get_plotlyjs(), "")
     assert not re.search(r"https?://|<link|src=|@import", text)
 
 

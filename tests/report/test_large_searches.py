@@ -21,7 +21,6 @@ def search():
 
 @pytest.mark.slow
 def test_the_summary_and_the_page_share_one_estimate_with_small_trees(monkeypatch):
-    pytest.importorskip("plotly")
     depths = []
     original = optuna.importance.FanovaImportanceEvaluator
 

@@ -28,7 +28,7 @@ _EFFECT = (
     "settings within each seed."
 )
 _INTERACTION = "A × B: how much the change of B alters the effect of A."
-_INTERVALS = "All intervals together hold with 95 % confidence{}; * excludes 0."
+_INTERVALS = "All intervals together hold with 95 % confidence{}{}."
 
 
 @dataclass(frozen=True, eq=False)
@@ -119,8 +119,9 @@ class SweepEffects:
             terms.append(_INTERACTION)
         caption = legend = terms
         if any(effect.cell.difference.half_width >= 0 for effect in self.effects):
-            caption = [*terms, _INTERVALS.format(""), sentence]
-            legend = [*terms, _INTERVALS.format(f" {few_words}")]
+            star = "; * excludes 0" if any(effect.is_significant for effect in self.effects) else ""
+            caption = [*terms, _INTERVALS.format("", star), sentence]
+            legend = [*terms, _INTERVALS.format(f" {few_words}", star)]
         return TextTable(
             stubs=["method", "setting", "change"],
             headings=[("seeds",), (f"effect on {self.score_title}",)],

@@ -17,7 +17,7 @@ from fedscale.report import legends
 from fedscale.report._html._topologies import MAX_NODES, Sites, topologies
 from fedscale.report._html._values import is_missing, json_value
 from fedscale.report._results import _finals
-from fedscale.report.tables import run_names
+from fedscale.report.tables import _options, run_names
 
 SECONDS = ["train_seconds", "merge_seconds", "measure_seconds"]
 """The columns of `rounds` that add up to a round's compute time."""
@@ -38,10 +38,40 @@ class Tables(NamedTuple):
     """One row per run, evaluation and client."""
 
 
+class Measurements(NamedTuple):
+    """The plotted numbers of a sweep's runs. The first level of each index is "run_id"."""
+
+    final: pd.DataFrame
+    """The metrics as the tables take them, with one row per completed run."""
+    rounds: pd.DataFrame
+    """The x values of the curves, with one row per evaluation."""
+    metrics: pd.DataFrame
+    """The y values of the curves."""
+    local: pd.DataFrame
+    """Each site's score on its own samples, in a column of its name."""
+
+
+def measurements(
+    tables: Tables, metrics: Sequence[str], sites: Mapping[str, Sites]
+) -> Measurements:
+    """Return the numbers for the columns `metrics` of `rounds`."""
+    evaluated = tables.evaluated
+    index = pd.MultiIndex.from_frame(evaluated[["run_id", "round"]])
+    costs = _cumulative_costs(tables.rounds).loc[evaluated.index].drop(columns="run_id")
+    local = {run_id: dict(own.values()) for run_id, own in sites.items()}
+    return Measurements(
+        final=_finals.final_values(tables.rounds, metrics, _options.get().last),
+        rounds=costs.set_axis(index),
+        metrics=evaluated[[*metrics]].set_axis(index),
+        local=pd.DataFrame.from_dict(local, "index", float).rename_axis("run_id"),
+    )
+
+
 def runs_data(
     place: files.Place,
     tables: Tables,
-    metrics: Sequence[str],
+    measured: Measurements,
+    sites: Mapping[str, Sites],
     score_name: str,
     varying_settings: Sequence[Mapping[Any, Any]],
 ) -> list[dict[str, Any]]:
@@ -50,17 +80,16 @@ def runs_data(
     Args:
         place: the sweep's folder.
         tables: its results.
-        metrics: the columns of `rounds` to plot as curves.
+        measured: their plotted numbers.
+        sites: each run's named clients.
         score_name: the name of the task's main metric, such as "accuracy".
         varying_settings: for each row of `runs`, the settings that not all runs share.
     """
-    runs, rounds, evaluated, clients = tables
+    runs, _, evaluated, clients = tables
     # Each of the following dicts is indexed by run ID.
-    curves = _columns_by_run(evaluated[["run_id", *metrics]])
+    finals, costs, curves, local_scores = (columns_by(values, "run_id") for values in measured)
     num_until_best = _finals.until_best(evaluated)["run_id"].value_counts().to_dict()
-    costs = _columns_by_run(_cumulative_costs(rounds).loc[evaluated.index])
     client_scores = _client_scores(clients, score_name)
-    sites = _sites(clients, score_name)
     networks = topologies(place, runs, sites)
 
     # A run's name is its label if it is a baseline, and otherwise its method.
@@ -73,6 +102,7 @@ def runs_data(
                 "id": run_id,
                 "name": legends._printed(legends.name(run["name"])),
                 "reference": run["label"] != "",  # whether the run is a baseline
+                "trial": json_value(run.get("trial")),
                 "seed": int(run["seed"]),
                 "status": run["status"],
                 "reason": json_value(run["reason"]),  # why the run did not complete
@@ -86,7 +116,9 @@ def runs_data(
                 # "rounds" has the x values of the curves, and "metrics" has their y values.
                 "rounds": costs.get(run_id, {"round": []}),
                 "metrics": curves.get(run_id, {}),
-                # The page takes the run's result from this many first points of a curve.
+                "final": finals.get(run_id, {}),
+                "local": local_scores.get(run_id, {}),
+                # The run's result comes from this many first points of a curve.
                 "reported": num_until_best.get(run_id, 0),
                 "clients": client_scores.get(run_id, []),
                 "sites": sites.get(run_id, {}),
@@ -96,13 +128,21 @@ def runs_data(
     return entries
 
 
-def _columns_by_run(rows: pd.DataFrame) -> dict[str, dict[str, list[Any]]]:
-    """Convert result rows to a JSON-serializable dict of the form {run ID: {column: values}}."""
-    # Each column is converted once, and is then divided by the row positions of each run.
-    values = {name: [*map(json_value, rows[name])] for name in rows.columns if name != "run_id"}
+def columns_by(rows: pd.DataFrame, level: str) -> dict[Any, dict[str, Any]]:
+    """Return {value of the index's `level`: {column: values}} for JSON.
+
+    If the index has no other level, each column has a single value in place of a list.
+    """
+    # Each column is converted once, and is then divided by the row positions of each group.
+    values = {name: [*map(json_value, column.tolist())] for name, column in rows.items()}
+    if rows.index.nlevels == 1:
+        return {
+            key: {str(name): column[row] for name, column in values.items()}
+            for row, key in enumerate(rows.index)
+        }
     return {
-        str(run_id): {name: [column[i] for i in indices] for name, column in values.items()}
-        for run_id, indices in rows.groupby("run_id").indices.items()
+        key: {str(name): [column[row] for row in group] for name, column in values.items()}
+        for key, group in rows.groupby(level=level).indices.items()
     }
 
 
@@ -141,7 +181,7 @@ def _client_scores(clients: pd.DataFrame, metric: str) -> dict[str, list[float]]
     return by_run
 
 
-def _sites(clients: pd.DataFrame, metric: str) -> dict[str, Sites]:
+def sites_of(clients: pd.DataFrame, metric: str) -> dict[str, Sites]:
     """Return the named clients of each run that has few enough to draw."""
     named = clients[clients["client_name"].notna() & (clients["data.clients"] <= MAX_NODES)]
     last = _last_evaluation(named)

@@ -45,12 +45,10 @@ def legend(summary: SweepSummary) -> str:
     sentences = [_evaluation_note(summary), *_objective_notes(summary)]
     has_intervals = summary.rows["difference_ci"].notna().any()
     if has_intervals:
-        ranked = summary.objective.measure if summary.objective else summary.task_scores[0]
-        margin = f"clears the margin of {ranked.factor * summary.margin:.2g}"
         covered, _ = _coverage(summary)
         sentences.append(
             f"Difference: paired, from {_method_title(summary.baseline)}, with its 95 % interval "
-            f"{covered}; * {margin if summary.margin else 'excludes 0'}."
+            f"{covered}{_star_note(summary)}."
         )
     elif summary.rows["difference"].notna().any():
         sentences.append(f"Difference: paired, from {_method_title(summary.baseline)}.")
@@ -60,6 +58,15 @@ def legend(summary: SweepSummary) -> str:
     if len(targets := [*_finals.target_suffixes(summary.target)]) == 1:  # Headings name several.
         sentences.append(f"The target is {targets[0]:g}.")
     return " ".join(sentences)
+
+
+def _star_note(summary: SweepSummary) -> str:
+    """Explain the star if a row has one, or if a margin may be why none does."""
+    if summary.margin:
+        ranked = summary.objective.measure if summary.objective else summary.task_scores[0]
+        return f"; * clears the margin of {ranked.factor * summary.margin:.2g}"
+    has_star = summary.rows["difference"].abs().gt(summary.rows["difference_ci"]).any()
+    return "; * excludes 0" if has_star else ""
 
 
 def _coverage(summary: SweepSummary) -> tuple[str, str]:
@@ -198,8 +205,8 @@ def _difference_notes(summary: SweepSummary) -> list[str]:
     corrected = f", Bonferroni-corrected for {count:,} possible comparisons" if count > 1 else ""
     _, covered = _coverage(summary)
     return [
-        f"{paired}, with its 95 % confidence interval{stopping} given at least 3 seeds{corrected}; "
-        f"* marks intervals that {'clear the margin' if summary.margin else 'exclude 0'}.",
+        f"{paired}, with its 95 % confidence interval{stopping} given at least 3 seeds"
+        f"{corrected}{_star_note(summary)}.",
         covered,
     ]
 

@@ -1,0 +1,63 @@
+"""The means over seeds that the HTML report plots for each row of a sweep's table."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import pandas as pd
+
+from fedscale.report._html._runs import Measurements, columns_by
+from fedscale.report._results import _folds
+from fedscale.report._summary._model import SweepSummary
+
+
+def rows_data(
+    summary: SweepSummary, runs: pd.DataFrame, measured: Measurements
+) -> list[dict[str, Any]]:
+    """Return the rows that have a result, the best first.
+
+    A row's `runs` are the positions in `runs` of those that it averages. Its `mean` and `std` have
+    the fields of `Measurements`, like a run. A row of a single run has neither.
+    """
+    row_of = {
+        run.run_id: row
+        for row, cell in enumerate(summary.cells)
+        for run in cell.runs
+        if run.status == "completed" and (cell.folds is None or run.seed in cell.by_seed)
+    }
+    runs = runs.reset_index(drop=True)
+    runs = runs[runs["run_id"].isin([*row_of])]
+    folds = _folds.of_runs(runs) if summary.folds else {}
+    facts = runs[["run_id", "seed", "status"]].assign(row=runs["run_id"].map(row_of))
+    if folds:
+        facts = facts.assign(**_folds.columns(runs))
+    averaged = facts[facts["row"].duplicated(keep=False)]
+
+    rows = {
+        row: {"runs": positions.tolist(), "seeds": int(summary.rows["runs"].iloc[row])}
+        for row, positions in facts.groupby("row").groups.items()
+    }
+    for field, values in measured._asdict().items():
+        if values.empty:
+            continue
+        means, deviations = _over_seeds(values, averaged, folds)
+        for row, mean in columns_by(means, "row").items():
+            rows[row].setdefault("mean", {})[field] = mean
+        if field in ("final", "metrics"):
+            for row, deviation in columns_by(deviations, "row").items():
+                rows[row].setdefault("std", {})[field] = deviation
+    best_first = summary.ranking().sort_values(ascending=False, kind="stable").index
+    return [rows[row] for row in best_first if row in rows]
+
+
+def _over_seeds(
+    values: pd.DataFrame, facts: pd.DataFrame, folds: _folds.FoldsByDataset
+) -> Sequence[pd.DataFrame]:
+    """Return the means and deviations of a field of `Measurements`, with "row" for "run_id"."""
+    # A metric may have any name, so the columns are numbered while they stand beside the facts.
+    numbers = [str(number) for number in range(values.shape[1])]
+    by_run = values.set_axis(numbers, axis=1).reset_index().merge(facts, on="run_id")
+    keys = ["row", *values.index.names[1:]]
+    seeds = _folds.seed_means(by_run, keys, numbers, folds).groupby(keys)[numbers]
+    return [part.set_axis(values.columns, axis=1) for part in (seeds.mean(), seeds.std())]
