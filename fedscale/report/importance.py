@@ -134,8 +134,8 @@ def format_importances(study: optuna.Study, metric: str) -> list[str]:
         return []
     with_signal = _with_signal(study)
     if not with_signal:
-        return [f"no importances: {_NO_SIGNAL}; more seeds or wider ranges may show an effect"]
-    lines = [f"hyperparameter importance for {metric} (fANOVA, fraction of variance):"]
+        return [f"no importances: {_NO_SIGNAL}; try more seeds or wider ranges"]
+    lines = [f"importances for {metric} (fANOVA):"]
     for method, trials in groups.items():
         if method in with_signal:
             fractions = _estimate(trials).items()
@@ -146,5 +146,5 @@ def format_importances(study: optuna.Study, metric: str) -> list[str]:
             text = _NO_SIGNAL
         lines.append(f"  {method or 'all'}: {text}")
     if 0 < len(groups[""][0].user_attrs.get("scores", ())) < MIN_SEEDS:
-        lines.append(f"  (with fewer than {MIN_SEEDS} seeds, these may not hold for other seeds)")
+        lines.append(f"  (uncertain with fewer than {MIN_SEEDS} seeds)")
     return lines

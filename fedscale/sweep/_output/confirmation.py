@@ -12,7 +12,7 @@ from fedscale.sweep.interrupt import qualify_commands
 from fedscale.sweep.plan import Plan
 
 _NUM_SEEDS = 5
-_START = "confirm the best trial against the defaults on fresh seeds"
+_START = "confirm the best on fresh seeds"
 
 
 def advice(plan: Plan) -> list[str]:

@@ -31,7 +31,8 @@ def report_results(plan: Plan, console: Console, resume_command: str) -> int:
         # pandas would stack the tables if it read the sweep's folder itself.
         rounds = files.display_path(files.join(plan.folder, "rounds"))
         console.print(f"pandas:  fs.load({folder!r}, 'final') or pd.read_parquet({rounds!r})")
-    if _is_from_command_line(plan):
+    # A search has already named its next step, the confirmation of its best trial.
+    if _is_from_command_line(plan) and (plan.sweep.advice or not confirmation.advice(plan)):
         console.print(f"next:    {qualify_commands(_next_command(plan))}")
     return status
 
