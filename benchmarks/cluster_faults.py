@@ -10,7 +10,8 @@ repeats the command. Exits with 1 unless all winners, rows and models equal an u
 
 In schedules 10 to 19, each run has two client actors on different hosts, there is a fourth worker,
 and the killed host is that of an orchestrator. They use both tuners, and 10, 13, 16 and 19 give
-each actor half of a simulated GPU.
+each actor half of a simulated GPU. The eight schedules whose bad worker gets no runs were last
+measured before failed runs began to wait for other nodes (`OTHER_NODES_S`).
 
 SeaweedFS keeps sockets with fixed names in /tmp, so commands that run at once each need their own.
 """

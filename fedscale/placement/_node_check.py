@@ -1,4 +1,8 @@
-"""Check that a node can do the driver's job: the same versions, imports and store."""
+"""Check that a node can do the driver's job: the same versions, imports and store.
+
+A node that joins later checks itself before it coordinates a run. During its first seconds, it can
+still host a further worker of another node's run.
+"""
 
 from __future__ import annotations
 
