@@ -11,6 +11,7 @@ import fedscale as fs
 from fedscale.engine._shared_arrays import DistinctArrays, fetch_arrays, put_problems
 from fedscale.engine.problems import load_problem, problem_key
 from fedscale.models.problem import ModelFiles
+from fedscale.sweep._execution.shared_problems import SearchedProblems
 from fedscale.sweep.interrupt import StopHandler
 from fedscale.sweep.tune_runner import load_problems
 
@@ -85,6 +86,15 @@ def test_each_array_is_sent_once_and_arrives_unchanged(store):
     np.testing.assert_equal(first.dataset.train.images[0], images)
     np.testing.assert_equal(first.dataset.train.rows, problem.dataset.train.rows)
     assert first.dataset.test.images[0] is first.dataset.train.images[0]
+
+
+def test_a_search_over_data_sends_its_model_once(store):
+    problem = load_problem(config())
+    (known,) = put_problems([problem], num_nodes=2)
+    searched = SearchedProblems({problem_key(config()): known}, num_nodes=2)
+    references = {searched.reference(config(**{"data.train_size": size})) for size in (80, 90)}
+    assert len(references & store.keys()) == 2
+    assert copies_in(store, largest_weight(problem)) == 1
 
 
 @pytest.mark.parametrize("num_nodes", [1, 2])

@@ -31,7 +31,7 @@ def test_three_of_eight_gpus_are_granted_and_all_train():
         day = first_day.rehearse(Path(root), commands, GPUS, RUNS)
         first_day.check(day, GPUS, RUNS)
     (promised,) = re.findall(r"estimated (\d+ GPU-hours)", first_day.GUIDE.read_text())
-    assert promised in day.output_of("--dry-run")
+    assert promised in day.outputs[commands[0]]
 
 
 def test_the_lockstep_holds_a_run_while_another_gpu_idles_and_runs_wait(tmp_path):

@@ -8,7 +8,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 import fedscale as fs
 from fedscale.models.prompted import frozen
+from fedscale.models.prompted._modules import PromptedModel
 from fedscale.models.prompted.fast import FastPrompted
+from fedscale.models.prompted.learner import PromptLearner
 from tests.models.prompted.test_prompted import (
     ARCHITECTURES,
     SPEC,
@@ -108,6 +110,17 @@ def test_per_fedavg_tunes_prompts_with_the_hessian(backbone):
     first, second = (fs.run(per_fedavg(order, **BACKBONES[backbone])) for order in (False, True))
     difference = abs(first.payload["prompts"] - second.payload["prompts"])
     assert 0 < difference.max() < 1
+
+
+def test_a_prompt_pool_refuses_any_second_derivative():
+    learner = PromptLearner(FastPrompted(vit(), SPEC), selected=2)
+    model = PromptedModel(
+        learner, learner.initial([0], count=4, patch=8, num_classes=3, seed=0).at(0)
+    )
+    loss = model(learner.inputs(images(3))).sum()
+    with pytest.raises(RuntimeError, match="prompt pool has no second derivatives"):
+        torch.autograd.grad(loss, model.prompts, create_graph=True)
+    assert torch.autograd.grad(loss, model.prompts)[0].any()
 
 
 def test_per_fedavg_refuses_the_hessian_of_a_prompt_pool():
