@@ -426,8 +426,8 @@ class Space:
     def check(self) -> None:
         """Validate the search space before any trial starts.
 
-        Raise ConfigError if no run has one of the searched settings, or if an end of a search
-        range is invalid.
+        Raise ConfigError if no run has one of the searched settings, or if a listed value or an end
+        of a search range is invalid.
         """
         self._check_keys_are_used()
         distributions = self.distributions()
@@ -435,6 +435,21 @@ class Space:
             lowest = self._lowest_point(method, distributions)
             self.run(lowest)  # raises an error if a lower bound is invalid
             self._check_upper_bounds(lowest)
+            self._check_lists(lowest)
+
+    def _check_lists(self, lowest: Mapping[str, Any]) -> None:
+        """Raise ConfigError for a listed value that suits neither end of the other axes."""
+        lists = {
+            key: list(axis.choices)
+            for key, axis in self.axes.items()
+            if key in lowest and not (axis.searched or _is_selector(key))
+        }
+        last = {key: names[-1] for key, names in lists.items()}
+        highest = {**lowest, **self._highest_values(lowest), **last}
+        for key, names in lists.items():
+            for name in names:
+                if self.error({**highest, key: name}):
+                    self.run({**lowest, key: name})
 
     def _check_keys_are_used(self) -> None:
         """Raise ConfigError if no run in the search has one of the searched settings."""

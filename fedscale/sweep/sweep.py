@@ -709,7 +709,7 @@ class Sweep:
         return {
             key: axis.low if axis.searched else axis.values[0]
             for key, axis in axes.items()
-            if key not in point.overrides
+            if key not in point.overrides and (axis.searched or axis.values)
         }
 
     def _preset(self, request: Request, point: Point, spare: list[str] | None) -> RunConfig:

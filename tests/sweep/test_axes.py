@@ -104,6 +104,13 @@ def test_a_search_gives_a_fixed_setting_to_the_component_that_it_samples():
     assert plan(0.3).study.about != plan(0.4).study.about
 
 
+def test_a_search_refuses_a_listed_value_that_no_trial_can_have():
+    with pytest.raises(fs.ConfigError, match=r"graph\.degree=4"):
+        plan_of("dpsgd", grid={"graph.degree": [2, 4, 3]}, search=2)
+    fixed = {key: value for key, value in SMALL.items() if key != "data.clients"}
+    plan_of("dpsgd", fixed, grid={"graph.degree": [2, 4], "data.clients": [4, 8]}, search=2)
+
+
 def test_tuning_replaces_an_invalid_default_by_its_range():
     plan = plan_of("dpsgd", grid={"graph.degree": fs.Axis(low=2, high=3)}, tune=2)
     (search,) = TuningPlan.of(plan).searches
@@ -140,3 +147,19 @@ def test_methods_share_cases_that_set_a_custom_algorithms_key(method):
 def test_shared_cases_still_refuse_a_misspelled_key(method, key):
     with pytest.raises(fs.ConfigError, match="unknown key"):
         plan_of(method, cases={"short": {key: 0.5}, "usual": {}})
+
+
+def dropping(shape, num_classes, dropout=0):
+    return nn.Sequential(nn.Dropout(dropout), nn.Linear(shape[0], num_classes))
+
+
+def test_a_range_of_fractions_suits_an_argument_whose_default_is_zero():
+    def distribution(key, high):
+        fixed = {**SMALL, "backbone.name": f"{__file__}:dropping"}
+        plan = plan_of("fedavg", fixed, grid={key: fs.Axis(low=0, high=high)}, search=2)
+        return type(plan.space.distributions()[key]).__name__
+
+    assert distribution("backbone.dropout", 0.5) == "FloatDistribution"
+    assert distribution("backbone.dropout", 1) == "IntDistribution"
+    with pytest.raises(fs.ConfigError, match="must be whole numbers"):
+        distribution("local.steps", 2.5)

@@ -10,9 +10,8 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-import numpy as np
-
 from fedscale.records import files, reading
+from fedscale.records._rounding import cleaned
 from fedscale.sweep.axes import Axis
 
 
@@ -29,7 +28,7 @@ def as_stored(axes: Mapping[str, Axis], folder: str) -> dict[str, Axis]:
 
 def _respelled(axis: Axis, stored: Iterable[object]) -> Axis:
     numbers = [value for value in stored if isinstance(value, float)]
-    spellings = {_as_typed(number): number for number in numbers}
+    spellings = {cleaned(number): number for number in numbers}
     exact = set(numbers)  # An earlier release may have stored two spellings.
     values = []
     for value in axis.values:
@@ -37,7 +36,7 @@ def _respelled(axis: Axis, stored: Iterable[object]) -> Axis:
         if number is None or number in exact:
             values.append(value)
             continue
-        spelling = spellings.setdefault(_as_typed(number), number)
+        spelling = spellings.setdefault(cleaned(number), number)
         values.append(value if spelling == number else type(value)(spelling))
     return replace(axis, values=tuple(values))
 
@@ -48,10 +47,3 @@ def _fraction(value: object) -> float | None:
         with suppress(ValueError):
             return float(value)
     return None
-
-
-def _as_typed(number: float) -> float:
-    """Remove the rounding error of a computation in double or single precision."""
-    with np.errstate(over="ignore"):
-        single = np.float32(number)
-    return float(str(single) if float(single) == number else f"{number:.12g}")
