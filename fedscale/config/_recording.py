@@ -85,13 +85,13 @@ def recording(
     )
     name = f"{re.sub('[^0-9T]', '', time.partition('+')[0])}-{uuid.uuid4().hex[:8]}"
     COMMANDS.write(folder, name, command)
+    _setting_columns.announce(folder)
     try:
         yield
     finally:
         ended = replace(command, run_ids=sorted(run_ids()), has_ended=True)
         with suppress(files.StoreError):  # The first record also identifies the runs, by time.
             COMMANDS.write(folder, name, ended)
-            _setting_columns.announce(folder)
 
 
 def custom_components(configs: Iterable[RunConfig]) -> dict[Version, type[Part]]:

@@ -46,6 +46,7 @@ class StoredRun:
     reason: str
     start: str
     seconds: float
+    label: str = ""
 
 
 class History:
@@ -103,7 +104,9 @@ class History:
         settings = dict(leaves(json.loads(run_row["config"])))
         status, reason, start = (run_row[name] or "" for name in ("status", "reason", "start"))
         seconds = run_row["seconds"] or 0.0
-        return StoredRun(run_id, settings, evaluations, status, reason, start, seconds)
+        return StoredRun(
+            run_id, settings, evaluations, status, reason, start, seconds, run_row["label"]
+        )
 
     def _clustering_evaluations(self, run_id: str, after: int) -> Evaluations:
         """Return the scores of the clustering that a run chose, as the evaluation of round 0."""

@@ -27,7 +27,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from fedscale.records import _checkpoint_files, files
+from fedscale.records import _checkpoint_files, _placeholders, files
 from fedscale.records._index import ATTEMPT, Copy, RunIndex
 from fedscale.records._retention import Retention
 from fedscale.records.files import Place
@@ -291,6 +291,8 @@ def _write_tables(
     system: fs.FileSystem, folder: str, prefix: str, tables: Mapping[str, pa.Table]
 ) -> None:
     """Write a pack's file for each table that has rows."""
+    if "runs" in tables:
+        tables = {**tables, "runs": _placeholders.padded(system, folder, tables["runs"])}
     contents = {table: _encode(tables[table]) for table in ORDER if len(tables.get(table, ()))}
     digest = hashlib.sha256(b"".join(contents.values())).hexdigest()[:_HASH_DIGITS]
     for table, content in contents.items():

@@ -119,12 +119,17 @@ def _read_parquet(system: fs.FileSystem, path: str, columns: Sequence[str]) -> p
 
 def _parse(source: pa.NativeFile, columns: Sequence[str]) -> pa.Table:
     parquet = pq.ParquetFile(source, page_checksum_verification=True)
-    names_to_read = None  # pyarrow then reads all columns.
-    if columns:
-        stored_names = set(parquet.schema_arrow.names)
-        names_to_read = [name for name in columns if name in stored_names]
+    stored = parquet.schema_arrow
+    names_to_read = [name for name in columns if stored.get_field_index(name) >= 0]
+    if not columns:
+        names_to_read = _without_padding(stored).names
     # Threads slow down the many files that hold only a few rounds.
     return parquet.read(names_to_read, use_threads=parquet.metadata.num_rows > 10_000)
+
+
+def _without_padding(columns: pa.Schema) -> pa.Schema:
+    """Drop the columns that a pack has only for external readers; see `_placeholders`."""
+    return pa.schema([field for field in columns if not pa.types.is_null(field.type)])
 
 
 def _holds_other_runs(file: RunFile, data: pa.Table) -> bool:
@@ -200,6 +205,7 @@ def write_columns(system: fs.FileSystem, folder: str, table: str, columns: pa.Sc
     result files may lack some columns. The file in the sweep's `folder` covers all result tables.
     A result table with more than the built-in columns also gets a file in its own subfolder.
     """
+    columns = _without_padding(columns)
     # The lock is needed because separately started runs may write to the same folder at once.
     with files.file_lock(system, f"{folder}/_columns"):
         if columns.names != SCHEMAS[table].names:

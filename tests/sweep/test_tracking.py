@@ -5,6 +5,7 @@ import sys
 import threading
 import time
 from collections import Counter
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 import pandas as pd
@@ -166,10 +167,49 @@ def test_tensorboard_has_each_evaluation_once_after_a_resume(sweep, services):
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
     for options in ({"status": "running", "upto": 4}, {}, {}):
-        name = sweep.write(**options)
+        sweep.write(**options)
         assert sweep.fill("tensorboard")
-    events = EventAccumulator(f"{sweep.root}/tensorboard/{sweep.name}/{name}").Reload()
+    (folder,) = Path(sweep.root, "tensorboard", sweep.name).iterdir()
+    events = EventAccumulator(str(folder)).Reload()
     assert [event.step for event in events.Scalars("accuracy_mean")] == [2, 4, 6]
+
+
+def hparams_of(events):
+    from tensorboard.plugins.hparams import metadata
+
+    (content,) = events.PluginTagToContent(metadata.PLUGIN_NAME).values()
+    return metadata.parse_session_start_info_plugin_data(content).hparams
+
+
+def test_tensorboard_names_runs_by_their_varying_settings(sweep, services):
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    def write(status="completed", upto=None, **settings):
+        config = records.config(3, **settings)
+        return records.write(sweep.root, sweep.name, config, status, upto=upto)
+
+    root = Path(sweep.root, "tensorboard", sweep.name)
+    first = write(epsilon=0.5, note="a")
+    (root / first).mkdir(parents=True)  # as release 0.11 has left it
+    assert sweep.fill("tensorboard")
+    with sweep.follow("tensorboard") as trackers:
+        trackers.changed([second := write("running", 2, epsilon=2.0, note="a")])
+        wait_until_sent(trackers)
+        trackers.changed([third := write(epsilon=2.0, note="../b")])  # It renames an open run.
+        wait_until_sent(trackers)
+        assert trackers.finish([write(epsilon=2.0, note="a")]) and not sweep.messages[1:]
+    names = {}
+    for folder in root.iterdir():
+        events = EventAccumulator(str(folder)).Reload()
+        assert [event.step for event in events.Scalars("accuracy_mean")] == [2, 4, 6]
+        hparams = hparams_of(events)
+        assert f"epsilon={hparams['merge.epsilon'].number_value:g} " in folder.name
+        names[hparams["run_id"].string_value] = folder.name.rpartition(" ")[0]
+    assert names == {
+        first: "dfrost merge.epsilon=0.5 merge.note=a seed=3",
+        second: "dfrost merge.epsilon=2 merge.note=a seed=3",
+        third: "dfrost merge.epsilon=2 merge.note=.._b seed=3",
+    }
 
 
 @pytest.mark.slow
@@ -380,8 +420,9 @@ def test_tensorboard_matches_the_saved_results(tracked):
     logged = {}
     for folder in (tracked[0] / "results/tensorboard/tracked").iterdir():
         events = EventAccumulator(str(folder)).Reload()
+        run_id = hparams_of(events)["run_id"].string_value
         for name in events.Tags()["scalars"]:
-            logged |= {(folder.name, e.step, name): e.value for e in events.Scalars(name)}
+            logged |= {(run_id, e.step, name): e.value for e in events.Scalars(name)}
     assert_equal(logged, tracked[1])
 
 

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from fedscale.records import _trials, files, journal, reading
+from fedscale.records import _trial_history, _trials, files, journal, reading
 from fedscale.records._current import StoredSweep
 from fedscale.records._snapshot import consistently
 from fedscale.report._results import _final_table
@@ -21,7 +21,8 @@ def load_study(path_or_uri: files.Place) -> optuna.Study:
 
     It has the trials that have ended. Their `user_attrs` hold `trial`, the number in the column of
     that name, the `run_ids`, and the objective's `scores` by seed. A trial with a failed or
-    diverged run has the state FAIL. Changes to the study are not saved.
+    diverged run has the state FAIL. Its runs give a trial its times, and their mean objective in
+    each evaluated round gives its intermediate values. Changes to the study are not saved.
 
     Args:
         path_or_uri: The sweep's folder, such as `results/dfrost_eps`.
@@ -39,7 +40,7 @@ def load_study(path_or_uri: files.Place) -> optuna.Study:
         ['local.lr']
     """
     if study := latest(path_or_uri):
-        return study
+        return _trial_history.with_history(study, path_or_uri)
     raise files.StoreError(
         f"{files.display_path(path_or_uri)}: this folder has no hyperparameter search with a "
         "finished trial; run a sweep with --search"

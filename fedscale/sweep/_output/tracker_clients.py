@@ -15,6 +15,7 @@ import hashlib
 import json
 import os
 import re
+import shutil
 import time
 import uuid
 from collections.abc import Iterator
@@ -25,6 +26,7 @@ from typing import Any, NamedTuple, Protocol
 
 from fedscale.records import files
 from fedscale.records._history import Evaluations, StoredRun
+from fedscale.sweep._output.run_names import RunNames
 
 STOPPED = "stopped"
 """The status that trackers show for a run that was unfinished when its sweep ended."""
@@ -72,6 +74,8 @@ class TensorBoard:
 
     needs = "tensorboard"
     RECEIPT = "receipt.json"
+    _RUN = "run.json"
+    """The file in a run's folder with the arguments of `RunNames.add`."""
 
     def __init__(self, results: str, sweep: str) -> None:
         from torch.utils.tensorboard import SummaryWriter
@@ -81,23 +85,52 @@ class TensorBoard:
         """Creates the writer of a run, given its folder."""
         self.runs: dict[str, SummaryWriter] = {}
         """The writer of each open run, by run ID."""
+        self._names = RunNames()
+        self._folders: dict[str, Path] = {}
+        """The folder of each run, whose name TensorBoard shows, by run ID."""
+        for path in sorted(self.folder.glob(f"*/{self._RUN}")):
+            run_id, label, settings = json.loads(path.read_bytes())
+            self._folders[run_id] = path.parent
+            self._names.add(run_id, label, settings)
 
     def receipt(self, run_id: str) -> Receipt:
         """Return the receipt of a run whose event file is complete."""
-        return _parse_receipt(files.read_bytes(self.folder / run_id, self.RECEIPT))
+        folder = self._folders.get(run_id)
+        return _parse_receipt(folder and files.read_bytes(folder, self.RECEIPT))
 
     def begin(self, run: StoredRun, replace: bool) -> None:
         """Replace the run's event files with a new one, which starts with the run's settings."""
-        folder = self.folder / run.run_id
+        from torch.utils.tensorboard.summary import hparams
+
+        # Releases before 0.12 have left the run in a folder that is named by its ID.
+        folder = self._folders.setdefault(run.run_id, self.folder / run.run_id)
         if run.run_id in self.runs:
             self.runs.pop(run.run_id).close()
         for path in (folder / self.RECEIPT, *folder.glob("events.out.tfevents.*")):
             path.unlink(missing_ok=True)
-        writer = self.make(str(folder))
+        description = (run.run_id, run.label, run.settings)
+        files.write_bytes(folder, self._RUN, json.dumps(description).encode())
+        for run_id, name in self._names.add(*description).items():
+            self._move(run_id, self.folder / name)
+        writer = self.make(str(self._folders[run.run_id]))
         self.runs[run.run_id] = writer
+        # Without an experiment summary, the HParams tab has the settings and metrics of all runs.
+        _, session_start, _ = hparams({**run.settings, "run_id": run.run_id}, {})
+        writer.file_writer.add_summary(session_start)
         # TensorBoard renders Markdown, in which indented lines are shown as they are.
         text = "\n".join(f"    {key} = {value}" for key, value in run.settings.items())
         writer.add_text("settings", text)
+
+    def _move(self, run_id: str, target: Path) -> None:
+        """Rename a run's folder. An open run continues in a further event file."""
+        if self._folders[run_id] == target:
+            return
+        if run_id in self.runs:
+            self.runs[run_id].close()
+        shutil.rmtree(target, ignore_errors=True)  # A merge may have brought a copy of the run.
+        self._folders[run_id] = self._folders[run_id].rename(target)
+        if run_id in self.runs:
+            self.runs[run_id] = self.make(str(target))
 
     def log(self, run_id: str, evaluations: Evaluations, receipt: Receipt) -> None:
         """Write each evaluation's metrics, with the communication round as the step."""
@@ -110,7 +143,7 @@ class TensorBoard:
     def end(self, run: StoredRun, receipt: Receipt) -> None:
         """Close the run's event file."""
         self.runs.pop(run.run_id).close()
-        files.write_bytes(self.folder / run.run_id, self.RECEIPT, json.dumps(receipt).encode())
+        files.write_bytes(self._folders[run.run_id], self.RECEIPT, json.dumps(receipt).encode())
 
 
 class _KnownRun(NamedTuple):
