@@ -9,6 +9,10 @@ base classes and helpers, a file, or any of these in the source of its warm star
 runs are *current*.
 
 Other sweeps can thus mark a table's numbers as stale, but they never change them.
+
+A rerun supersedes even if it is interrupted or adds a setting, and tuning edited code supersedes
+its earlier winners. Each way of reading a file has its own history, and arrays have none. Classes
+of one name in one command are all current. Only its own sweep can outdate an instance or a lambda.
 """
 
 from __future__ import annotations

@@ -74,7 +74,11 @@ def source_key(use: Use) -> Hashable:
 
 
 def is_same_model(first: Use, second: Use) -> bool:
-    """Return whether two models have one architecture, and weights from the same distributions."""
+    """Return whether two models have one architecture, and weights from the same distributions.
+
+    Any edit of the script's classes or functions separates instances. Trained weights with the
+    scales of random ones pass for random.
+    """
     ours = first.architecture
     theirs = second.architecture
     if not (ours and theirs and ours.code == theirs.code):

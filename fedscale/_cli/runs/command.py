@@ -57,7 +57,8 @@ def _show(
 @runs.command(
     "clean",
     help="Delete the checkpoints of the selected runs or, by default, of losing trials. "
-    "Superseded runs are only listed unless they are selected. All results stay.",
+    "Superseded runs are only listed unless they are selected. All scores stay, but a cleaned run "
+    "has no model and no simulated timeline.",
     epilog=_SELECTORS,
 )
 @_optional_folder
@@ -74,7 +75,10 @@ def _clean(folder: str, selectors: Sequence[str], yes: bool, dry_run: bool) -> N
 
 
 @runs.command(
-    "remove", help="Delete runs with their results, logs and checkpoints.", epilog=_SELECTORS
+    "remove",
+    help="Delete runs with their results, logs and checkpoints, even those that a warm start "
+    "needs. A search remembers the scores of removed trials.",
+    epilog=_SELECTORS,
 )
 @click.argument("folder")
 @_required_selectors
