@@ -153,3 +153,4 @@ nav:
   - Development:
       - Architecture: development/design.md
       - Upgrading: development/upgrading.md
+      - Upgrading from older releases: development/upgrading-older.md

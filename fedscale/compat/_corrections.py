@@ -1,7 +1,7 @@
 """The corrected bugs that leave run IDs unchanged, and the runs that each of them may affect.
 
 The table `CORRECTIONS`, at the end of this file, has one entry per bug. The functions before it are
-its longer conditions, and each can be read on its own. docs/development/upgrading.md lists the
+its longer conditions, and each can be read on its own. The upgrade pages of the manual list the
 same bugs.
 
 The conditions read a run's components, such as `run.backbone` (the model) or `run.privacy`. A
@@ -46,7 +46,7 @@ class Correction(NamedTuple):
     cause: str
     """The condition that completes the sentence "the stored runs are wrong if ...".
 
-    A quoted phrase in it, such as 'Your model', is a heading in docs/development/upgrading.md.
+    A quoted phrase in it, such as 'Your model', is a heading in upgrading-older.md.
     """
     may_affect_stored: Callable[[Any], Any] = lambda stored: True
     """Returns which stored runs can be affected, for a bug that depends on how they were trained.

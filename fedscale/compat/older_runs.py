@@ -50,7 +50,7 @@ CHANGED_DEFAULTS: tuple[tuple[str, Any, Any, tuple[str, ...]], ...] = (
 )
 """Key, old default, current default, and the affected methods (empty for all methods).
 
-docs/development/upgrading.md lists the same changes.
+docs/development/upgrading-older.md lists the same changes.
 """
 
 
@@ -92,9 +92,8 @@ def match_older_runs(
         else:
             hints[_why_not_reused(older)] += 1
 
-    messages = [
-        f"{n} stored run(s) {hint} (see docs/development/upgrading.md)" for hint, n in hints.items()
-    ]
+    pages = "upgrading.md and upgrading-older.md in docs/development"
+    messages = [f"{n} stored run(s) {hint} (see {pages})" for hint, n in hints.items()]
     if adopted := len(adopted_ids):
         packs.pack(root, sweep)  # This moves the copied rows into files that hold several runs.
         messages.append(f"{adopted} stored run(s) with older run IDs are equivalent and are reused")
@@ -143,8 +142,10 @@ def _older_ids(run: RunConfig, tries_source_hashes: bool) -> Iterator[_OlderId]:
     for old_defaults, older_content in _older_contents(run, content, tries_source_hashes):
         yield _OlderId(run_id_of(older_content), old_defaults, predates_fix=False)
         if fix_labels:
-            before_fixes = _without(older_content, fix_labels)
-            yield _OlderId(run_id_of(before_fixes), old_defaults, predates_fix=True)
+            # Without a correction, a component has either no label or an empty one.
+            emptied = older_content | dict.fromkeys(fix_labels, "")
+            for before_fixes in (_without(older_content, fix_labels), emptied):
+                yield _OlderId(run_id_of(before_fixes), old_defaults, predates_fix=True)
 
 
 def _older_contents(

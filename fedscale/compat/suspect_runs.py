@@ -16,6 +16,8 @@ from fedscale.compat._corrections import CORRECTIONS
 from fedscale.config.run import RunConfig
 from fedscale.records.provenance import started_before
 
+_ARCHIVED_RELEASES = ("0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0")
+"""The releases whose upgrade steps are in docs/development/upgrading-older.md."""
 _LISTED_RUNS = 3
 """A warning names at most this many run IDs as examples."""
 _LISTED_CAUSES = 2
@@ -115,9 +117,10 @@ def _format_warning(release: str, run_ids: Sequence[str], causes: Sequence[str])
     conditions = ", or if ".join(causes[:_LISTED_CAUSES])
     if len(causes) > _LISTED_CAUSES:
         conditions += f", or in {len(causes) - _LISTED_CAUSES} other case(s)"
+    page = "upgrading-older.md" if release in _ARCHIVED_RELEASES else "upgrading.md"
     return (
         f"warning: {len(run_ids)} stored run(s) predate fedscale {release} ({names}) and are wrong "
-        f"if {conditions}. Check docs/development/upgrading.md, and rerun them with --fresh "
+        f"if {conditions}. Check docs/development/{page}, and rerun them with --fresh "
         "if a case applies."
     )
 

@@ -30,7 +30,7 @@ def statuses(folder, *run_ids):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["rule.py:Rule", "rule:Rule", "lab.rule:Rule", "Rule"])
+@pytest.mark.parametrize("name", ["rule.py:Rule", "rule:Rule", "Rule"])
 def test_the_spelling_of_a_class_does_not_matter(tmp_path, name):
     repeated = write(tmp_path, "rule.py:Rule", "old", 1, trim=1)
     left = write(tmp_path, "rule.py:Rule", "old", 1, trim=2)
@@ -43,7 +43,10 @@ def test_the_spelling_of_a_class_does_not_matter(tmp_path, name):
     assert {json.loads(text)["merge"]["name"] for text in runs["config"]} == {name}
 
 
-@pytest.mark.parametrize("names", [("a.py:Rule", "b.py:Rule"), ("a.rule:Rule", "b.rule:Rule")])
+@pytest.mark.parametrize(
+    "names",
+    [("a.py:Rule", "b.py:Rule"), ("a.rule:Rule", "b.rule:Rule"), ("a.rule:Rule", "rule:Rule")],
+)
 def test_classes_of_different_modules_are_different_components(tmp_path, names):
     run_ids = [write(tmp_path, name, f"code{day}", day) for day, name in enumerate(names, 1)]
     assert statuses(tmp_path / "s", *run_ids) == ["current", "current"]
@@ -70,7 +73,8 @@ def test_a_rerun_supersedes_after_an_edit_of_the_default_settings(tmp_path, defa
     ("use", "expected"),
     [
         (None, "stale"),
-        ({"definition": "lab.rule:Rule"}, "stale"),
+        ({"definition": "rule:Rule"}, "stale"),
+        ({"definition": "lab.rule:Rule"}, "current"),
         ({"definition": "other:Rule"}, "current"),
         ({"is_object": True}, "current"),
     ],

@@ -87,7 +87,7 @@ def test_source_can_be_omitted(project, monkeypatch, capsys):
     monkeypatch.setenv("FEDSCALE_STORE_SOURCE", "0")
     write_method(1)
     assert fedscale(f"runs show results {train().run_id} --source") == 2
-    assert "was omitted" in capsys.readouterr().err and "client_update" not in stored_text()
+    assert "was omitted" in capsys.readouterr().err and "client.train" not in stored_text()
 
 
 @pytest.mark.slow

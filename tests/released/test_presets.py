@@ -34,8 +34,7 @@ def run_ids():
 
 def test_presets_are_unchanged():
     assert run_ids() == json.loads(PINS.read_text()), (
-        "list a changed default in compat/older_runs.py and docs/development/upgrading.md, "
-        "then update the pins"
+        "list a changed default in compat/older_runs.py and the upgrade steps, then update the pins"
     )
 
 
@@ -62,7 +61,7 @@ def test_the_printed_keys_restore_the_old_run(tmp_path):
 
 @pytest.mark.parametrize(("key", "old", "current", "methods"), CHANGED_DEFAULTS)
 def test_changed_defaults_are_documented(key, old, current, methods):
-    page = (HERE.parents[1] / "docs/development/upgrading.md").read_text()
+    page = (HERE.parents[1] / "docs/development/upgrading-older.md").read_text()
     row = next(line for line in page.splitlines() if f"`{key}={old}`" in line)
     for method in methods:
         assert f"`{method}`" in row and fs.preset(method).flat()[key] == current

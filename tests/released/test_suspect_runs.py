@@ -239,13 +239,13 @@ def test_a_warning_has_two_sentences_and_names_at_most_two_causes():
         f"warning: 1 stored run(s) predate fedscale 0.5.0 ({run.run_id}) and are wrong if "
         "clip_update() can exceed the L2 bound, which makes privacy_epsilon too small, or if "
         "custom training uses other clients' data or statistics, which voids privacy_epsilon, or "
-        "in 2 other case(s). Check docs/development/upgrading.md, and rerun them with --fresh "
-        "if a case applies."
+        "in 2 other case(s). Check docs/development/upgrading-older.md, and rerun them with "
+        "--fresh if a case applies."
     )
 
 
 def test_the_headings_that_warnings_name_are_in_the_manual():
-    page = (Path(__file__).parents[2] / "docs/development/upgrading.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/development/upgrading-older.md").read_text()
     causes = " ".join(correction.cause for correction in CORRECTIONS)
     headings = re.findall(r"under '(.+?)'", causes)
     assert headings and all(f"### {heading}\n" in page for heading in headings)
