@@ -66,7 +66,7 @@ class Regime(Part):
         ...     def steps(self, run, client_stats, start):
         ...         weights = client_stats["samples"] / client_stats["samples"].sum()
         ...         for number in range(start, run.rounds + 1):
-        ...             yield fs.Step(round=number, weights=weights)
+        ...             yield fs.Step(round=number, weights=weights, messages=[1] * len(weights))
         >>> small = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 8}
         >>> run = fs.run(fs.preset("fedavg", regime=Everyone(), rounds=2, **small))
         >>> run.rounds["active_clients"].tolist()
