@@ -12,6 +12,7 @@ from typing import Literal, get_args, get_origin
 from fedscale.config.settings import choices
 from fedscale.part import Part, slot_base_class
 from fedscale.records.keys import OPTIONAL_SLOTS, spell_setting
+from fedscale.regimes.asynchronous import Asynchronous
 
 
 def check_needs(parts: Sequence[Part]) -> None:
@@ -66,6 +67,8 @@ def _remedy_for(capability: str, parts: Sequence[Part]) -> str:
     for part in parts:
         base = slot_base_class(type(part))
         for name, kind in choices(base).items():
+            if issubclass(kind, Asynchronous) and not isinstance(part, Asynchronous):
+                continue  # It would be refused without simulated devices.
             default = kind.model_construct()  # It has the default settings, without validation.
             if capability in default.offers or _setting_that_offers(default, capability):
                 # `spell_setting` writes "key=value" with the value's documented name.

@@ -65,7 +65,7 @@ from fedscale.heads.base import Head
 from fedscale.identity.portable import PortableModel
 from fedscale.local.base import Local
 from fedscale.local.optimizers import Optimizer
-from fedscale.merge.base import Merge
+from fedscale.merge.base import Merge, _how_to_get_prompts
 from fedscale.metrics._component import Metric
 from fedscale.models.base import Backbone, Prompts
 from fedscale.models.lora import LoRA
@@ -688,9 +688,12 @@ def _reject_unused_components(
         # The message names the first overridden setting, or else the choice of the component.
         choice = (parts[slot].selector, parts[slot].display_name)  # such as ("name", "ring")
         name, value = next(iter(settings.items()), choice)
+        remedy = "remove this setting or choose another method"
+        if slot == "prompts":
+            remedy = f"{_how_to_get_prompts(run.backbone)}, or remove this setting"
         raise ConfigError(
             f"{slot}.{name}={value}: a run with {cause.as_setting} has no use for {slot} "
-            "settings; remove this setting or choose another method"
+            f"settings; {remedy}"
         )
 
 

@@ -121,9 +121,8 @@ class Shift(NamedTuple):
         rotation = f"data.rotation={self.rotation:g}"
         setting = rotation if self.rotation else "data.permute_labels=true"
         if self.client_groups == 1:
-            raise ValueError(
-                f"{setting}: all clients are in one group; set data.client_groups=4, for example"
-            )
+            remedy = "data.client_groups=4" + ("" if local_test else " data.local_test=0.25")
+            raise ValueError(f"{setting}: all clients are in one group; set {remedy}, for example")
         if not local_test:
             raise ValueError(
                 f"{setting}: each client must be evaluated on samples with its own shift; set "

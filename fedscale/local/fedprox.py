@@ -28,8 +28,8 @@ class FedProx(Local):
         if run.regime.cycles:
             raise ValueError(
                 "local.name=fedprox: the proximal term would reset at every training step of "
-                f"regime.name={run.regime.display_name}; use local.name=train with "
-                "optimizer.name=mixed, whose proximal term lasts across steps"
+                f"regime.name={run.regime.display_name}; remove local.mu, and use "
+                "local.name=train with optimizer.name=mixed, whose proximal term lasts across steps"
             )
         if self.on == "prompts" and run.prompts is None:
             raise ValueError(

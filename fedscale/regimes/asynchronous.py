@@ -54,7 +54,7 @@ class Asynchronous(Regime):
         if run.devices is None:
             raise ValueError(
                 f"{self.as_setting}: an asynchronous protocol needs a clock; set "
-                "devices.name=lognormal, uniform or csv to simulate how long each client takes"
+                "devices.name=lognormal or uniform to simulate how long each client takes"
             )
         require_plain_updates(run)  # It rejects SCAFFOLD and server-side distillation, for example.
 

@@ -46,7 +46,8 @@ class Tokens(Task):
         if not run.backbone.texts:
             raise ValueError(
                 f"{self.as_setting}: {run.backbone.as_setting} does not take text as input; use "
-                "backbone.name=lstm, or hf:OWNER/NAME with a causal language model"
+                "backbone.name=lstm or a causal language model (hf:OWNER/NAME), and a dataset of "
+                "texts"
             )
         # The head is the output layer. `from_statistics` means that it is fitted in closed form,
         # and `normalise` that its input features are normalized.

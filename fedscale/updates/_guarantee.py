@@ -38,7 +38,13 @@ def require_guarantee(privacy: Any, run: RunSettings) -> None:
         raise ValueError(f"{privacy.as_setting}: {leaks[0]}")
     server_adds_noise = privacy.is_central(run)  # Otherwise, each client adds its own noise.
     if server_adds_noise and (central_conflicts := _central_conflicts(run)):
-        raise ValueError(f"{privacy.as_setting}: {central_conflicts[0]}; set privacy.mode=local")
+        raise ValueError(f"{privacy.as_setting}: {central_conflicts[0]}; {local_remedy(privacy)}")
+
+
+def local_remedy(privacy: Any) -> str:
+    """Return the advice to let each client add its own noise, which adaptive clipping cannot."""
+    other_mechanism = "privacy.name=gaussian " if privacy.key == "adaptive" else ""
+    return f"set {other_mechanism}privacy.mode=local"
 
 
 def _mechanism_conflicts(privacy: Any, run: RunSettings) -> list[str]:

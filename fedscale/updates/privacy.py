@@ -26,7 +26,12 @@ from fedscale.regimes.base import Regime, cohort_size
 from fedscale.regimes.server import Server
 from fedscale.steps.mixing import SparseVector
 from fedscale.updates import accounting
-from fedscale.updates._guarantee import hide_client_data, require_guarantee, require_public_schedule
+from fedscale.updates._guarantee import (
+    hide_client_data,
+    local_remedy,
+    require_guarantee,
+    require_public_schedule,
+)
 from fedscale.updates._leaks import require_fixed_personalized_layers, require_protected_message
 from fedscale.updates._mechanism import ROUNDING as ROUNDING  # a released name
 from fedscale.updates._mechanism import UNBOUNDED as UNBOUNDED  # a released name
@@ -260,7 +265,7 @@ class Privacy(UpdateTransform):
         becomes a part of the error message, in which "it" is that method.
         """
         if self.is_central(run):
-            return "it would see the updates before the server adds noise; set privacy.mode=local"
+            return f"it would see the updates before the server adds noise; {local_remedy(self)}"
         return ""
 
     # The following methods act on the sending clients, after local training.

@@ -180,7 +180,7 @@ BAD = {
         "optimizer.carry=True",
         "set optimizer.carry=False",
     ),
-    "transport of a CNN": (["ssdfl", "merge.name=ot"], "merge.name=ot", "mean"),
+    "transport of a CNN": (["ssdfl", "merge.name=ot"], "merge.name=ot", "skills"),
     "transport in cycles": (
         ["ssdfl", "backbone.name=nano", "merge.name=ot"],
         "merge.name=ot",

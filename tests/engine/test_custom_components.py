@@ -701,7 +701,7 @@ def test_unmet_needs_are_reported_before_the_run():
         needs = {"server"}  # noqa: RUF012
 
     assert small("fedavg", merge=Needs())
-    with pytest.raises(fedscale.ConfigError, match=r"Needs: needs .* or regime.name=server;"):
+    with pytest.raises(fedscale.ConfigError, match=r"Needs: needs regime.name=server;"):
         small("dpsgd", merge=Needs())
 
 

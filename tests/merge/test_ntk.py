@@ -152,7 +152,7 @@ def test_the_same_network_can_be_trained_by_gradients():
     [
         ({"backbone.name": "cnn"}, "needs backbone.name=mlp"),
         ({"backbone.train": "head"}, "needs backbone.train=all"),
-        ({"regime.name": "server"}, "needs .* or regime.name=gossip"),
+        ({"regime.name": "server"}, "needs regime.name=gossip"),
         ({"regime.train_rounds": 1}, "needs regime.train_rounds=0"),
         ({"merge.head": "local"}, "merge.head=local: .* set merge.head=mixed"),
         ({"local.lr": 0.1}, "has no use for local"),

@@ -25,17 +25,17 @@ def check_run(algorithm: Any, run: RunSettings) -> None:
     # receiver. This call raises an error if the run does not support one of them.
     features.check_features(algorithm, run)
     _refuse_first(algorithm, _local_training_conflicts(run))
+    # A class may declare the keys of its updates, as in `uploads = ("model", "control")`. The
+    # updates can then be checked now, instead of in the first round.
+    if algorithm.uploads is not None:
+        model_tensors = _UNKNOWN_TENSORS if "model" in algorithm.uploads else []
+        check_upload(run, algorithm.uploads, model_tensors)
     if algorithm._has_server_hooks:  # The class defines `select`, `broadcast` or `aggregate`.
         _refuse_first(algorithm, _server_conflicts(algorithm, run))
     if overrides_hook(algorithm, "aggregate"):
         _refuse_first(algorithm, _aggregate_conflicts(algorithm, run))
     if algorithm._evaluates_separately:  # Each client is scored with a model of its own.
         _refuse_first(algorithm, _evaluation_conflicts(run))
-    # A class may declare the keys of its updates, as in `uploads = ("model", "control")`. The
-    # updates can then be checked now, instead of in the first round.
-    if algorithm.uploads is not None:
-        model_tensors = _UNKNOWN_TENSORS if "model" in algorithm.uploads else []
-        check_upload(run, algorithm.uploads, model_tensors)
 
 
 def _refuse_first(algorithm: Part, conflicts: Iterable[str]) -> None:
@@ -118,9 +118,11 @@ def _aggregate_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str]:
     regime = run.regime
     # `_delivers_updates` says whether the protocol passes new updates to each aggregation.
     if not regime._delivers_updates(run):
+        # FedBuff would be refused without simulated devices.
+        choices = "fedbuff, server, gossip" if run.devices else "server, gossip"
         yield (
-            f"a custom aggregate() does not work with {regime.as_setting}; use regime.name=server, "
-            "fedbuff, gossip or push_sum"
+            f"a custom aggregate() does not work with {regime.as_setting}; use "
+            f"regime.name={choices} or push_sum"
         )
     if "training in every round" not in regime.offers:
         yield "a custom aggregate() needs new updates in every round; remove regime.train_rounds"
@@ -172,7 +174,8 @@ def check_upload(run: RunSettings, keys: Iterable[Any], tensor_names: list[str])
         if transform._covers_message and (other_keys := [key for key in keys if key != "model"]):
             raise ConfigError(
                 f"{transform.as_setting}: the update's {other_keys[0]!r} would leave the clients "
-                'unprotected; upload only "model", and record numbers with client.log()'
+                'unprotected; remove the privacy settings, or upload only "model" and record '
+                "numbers with client.log()"
             )
         # Unknown tensors are assumed to include prompts, so that a valid run is never refused.
         assumed_names = (

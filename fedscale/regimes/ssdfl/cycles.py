@@ -74,17 +74,17 @@ class Cycles(Regime):
                 "one of the baseline methods sdfl, pdfl, stc and cstc with diagnostics=False"
             )
         require_undirected(run)
+        if run.head.from_statistics:
+            raise ValueError(
+                f"{run.head.as_setting}: this closed-form classifier needs the clients' feature "
+                f"statistics, which {self.as_setting} does not exchange; use head.name=trained"
+            )
         if self.mix_after == "batch":
             _check_batch_mixing(run)
         if run.graph.resample:
             raise ValueError(
                 f"graph.resample=True: {self.as_setting} clusters the clients once, so the graph "
                 "cannot change between rounds; set graph.resample=False"
-            )
-        if run.head.from_statistics:
-            raise ValueError(
-                f"{run.head.as_setting}: this closed-form classifier needs the clients' feature "
-                f"statistics, which {self.as_setting} does not exchange; use head.name=trained"
             )
         if run.diagnostics and run.local.decay != 1:
             raise ValueError(
@@ -131,7 +131,8 @@ class Cycles(Regime):
 
     def _training_steps(self, run: RunSettings) -> int:
         """Return the number of communication rounds with local training in one cycle."""
-        if self.mix_after == "batch":  # Each of the `local.steps` mini-batches is then a round.
+        # Each of the `local.steps` mini-batches may be a round. `check` refuses a run without any.
+        if self.mix_after == "batch" and run.local:
             return self.tau_a * run.local.steps
         return self.tau_a
 
