@@ -117,7 +117,7 @@ def disagreement(payload: Mapping[str, np.ndarray]) -> float:
     parameters = (
         np.ascontiguousarray(array)
         for name, array in payload.items()
-        if not name.startswith(_STATE_PREFIXES)
+        if len(array) > 1 and not name.startswith(_STATE_PREFIXES)  # One row has no variance.
     )
     # Each parameter contributes its variance over the clients, summed over its elements.
     variances = (
