@@ -1,6 +1,6 @@
-"""Effects of SSD-FL's periods: τ_a training instances and τ_r global mixing steps per cycle.
+"""Effects of SSD-FL's periods: τa training instances and τr global mixing steps per cycle.
 
-The number of cycles is fixed, so a longer τ_a also trains more, and a longer τ_r sends more.
+The number of cycles is fixed, so a longer τa also trains more, and a longer τr sends more.
 `ssdfl_taua` and `ssdfl_taur` compare SSD-FL with its baselines, also at equal cost.
 """
 
@@ -9,7 +9,7 @@ from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="ssdfl_periods",
-    about="Sweep SSD-FL's periods τ_a and τ_r. A longer τ_a also trains more.",
+    about="Sweep SSD-FL's periods τa and τr. A longer τa also trains more.",
     methods="ssdfl",
     grid={"regime.tau_a": (1, 5), "regime.tau_r": (1, 5)},
     overrides={"graph.probability": 0.1},

@@ -1,4 +1,4 @@
-"""Effect of τ_a, SSD-FL's training instances per cycle (paper: figures 2 and 10a).
+"""Effect of τa, SSD-FL's training instances per cycle (paper: figures 2 and 10a).
 
 `ssdfl_periods` answers in minutes, with SSD-FL alone.
 For the other readings of the paper, add `--objective accuracy`, or
@@ -10,7 +10,7 @@ from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="ssdfl_taua",
-    about="Sweep τ_a, the training instances per cycle. ssdfl_periods is much quicker.",
+    about="Sweep τa, the training instances per cycle. ssdfl_periods is much quicker.",
     methods=("ssdfl", "sdfl", "pdfl", "stc", "cstc"),
     cases={
         "mild": {"data.labels_per_client": 3},

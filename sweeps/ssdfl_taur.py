@@ -1,4 +1,4 @@
-"""Effect of τ_r, SSD-FL's global mixing steps per cycle.
+"""Effect of τr, SSD-FL's global mixing steps per cycle.
 
 `ssdfl_periods` answers in minutes, with SSD-FL alone.
 The thresholds are relative to the best score. `fedscale reproduce ssdfl table1` has the paper's.
@@ -9,7 +9,7 @@ from fedscale.sweep import Sweep
 
 SWEEP = Sweep(
     name="ssdfl_taur",
-    about="Sweep τ_r, the global mixing steps per cycle. ssdfl_periods is much quicker.",
+    about="Sweep τr, the global mixing steps per cycle. ssdfl_periods is much quicker.",
     methods=("ssdfl", "sdfl", "pdfl", "stc", "cstc"),
     cases={
         "mild": {"data.labels_per_client": 3},

@@ -272,7 +272,7 @@ class SSDFL(Cycles):
     """Which cluster to split next: the worst one below its threshold (`cure`), or as in Algorithm 2
     (`literal`). `by_rule` follows `clustering`."""
     threshold: Literal["plain", "with_tau_a"] = "plain"
-    """Conductance threshold: equation (37) as printed, or with an additional factor τ_a."""
+    """Conductance threshold: equation (37) as printed, or with an additional factor τa."""
     threshold_size: Literal["network", "cluster"] = "network"
     """Cluster size used in the threshold: the mean over the `network`, or that of each
     `cluster`."""
