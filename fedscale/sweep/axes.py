@@ -21,6 +21,8 @@ from functools import cached_property
 from itertools import islice, product
 from typing import Any
 
+import networkx as nx
+
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import BASES, LAYOUT_KEYS, ConfigError, RunConfig
 from fedscale.part import Part
@@ -82,8 +84,10 @@ class Axis:
         if isinstance(values, Axis):
             return values
         if fields := foreign_axes.convert(values):
-            return Axis(*fields)
-        is_single = isinstance(values, str | Part | type) or not hasattr(values, "__iter__")
+            return Axis.of(fields.values) if fields.values else Axis(*fields)
+        is_single = isinstance(values, str | Part | type | nx.Graph) or not hasattr(
+            values, "__iter__"
+        )
         # Read only enough of a huge or endless iterable for `check` to reject it.
         options = (values,) if is_single else islice(values, MAX_RUNS + 1)
         # `item` converts the scalars of NumPy and PyTorch to Python numbers.
@@ -132,6 +136,11 @@ class Axis:
     def searched(self) -> bool:
         """Whether the axis has a range from `low` to `high`, and not only a list of values."""
         return self.low < self.high
+
+    @property
+    def _first(self) -> Any:
+        """The first of the values, or else the lower bound."""
+        return self.values[0] if self.values else self.low
 
     @cached_property
     def choices(self) -> dict[Any, Any]:
@@ -387,8 +396,8 @@ class Space:
     def examples(self) -> list[RunConfig]:
         """Return sample run configurations for validating the search and estimating its cost.
 
-        They cover every method and every searched component. Other lists have their first value,
-        and ranges the one nearest to the default. `data.clients` has its largest value.
+        They cover every method, component and listed value, except for lists of data settings.
+        Ranges have the value nearest to the default, and `data.clients` its largest.
         """
         runs = [self._build(*example) for example in self._example_settings]
         distinct_runs = {run.run_id: run for run in runs}
@@ -400,8 +409,9 @@ class Space:
         choices = [
             {key: name}
             for key, axis in self.axes.items()
-            if _is_selector(key)
-            for name in axis.choices
+            # An example for each dataset would load them all, although few may be sampled.
+            if _is_selector(key) or not (axis.searched or _slot(key) == "data")
+            for name in islice(axis.choices, MAX_COUNTED_POINTS)
         ]
         examples = []
         for method, choice in product(self.bases, choices or [{}]):
@@ -440,7 +450,7 @@ class Space:
     def _check_lists(self, lowest: Mapping[str, Any]) -> None:
         """Raise ConfigError for a listed value that suits neither end of the other axes."""
         lists = {
-            key: list(axis.choices)
+            key: list(islice(axis.choices, MAX_COUNTED_POINTS))
             for key, axis in self.axes.items()
             if key in lowest and not (axis.searched or _is_selector(key))
         }

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -17,6 +17,7 @@ from rich.console import Console
 
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, RunConfig, gpu_share
+from fedscale.models import hub
 from fedscale.placement import sessions
 from fedscale.placement._unattended import no_breakpoints
 from fedscale.placement.capacity import Machine
@@ -217,6 +218,8 @@ def _check(runs: Sequence[RunConfig], load: Callable[[RunConfig], Problem]) -> l
         return []
     from fedscale.engine.problems import problem_key
 
+    originals = runs
+    runs = [_without_download(run) for run in originals]
     by_problem = {problem_key(run): run for run in runs}
     available = {key: run for key, run in by_problem.items() if not downloads.pending([run])}
     if not available:
@@ -228,13 +231,25 @@ def _check(runs: Sequence[RunConfig], load: Callable[[RunConfig], Problem]) -> l
     try:
         with downloads.hub_offline(), no_breakpoints():
             problems = {key: load(run) for key, run in available.items()}
+            loaded = [run for run in runs if problem_key(run) in problems]
             with _measurement_time_limit():
-                run_checks.check([run for run in runs if problem_key(run) in problems], problems)
+                run_checks.check(loaded, problems)
+                if loaded != list(originals):  # The skipped estimate would refuse some runs.
+                    MemoryBudget.estimate(loaded, load)
     except Exception as error:
         if _is_refusal(error):
             raise
         return [f"the data and models could not be checked: {files.one_line(error)}"]
     return []
+
+
+def _without_download(run: RunConfig) -> RunConfig:
+    """Replace absent pretrained weights by random ones, for which the checks end alike."""
+    weight_file = downloads._weight_file(run.backbone)
+    if weight_file and not run.warm_start and not hub.cached_path(*weight_file):
+        with suppress(ConfigError):
+            return run.replace({"backbone.weights": "random"})
+    return run
 
 
 def _is_refusal(error: Exception) -> bool:

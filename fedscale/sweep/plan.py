@@ -413,6 +413,11 @@ class Plan:
     def _relabel_reused(self, saved_runs: pd.DataFrame, console: Console) -> None:
         """Give reused runs this sweep's label and case (scenario name), if they had others."""
         complete = [(config, label) for config, label in self.grid if config.run_id in self.done]
+        # A point of an earlier command's grid stays one, although it now gets a label.
+        is_swept = saved_runs["label"].eq("") & saved_runs["method"].isin(self.sweep.methods)
+        swept = saved_runs[is_swept & saved_runs["run_id"].isin(list(self.labels))]
+        cases = swept.reindex(columns=["case"])["case"].astype(object).fillna("")
+        _swept_references.add(self.folder, dict(zip(swept["run_id"], cases, strict=True)))
         if new_names := reuse.find_relabelled_runs(complete, saved_runs):
             rename(self.request.results, self.sweep.name, new_names)
             console.print(f"{len(new_names)} of them were updated with their new case or label")

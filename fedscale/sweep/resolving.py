@@ -10,10 +10,11 @@ settings. A baseline is a point with a label, which is its name; all other point
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
 
-from fedscale.config import RunConfig
+from fedscale.config import ConfigError, RunConfig
 from fedscale.records._folds import FOLD, FOLDS
 from fedscale.sweep._counting import counted
 from fedscale.sweep._planning import comparability
@@ -119,7 +120,7 @@ def _build_config(sweep: SweepSpec, request: Request, point: Point) -> RunConfig
 
 def _planned_points(sweep: SweepSpec, request: Request) -> list[Point]:
     """Return the baselines and, unless a search chooses them, the points of the grid."""
-    baselines = sweep.reference_points()
+    baselines = [_made_valid(sweep, request, point) for point in sweep.reference_points()]
     if request.search != "grid":
         return baselines
     points = sweep.points(request.scale)
@@ -131,6 +132,40 @@ def _planned_points(sweep: SweepSpec, request: Request) -> list[Point]:
     ):
         baselines = _on_every_fold(baselines, points)
     return [*baselines, *points]
+
+
+def _made_valid(sweep: SweepSpec, request: Request, baseline: Point) -> Point:
+    """Give a baseline the first values of those axes whose defaults are invalid in this sweep."""
+
+    def with_values(values: Mapping[str, Any]) -> Point:
+        return Point(baseline.method, {**values, **baseline.overrides}, baseline.label)
+
+    def is_valid(values: Mapping[str, Any]) -> bool:
+        with suppress(ConfigError):
+            return bool(_build_config(sweep, request, with_values(values)))
+        return False
+
+    needed = {key: axis._first for key, axis in sweep.axes.items()}
+    if is_valid({}) or not is_valid(needed):
+        return baseline
+    for key in sweep.axes:
+        fewer = {name: value for name, value in needed.items() if name != key}
+        if is_valid(fewer):
+            needed = fewer
+    return with_values(needed)
+
+
+def _adapted_baseline_notes(sweep: SweepSpec, points: Sequence[Point]) -> list[str]:
+    """Name the values that `_made_valid` has chosen."""
+    notes = [
+        f"the reference {point.label!r} uses {key}={sweep.axes[key]._label_of(value)}, because the "
+        "default is invalid"
+        for point in points
+        if point.label
+        for key, value in point.overrides.items()
+        if key not in (FOLD, FOLDS, *sweep.references[point.label][1])
+    ]
+    return list(dict.fromkeys(notes))
 
 
 def _on_every_fold(baselines: Sequence[Point], grid: Sequence[Point]) -> list[Point]:
@@ -165,7 +200,8 @@ def _expand(
             distinct.add(config.replace({"seed": seed}), point.label)
 
     ignored_keys.check()
-    return distinct, [*ignored_keys.notes(), *distinct.note_by_name.values()]
+    notes = [*ignored_keys.notes(), *_adapted_baseline_notes(sweep, points)]
+    return distinct, [*notes, *distinct.note_by_name.values()]
 
 
 class _DistinctRuns:

@@ -706,11 +706,7 @@ class Sweep:
             axes = {key: axis for key, axis in axes.items() if not axis.values}
         elif point.label:
             return {}
-        return {
-            key: axis.low if axis.searched else axis.values[0]
-            for key, axis in axes.items()
-            if key not in point.overrides and (axis.searched or axis.values)
-        }
+        return {key: axis._first for key, axis in axes.items() if key not in point.overrides}
 
     def _preset(self, request: Request, point: Point, spare: list[str] | None) -> RunConfig:
         """Return the configuration that `fedscale run` builds from the settings at `point`."""

@@ -106,3 +106,19 @@ def test_a_sweep_its_dry_run_and_its_runs_agree(checks_only, methods, grid):
     is_search_accepted = is_accepted(search.run, address="local")
     assert is_search_accepted >= expected
     assert is_accepted(search.run, address="local", dry_run=True) == is_search_accepted
+
+
+@pytest.mark.slow
+def test_a_dry_run_checks_a_model_whose_weights_are_not_downloaded(checks_only, monkeypatch):
+    monkeypatch.setattr("fedscale.models.hub.cached_path", lambda *_: None)
+    monkeypatch.setattr("fedscale.models.hub.download_size", lambda *_: 1)
+    model = {"backbone.name": "timm:vit_tiny_patch16_224", "data.name": "images.npz"}
+    sweep = fs.Sweep("fedbn", overrides={**FIXED, **model, "data.clients": 4}, seeds=1)
+    with pytest.raises(fs.ConfigError, match="BatchNorm"):
+        sweep.run(dry_run=True)
+
+
+def test_a_search_checks_each_listed_value(checks_only):
+    fixed = {**FIXED, "data.name": "table.csv", "data.clients": 4, "backbone.name": "mlp"}
+    grid = {"backbone.batch_norm": [True, False]}
+    assert not is_accepted(fs.Sweep("fedbn", grid=grid, overrides=fixed, search=2).run)

@@ -111,6 +111,40 @@ def test_a_search_refuses_a_listed_value_that_no_trial_can_have():
     plan_of("dpsgd", fixed, grid={"graph.degree": [2, 4], "data.clients": [4, 8]}, search=2)
 
 
+@pytest.mark.parametrize("search", [0, 2])
+def test_a_reference_takes_a_swept_value_only_instead_of_an_invalid_default(search):
+    grid = {"local.lr": [0.3, 0.7], "graph.degree": [2, 3]}
+    plan = plan_of("dpsgd", grid=grid, references={"usual": "dpsgd"}, search=search)
+    (reference,) = [run for run, label in plan.grid if label]
+    assert reference.run_id == fs.preset("dpsgd", **SMALL, **{"graph.degree": 2}).run_id
+    assert "the reference 'usual' uses graph.degree=2, because the default is invalid" in plan.notes
+
+
+def test_a_single_graph_and_wrapped_arrays_are_plain_values():
+    ring = nx.cycle_graph(4)
+    grid = {"parameters": {"graph": ring, "local.steps": {"values": np.arange(1, 3)}}}
+    axes = fs.Sweep("dpsgd", grid=grid).axes
+    assert axes["graph"].values == (ring,) and list(axes["local.steps"].choices) == [1, 2]
+
+
+@pytest.mark.parametrize(
+    "grid, message",
+    [
+        ({"local.lr": {"values": [1, 2], "probabilities": [0.1, 0.9]}}, "cannot follow"),
+        ({"local.lr": {"distribution": "normal", "mu": 1, "sigma": 1}}, "cannot follow"),
+        ({"optimiser": {"momentum": [0, 0.9]}}, r"did you mean optimizer\.momentum"),
+    ],
+)
+def test_a_dictionary_is_not_mistaken_for_its_keys(grid, message):
+    with pytest.raises(fs.ConfigError, match=message):
+        plan_of("fedavg", grid=grid)
+
+
+def test_a_key_of_a_class_that_is_not_imported_gets_a_warning():
+    plan = plan_of("fedavg", cases={"a": {"merge.boost": 0.5}, "b": {"local.epochs": 2}})
+    assert plan.notes[0].startswith("warning: merge.boost is no setting of any run")
+
+
 def test_tuning_replaces_an_invalid_default_by_its_range():
     plan = plan_of("dpsgd", grid={"graph.degree": fs.Axis(low=2, high=3)}, tune=2)
     (search,) = TuningPlan.of(plan).searches
@@ -142,7 +176,13 @@ def test_methods_share_cases_that_set_a_custom_algorithms_key(method):
 
 
 @pytest.mark.parametrize(
-    "method, key", [(Scaled, "algorithm.tua"), ("fedavg", "algoritm.tau"), ("fedavg", "local.tua")]
+    "method, key",
+    [
+        (Scaled, "algorithm.tua"),
+        ("fedavg", "algoritm.tau"),
+        ("fedavg", "algorithm.nmae"),
+        ("fedavg", "local.participation"),
+    ],
 )
 def test_shared_cases_still_refuse_a_misspelled_key(method, key):
     with pytest.raises(fs.ConfigError, match="unknown key"):

@@ -81,3 +81,15 @@ def test_a_reference_that_is_a_grid_point_is_declared(without_ray, cache):
     assert len(both) == 2 and _swept_references.read("results/main") == both
     fs.Sweep("fedavg", grid={"local.lr": [0.5]}, seeds=2, **options).run()
     assert _swept_references.read("results/main") == both
+
+
+@pytest.mark.parametrize("search", [0, 2])
+def test_an_earlier_point_or_a_trial_stays_swept_as_a_reference(without_ray, cache, search):
+    options = {"name": "main", "seeds": 1, "search": search, **SMALL}
+    if not search:
+        fs.Sweep("fedavg", grid={"local.lr": [0.1]}, **options).run()
+    grid = {"local.lr": [0.1, 0.5] if search else [0.5]}
+    references = {"usual": ("fedavg", {"local.lr": 0.1})}
+    fs.Sweep("fedavg", grid=grid, references=references, **options).run()
+    swept = fs.load("results/main", "final", {"reference": False})
+    assert sorted(swept["local.lr"]) == [0.1, 0.5]

@@ -51,10 +51,14 @@ def _from_mapping(space: Mapping[object, Any]) -> AxisFields | None:
         return AxisFields(tuple(space[keys.pop()]))
     if keys == {"value"}:
         return AxisFields((space["value"],))
-    if "min" not in keys or "max" not in keys:
+    if space.keys().isdisjoint(["distribution", "probabilities"]) and not keys >= {"min", "max"}:
         return None
-    distribution = space.get("distribution", "uniform")
-    if len(keys) > 2 or distribution not in ("uniform", "int_uniform", "log_uniform_values"):
+    distribution = space.get("distribution", "weighted" if "values" in keys else "uniform")
+    if keys != {"min", "max"} or distribution not in (
+        "uniform",
+        "int_uniform",
+        "log_uniform_values",
+    ):
         raise _unsupported(distribution)
     return AxisFields(low=space["min"], high=space["max"], log=distribution.startswith("log"))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -13,6 +13,9 @@ from fedscale.config._similarity import key_similarity
 from fedscale.part import Part
 from fedscale.sweep.request import Point, Request
 from fedscale.sweep.spec import SweepSpec
+
+_TYPO_SIMILARITY = 1.45
+"""This lies between `algorithm.tua` and `algorithm.tau` (1.59), and `.alpha` and `.beta` (1.28)."""
 
 
 class IgnoredKeys:
@@ -24,6 +27,8 @@ class IgnoredKeys:
         self._points = points
         self._ignoring = defaultdict[str, dict[int, RunConfig]](dict)
         """For each key, the configurations that ignore it, by the index of their point."""
+        self._foreign_keys: list[str] = []
+        """The keys that may belong to a custom component of another sweep with the same cases."""
 
     def build(self, index: int) -> RunConfig:
         """Return the configuration of the point with this index."""
@@ -62,8 +67,6 @@ class IgnoredKeys:
         """Return whether a key that all points ignore is not even a setting of some component."""
         if key in BASES or key in known_keys(RunConfig) or self._request._is_selection:
             return False
-        if self._may_belong_to_other_sweep(key):
-            return False
         # The command may have replaced the custom component to which the key belongs.
         as_defined = replace(self._request, overrides={})
         for index in self._receivers(key):
@@ -72,18 +75,10 @@ class IgnoredKeys:
                 self._sweep.config(as_defined, self._points[index], spare=ignored)
                 if key not in ignored:
                     return False
-        return True
-
-    def _may_belong_to_other_sweep(self, key: str) -> bool:
-        """Return whether `key` may belong to a custom component in a sweep with the same cases."""
-        slot, _, name = key.partition(".")
-        if slot not in BASES:
+        if not _resembles_setting(key, self._ignoring[key].values()):
+            self._foreign_keys.append(key)
             return False
-        if any(name in component.model_fields for component in _subclasses(BASES[slot])):
-            return True
-        # The user's class need not be imported, and no setting of an absent algorithm is mistyped.
-        has_algorithm = any(run.algorithm for run in self._ignoring[key].values())
-        return slot == "algorithm" and not has_algorithm
+        return True
 
     def _refuse(self, key: str, configs: Mapping[int, RunConfig]) -> None:
         """Raise the error that a single run gets for `key`, which names the nearest keys."""
@@ -98,7 +93,10 @@ class IgnoredKeys:
 
     def notes(self) -> list[str]:
         """Return a warning for each key that the user has set and that some points ignore."""
-        notes = []
+        notes = [
+            f"warning: {key} is no setting of any run in this sweep, and is ignored"
+            for key in self._foreign_keys
+        ]
         for key in sorted(user_keys(self._sweep, self._request) & self._ignoring.keys()):
             names = dict.fromkeys(_who_ignores(run, key) for run in self._ignoring[key].values())
             notes.append(f"{key} does not apply to {', '.join(names)} and is ignored there")
@@ -108,6 +106,19 @@ class IgnoredKeys:
 def user_keys(sweep: SweepSpec, request: Request) -> set[str]:
     """Return the keys that were set on the command line, in the sweep's definition, or as axes."""
     return {*request.overrides, *sweep.overrides, *sweep.axes}
+
+
+def _resembles_setting(key: str, runs: Iterable[RunConfig]) -> bool:
+    """Return whether an unknown key seems to be a mistyped setting, and not a custom one."""
+    slot, _, name = key.partition(".")
+    if any(name in component.model_fields for component in _subclasses(BASES[slot])):
+        return False
+    settings = {*known_keys(RunConfig), *(setting for run in runs for setting in run.flat())}
+    # Algorithms often give their own settings the names of others, such as `alpha`.
+    if slot != "algorithm" and any(setting.endswith(f".{name}") for setting in settings):
+        return True
+    siblings = (setting for setting in settings if setting.startswith(f"{slot}."))
+    return any(key_similarity(key, sibling) >= _TYPO_SIMILARITY for sibling in siblings)
 
 
 def _subclasses(base: type[Part]) -> Iterator[type[Part]]:

@@ -17,11 +17,10 @@ def with_dotted_keys(grid: Mapping[str, Any]) -> dict[str, Any]:
         ConfigError: The grid has a setting in both forms.
     """
     flat: dict[str, Any] = {}
-    for key, values in grid.items():
+    for key, values in _parameters(grid).items():
         entries = {key: values}
-        if key in BASES and _holds_settings(key, values):
-            settings = values.get("parameters", values)  # Weights & Biases nests under this key.
-            entries = {f"{key}.{name}": axis for name, axis in settings.items()}
+        if _holds_settings(key, values):
+            entries = {f"{key}.{name}": axis for name, axis in _parameters(values).items()}
         if repeated := entries.keys() & flat.keys():
             raise ConfigError(
                 f"{min(repeated)}: the grid has this setting both nested and as a dotted key; "
@@ -31,10 +30,17 @@ def with_dotted_keys(grid: Mapping[str, Any]) -> dict[str, Any]:
     return flat
 
 
+def _parameters(grid: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Remove the level "parameters" of Weights & Biases."""
+    return grid["parameters"] if grid.keys() == {"parameters"} else grid
+
+
 def _holds_settings(slot: str, values: object) -> bool:
     """Return whether `values` maps settings to axes, rather than listing the slot's components."""
     if not isinstance(values, Mapping) or values.keys() <= {"grid_search", "values", "value"}:
         return False
+    if slot not in BASES:  # A misspelled slot gets the advice for its dotted keys.
+        return "." not in slot and slot not in known_keys(RunConfig)
     if all(f"{slot}.{name}" in known_keys(RunConfig) for name in values):
         return True
     # Like any iterable, a dictionary such as {"sgd": "SGD", "adam": "Adam"} lists its keys.

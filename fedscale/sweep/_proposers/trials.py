@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fedscale.config import RunConfig
+from fedscale.report._results import _swept_references
 from fedscale.sweep._proposers.base import Proposer, Work
 
 if TYPE_CHECKING:
@@ -151,7 +152,10 @@ class SearchTrials(_Trials):
         return len(self._running) < self._width()
 
     def _runs(self, number: int) -> list[RunConfig]:
-        return self._plan.runs(self._study.points[number])
+        runs = self._plan.runs(self._study.points[number])
+        references = [run.run_id for run in runs if run.run_id in self._plan.labels]
+        _swept_references.add(self._plan.folder, dict.fromkeys(references, ""))
+        return runs
 
 
 class TuningTrials(_Trials):
