@@ -198,8 +198,9 @@ def _by_number(content: list[Line] | str, clients: int) -> _Edges:
         edges, _ = _parse(table, to_clients, "line")
         return edges, ["the file has only a header, so it links no clients; add one line per edge"]
     raise ValueError(
-        f"no line has two client IDs from 0 to {clients - 1}; number the clients, or set "
-        "data.partition=natural to use their names"
+        f"no line has two client IDs from 0 to {clients - 1}; save the graph as text (an edge "
+        "list, a matrix of zeros and ones, GML or GraphML), and if an edge list names the clients "
+        "of your data, set data.partition=natural"
     )
 
 

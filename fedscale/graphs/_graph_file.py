@@ -7,7 +7,7 @@ Each reader returns a NetworkX graph, or None if the file has another format. A 
 from __future__ import annotations
 
 import re
-from functools import cache
+from functools import lru_cache
 
 import numpy as np
 
@@ -57,14 +57,18 @@ def _trimmed(cells: list[str]) -> list[str]:
     return cells
 
 
+@lru_cache  # A matrix has many cells, but few different ones.
+def _entry(cell: str) -> float | None:
+    return {"true": 1.0, "false": 0.0}.get(cell.lower(), to_number(cell))
+
+
 def _square_at_end(rows: list[list[str]], label_columns: int) -> nx.DiGraph | None:
     """Return the graph of the square of numbers with which `rows` end, if it is a matrix."""
     size = len(rows[-1]) - label_columns
     if not 3 <= size <= len(rows):  # A table with two columns is an edge list.
         return None
     body = rows[-size:]
-    number_in = cache(to_number)  # A matrix has many cells, but few different ones.
-    numbers = [[number_in(cell) for cell in cells[label_columns:]] for cells in body]
+    numbers = [[_entry(cell) for cell in cells[label_columns:]] for cells in body]
     if any(len(row) != size or None in row for row in numbers):
         return None
     weights = np.array(numbers)
