@@ -244,7 +244,10 @@ def _best_advice(
     for_extra_processes = PROCESS_BYTES * (num_workers - 1)
     largest = max(for_models, for_clients, data_bytes, for_extra_processes)
     if for_models == largest:
-        return "choose a smaller model, or set backbone.train=lora or head"
+        return (
+            "choose a smaller model, or for a timm, Hugging Face or custom model, set "
+            "backbone.train=lora or head"
+        )
     if for_clients == largest:
         return client_cost.advice
     if data_bytes == largest:
