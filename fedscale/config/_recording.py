@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timezone
+from pathlib import Path
 from weakref import WeakKeyDictionary
 
 from fedscale.config import _setting_columns, _source_files
@@ -39,6 +40,8 @@ def recording(
     configs: Iterable[RunConfig],
     run_ids: Callable[[], Collection[str]],
     experiment: str = "",
+    *,
+    is_grid: bool = False,
 ) -> Iterator[None]:
     """Record the command whose runs the `with` block trains, and make its versions the latest.
 
@@ -47,6 +50,7 @@ def recording(
         configs: Configurations that together have all custom components and files of the command.
         run_ids: Returns the runs that are known so far. It is called before and after the block.
         experiment: A hash of the sweep's definition.
+        is_grid: Whether the command is a sweep without a search or tuning.
     """
     time = datetime.now(timezone.utc).isoformat(timespec="microseconds")
     configs = list(configs)
@@ -65,6 +69,7 @@ def recording(
             dependencies=snapshot.dependencies,
             file_digests=_source_files.digests(snapshot),
             project=project,
+            directory=_directory(folder),
             definitions=snapshot.definitions,
             compiled=snapshot.compiled,
             origins=snapshot.origins,
@@ -81,7 +86,14 @@ def recording(
     revision = _invocation.user_revision(paths)
     line = _invocation.command_line()
     command = Command(
-        line, time, revision, sources, sorted(run_ids()), has_ended=False, experiment=experiment
+        line,
+        time,
+        revision,
+        sources,
+        sorted(run_ids()),
+        has_ended=False,
+        experiment=experiment,
+        is_grid=is_grid,
     )
     name = f"{re.sub('[^0-9T]', '', time.partition('+')[0])}-{uuid.uuid4().hex[:8]}"
     COMMANDS.write(folder, name, command)
@@ -102,6 +114,14 @@ def custom_components(configs: Iterable[RunConfig]) -> dict[Version, type[Part]]
             part = getattr(config, slot)
             components[Version(slot, part.display_name, config.code(slot))] = type(part)
     return components
+
+
+def _directory(folder: files.Place) -> str:
+    """Hash the working directory's path from the folder that holds the results, if it is inside."""
+    holder = Path(split_folder(folder)[0]).resolve().parent
+    if "://" in str(folder) or not Path.cwd().is_relative_to(holder):
+        return ""
+    return _commands.file_digest(bytes(Path.cwd().relative_to(holder)))[:16]
 
 
 def _snapshot(component: type[Part], code: str) -> Snapshot:

@@ -41,8 +41,9 @@ def _is_same_name(first: Use, name: str, second: Use, other_name: str) -> bool:
     """Return whether two names such as "lab.rule:Rule" denote one definition."""
     if first.resolve(name) == second.resolve(other_name):
         return True
-    # A moved project and a co-author's copy keep only the paths from the working directory.
-    return name == other_name and first.project != second.project
+    # Another copy of a project has the same paths, from the same place beside its results.
+    directories = {first.directory, second.directory} - {""}
+    return name == other_name and first.project != second.project and len(directories) < 2
 
 
 def _is_edit_by_files(first: Use, second: Use) -> bool:

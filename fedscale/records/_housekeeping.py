@@ -78,12 +78,14 @@ def resumable(sweep: StoredSweep) -> set[str]:
 
 
 def losing_checkpoints(sweep: StoredSweep) -> set[str]:
-    """Return the runs of losing trials that still have a checkpoint."""
+    """Return the runs of losing trials that still have a checkpoint, unless a grid has them."""
     runs = sweep.runs
     ended = set(runs.loc[runs["status"] != "running", "run_id"])
     losers = {run_id for run_id, trial in sweep.trials.items() if trial.has_lost}
+    commands = COMMANDS.read(sweep.folder) if losers else []
+    in_grids = {run_id for command in commands if command.is_grid for run_id in command.run_ids}
     saved = checkpoint_sizes(sweep.folder).keys()
-    unneeded = (losers & ended) - _selected_trials(sweep)
+    unneeded = (losers & ended) - in_grids - _selected_trials(sweep)
     return (unneeded & saved) - possibly_active(sweep)
 
 

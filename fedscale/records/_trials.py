@@ -37,6 +37,7 @@ _SEARCH_OPTIONS = (
     "objectives",
     "widens",
 )
+_BOOLEANS = {"true": True, "yes": True, "false": False, "no": False}
 _Settings = Mapping[str, Any]
 
 
@@ -219,4 +220,12 @@ class _RunIndex:
             for run_id, settings in self._settings.items():
                 stored = settings.get(key, settings.get(selector_key(key)))
                 self._by_key[key][stored].add(run_id)
-        return self._by_key[key][value]
+        return self._by_key[key][value] or self._by_key[key][_parsed(value)]
+
+
+def _parsed(value: object) -> object:
+    """Return the number or Boolean in a choice from the command line, which is stored as text."""
+    text = str(value).lower()
+    with suppress(ValueError):
+        return float(text)
+    return _BOOLEANS.get(text, value)

@@ -24,6 +24,7 @@ _Versions = Mapping[str, tuple[Version, ...]]
 class _Run(NamedTuple):
     id: str
     settings: Hashable
+    case: str
     seed: int
     is_completed: bool
 
@@ -32,8 +33,8 @@ def _describe(runs: pd.DataFrame) -> Iterator[_Run]:
     for run_id, text, label, status in runs[["run_id", "config", "label", "status"]].to_numpy():
         config = json.loads(text)
         settings = json.dumps(_reruns.split_config(config)[0], sort_keys=True)
-        cell = (settings, config.get("case", ""), label)
-        yield _Run(run_id, cell, config["seed"], status == "completed")
+        case = config.get("case", "")
+        yield _Run(run_id, (settings, label), case, config["seed"], status == "completed")
 
 
 @dataclass
@@ -43,6 +44,8 @@ class _Model:
     first: Version
     results: set[Hashable]
     """The configurations and seeds with which they have completed."""
+    cases: set[str]
+    """The cases of the first instance's runs."""
 
 
 def shown_hashes(runs: pd.DataFrame, versions: _Versions, lineages: Lineages) -> dict[Version, str]:
@@ -50,15 +53,17 @@ def shown_hashes(runs: pd.DataFrame, versions: _Versions, lineages: Lineages) ->
 
     A model has one result for each seed. An instance that repeats a seed therefore starts another
     model, which also keeps apart the weights that only seem to be random. An instance that could
-    belong to several models joins none of them.
+    belong to several models joins none of them, unless its case tells which.
     """
     in_use = {version for run_id in runs["run_id"] for version in versions[run_id]}
     instances = lineages.instances(in_use)
     if len(instances) < 2:
         return {}
     results: dict[Version, set[Hashable]] = defaultdict(set)
+    cases: dict[Version, set[str]] = defaultdict(set)
     for run in _describe(runs):
         for version in versions[run.id] if run.is_completed else ():
+            cases[version].add(run.case)
             other_code = tuple(other.code for other in versions[run.id] if other != version)
             results[version].add((run.settings, other_code, run.seed))
 
@@ -67,8 +72,9 @@ def shown_hashes(runs: pd.DataFrame, versions: _Versions, lineages: Lineages) ->
     for version in instances:
         lacking = (model for model in models if model.results.isdisjoint(results[version]))
         matches = [model for model in lacking if lineages.is_same_model(model.first, version)]
+        matches = [model for model in matches if model.cases == cases[version]] or matches
         if not matches:
-            models.append(_Model(version, results[version]))
+            models.append(_Model(version, results[version], cases[version]))
         elif len(matches) == 1:
             shown[version] = matches[0].first.code
             matches[0].results |= results[version]
@@ -102,11 +108,12 @@ def find(runs: pd.DataFrame, versions: _Versions, shown: Mapping[Version, str]) 
     in_use = {version for run_id in runs["run_id"] for version in versions[run_id]}
     if len({(version.slot, version.class_name) for version in in_use}) == len(in_use):
         return []
-    hashes: dict[tuple[Hashable, str], dict[str, str]] = defaultdict(dict)
+    hashes: dict[Hashable, dict[str, str]] = defaultdict(dict)
     examples = {}
     for run in _describe(runs):
         for version in versions[run.id]:
-            hashes[run.settings, version.slot][run.id] = shown.get(version, version.code)
-            examples[run.settings, version.slot] = version
+            key = (run.settings, run.case, version.slot)
+            hashes[key][run.id] = shown.get(version, version.code)
+            examples[key] = version
     groups = (Variants(examples[key], by_run) for key, by_run in hashes.items())
     return [group for group in groups if len(set(group.hashes.values())) > 1]

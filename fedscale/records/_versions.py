@@ -105,6 +105,8 @@ class Use:
     """The place of each of the `hashes` in its history. Releases before 0.9 did not store it."""
     project: str = ""
     """A hash of the working directory. Releases before 0.12 stored it only for files."""
+    directory: str = ""
+    """A hash of that directory's path from the parent of the results folder; "" outside it."""
     sources: list[str] = field(default_factory=list)
     """For a warm start, the IDs of the runs whose weights it reads."""
     source_digests: list[str] = field(default_factory=list)

@@ -261,6 +261,15 @@ def test_tuned_sweeps_add_up_and_know_their_code(project, capsys, monkeypatch):
 
 
 @pytest.mark.slow
+def test_cleaning_keeps_the_run_of_a_grid_that_lost_a_search(project):
+    for options in ("", "--search optuna --num-samples 2"):
+        assert sweep(f"fedavg local.lr=1e-2,0.1 --seeds 0 {options}") == 0
+    assert sorted(fs.load("results/main", "runs")["trial"]) == [1, 2]
+    assert fedscale("runs clean --yes") == 0
+    assert len(checkpoint.saved_runs("results", "main")) == 2
+
+
+@pytest.mark.slow
 def test_cleaning_a_race_keeps_all_seeds_of_its_winner(project):
     assert sweep("fedavg --tune 2 --tuner race --seeds 0") == 0
     assert fedscale("runs clean --yes") == 0

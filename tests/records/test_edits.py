@@ -87,14 +87,16 @@ def test_an_edited_constant_is_found_behind_any_import(statement):
     assert _edits.is_edit(use_of(script, CONSTANTS), use_of(script, edited))
 
 
-def save(model, seed=0, status="completed", method="fedavg", sweep="s"):
+def save(
+    model, seed=0, status="completed", method="fedavg", sweep="s", results="results", **settings
+):
     """Store a command, its run and a checkpoint without training."""
-    config = fs.preset(method, backbone=model, seed=seed)
-    with recording(f"results/{sweep}", [config], lambda: [config.run_id]):
+    config = fs.preset(method, backbone=model, seed=seed, **settings)
+    with recording(f"{results}/{sweep}", [config], lambda: [config.run_id]):
         content = json.loads(config.json_text())
         row = records.run_record(content, run_id=config.run_id, status=status)
-        store.write_run("results", sweep, row)
-    files.write_bytes(f"results/{sweep}", f"_state/{config.run_id}.safetensors", b"weights")
+        store.write_run(results, sweep, row)
+    files.write_bytes(f"{results}/{sweep}", f"_state/{config.run_id}.safetensors", b"weights")
     return config
 
 
@@ -135,6 +137,14 @@ def test_an_instance_that_fits_two_models_joins_neither():
     for seed in [0, 1, 0, 1, 2, 3]:
         save(nn.Linear(20, 20), seed)
     assert hashes_by_seed()[0] == [[0, 1], [0, 1], [2], [3]]
+
+
+def test_cases_tell_alternating_instances_apart():
+    for seed in range(2):
+        for case in ("scratch", "pretrained"):
+            save(nn.Linear(20, 20), seed, case=case)
+    assert hashes_by_seed() == ([[0, 1], [0, 1]], "")
+    assert fs.load("results/s", "runs").groupby("case")["backbone.code"].nunique().max() == 1
 
 
 @pytest.mark.slow
@@ -298,6 +308,24 @@ def test_files_with_one_name_are_no_versions_of_each_other(first, second):
     write_model(second, MODEL.replace("0.25", "0.5"))
     configs = [save(f"{path}:make") for path in (second, first)]
     assert statuses("results/s", *configs) == "current current"
+
+
+def test_equal_paths_from_two_directories_are_two_files(monkeypatch):
+    write_model("mine.py")
+    write_model("lab/mine.py", MODEL.replace("0.25", "0.5"))
+    ours = save("mine.py:make")
+    monkeypatch.chdir("lab")
+    theirs = save("mine.py:make", results="../results")
+    assert statuses("../results/s", ours, theirs) == "current current"
+
+
+@pytest.mark.slow
+def test_an_edit_is_found_in_a_moved_project(project, monkeypatch):
+    write_model("mine.py")
+    old = save("mine.py:make")
+    monkeypatch.chdir(project.rename(project.with_name("moved")))
+    write_model("mine.py", MODEL.replace("0.25", "0.5"))
+    assert statuses("results/s", old, save("mine.py:make")) == "superseded current"
 
 
 def test_an_edit_is_found_from_another_working_directory(project, monkeypatch):

@@ -80,7 +80,7 @@ class Project:
         (loser,) = fs.load("results/s", "runs").query(f"trial != {best}")["run_id"]
         before = set(Path("results").glob("*/_state/*.safetensors"))
         assert fedscale("runs clean --yes") == 0
-        assert [path.stem for path in before if not path.exists()] == [loser]
+        assert [path.stem.partition("~")[0] for path in before if not path.exists()] == [loser]
 
     def remove_superseded(self):
         superseded = self.stored.keys() - self.shown()

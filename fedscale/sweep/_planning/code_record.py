@@ -20,7 +20,10 @@ from fedscale.sweep.plan import Plan
 @contextmanager
 def record(plan: Plan) -> Iterator[None]:
     """Return the context in which a plan trains. No completed run may have been skipped yet."""
-    with recording(plan.folder, plan.every, lambda: plan.run_ids, _experiment(plan)):
+    is_grid = not (plan.request.tune or plan.space)
+    with recording(
+        plan.folder, plan.every, lambda: plan.run_ids, _experiment(plan), is_grid=is_grid
+    ):
         try:
             yield
         finally:
