@@ -50,6 +50,7 @@ def open_tab(browser, address, width=1280, scheme="light"):
         tab.on("pageerror", lambda error: errors.append(str(error)))
         tab.on("console", lambda log: errors.append(log.text) if log.type == "error" else None)
         tab.on("request", lambda sent: errors.append(sent.url) if is_remote(sent.url) else None)
+        tab.set_default_timeout(180_000)  # Plotly is slow to start beside other test processes.
         tab.goto(address)
         assert tab.evaluate("document.documentElement.scrollWidth") <= width, address
         yield tab
