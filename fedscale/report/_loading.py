@@ -69,6 +69,7 @@ def load(
         [2]
     """
     from fedscale.report._results import _final_table, _short_view  # They import pandas.
+    from fedscale.report.tuning import _with_one_spelling
 
     filters = dict(where or {})
     mentions_references = not filters.keys().isdisjoint(["label", _final_table.REFERENCE])
@@ -90,13 +91,17 @@ def load(
             f"table={table!r}: there is no result table of that name; choose from "
             f"{', '.join(SCHEMAS)}, {_final_table.NAME}"
         )
+    doubts: list[str] = []
     if {*wanted_kinds} == {False}:
-        select = partial(_with_swept_references, select)
+        select = partial(_with_swept_references, select, doubts)
     read = partial(_user_tables.read, select=select, where=filters, replaced=replaced)
     if isinstance(path_or_uri, list | tuple):
         rows, notes = _read_several(path_or_uri, read)
     else:
         rows, notes = read(cast("Place", path_or_uri))
+    notes += doubts
+    if table == _final_table.NAME and not replaced:
+        rows = _with_one_spelling(rows).reset_index(drop=True)
     if short or table == _final_table.NAME:
         places = path_or_uri if isinstance(path_or_uri, list | tuple) else [path_or_uri]
         rows = _short_view.arranged(rows, cast("Sequence[Place]", places), filters, short)
@@ -109,19 +114,26 @@ def load(
             "the column reference marks the sweep's references; read the logged value of that "
             "name from the column reference_metric"
         )
-    for note in notes:
+    for note in dict.fromkeys(notes):
         warnings.warn(note, stacklevel=4)  # The decorator adds two frames.
     return rows
 
 
 def _with_swept_references(
-    select: _user_tables.Selector, sweep: _current.StoredSweep, where: Mapping[str, Any]
+    select: _user_tables.Selector,
+    doubts: list[str],
+    sweep: _current.StoredSweep,
+    where: Mapping[str, Any],
 ) -> pd.DataFrame:
     """Select rows, in which the references that are also points of the grid have that role."""
     from fedscale.report._results import _final_table, _roles
 
-    rows = select(sweep, where)
+    # The role gives a run its case, so that filter must wait.
+    later = {key: where[key] for key in where if key == "case" and key in sweep.runs}
+    rows = select(sweep, {key: where[key] for key in where if key not in later})
+    doubts += _roles.doubts(sweep.folder, rows)
     rows = _roles.as_swept(rows, _roles.swept_references(sweep.folder, rows))
+    rows = _user_tables.filtered(rows, "runs", later)
     if select is _final_table.select:
         rows[_final_table.REFERENCE] = rows["label"] != ""
     return rows

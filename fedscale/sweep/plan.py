@@ -408,7 +408,7 @@ class Plan:
         """Tell the reports which of the labelled runs are also points of the grid."""
         cases = self.progress.swept_references
         swept = {run_id: cases[label] for run_id, label in self.labels.items() if label in cases}
-        _swept_references.add(self.folder, swept)
+        _swept_references.add(self.folder, swept, even_if_empty=bool(self.sweep.references))
 
     def _relabel_reused(self, saved_runs: pd.DataFrame, console: Console) -> None:
         """Give reused runs this sweep's label and case (scenario name), if they had others."""

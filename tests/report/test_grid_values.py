@@ -27,8 +27,14 @@ def declare(folder, case=""):
     _swept_references.add(folder, dict.fromkeys(run_ids, case))
 
 
+@pytest.mark.filterwarnings("error::UserWarning")
 def test_a_reference_outside_the_grid_has_one_role(tmp_path):
     folder = write_with_reference(tmp_path)
+    with pytest.warns(UserWarning, match="'default' is left out, but may also be a point"):
+        fs.effects(folder)
+    with pytest.warns(UserWarning, match="'default' is left out, but may also be a point"):
+        fs.load(folder, "final", {"reference": False})
+    _swept_references.add(folder, {}, even_if_empty=True)
     assert fs.effects(folder)["effect"].tolist() == pytest.approx([0.05])
     assert set(fs.load(folder, "final", {"reference": False})[EPS]) == {0.2, 0.4}
 
@@ -42,6 +48,8 @@ def test_a_reference_in_the_grid_has_both_roles(tmp_path):
     assert not swept["reference"].any()
     assert fs.load(folder, "final", {"reference": True})[EPS].tolist() == [0.1] * 3
     assert len(fs.load(folder, "runs")) == 9
+    table = fs.compare(tmp_path, columns=EPS, values="accuracy,seconds").to_frame()
+    assert table["accuracy"].loc["D-FROST"].tolist() == pytest.approx([30, 60, 65])
 
     rounds, runs = _roles.in_both_roles(folder, fs.load(folder), fs.load(folder, "runs"))
     axes = figures.sweep_curve(rounds, EPS, runs=runs).axes[0]
@@ -54,6 +62,7 @@ def test_a_reference_has_the_case_of_its_grid_point(tmp_path):
     grids.write(tmp_path, {EPS: 0.2, "case": "large"}, 0, 0.5)
     declare(tmp_path / "s", "small")
     assert set(fs.load(tmp_path / "s", where={"reference": False})["case"]) == {"small", "large"}
+    assert len(fs.load(tmp_path / "s", "final", {"reference": False, "case": "small"})) == 1
     assert fs.effects(tmp_path / "s")["effect"].abs().tolist() == pytest.approx([0.2])
 
 
@@ -84,8 +93,8 @@ def test_where_finds_computed_values_as_they_are_printed(tmp_path):
 
     assert [*map(found, (0.3, 0.03162, 0.7))] == [[value] for value in computed]
     assert found(computed) == sorted(computed)
-    assert found(1) == []
-    assert len(fs.compare(tmp_path, rows=EPS, where={EPS: 0.3}).to_frame()) == 1
+    assert found(1) == [] and found(0.031623) == [10**-1.5]
+    assert len(fs.compare(tmp_path, rows=EPS, where={EPS: [0.3, 0.03162]}).to_frame()) == 2
 
 
 def test_two_spellings_of_a_value_share_a_row(tmp_path):
@@ -94,7 +103,8 @@ def test_two_spellings_of_a_value_share_a_row(tmp_path):
     folder = tmp_path / "s"
     table = tuning.comparison_table(folder, fs.load(folder), fs.load(folder, "runs"))
     assert table[[EPS, "runs"]].to_numpy().tolist() == [[0.2, 1], [0.3, 3]]
-    grids.write(tmp_path, {EPS: 0.7 - 0.4}, 3, 0.5, sweep="other")
+    assert sorted(fs.load(folder, "final", {EPS: 0.3})["seed"]) == [0, 1, 2]
+    grids.write(tmp_path, {EPS: float(np.float32(0.3))}, 3, 0.5, sweep="other")
     assert fs.compare(tmp_path, rows=EPS).to_frame("seeds").iloc[:, 0].tolist() == [1, 4]
 
 

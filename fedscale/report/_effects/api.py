@@ -60,10 +60,14 @@ def effects(
         del filters["reference"]
 
     def of_scale() -> list[tuple[str, SweepEffects]]:
-        runs = _user_tables.filtered(_scales.load(path_or_uri, "runs"), "runs", filters)
+        runs = _scales.load(path_or_uri, "runs")
+        cases = _roles.swept_references(path_or_uri, runs)
+        for note in _roles.doubts(path_or_uri, runs):
+            warnings.warn(note, stacklevel=4)
+        runs = _user_tables.filtered(_roles.as_swept(runs, cases), "runs", filters)
         if runs.empty:
             return []
-        rounds = _scales.load(path_or_uri)
+        rounds = _roles.as_swept(_scales.load(path_or_uri), cases)
         rounds = rounds[rounds["run_id"].isin(runs["run_id"])]
         return [(_scales.name(), of_results(path_or_uri, rounds, runs))]
 

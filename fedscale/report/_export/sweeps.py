@@ -11,6 +11,7 @@ from __future__ import annotations
 import difflib
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
@@ -30,7 +31,7 @@ from fedscale.records.keys import OPTIONAL_SLOTS, fill_added_settings, selector_
 from fedscale.records.tuning import Selection
 from fedscale.report import _objective, differences, legends, sequential, tables, tuning
 from fedscale.report._export import citations
-from fedscale.report._results import _order
+from fedscale.report._results import _order, _roles
 from fedscale.report._sweep_names import recorded_sweeps
 from fedscale.report._table import markup
 
@@ -292,10 +293,15 @@ def _runs(sweep: str, table: pd.DataFrame, folder: files.Place) -> Iterator[Run]
     # This maps the ID of each tuned run to its `Run.selection` and `Run.inherited_from`.
     origins = tuning.origins(folder, table)
     tuned = tuning._whole_selections(folder, origins)
+    cases = _roles.swept_references(folder, table)
     for record, name in zip(table.to_dict("records"), tables.run_names(table), strict=True):
         settings = _run_settings(record, name, sweep)
         selection, inherited_from = origins.get(record["run_id"], (None, ""))
-        yield Run(record, settings, selection, inherited_from, record["run_id"] in tuned)
+        run = Run(record, settings, selection, inherited_from, record["run_id"] in tuned)
+        yield run
+        if run.id in cases:  # This reference is also a point of the grid.
+            as_swept = {"method": record["method"], "case": cases[run.id]}
+            yield replace(run, row=record | {"label": ""}, settings=settings | as_swept)
 
 
 def _run_settings(record: Mapping[Any, Any], display_name: str, sweep: str) -> dict[str, Any]:
@@ -356,13 +362,18 @@ def _select(runs: Sequence[Run], key: str, wanted: Sequence[Any]) -> list[Run]:
     """Keep the runs whose setting `key` is one of `wanted`, and those that lack the setting."""
     present = [*dict.fromkeys(run.settings[key] for run in runs if key in run.settings)]
     # `matches` compares a value with the user's word for it, such as 0.01 with "1e-2".
+    kept = []
     for word in wanted:
-        if not any(matches(value, word) for value in present):
+        found = [value for value in present if matches(value, word)]
+        with suppress(TypeError, ValueError):  # The word may be no number.
+            floats = [value for value in present if isinstance(value, float)]
+            found = found or _rounding.meant(float(word), floats)
+        if not found:
             raise ConfigError(
                 f"{key}={word}: no run has this value; choose from "
                 f"{', '.join(map(str, present[:20]))}"
             )
-    kept = [value for value in present if any(matches(value, word) for word in wanted)]
+        kept += found
     return [run for run in runs if key not in run.settings or run.settings[key] in kept]
 
 

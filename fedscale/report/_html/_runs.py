@@ -16,7 +16,7 @@ from fedscale.records import _baselines, files
 from fedscale.report import legends
 from fedscale.report._html._topologies import MAX_NODES, Sites, topologies
 from fedscale.report._html._values import is_missing, json_value
-from fedscale.report._results import _finals
+from fedscale.report._results import _finals, _roles
 from fedscale.report.tables import _options, run_names
 
 SECONDS = ["train_seconds", "merge_seconds", "measure_seconds"]
@@ -91,6 +91,7 @@ def runs_data(
     num_until_best = _finals.until_best(evaluated)["run_id"].value_counts().to_dict()
     client_scores = _client_scores(clients, score_name)
     networks = topologies(place, runs, sites)
+    cases = _roles.swept_references(place, runs)
 
     # A run's name is its label if it is a baseline, and otherwise its method.
     named_runs = runs.assign(name=run_names(runs)).to_dict("records")
@@ -125,6 +126,9 @@ def runs_data(
                 "network": networks.get(run_id),
             }
         )
+        if run_id in cases:  # This reference is also a point of the grid.
+            method = legends._printed(legends.name(run["method"]))
+            entries[-1]["as_swept"] = {"name": method, "case": json_value(cases[run_id])}
     return entries
 
 

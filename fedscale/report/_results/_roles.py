@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import numpy as np
 import pandas as pd
 
 from fedscale.records import _current, _trials, files
@@ -19,25 +18,43 @@ def swept_references(folder: files.Place, records: pd.DataFrame) -> Mapping[str,
     """Return the case of each such run, which is "" in a sweep without cases, by run ID."""
     if records["label"].eq("").all():
         return {}
-    return _swept_references.read(folder) or dict.fromkeys(_filling_holes(folder), "")
+    if _swept_references.is_declared(folder):
+        return _swept_references.read(folder)
+    return {run_id: "" for run_id, is_certain in _candidates(folder).items() if is_certain}
 
 
-def _filling_holes(folder: files.Place) -> list[str]:
-    """Find the references whose every value the grid has, in a folder that does not list them."""
-    runs = _current.load(folder, "runs")
-    if _has_cases(runs) or _trials.COLUMN in runs:  # Neither has every combination of its values.
+def doubts(folder: files.Place, records: pd.DataFrame) -> list[str]:
+    """Warn of the references that may be points of the grid, in a folder that does not tell."""
+    if records["label"].eq("").all() or _swept_references.is_declared(folder):
         return []
+    run_ids = [run_id for run_id, is_certain in _candidates(folder).items() if not is_certain]
+    return [
+        f"the reference {label!r} is left out, but may also be a point of the grid; repeat the "
+        "sweep's command with --no-train to record whether it is"
+        for label in records.loc[records["run_id"].isin(run_ids), "label"].unique()
+    ]
+
+
+def _candidates(folder: files.Place) -> dict[str, bool]:
+    """Return whether the grid has all values of each reference that may be one of its points."""
+    runs = _current.load(folder, "runs")
     is_swept = runs["label"] == ""
+    # Neither cases nor a search have every combination of their values.
+    is_plain_grid = not (_has_cases(runs) or _trials.COLUMN in runs)
     named_values = _order.read(folder)
-    run_ids = []
+    keys = setting_columns(runs)
+    found = {}
     for method, references in runs[~is_swept].groupby("method"):
         swept = runs[is_swept & (runs["method"] == method)]
-        is_in_grid = [
-            references[key].isin(swept[key]) | references[key].isin(named_values.get(key, []))
-            for key in setting_columns(runs)
-        ]
-        run_ids += references.loc[np.all(is_in_grid, axis=0), "run_id"].tolist()
-    return run_ids
+        known = {key: [*swept[key].unique(), *named_values.get(key, [])] for key in keys}
+        is_new = pd.DataFrame({key: ~references[key].isin(known[key]) for key in keys})
+        is_fixed = swept[keys].nunique(dropna=False) < 2
+        # A grid of two values, one of which is the reference, seems to have a fixed setting.
+        is_possible = is_new.loc[:, is_fixed].sum(axis=1) <= int(is_fixed.all())
+        is_possible |= swept.empty and method in named_values.get("method", [])
+        is_certain = ~is_new.any(axis=1) & is_plain_grid
+        found |= is_certain.set_axis(references["run_id"])[is_possible.to_numpy()].to_dict()
+    return found
 
 
 def as_swept(records: pd.DataFrame, cases: Mapping[str, str]) -> pd.DataFrame:

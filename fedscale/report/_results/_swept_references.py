@@ -22,11 +22,18 @@ def read(folder: files.Place) -> dict[str, str]:
         return {}
 
 
-def add(folder: files.Place, case_by_run_id: Mapping[str, str]) -> None:
+def is_declared(folder: files.Place) -> bool:
+    """Return whether a sweep has listed these runs, which releases before 0.12 did not."""
+    return bool(_revisions.read(folder, NAME))
+
+
+def add(
+    folder: files.Place, case_by_run_id: Mapping[str, str], *, even_if_empty: bool = False
+) -> None:
     """Declare further runs. The earlier ones stay, because they stay in the sweep's tables."""
-    if not case_by_run_id:
+    if not (case_by_run_id or even_if_empty):
         return
     stored = read(folder)
     declared = {**stored, **case_by_run_id}
-    if declared != stored:
+    if declared != stored or not is_declared(folder):
         _revisions.write(folder, NAME, json.dumps(declared).encode())
