@@ -6,12 +6,14 @@ import runpy
 import shutil
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from torch import nn
 
 import fedscale as fs
 from fedscale.config._recording import recording
+from fedscale.identity._definitions import SourceText
 from fedscale.identity._snapshot import take_snapshot
 from fedscale.records import _edits, _selection_updates, checkpoint, files, store, tuning
 from fedscale.records._versions import Use, Version
@@ -270,9 +272,13 @@ for seed in {seeds}:
 
 @pytest.mark.slow
 def test_instances_from_an_edited_function_are_not_pooled():
+    of_all_definitions = SourceText.of_all_definitions
     for shift, seeds in [(0, [0, 1]), (0, [2]), (0.01, [3, 4])]:
         Path("train.py").write_text(BUILDER.format(shift=shift, seeds=seeds))
-        runpy.run_path("train.py", {"save": save}, run_name="__main__")
+        with mock.patch.object(SourceText, "of_all_definitions", autospec=True) as parse:
+            parse.side_effect = of_all_definitions
+            runpy.run_path("train.py", {"save": save}, run_name="__main__")
+        assert parse.call_count == 1, "a script is analysed once for all of its instances"
     assert hashes_by_seed()[0] == [[0, 1, 2], [3, 4]]
 
 
