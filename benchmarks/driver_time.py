@@ -8,6 +8,9 @@ added to each request to SeaweedFS. The serial time is what the scheduling threa
 
 The simulation replays the measured times in order: a worker whose run has ended waits until the
 driver has served it. It omits the growth of Ray Tune's own work with the number of workers.
+
+With version 0.9 on 2 cores of a 2.0 GHz Xeon, the serial time was 0.044 s per run, and at most
+0.7 s at once.
 """
 
 from __future__ import annotations

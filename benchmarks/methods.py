@@ -4,8 +4,9 @@ Command: python benchmarks/methods.py [METHOD ...] [--export FOLDER]
 
 10 clients hold 80 to 480 Fashion-MNIST images each, with Dirichlet(0.3) class proportions, and are
 scored on a held-out quarter of them. Every client trains a 784-100-10 network in each of 10 rounds,
-for one epoch of SGD with batches of 10. All batches are full, so it does not matter whether a
-library drops a smaller last one. Times are CPU seconds of whole runs on one thread, after imports.
+for one epoch of SGD at a rate of 0.01 with batches of 10. All batches are full, so it does not
+matter whether a library drops a smaller last one. Times are CPU seconds of whole runs on one
+thread, after imports.
 
 `--export` writes each seed's samples and initial weights to FOLDER/SEED.npz instead of training.
 """

@@ -4,6 +4,19 @@ python benchmarks/site_metrics.py OTHER/.venv/bin/python
 
 Each run has a process of its own, and the two checkouts alternate. The times are CPU seconds of the
 run without imports, and the memory is the peak of the process.
+
+By default, FedAvg trains an MLP on 1,000 sites of 100 rows, and records the ROC AUC after each of
+20 rounds. These are the ratios to version 0.9, which computes only the pooled value, on 2 busy
+cores of an AMD EPYC:
+
+- Without options, the time is 0.93 and the memory 1.01.
+
+- With `--sites 10000 --rounds 5 --repeats 1`, they are 1.13 and 1.00.
+
+- With `--method local_only --rounds 10 --eval-every 10 --repeats 1`, they are 0.94 and 1.00.
+
+- With `--metric cohen_kappa_score --eval-every 10 --repeats 1`, the memory is 1.01.
+  docs/results/performance.md has the time, which is far higher.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ rates with 4 seeds. The runs of one further rate have diverged. Each step runs i
 its time excludes the imports. `plan` is a dry run in an empty folder, and `resume` repeats the
 whole command without its report. `watch` is one refresh after 32 further runs have started.
 `--against` takes turns with another release, except for the table `final`.
+
+With 10,000 runs on a 2.0 GHz Xeon, the table `final` costs about as much as `fs.load`, and `watch`
+half as much. docs/results/performance.md has the other steps.
 """
 
 from __future__ import annotations
