@@ -391,9 +391,9 @@ def _run_counts(plan: Plan, pending: Sequence[RunConfig]) -> Counter[str]:
     run_counts = Counter(_cost_key(config) for config in counted(pending, "estimating time"))
     if not plan.space:
         return run_counts
-    # A search adds runs whose configurations are not known yet. They are divided
-    # evenly among the examples that come from the search space rather than from `pending`. With 30
-    # such runs and three such examples, each example counts ten times.
+    # The configurations of a search's runs are not known yet. The runs are divided evenly among the
+    # examples that come from the search space rather than from `pending`. With 30 such runs and
+    # three such examples, each example counts ten times.
     search_keys = _examples(plan, pending).keys() - run_counts.keys()
     for key in search_keys:
         run_counts[key] = round(_num_remaining_trial_runs(plan) / len(search_keys))

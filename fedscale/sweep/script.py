@@ -117,8 +117,7 @@ def _argument_lines(plan: Plan) -> list[str]:
 def _typed_settings(plan: Plan) -> dict[str, Any]:
     """Return each setting's value in the first run that has it, with its type instead of text."""
     # A run has only the settings of its own components, so a single run is not enough.
-    # `plan.base` is the first method without swept values. `plan.space` is None unless the sweep is
-    # a search, and its examples cover every method and component that the search can choose.
+    # A search's examples cover every method and component that it can choose.
     search_runs = plan.space.examples() if plan.space else []
     grid_runs = [config for config, _label in plan.grid]
     settings: dict[str, Any] = {}

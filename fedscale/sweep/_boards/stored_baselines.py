@@ -156,7 +156,6 @@ def _with_sweep_conditions(plan: Plan, runs: list[dict[str, Any]]) -> list[dict[
     The same data and model can have other paths on this machine. A report would then treat the
     stored runs and the sweep's own runs as different experiments.
     """
-    # `plan.base` is the configuration of the sweep's first method, without any swept values.
     base_config = json.loads(plan.base.json_text())
     shared_fields = {field: value for field, value in base_config.items() if is_condition(field)}
     # "overridden" lists the settings in which a run departs from its benchmark. A stored baseline
