@@ -65,7 +65,8 @@ from fedscale.heads.base import Head
 from fedscale.identity.portable import PortableModel
 from fedscale.local.base import Local
 from fedscale.local.optimizers import Optimizer
-from fedscale.merge.base import Merge, _how_to_get_prompts
+from fedscale.merge._prompt_advice import how_to_get_prompts
+from fedscale.merge.base import Merge
 from fedscale.metrics._component import Metric
 from fedscale.models.base import Backbone, Prompts
 from fedscale.models.lora import LoRA
@@ -690,7 +691,7 @@ def _reject_unused_components(
         name, value = next(iter(settings.items()), choice)
         remedy = "remove this setting or choose another method"
         if slot == "prompts":
-            remedy = f"{_how_to_get_prompts(run.backbone)}, or remove this setting"
+            remedy = f"{how_to_get_prompts(run.backbone)}, or remove this setting"
         raise ConfigError(
             f"{slot}.{name}={value}: a run with {cause.as_setting} has no use for {slot} "
             f"settings; {remedy}"

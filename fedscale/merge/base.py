@@ -7,8 +7,9 @@ group of receivers has received, and a `Payload` is a dict of tensors with a row
 
 from __future__ import annotations
 
-from typing import ClassVar, Literal, get_args
+from typing import ClassVar, Literal
 
+from fedscale.merge._prompt_advice import how_to_get_prompts
 from fedscale.part import Near, Part, RunSettings, Step
 from fedscale.payload import Payload
 
@@ -77,7 +78,7 @@ def require_prompts(part: Merge, run: RunSettings, server: bool = False) -> None
     if run.prompts is None:
         raise ValueError(
             f"{part.as_setting}: this rule aggregates prompts, but {run.backbone.display_name} has "
-            f"none; {_how_to_get_prompts(run.backbone)}, or choose a method that averages whole "
+            f"none; {how_to_get_prompts(run.backbone)}, or choose a method that averages whole "
             "models, such as fedavg or dpsgd"
         )
     if not run.prompts.count:
@@ -91,14 +92,6 @@ def require_prompts(part: Merge, run: RunSettings, server: bool = False) -> None
             f"{part.as_setting}: this aggregation rule needs regime.name={supported_protocols}; "
             f"with regime.name={run.regime.display_name}, use merge.name=mean"
         )
-
-
-def _how_to_get_prompts(backbone: Part) -> str:
-    """Return the remedy for a run that needs prompts, but whose model `backbone` has none."""
-    train_field = type(backbone).model_fields.get("train")
-    if train_field and "prompts" in get_args(train_field.annotation):
-        return "for a transformer, set backbone.train=prompts"
-    return "use a transformer, such as backbone.name=skills"
 
 
 def require_stateless_training(part: Merge, run: RunSettings) -> None:
