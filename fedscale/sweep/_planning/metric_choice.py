@@ -41,7 +41,7 @@ class _Plan(Protocol):
 
     @property
     def base(self) -> RunConfig:
-        """The first method's configuration without any swept values."""
+        """The plan's base configuration."""
 
     @property
     def space(self) -> Space | None:
