@@ -56,12 +56,11 @@ class Head(Part):
     def check(self, run: RunSettings) -> None:
         """Reject backbones that do not provide frozen features when the head needs them."""
         if self.from_statistics and not run.backbone.frozen:
-            compatible_settings = ["head.name=trained"]
-            if hasattr(run.backbone, "train"):  # The setting `backbone.train` can freeze it.
-                compatible_settings.append("backbone.train=head")
+            can_freeze = hasattr(run.backbone, "train")
+            remedy = "backbone.train=head" if can_freeze else "backbone.name=nano"
             raise ValueError(
                 f"{self.as_setting}: this closed-form classifier needs a frozen backbone, not "
-                f"{run.backbone.display_name}; use {' or '.join(compatible_settings)}"
+                f"{run.backbone.display_name}; use {remedy}"
             )
         # `run.prompts` is None unless the backbone is a frozen transformer.
         if self.normalise and run.prompts is None:

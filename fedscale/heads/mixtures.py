@@ -37,6 +37,8 @@ TRAIN = 2
 Mixtures = NDArray[np.float64]
 """(K, J, 2d + 1) per client: for every class and component its mass n_c·π, mean, variances."""
 
+_RESCALE = "scale the inputs down or, with a frozen transformer, use head.normalise=True"
+
 
 def fit(
     h: Tensor | NDArray[np.floating],
@@ -94,8 +96,7 @@ def fit(
             except ValueError as error:
                 raise ValueError(
                     f"the Gaussian mixture of client {client}, class {label} cannot be fitted to "
-                    f"features as large as {np.abs(class_features).max():.3g}; use "
-                    "head.normalise=True to scale them to unit norm"
+                    f"features as large as {np.abs(class_features).max():.3g}; {_RESCALE}"
                 ) from error
         mass = len(class_features) * model.weights_
         mixtures[label] = np.column_stack((mass, model.means_, model.covariances_))
@@ -137,8 +138,7 @@ def sample(sent: NDArray[np.floating], *, seed: int) -> tuple[Tensor, Tensor]:
     sampled = np.concatenate(features)
     if np.abs(sampled).max() > np.finfo(np.float32).max:
         raise ValueError(
-            "features sampled from the clients' Gaussian mixtures overflow float32; use "
-            "head.normalise=True to scale the features to unit norm"
+            f"features sampled from the clients' Gaussian mixtures overflow float32; {_RESCALE}"
         )
     return torch.from_numpy(sampled.astype(np.float32)), torch.tensor(labels)
 
@@ -173,7 +173,7 @@ def train_head(h: Tensor, y: Tensor, num_classes: int, *, seed: int) -> tuple[Te
     if not all(value.isfinite().all() for value in params.values()):
         raise ValueError(
             "the classifier head overflows when it is trained on features as large as "
-            f"{float(h.abs().max()):.3g}; use head.normalise=True to scale them to unit norm"
+            f"{float(h.abs().max()):.3g}; {_RESCALE}"
         )
     return params["weight"], params["bias"]
 

@@ -356,7 +356,7 @@ def body_and_head(model: nn.Module) -> tuple[dict[str, Tensor], dict[str, Tensor
         if not any(value.requires_grad for value in part.values()):
             raise ValueError(
                 f"the model has no trainable parameters {place} its output layer; use a model with "
-                "a hidden layer, such as backbone.name=mlp, and train both"
+                "a hidden layer, such as backbone.name=mlp with backbone.train=all"
             )
     return body, head
 

@@ -140,7 +140,7 @@ def test_closed_form_head_on_a_timm_model(method):
 
 
 def test_heads_in_closed_form_need_a_linear_last_layer():
-    with pytest.raises(ConfigError, match=r"needs a frozen backbone.*or backbone.train=head"):
+    with pytest.raises(ConfigError, match=r"needs a frozen backbone.*use backbone.train=head"):
         fs.preset("afl", **{**TIMM, "backbone.train": "all"})
     odd = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(784, 10, bias=False))
     keys = {key: value for key, value in TIMM.items() if key[:9] != "backbone."}

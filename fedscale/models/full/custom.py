@@ -89,9 +89,10 @@ class ModuleBackbone(Backbone):
     def check(self, run: RunSettings) -> None:
         """Raise a ValueError if `backbone.rank` is changed without `backbone.train=lora`."""
         if self.train != "lora" and self.rank != type(self).model_fields["rank"].default:
+            # Methods that freeze the model, such as prompt tuning, cannot switch to LoRA.
+            remedy = "remove it" if self.frozen else "set backbone.train=lora or remove it"
             raise ValueError(
-                f"backbone.rank={self.rank}: this setting applies only to LoRA; set "
-                "backbone.train=lora or remove it"
+                f"backbone.rank={self.rank}: this setting applies only to LoRA; {remedy}"
             )
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:

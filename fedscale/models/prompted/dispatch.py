@@ -15,7 +15,7 @@ from fedscale.models.specs import BackboneSpec
 
 _TOLERANCES = {torch.float32: 0.01, torch.bfloat16: 0.25}
 """The relative error of a transformer's features that rounding can explain."""
-_WITHOUT_PROMPTS = "use the method fedavg with backbone.train=all"
+_WITHOUT_PROMPTS = "a method without prompts, such as afl or fedavg with backbone.train=head"
 
 
 def with_prompts(module: Any, spec: BackboneSpec, precision: str, device: str) -> Any:

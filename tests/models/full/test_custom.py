@@ -596,7 +596,7 @@ REFUSED = [
     ("net.py:wide backbone.train=lora backbone.init=per_client", "use backbone.init=shared"),
     (
         "net.py:wide head.name=ridge regime.participation=1 regime.average=uniform",
-        "needs a frozen backbone, not net.py:wide; use head.name=trained",
+        "needs a frozen backbone, not net.py:wide; use backbone.train=head",
     ),
     ("net.py:wide merge.name=ot", "aggregates prompts, but net.py:wide has none"),
     ("net.py:wide merge.name=dense", "needs .*backbone.name=cnn"),
