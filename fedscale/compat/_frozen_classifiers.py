@@ -17,15 +17,22 @@ if TYPE_CHECKING:
     from fedscale.models.full.stacked import Stacked
     from fedscale.payload import Payload
 
+_POSSIBLE_FAULT = (
+    "An earlier release trained only this model's last layer as its head, so the scores are wrong "
+    "if the prediction combines several classifiers."
+)
+
 
 def fix(
     original: Callable[..., None], learner: Stacked, fixed: Mapping[str, Tensor], payload: Payload
 ) -> None:
     """Call `Stacked.fix`, after moving classifiers that were saved as frozen into `payload`."""
+    from fedscale.models.full._classifiers import belongs_to
+
     network = learner.network
     fixed = dict(fixed)
     for name, path in network._trained_paths.items():
-        if name in payload or path.rpartition(".")[0] not in network._other_classifiers:
+        if name in payload or not belongs_to(path, network._other_classifiers):
             continue
         # A sweep stores no frozen weights. The run's seed has drawn the same ones again.
         value = fixed.pop(path, network.module.get_parameter(path)).detach().to(learner.device)
@@ -43,18 +50,27 @@ def caveats(
 ) -> dict[str, str]:
     """Return the caveats of `original` by run ID, and one for each run of a misread model."""
     found = original(runs)
-    stored = runs.reindex(columns=["run_id", "backbone.name", "config", "versions", "warnings"])
-    is_named = stored["backbone.name"].astype(str).str.startswith(("timm:", "hf:"))
-    for run_id, name, config, versions, warnings in stored[is_named].itertuples(index=False):
+    stored = runs.reindex(columns=["run_id", "config", "versions", "warnings"])
+    for run_id, config, versions, warnings in stored.itertuples(index=False):
         if not isinstance(config, str) or not started_before("0.12.0", versions, warnings):
             continue
-        backbone = json.loads(config)["backbone"]
-        if backbone.get("code"):  # The run has a correction.
-            continue
-        if fault := _fault(name, backbone.get("train", "all"), backbone.get("weights", "")):
-            caveat = f"An earlier release {fault}, so the scores are wrong; run the command again."
+        if caveat := _caveat(json.loads(config).get("backbone")):
             found[run_id] = f"{found.get(run_id, '')} {caveat}".strip()
     return found
+
+
+def _caveat(backbone: object) -> str:
+    """Return the caveat for a stored run's `backbone.*` settings, or ""."""
+    if not isinstance(backbone, dict):
+        return ""
+    name = backbone.get("name", "")
+    train = backbone.get("train", "all")
+    has_code = bool(backbone.get("code"))  # the hash of a custom model, or a correction's label
+    if not name.startswith(("timm:", "hf:")):
+        # Reading results never runs the user's code, so the model cannot be examined.
+        return _POSSIBLE_FAULT if has_code and train in ("head", "lora") else ""
+    fault = "" if has_code else _fault(name, train, backbone.get("weights", ""))
+    return fault and f"An earlier release {fault}, so the scores are wrong."
 
 
 @lru_cache(maxsize=256)

@@ -12,9 +12,12 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.compat._corrections import CORRECTIONS
+from fedscale.compat._corrections import CORRECTIONS, _freezes_custom_body
 from fedscale.config.run import RunConfig
+from fedscale.engine import problems
+from fedscale.part import ConfigError
 from fedscale.records.provenance import started_before
+from fedscale.sweep import downloads
 
 _ARCHIVED_RELEASES = ("0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0")
 """The releases whose upgrade steps are in docs/development/upgrading-older.md."""
@@ -29,6 +32,9 @@ def reuse_warnings(planned: Collection[RunConfig], stored: Any) -> list[str]:
 
     `stored` is the sweep's `runs` table. A stored run counts if it has the same components as a
     planned run, because searches and longer runs also reuse results with other run IDs.
+
+    Raises:
+        ConfigError: the sweep would reuse a run that is known to be wrong.
     """
     # A run's package versions and warnings show which release started it.
     provenances = stored.reindex(columns=["versions", "warnings"]).to_numpy()
@@ -40,12 +46,36 @@ def reuse_warnings(planned: Collection[RunConfig], stored: Any) -> list[str]:
         if not affected:
             continue
         run_ids = sorted({run_id for run_id, _ in affected})
+        if release == "0.12.0":
+            _refuse_frozen_classifiers([run for run in planned if run.run_id in run_ids])
         causes = {cause for _, cause in affected}
         ordered_causes = [
             correction.cause for correction in CORRECTIONS if correction.cause in causes
         ]
         warnings.append(_format_warning(release, run_ids, ordered_causes))
     return warnings
+
+
+def _refuse_frozen_classifiers(reused: Sequence[RunConfig]) -> None:
+    """Raise a ConfigError if a reused run of the user's model has left a classifier untrained."""
+    by_model = {
+        (run.code("backbone"), run.backbone.model_dump_json()): run
+        for run in reused
+        if _freezes_custom_body(run)
+    }
+    for run in by_model.values():
+        if downloads.pending([run]):  # A preview must not download, and the warning remains.
+            continue
+        try:
+            learner = run.backbone.learner(run, problems.load_problem(run), "float32", "cpu")
+        except ValueError:  # Stored results remain usable where the model cannot be built.
+            continue
+        if untrained := learner.network._other_classifiers:
+            raise ConfigError(
+                f"{run.backbone.as_setting}: the stored run {run.run_id} is wrong, because an "
+                f"earlier release did not train the classifier {', '.join(untrained)}; repeat the "
+                "sweep with --fresh"
+            )
 
 
 def _affected_runs(

@@ -1,24 +1,34 @@
-"""Find the layers that compute a model's prediction, and test if a closed-form head fits them."""
+"""Find the layers that compute a model's prediction.
+
+A classifier is given by the path of a layer, or of a bare parameter as in `F.linear(x, self.w)`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from fedscale.models._modules import is_layer
-from fedscale.models.full._paths import tensor_at
-from fedscale.models.full.errors import UnsupportedModelError
 
-if TYPE_CHECKING:
-    from fedscale.models.full.network import Network
 
-_TIE_TOLERANCE = 1e-3
-"""The spread of tied predictions that counts as rounding, relative to that of distinct ones."""
+def belongs_to(path: str, classifiers: Iterable[str]) -> bool:
+    """Return whether the parameter at `path` is part of one of the classifiers."""
+    return any(f"{path}.".startswith(f"{classifier}.") for classifier in classifiers)
+
+
+def bare_matrices(module: nn.Module, classes: int) -> list[str]:
+    """Return the weight matrices outside of layers that have an axis as long as the classes."""
+    layers = [path for path, layer in module.named_modules() if path and is_layer(layer)]
+    return [
+        path
+        for path, parameter in module.named_parameters()
+        if parameter.ndim > 1 and classes in parameter.shape and not belongs_to(path, layers)
+    ]
 
 
 def has_weight_matrix(layer: nn.Module) -> bool:
@@ -44,57 +54,15 @@ def contributing_layers(
                 hooks.enter_context(hook)
         total = predict().sum()
 
-    def contributes(path: str) -> bool:
-        parameters = module.get_submodule(path).parameters()
-        trainable = [parameter for parameter in parameters if parameter.requires_grad]
+    def contributes(candidate: str) -> bool:
+        trainable = [
+            parameter
+            for path, parameter in module.named_parameters(remove_duplicate=False)
+            if parameter.requires_grad and belongs_to(path, [candidate])
+        ]
         if not (trainable and total.requires_grad):
             return False
         gradients = torch.autograd.grad(total, trainable, retain_graph=True, allow_unused=True)
         return any(gradient is not None for gradient in gradients)
 
-    return [path for path in candidates if contributes(path)]
-
-
-def check_closed_form(network: Network, x: Tensor) -> None:
-    """Raise an UnsupportedModelError unless a closed-form head determines the prediction."""
-    head = network._head_path
-    if network._other_classifiers:
-        layers = ", ".join([*network._other_classifiers, str(head)])
-        cause = f"combines the layers {layers}"
-    # Feature caching has already shown that the head alone gives the model's logits.
-    elif network._caches_features or _follows_head(network, x):
-        return
-    else:
-        cause = f"is not just the output of the layer {head}"
-    raise UnsupportedModelError(
-        f"the model's prediction {cause}, but a closed-form head fits one linear layer; choose "
-        "another model, or train the head with the method fedavg and backbone.train=head"
-    )
-
-
-@torch.no_grad()
-def _follows_head(network: Network, x: Tensor) -> bool:
-    """Return whether the prediction ranks the classes as the linear head does.
-
-    A temperature or a softmax after the head does no harm. The test chooses the head's bias so that
-    it first gives all classes of one sample the same logit, and then increasing ones.
-    """
-    head = network._head_module
-    network.set_mode(training=False, batch=len(x))
-    buffers = {
-        path: tensor_at(network.module, path).clone() for path in network._buffer_paths.values()
-    }
-    features = network.read(x)[0]
-    # The sine gives arbitrary values without drawing random numbers.
-    weight = torch.arange(head.weight.numel()).to(features).sin().view_as(head.weight)
-    weight /= 1 + features.norm()
-
-    def prediction_for(logits: Tensor) -> Tensor:
-        params = {"head.weight": weight, "head.bias": logits - weight @ features}
-        return network.call(params, buffers, x).logits[0]
-
-    classes = len(weight)
-    tied = prediction_for(features.new_ones(classes))
-    increasing = prediction_for(torch.linspace(0, 1, classes).to(features))
-    is_tied = tied.max() - tied.min() <= _TIE_TOLERANCE * (increasing[-1] - increasing[0])
-    return bool(is_tied and (increasing.diff() > 0).all())
+    return list(filter(contributes, candidates))

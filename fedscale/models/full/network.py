@@ -47,7 +47,12 @@ from fedscale.models._calling import (
 )
 from fedscale.models._client_module import same_values
 from fedscale.models._seeding import seed_rng
-from fedscale.models.full._classifiers import contributing_layers, has_weight_matrix
+from fedscale.models.full._classifiers import (
+    bare_matrices,
+    belongs_to,
+    contributing_layers,
+    has_weight_matrix,
+)
 from fedscale.models.full._paths import (
     canonical_paths,
     layer_path,
@@ -219,19 +224,22 @@ class Network:
 
     def _find_classifiers(self, x: Tensor, class_layers: Sequence[str]) -> None:
         """Find all layers that compute the prediction, and make the last of them the head."""
-        candidates = [
+        layers = [
             path
             for path in class_layers
             if path == self._head_path or has_weight_matrix(self.module.get_submodule(path))
         ]
+        candidates = [*bare_matrices(self.module, self.shape[0]), *layers]
         if len(candidates) < 2:
             return
         with preserve_rng_state(x.device):
             classifiers = contributing_layers(
                 self.module, partial(self.predict, self.module, x), candidates
             )
+        if not set(classifiers) & set(layers):  # The head must be a layer.
+            return
         # A single layer that the trial pass has not identified has another shape than the logits.
-        if len(classifiers) > 1 or (classifiers and self._head_path):
+        if len(classifiers) > 1 or self._head_path:
             *self._other_classifiers, self._head_path = classifiers
 
     def count_activations(self, x: Tensor, classes: int) -> None:
@@ -287,7 +295,7 @@ class Network:
                 continue
             if self._head_path is not None and path.startswith(head_prefix):
                 head_paths[f"head.{path.removeprefix(head_prefix)}"] = path
-            elif self.train == "all" or layer_path(path) in self._other_classifiers:
+            elif self.train == "all" or belongs_to(path, self._other_classifiers):
                 body_paths[f"body.{path}"] = path
             elif self.train == "lora" and parameter.ndim > 1 and path.endswith("weight"):
                 self._lora_prefixes[path] = f"lora.{path}"

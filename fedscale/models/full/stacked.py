@@ -38,7 +38,7 @@ from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
 from fedscale.models._state import survives_deepcopy
 from fedscale.models.base import _plain_reason
-from fedscale.models.full._classifiers import check_closed_form
+from fedscale.models.full._closed_form import check_closed_form
 from fedscale.models.full._compiled import CompiledPasses
 from fedscale.models.full._direct import DirectPasses
 from fedscale.models.full._grouped import GroupedKernels

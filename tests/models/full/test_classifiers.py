@@ -1,12 +1,15 @@
 """A frozen body's head includes every layer that computes the prediction."""
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from torch import nn
 
 import fedscale as fs
+from fedscale.compat.suspect_runs import reuse_warnings
 from fedscale.models.full.network import Network
+from fedscale.report._notes._overlap import overlapping_splits
 
 SAMPLES = np.random.default_rng(0).normal(size=(30, 5)).astype("float32")
 LABELS = np.arange(30) % 3
@@ -23,6 +26,8 @@ ENDINGS = {
     "skip": lambda net, h: net.b(h) + 0.1 * h.detach(),
     "two views": lambda net, h: net.b(h.flip(1)) + net.b(h),
     "negated": lambda net, h: -net.b(h),
+    "absolute": lambda net, h: net.b(h).abs(),
+    "bare": lambda net, h: h.detach() @ net.matrix + net.b(h),
 }
 
 
@@ -35,17 +40,22 @@ class Net(nn.Module):
         self.a = nn.Linear(3, 3)
         self.b = nn.Linear(3, 3)
         self.norm = nn.LayerNorm(3)
+        self.matrix = nn.Parameter(torch.eye(3))
         self.ending = ending
 
     def forward(self, x):
         return ENDINGS[self.ending](self, self.body(x).tanh())
 
 
-def run(method, ending, **keys):
+def configure(method, ending, **keys):
     keys = {"backbone.train": "head", "backbone.ending": ending, "data.clients": 2} | keys
     data = (SAMPLES, LABELS), (SAMPLES, LABELS)
     keys |= {"data.partition": "iid", "cpus_per_worker": 1, "rounds": 1}
-    return fs.run(fs.preset(method, data=data, backbone=Net, **keys))
+    return fs.preset(method, data=data, backbone=Net, **keys)
+
+
+def run(method, ending, **keys):
+    return fs.run(configure(method, ending, **keys))
 
 
 @pytest.mark.parametrize(
@@ -57,6 +67,7 @@ def run(method, ending, **keys):
         ("in place", {"a", "b"}),
         ("dictionary", {"a", "b"}),
         ("normalized", {"a", "norm"}),
+        ("bare", {"matrix", "b"}),
     ],
 )
 def test_the_layers_that_reach_the_prediction_are_trained(ending, layers):
@@ -90,6 +101,7 @@ def test_a_closed_form_head_accepts_an_ending_that_keeps_the_ranking(ending, pre
         ("mean", "combines the layers a, b"),
         ("skip", "is not just the output of the layer b"),
         ("two views", "is not just the output of the layer b"),
+        ("absolute", "is not just the output of the layer b"),
         ("negated", "is not just the output of the layer b"),
     ],
 )
@@ -107,12 +119,26 @@ def test_a_model_saved_with_a_frozen_classifier_predicts_as_before(train, monkey
     file = tmp_path / "model.safetensors"
     with monkeypatch.context() as released:
         released.setattr(Network, "_find_classifiers", lambda *_: None)
-        old = run("fedavg", "mean", **{"backbone.train": train, "seed": 145})
+        old = run("fedavg", "mean", **{"backbone.train": train, "seed": 7})
         expected = fs.load_model(old)(SAMPLES)
         fs.save_model(old, file)
     assert "body.a.weight" not in old.payload
     torch.testing.assert_close(fs.load_model(file, backbone=Net)(SAMPLES), expected)
     torch.testing.assert_close(fs.load_model(old)(SAMPLES), expected)
+
+
+def test_a_stored_run_with_a_frozen_classifier_is_not_reused():
+    def stored(config):
+        return pd.DataFrame(
+            [config.flat() | {"run_id": config.run_id, "config": config.json_text()}]
+        )
+
+    wrong, right = (configure("fedavg", ending) for ending in ("mean", "plain"))
+    with pytest.raises(fs.ConfigError, match=r"did not train the classifier a; .* --fresh"):
+        reuse_warnings([wrong], stored(wrong))
+    assert "combines several layers" in str(reuse_warnings([right], stored(right)))
+    assert "several classifiers" in overlapping_splits(stored(wrong), {}, {})[wrong.run_id]
+    assert not overlapping_splits(stored(wrong.replace({"backbone.train": "all"})), {}, {})
 
 
 def test_a_fixed_head_is_told_that_labels_are_renumbered():
