@@ -133,7 +133,7 @@ def _figures(study: optuna.Study, shown: optuna.Study) -> list[Figure]:
         shared = sorted(shared, key=lambda key: -fractions.get(key, 0))
     # Optuna's matrix of all pairs would be too small to read.
     pairs = combinations(shared[:MAX_CONTOUR_PARAMETERS], 2)
-    plot_pair = draw.plot_contour if len(done) <= _MAX_CONTOUR_TRIALS else draw.plot_rank
+    plot_pair = draw.plot_contour if len(done) <= _MAX_CONTOUR_TRIALS else _plot_rank
     plots += [partial(plot_pair, shown, [*pair], target_name=label) for pair in pairs]
     if any(trial.intermediate_values for trial in study.get_trials(deepcopy=False)):
         plots.append(partial(draw.plot_intermediate_values, shown))
@@ -151,6 +151,18 @@ def _figures(study: optuna.Study, shown: optuna.Study) -> list[Figure]:
         _apply_page_style(figure)
         figures.append(figure)
     return figures
+
+
+def _plot_rank(study: optuna.Study, params: list[str], target_name: str) -> Figure:
+    """Plot two settings. Hover texts with all the others would take a quarter of the page."""
+    from optuna.visualization import plot_rank
+
+    figure = plot_rank(study, params, target_name=target_name)
+    points = figure.data[0]
+    lines_by_trial = (text.split("<br>") for text in points.hovertext)
+    texts = [f"{lines[0]}<br>{lines[-1]}" for lines in lines_by_trial]
+    points.update(hovertext=texts, hovertemplate="%{hovertext}<br>(%{x}, %{y})<extra></extra>")
+    return figure
 
 
 def _apply_page_style(figure: Figure) -> None:
