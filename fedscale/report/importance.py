@@ -134,7 +134,7 @@ def format_importances(study: optuna.Study, metric: str) -> list[str]:
         return []
     with_signal = _with_signal(study)
     if not with_signal:
-        return [f"no importances: {_NO_SIGNAL}; try more seeds or wider ranges"]
+        return [f"no importances: {_NO_SIGNAL}; add seeds"]
     lines = [f"importances for {metric} (fANOVA):"]
     for method, trials in groups.items():
         if method in with_signal:
