@@ -43,12 +43,17 @@ from fedscale.payload import PROMPT_COUNTS, Outputs, Payload
 from fedscale.tasks.base import Task, padding_label
 from fedscale.tasks.classification import CLASSES
 
-CHUNK_VALUES = {"cpu": 2**19, "cuda": 2**23}
+CHUNK_VALUES = {"cpu": 2**21, "cuda": 2**23}
 """The chunk size by device type, in activation values (images × tokens × width).
 
-It applies to everything but training on a CPU. On a CPU, larger chunks need more memory and are no
-faster (benchmarks/paper_runs.py). The CUDA value limits activations to about 2 GB for ViT-B in
-bfloat16 on the reference GPU, and `pass_size` adapts it to the memory of other GPUs.
+It applies to everything but training on a CPU. The CPU value was tuned with
+benchmarks/local_update.py. The CUDA value limits activations to about 2 GB for ViT-B in bfloat16 on
+the reference GPU, and `pass_size` adapts it to the memory of other GPUs.
+"""
+_EVALUATION_TOKENS = 2730
+"""The most tokens in an evaluation pass on a CPU, which is what `CHUNK_VALUES` allows ViT-B.
+
+With more, a narrower model needs more memory and is no faster (benchmarks/paper_runs.py).
 """
 PASSES = 8
 """The preferred number of chunks of a training step on a CPU, where they run in parallel."""
@@ -395,7 +400,11 @@ class PromptLearner(Learner):
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:
         """Return the number of images per forward pass during evaluation on this device."""
-        return _default_chunk_size(self.model, inputs, payload["prompts"].shape[1])
+        num_prompts = payload["prompts"].shape[1]
+        num_images = _default_chunk_size(self.model, inputs, num_prompts)
+        if self.device.type != "cpu":
+            return num_images
+        return min(num_images, max(1, _EVALUATION_TOKENS // (inputs.shape[1] + num_prompts)))
 
     def _module_factory(self, entries: Mapping[str, Tensor]) -> PromptModules:
         """Return the factory with which `Learner.modules` builds a client's `nn.Module`."""

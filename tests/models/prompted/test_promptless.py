@@ -7,6 +7,7 @@ import numpy as np
 import torch
 
 from fedscale.models import passes
+from fedscale.models.prompted.learner import PromptLearner
 from fedscale.models.prompted.promptless import Promptless
 
 
@@ -52,3 +53,11 @@ def test_features_are_shared_only_between_backbones_with_the_same_key():
 
     keys = ["a", "a", "", "", "a", "b"]
     assert [feature(value, key) for value, key in enumerate(keys)] == [0, 0, 2, 3, 0, 5]
+
+
+def test_evaluation_passes_have_equally_many_tokens_up_to_the_width_of_vit_b():
+    def images_per_pass(width):
+        learner = PromptLearner(Mock(device=torch.device("cpu"), width=width))
+        return learner.scored_at_once({"prompts": torch.empty(1, 10, 1)}, torch.empty(1, 197, 1))
+
+    assert [*map(images_per_pass, (192, 768, 1024))] == [13, 13, 9]
