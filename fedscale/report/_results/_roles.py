@@ -6,6 +6,7 @@ Such a run is stored once, with the reference's label.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 import pandas as pd
 
@@ -43,7 +44,7 @@ def _candidates(folder: files.Place) -> dict[str, bool]:
     is_plain_grid = not (_has_cases(runs) or _trials.COLUMN in runs)
     named_values = _order.read(folder)
     keys = setting_columns(runs)
-    found = {}
+    found: dict[Any, bool] = {}
     for method, references in runs[~is_swept].groupby("method"):
         swept = runs[is_swept & (runs["method"] == method)]
         known = {key: [*swept[key].unique(), *named_values.get(key, [])] for key in keys}
