@@ -32,7 +32,7 @@ def _trials_with_history(study: optuna.Study, sweep: StoredSweep) -> list[optuna
     periods = _periods(sweep.runs)
     curves = _curves(sweep, study.user_attrs["metric"])
     trials = study.get_trials()
-    start = min((start for start, _ in periods.values()), default=trials[0].datetime_start)
+    start = min((start for start, _ in periods.values()), default=datetime.now())
     for trial in trials:
         run_ids = trial.user_attrs["run_ids"]
         # A trial without stored runs takes no time, and follows the previous one.
@@ -41,7 +41,8 @@ def _trials_with_history(study: optuna.Study, sweep: StoredSweep) -> list[optuna
         trial.datetime_complete = max(end for _, end in own)
         # A mean covers all seeds, also if one of them has stopped early.
         means = curves.reindex(run_ids).mean(skipna=False).dropna()
-        trial.intermediate_values = means.to_dict() or trial.intermediate_values
+        if not means.empty:
+            trial.intermediate_values = dict(zip(means.index.tolist(), means.tolist(), strict=True))
     return trials
 
 
