@@ -109,7 +109,7 @@ def find(runs: pd.DataFrame, versions: _Versions, shown: Mapping[Version, str]) 
     if len({(version.slot, version.class_name) for version in in_use}) == len(in_use):
         return []
     hashes: dict[Hashable, dict[str, str]] = defaultdict(dict)
-    examples = {}
+    examples: dict[Hashable, Version] = {}
     for run in _describe(runs):
         for version in versions[run.id]:
             key = (run.settings, run.case, version.slot)

@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 from fedscale.records import files
 from fedscale.records._history import Evaluations, StoredRun
@@ -100,6 +100,7 @@ class TensorBoard:
 
     def begin(self, run: StoredRun, replace: bool) -> None:
         """Replace the run's event files with a new one, which starts with the run's settings."""
+        from torch.utils.tensorboard import FileWriter
         from torch.utils.tensorboard.summary import hparams
 
         # Releases before 0.12 have left the run in a folder that is named by its ID.
@@ -116,7 +117,7 @@ class TensorBoard:
         self.runs[run.run_id] = writer
         # Without an experiment summary, the HParams tab has the settings and metrics of all runs.
         _, session_start, _ = hparams({**run.settings, "run_id": run.run_id}, {})
-        writer.file_writer.add_summary(session_start)
+        cast(FileWriter, writer.file_writer).add_summary(session_start)
         # TensorBoard renders Markdown, in which indented lines are shown as they are.
         text = "\n".join(f"    {key} = {value}" for key, value in run.settings.items())
         writer.add_text("settings", text)
