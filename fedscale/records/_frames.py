@@ -77,10 +77,11 @@ def filter_rows(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.Data
             # Some values are stored under another name, such as "classes" for "classification".
             spellings = SPELLINGS.get(name, {})
             aliases = [stored for documented, stored in spellings.items() if documented in values]
+            numbers = []
             if "." in name and frame[name].dtype.kind == "f":  # a numeric setting
                 stored = frame[name].dropna().unique().tolist()
-                aliases += [number for value in values for number in _rounding.meant(value, stored)]
-            frame = frame[frame[name].isin([*values, *aliases])]
+                numbers = [number for value in values for number in _rounding.meant(value, stored)]
+            frame = frame[frame[name].isin([*values, *aliases, *numbers])]
     return frame
 
 
