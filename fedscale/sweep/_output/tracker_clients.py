@@ -95,8 +95,9 @@ class TensorBoard:
 
     def receipt(self, run_id: str) -> Receipt:
         """Return the receipt of a run whose event file is complete."""
-        folder = self._folders.get(run_id)
-        return _parse_receipt(folder and files.read_bytes(folder, self.RECEIPT))
+        if run_id not in self._folders:
+            return Receipt()
+        return _parse_receipt(files.read_bytes(self._folders[run_id], self.RECEIPT))
 
     def begin(self, run: StoredRun, replace: bool) -> None:
         """Replace the run's event files with a new one, which starts with the run's settings."""
