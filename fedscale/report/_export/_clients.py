@@ -197,8 +197,9 @@ def _differs_on_own_samples(value: Value, local_column: str, loaded: Sweeps) -> 
     if not _runs_with(loaded.rounds, "own_weighted"):
         return False
     return any(
-        local_column in metrics and not metrics[local_column].equals(metrics.get(value.column))
+        not metrics[local_column].equals(metrics[value.column])
         for metrics in loaded.by_client.values()
+        if local_column in metrics and value.column in metrics
     )
 
 

@@ -34,8 +34,9 @@ def rows_data(
         facts = facts.assign(**_folds.columns(runs))
     averaged = facts[facts["row"].duplicated(keep=False)]
 
-    rows = {
-        row: {"runs": positions.tolist(), "seeds": int(summary.rows["runs"].iloc[row])}
+    num_seeds = summary.rows["runs"].to_dict()
+    rows: dict[Any, dict[str, Any]] = {
+        row: {"runs": positions.tolist(), "seeds": int(num_seeds[row])}
         for row, positions in facts.groupby("row").groups.items()
     }
     for field, values in measured._asdict().items():
@@ -58,6 +59,6 @@ def _over_seeds(
     # A metric may have any name, so the columns are numbered while they stand beside the facts.
     numbers = [str(number) for number in range(values.shape[1])]
     by_run = values.set_axis(numbers, axis=1).reset_index().merge(facts, on="run_id")
-    keys = ["row", *values.index.names[1:]]
+    keys = ["row", *map(str, values.index.names[1:])]
     seeds = _folds.seed_means(by_run, keys, numbers, folds).groupby(keys)[numbers]
     return [part.set_axis(values.columns, axis=1) for part in (seeds.mean(), seeds.std())]
