@@ -120,18 +120,17 @@ def _build_config(sweep: SweepSpec, request: Request, point: Point) -> RunConfig
 
 def _planned_points(sweep: SweepSpec, request: Request) -> list[Point]:
     """Return the baselines and, unless a search chooses them, the points of the grid."""
-    baselines = [_made_valid(sweep, request, point) for point in sweep.reference_points()]
-    if request.search != "grid":
-        return baselines
-    points = sweep.points(request.scale)
+    baselines = sweep.reference_points()
+    points = sweep.points(request.scale) if request.search == "grid" else []
     # A custom partition may have a setting `fold` of its own, without any cross-validation.
     if (
         baselines
+        and points
         and FOLD in sweep.axes
         and _build_config(sweep, request, points[0]).data._fold.folds
     ):
         baselines = _on_every_fold(baselines, points)
-    return [*baselines, *points]
+    return [*(_made_valid(sweep, request, baseline) for baseline in baselines), *points]
 
 
 def _made_valid(sweep: SweepSpec, request: Request, baseline: Point) -> Point:

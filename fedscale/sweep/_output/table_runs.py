@@ -41,8 +41,9 @@ def best_score(plan: Plan) -> float | None:
         return _final_table.values(sweep, sweep.select("runs", wanted, replaced=True))
 
     try:
-        scores = consistently(plan.folder, read).get(plan.metric, [])
+        finals = consistently(plan.folder, read)
     except files.StoreError:
         return None
+    scores: list[float] = finals[plan.metric].dropna().tolist() if plan.metric in finals else []
     choose = max if plan.mode == "max" else min
     return choose(filter(math.isfinite, scores), default=None)
