@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from fedscale import seeds
+from fedscale.lazy import torch
 from fedscale.records.provenance import started_before
 
 if TYPE_CHECKING:
@@ -37,12 +40,31 @@ def fix(
         # A sweep stores no frozen weights. The run's seed has drawn the same ones again.
         value = fixed.pop(path, network.module.get_parameter(path)).detach().to(learner.device)
         prefix = f"lora.{path}"
-        if f"{prefix}.a" in payload:
+        if f"{prefix}.b" in payload:
+            if network.lora.freeze_a and f"{prefix}.a" not in network.frozen_factors:
+                _draw_frozen_factors(learner, payload)
             adapter = {key: payload.pop(key)[0] for key in list(payload) if prefix in key}
             residual = next((adapter[key] for key in adapter if key.endswith(prefix)), None)
             value = network._adapter(prefix, adapter, residual).merge_into(value)
         payload[name] = value[None]
     original(learner, fixed, payload)
+
+
+def _draw_frozen_factors(learner: Stacked, payload: Payload) -> None:
+    """Draw the factors of `lora.freeze_a` again, for all the adapters that `payload` has."""
+    network = learner.network
+    released = copy.copy(network)
+    released.frozen_factors = {}
+    prefixes = {path: f"lora.{path}" for path, _ in network.module.named_parameters()}
+    released._lora_prefixes = {
+        path: prefix for path, prefix in prefixes.items() if f"{prefix}.b" in payload
+    }
+    initial = released.held(
+        network.module, seeds.stream(learner.seed, "weights", round=1, client=0)
+    )
+    for prefix in released._lora_prefixes.values():
+        name = f"{prefix}.a"
+        network.frozen_factors[name] = torch.as_tensor(initial[name], device=learner.device)
 
 
 def caveats(

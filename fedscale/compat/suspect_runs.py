@@ -70,7 +70,8 @@ def _refuse_frozen_classifiers(reused: Sequence[RunConfig]) -> None:
             learner = run.backbone.learner(run, problems.load_problem(run), "float32", "cpu")
         except ValueError:  # Stored results remain usable where the model cannot be built.
             continue
-        if untrained := learner.network._other_classifiers:
+        network = getattr(learner, "network", None)  # A subclass's own learner may have none.
+        if network and (untrained := network._other_classifiers):
             raise ConfigError(
                 f"{run.backbone.as_setting}: the stored run {run.run_id} is wrong, because an "
                 f"earlier release did not train the classifier {', '.join(untrained)}; repeat the "

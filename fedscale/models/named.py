@@ -155,7 +155,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         # A description belongs to a class, so changing it takes a new class. `make_component_class`
         # creates a subclass of its first argument with the attribute `source = (description,)`.
         legacy_class = make_component_class(
-            type(self).__base__,
+            type(self).__bases__[0],
             source=legacy_description,
             name=description.name,
             module=__name__,

@@ -37,14 +37,14 @@ def _follows_head(network: Network, x: Tensor) -> bool:
     A temperature or a softmax after the head does no harm. The test chooses the head's bias so that
     it first gives all classes of one sample the same logit, and then increasing ones.
     """
-    head = network._head_module
+    head_weight = tensor_at(network._head_module, "weight")
     network.set_mode(training=False, batch=len(x))
     buffers = {
         path: tensor_at(network.module, path).clone() for path in network._buffer_paths.values()
     }
     features = network.read(x)[0]
     # The sine gives arbitrary values without drawing random numbers.
-    weight = torch.arange(head.weight.numel()).to(features).sin().view_as(head.weight)
+    weight = torch.arange(head_weight.numel()).to(features).sin().view_as(head_weight)
     weight /= 1 + features.norm()
 
     def prediction_for(logits: Tensor) -> Tensor:

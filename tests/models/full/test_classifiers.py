@@ -114,12 +114,20 @@ def test_a_personal_head_reports_the_classifier_that_is_averaged():
     assert "a is averaged" in run("fedavg", "mean", **{"merge.head": "local"}).summary["warnings"]
 
 
-@pytest.mark.parametrize("train", ["head", "lora"])
-def test_a_model_saved_with_a_frozen_classifier_predicts_as_before(train, monkeypatch, tmp_path):
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {},
+        {"backbone.train": "lora"},
+        {"backbone.train": "lora", "lora.freeze_a": True},
+        {"backbone.train": "lora", "merge.name": "products"},
+    ],
+)
+def test_a_model_saved_with_a_frozen_classifier_predicts_as_before(keys, monkeypatch, tmp_path):
     file = tmp_path / "model.safetensors"
     with monkeypatch.context() as released:
         released.setattr(Network, "_find_classifiers", lambda *_: None)
-        old = run("fedavg", "mean", **{"backbone.train": train, "seed": 7})
+        old = run("fedavg", "mean", seed=7, **keys)
         expected = fs.load_model(old)(SAMPLES)
         fs.save_model(old, file)
     assert "body.a.weight" not in old.payload
