@@ -210,7 +210,7 @@ def test_sweep_stops_when_it_loses_its_lock(tmp_path, capsys, monkeypatch):
     assert run_plan(Plan.make(sweep, request)) == 130
     out = capsys.readouterr().out
     assert "another sweep has taken over" in out and "0 of 1 runs are complete" in out
-    assert not (tmp_path / "small" / "runs").exists(), "the other sweep packs"
+    assert not list(tmp_path.glob("small/*/pack-*")), "the other sweep packs"
 
 
 def test_ctrl_c_that_a_library_swallows_still_stops(tmp_path, capsys, monkeypatch):
