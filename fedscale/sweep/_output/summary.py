@@ -27,10 +27,12 @@ def report_results(plan: Plan, console: Console, resume_command: str) -> int:
     folder = files.display_path(plan.folder)
     if tables := reading.tables(plan.folder):
         figures = f", {_written.one_line(written)}" if written else ""
-        console.print(f"results: {folder} ({', '.join(tables)}: Parquet){figures}")
         # pandas would stack the tables if it read the sweep's folder itself.
         rounds = files.display_path(files.join(plan.folder, "rounds"))
-        console.print(f"pandas:  fs.load({folder!r}, 'final') or pd.read_parquet({rounds!r})")
+        console.print(  # At once, so that a notebook shows one output.
+            f"results: {folder} ({', '.join(tables)}: Parquet){figures}\n"
+            f"pandas:  fs.load({folder!r}, 'final') or pd.read_parquet({rounds!r})"
+        )
     # A search has already named its next step, the confirmation of its best trial.
     if _is_from_command_line(plan) and (plan.sweep.advice or not confirmation.advice(plan)):
         console.print(f"next:    {qualify_commands(_next_command(plan))}")
