@@ -199,5 +199,5 @@ def test_a_sweep_ends_with_its_problems_a_legend_and_its_files(tmp_path, monkeyp
     problems = [answer] if is_clean else [effort, answer, "warning: odd"]
     assert lines[: len(problems)] == problems and len(lines) <= 8
     assert lines[len(problems)].startswith("Mean ± standard deviation")
-    assert lines[-3].endswith("Parquet), results/figures/s* (csv, tex, png)")
+    assert lines[-2].endswith("(Parquet), results/figures/s* (csv, tex, png)")
     assert "given at least 3 seeds" in (tmp_path / "results/figures/s.tex").read_text()

@@ -33,6 +33,8 @@ def report_results(plan: Plan, console: Console, resume_command: str) -> int:
             f"results: {folder} ({', '.join(tables)}: Parquet){figures}\n"
             f"pandas:  fs.load({folder!r}, 'final') or pd.read_parquet({rounds!r})"
         )
+    elif written:  # The runs have not been packed into the tables' folders.
+        console.print(f"results: {folder} (Parquet), {_written.one_line(written)}")
     # A search has already named its next step, the confirmation of its best trial.
     if _is_from_command_line(plan) and (plan.sweep.advice or not confirmation.advice(plan)):
         console.print(f"next:    {qualify_commands(_next_command(plan))}")
