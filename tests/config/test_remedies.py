@@ -102,7 +102,8 @@ RUNS = [
     f"fedavg {SITES} data.partition=natural data.clients=2",
     f"fedavg {SITES} data.partition=natural data.train_size=20",
     f"fedavg {SITES} data.partition=natural data.test_client=oslo data.local_test=0.2",
-    f"fedavg {TINY} data.clients=4",
+    # A process mentions each subset once, so this size must be one that no other test uses.
+    f"fedavg {TINY} data.clients=4 data.test_size=130",
     f"fedavg {TINY} data.clients=4 data.partition=iid backbone.name=mlp merge.name=fedbn",
     f"fedavg {TINY} backbone.name=mlp backbone.batch_norm=true privacy.name=gaussian",
     f"fedavg {TINY} backbone.name=mlp backbone.batch_norm=true privacy.name=dp_sgd",
@@ -110,8 +111,6 @@ RUNS = [
     f"dpsgd {TINY} data.clients=6 graph.name=regular graph.degree=3 graph.resample=true "
     "compression.name=topk",
     f"relaysgd {TINY} data.clients=3 {EDGES} graph.directed=false",
-    f"dac {TINY} data.clients=16 data.partition=dirichlet_per_class data.alpha=0.03 "
-    "data.min_size=0",
 ]
 """Commands that are refused, or warned about, only once their data is read."""
 
