@@ -107,6 +107,8 @@ class Plan:
     The code that reproduces a paper sets it to False on its plan, because a paper's report shows
     only the planned runs.
     """
+    _listing_error = ""
+    """Why planning could not list the folder. Not every use of a plan needs the store."""
 
     @cached_property
     def progress(self) -> Progress:
@@ -147,8 +149,12 @@ class Plan:
             sweep.name += "-tuned" if request.tune else "-untuned"
 
         folder = files.join(request.results, sweep.name)
+        listing_error = ""
         if request.search == "grid":  # The values of a search are part of its identity.
-            sweep.axes = computed_values.as_stored(sweep.axes, folder)
+            try:
+                sweep.axes = computed_values.as_stored(sweep.axes, folder)
+            except files.StoreError as error:
+                listing_error = str(error)
         # Custom code is hashed only once for all run IDs.
         with fingerprint.cache_fingerprints(), stored_hashes(folder):
             # A `Point` is a method together with the values of its swept settings.
@@ -163,6 +169,7 @@ class Plan:
             plan._check_serializable()
         plan.set_grid(grid)
         plan.progress.swept_references = swept_references
+        plan._listing_error = listing_error
         return plan
 
     def set_grid(self, grid: list[tuple[RunConfig, str]]) -> None:
@@ -289,6 +296,8 @@ class Plan:
         The folder must be writable, and an untuned sweep must not use the folder of a tuned one.
         """
         try:
+            if self._listing_error and "://" in self.folder:  # Another timeout would take as long.
+                raise files.StoreError(self._listing_error)
             files.check_writable(self.folder)
         except files.StoreError as error:
             raise ConfigError(

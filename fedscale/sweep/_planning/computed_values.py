@@ -16,11 +16,15 @@ from fedscale.sweep.axes import Axis
 
 
 def as_stored(axes: Mapping[str, Axis], folder: str) -> dict[str, Axis]:
-    """Return the `axes` with one spelling of each number: that of the stored runs, if any."""
+    """Return the `axes` with one spelling of each number: that of the stored runs, if any.
+
+    Raises:
+        StoreError: The folder cannot be listed.
+    """
     numeric = [key for key, axis in axes.items() if any(map(_fraction, axis.values))]
     stored: dict[str, list[object]] = {}
-    if numeric:
-        with suppress(files.StoreError):  # The folder is new, or the sweep reports its damage.
+    if numeric and reading.is_sweep(folder):
+        with suppress(files.StoreError):  # The sweep reports a damaged folder.
             runs = reading.load(folder, "runs")
             stored = {key: runs[key].unique().tolist() for key in numeric if key in runs}
     return {**axes, **{key: _respelled(axes[key], stored.get(key, [])) for key in numeric}}
