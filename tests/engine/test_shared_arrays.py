@@ -23,6 +23,10 @@ def config(**settings):
     return fs.preset("fedavg", overrides=SMALL | {"backbone.name": "nano"} | settings)
 
 
+class Reference(int):
+    """After a Ray session has ended in a process, real references cannot be serialized there."""
+
+
 @pytest.fixture
 def store(without_ray, monkeypatch):
     """Stand in for Ray's object store, and return its pickled objects."""
@@ -31,10 +35,11 @@ def store(without_ray, monkeypatch):
     objects = {}
 
     def put(value):
-        reference = ray.ObjectRef.from_random()
+        reference = Reference(len(objects))
         objects[reference] = pickle.dumps(value)
         return reference
 
+    monkeypatch.setattr(ray, "ObjectRef", Reference)
     monkeypatch.setattr(ray, "put", put)
     monkeypatch.setattr(ray, "get", lambda reference: pickle.loads(objects[reference]))
     return objects
