@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.figure import Figure
 
+    from fedscale.report._effects.table import SweepEffects
     from fedscale.sweep.plan import Plan
 
 _DEFAULT_SEEDS = 3
@@ -378,7 +379,15 @@ class Sweep:
 
         rounds = self.rounds
         with _objective.use(objective, default=self._plan.ranking):
-            return api.to_frame([("", api.of_results(self._plan.folder, rounds, self.runs))])
+            return api.to_frame([("", self._effects(rounds, self.runs))])
+
+    def _effects(self, rounds: pd.DataFrame, runs: pd.DataFrame) -> SweepEffects:
+        """Leave out the references that only an earlier sweep in the folder had in its grid."""
+        from fedscale.report._effects.api import of_results
+
+        labels = ["", *self._plan.progress.swept_references]
+        rounds, runs = (table[table["label"].isin(labels)] for table in (rounds, runs))
+        return of_results(self._plan.folder, rounds, runs)
 
     def pareto_front(
         self, objective: str | Sequence[str] = "", *, by_fold: bool | None = None
@@ -420,7 +429,6 @@ class Sweep:
                 that custom code logged. It is plotted beside the score, by default against rounds.
         """
         from fedscale.report import _objective, legends, tuning
-        from fedscale.report._effects.api import of_results
         from fedscale.report._effects.figure import effects_figure
         from fedscale.report._pareto.figure import pareto_figure
         from fedscale.report._pareto.front import trade_off
@@ -464,7 +472,7 @@ class Sweep:
             if key == "trials" and study:
                 return search_figure(study, rounds, runs)
             if key == "effects":
-                return effects_figure(of_results(self._plan.folder, rounds, runs), describe(runs))
+                return effects_figure(self._effects(rounds, runs), describe(runs))
             if key == "pareto":
                 return pareto_figure(trade_off(rounds, runs), runs)
             if key == "round":

@@ -2,6 +2,7 @@
 
 import re
 
+import numpy as np
 import pytest
 
 import fedscale as fs
@@ -33,6 +34,21 @@ def test_notes_and_the_best_score_describe_the_whole_table(command):
     assert "algorithm.mu had no effect, because 1, 2 gave" in second
     best = r"best (accuracy \S+)"
     assert re.findall(best, second) == re.findall(best, first)[-1:]
+
+
+class Fragile(fs.Local):
+    def train(self, clients):
+        assert self.lr < 1, "too large"
+        return super().train(clients)
+
+
+@pytest.mark.slow
+def test_an_earlier_failure_is_explained_but_does_not_fail_the_command(command, capsys):
+    start = f"fedavg local.name={__file__}:Fragile {WORDS} --seeds 0 --name main"
+    assert run_command(sweep_, f"{start} local.lr=0.1,2".split()) == 1
+    (failure,) = re.findall(r".*: failed: .*too large.*", capsys.readouterr().out)
+    said = command(f"{start} local.lr=0.1")
+    assert "1 failed" in said and failure in said and "resume with" not in said
 
 
 @pytest.mark.slow
@@ -79,8 +95,12 @@ def test_a_reference_that_is_a_grid_point_is_declared(without_ray, cache):
     sweep.run()
     both = dict.fromkeys(sweep.runs.query("label == 'usual'")["run_id"], "")
     assert len(both) == 2 and _swept_references.read("results/main") == both
-    fs.Sweep("fedavg", grid={"local.lr": [0.5]}, seeds=2, **options).run()
+    assert len(sweep.effects()) == 1
+    shifted = fs.Sweep("fedavg", grid={"local.lr": [0.5, 0.7]}, seeds=2, **options)
+    shifted.run()
     assert _swept_references.read("results/main") == both
+    scores = shifted.table().query("name == 'fedavg'")["accuracy"]
+    assert shifted.effects()["effect"].abs().tolist() == pytest.approx([np.ptp(scores)])
 
 
 @pytest.mark.parametrize("search", [0, 2])

@@ -28,16 +28,17 @@ MAX_LISTED = 20
 
 
 def report(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str) -> int:
-    """Print the failures of a plan's runs and the warnings of its table's; return the exit status.
+    """Print the failures and warnings of the runs in a sweep's table, and return the exit status.
 
-    `runs` is the table of all runs in the results folder, some of which may not be in the plan.
+    `runs` has all runs in the results folder. Only the planned ones determine the status.
     """
-    planned = runs[runs["run_id"].isin(plan.run_ids)]
-    unsuccessful = planned[~planned["status"].isin(["completed", "pruned"])]
+    shown = runs[runs["run_id"].isin(table_runs.run_ids(plan))]
+    listed = shown[~shown["status"].isin(["completed", "pruned"])]
+    unsuccessful = listed[listed["run_id"].isin(plan.run_ids)]
     missing_ids = plan.run_ids - set(runs["run_id"])
     errors = _divide_errors(plan.reasons, run_ids=missing_ids | set(unsuccessful["run_id"]))
 
-    _report_unsuccessful_runs(plan, unsuccessful, errors.by_run_id, console)
+    _report_unsuccessful_runs(plan, listed, errors.by_run_id, console)
     never_started = missing_ids - errors.by_run_id.keys()
     is_abridged = len(never_started) > MAX_LISTED
     if is_abridged:
@@ -51,7 +52,7 @@ def report(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str
     is_incomplete = bool(missing_ids) or errors.has_aborted_sweep
     if is_incomplete or _has_resumable_run(unsuccessful):
         console.print(f"resume with: {resume_command}")
-    _report_warnings(runs[runs["run_id"].isin(table_runs.run_ids(plan))], console)
+    _report_warnings(shown, console)
 
     # Divergence is a result of the experiment, and not a failure of the sweep.
     has_failed_run = unsuccessful["status"].ne("diverged").any()
@@ -81,7 +82,7 @@ def _report_unsuccessful_runs(
     plan: Plan, unsuccessful: pd.DataFrame, noted_reasons: Mapping[str, str], console: Console
 ) -> None:
     """Print each run's status, reason and log file, and then where the other runs' logs are."""
-    logged = _logs.logged_runs(plan.folder) & plan.run_ids
+    logged = _logs.logged_runs(plan.folder)
     for _, row in unsuccessful.iterrows():
         run_id = row["run_id"]
         noted_reason = noted_reasons.get(run_id, "")
@@ -98,7 +99,7 @@ def _report_unsuccessful_runs(
         if run_id in logged:
             console.print(f"  log: {_log_path(plan, run_id)}")
 
-    if other_logged := sorted(logged - set(unsuccessful["run_id"])):
+    if other_logged := sorted((logged & plan.run_ids) - set(unsuccessful["run_id"])):
         line = f"printed output: {_log_path(plan, other_logged[0])}"
         if len(other_logged) > 1:
             line += f" and {len(other_logged) - 1} more in that folder"
