@@ -39,6 +39,14 @@ def test_noise_gets_no_importances(tmp_path, seeds):
 
 
 @pytest.mark.slow
+def test_a_single_setting_gets_no_importance(tmp_path):
+    space = {"merge.epsilon": SPACE["merge.epsilon"]}
+    search = grids.search(tmp_path, space, lambda point, _: point["merge.epsilon"], 10, (0,))
+    (line,) = search.findings()
+    assert line.startswith("best of the search: ")
+
+
+@pytest.mark.slow
 def test_a_search_has_a_panel_per_setting_and_no_penalty_wins(tmp_path):
     def score(point, seed):
         return None if point["merge.lam"] > 0.8 else point["merge.epsilon"] + seed / 100
