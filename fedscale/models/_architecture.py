@@ -40,3 +40,14 @@ def head_layers(network: VisionModelSpec) -> HeadLayers:
         elif path not in body_paths:
             hidden_tensors[path] = tuple(tensor.shape)
     return HeadLayers(frozenset(classifiers), hidden_tensors)
+
+
+def classifier_shapes(
+    network: VisionModelSpec, classes: int = _MARKER_CLASSES
+) -> dict[str, tuple[int, ...]]:
+    """Return the shapes of the classifiers' tensors by path."""
+    return {
+        path: tuple(tensor.shape)
+        for path, tensor in meta_model(network, classes).state_dict().items()
+        if path.rpartition(".")[0] in head_layers(network).classifiers
+    }

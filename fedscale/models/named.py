@@ -21,12 +21,13 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from pydantic import Field, model_validator
 
 from fedscale.models import hub, sizes
-from fedscale.models._architecture import head_layers
+from fedscale.models._architecture import classifier_shapes, head_layers
 from fedscale.models._released_heads import head_correction, with_released_head
 from fedscale.models.base import Backbone, Frozen
 from fedscale.models.errors import UnknownModelError
 from fedscale.models.factories import make_component_class
 from fedscale.models.full.custom import ModuleBackbone
+from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.problem import Problem
 from fedscale.models.specs import VisionModelSpec, Weights
 from fedscale.part import Clients, RunSettings
@@ -116,6 +117,8 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
     image_size: Annotated[int, Field(ge=0, le=4096)] = 0
     """Size in pixels to which images are resized; 0 chooses it from the model and the data."""
+    keep_classifier: bool = False
+    """Start from the pretrained classifier, which must have the data's classes in their order."""
 
     @property
     def _description(self) -> VisionModelSpec:
@@ -165,10 +168,20 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         return legacy_class(**explicit_settings)
 
     def check(self, run: RunSettings) -> None:
-        """Reject an image size to which the model cannot be adapted."""
+        """Reject an image size to which the model cannot be adapted, and an unused classifier."""
         super().check(run)  # The base classes check the settings `weights`, `sha256` and `rank`.
+        has_own_head = self.train == "prompts" or run.head.from_statistics
+        if self.keep_classifier and (has_own_head or self.weights == "random"):
+            raise ValueError(
+                "backbone.keep_classifier=True: prompt tuning, closed-form heads and random "
+                "weights use no pretrained classifier; remove this setting"
+            )
         if self.image_size:
             sizes.check_image_size(self._description, self.image_size)
+
+    def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
+        """Return a key that separates the loaded weights with and without their classifier."""
+        return ("classifier",) if self.keep_classifier else ()
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the key under which workers cache the model and its preprocessed images."""
@@ -252,12 +265,24 @@ class PretrainedVisionBackbone(PretrainedBackbone):
             # transformer's patch size and width, and raises an error for any other model. The
             # assertion serves only to read that property.
             assert self.spec
+        if self.keep_classifier:
+            from fedscale.models import weights as weight_files
+
+            self.unchanged()
+            return weight_files.load(self.network, self.weights, self.sha256, keep_classifier=True)
         return super().arrays()  # `Frozen` returns the weights as NumPy arrays, by parameter name.
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
-        """Build the model for RGB images, with the given weights and a new classifier."""
+        """Build the model for RGB images, with the given weights."""
         from fedscale.models import weights as weight_files
 
+        if self.keep_classifier and weights:
+            for name, needed in classifier_shapes(self._description, classes).items():
+                if name not in weights or weights[name].shape != needed:
+                    raise UnsupportedModelError(
+                        f"the weights have no classifier {name} in timm's format for the data's "
+                        f"{classes} classes; remove backbone.keep_classifier"
+                    )
         usable = self._usable(weights)
         return weight_files.build_trainable(self._description, classes, usable, self.image_size)
 

@@ -17,7 +17,7 @@ from safetensors import numpy as safetensors_numpy
 
 from fedscale.lazy import torch
 from fedscale.models import hub, sizes
-from fedscale.models._architecture import head_layers
+from fedscale.models._architecture import classifier_shapes, head_layers
 from fedscale.models.errors import WeightsUnavailableError
 from fedscale.models.hub import verify_checksum
 from fedscale.models.specs import VisionModelSpec, Weights
@@ -31,13 +31,20 @@ _NO_CLASSIFIER = 0
 """`network.make(classes)` builds a model without a classifier for this number of classes."""
 
 
-def load(network: VisionModelSpec, weights: str | Path = "pretrained", sha256: str = "") -> Weights:
-    """Load a model's weights, except the classifier, as float32 arrays.
+def load(
+    network: VisionModelSpec,
+    weights: str | Path = "pretrained",
+    sha256: str = "",
+    *,
+    keep_classifier: bool = False,
+) -> Weights:
+    """Load a model's weights as float32 arrays.
 
     Args:
         network: the model's description.
         weights: "pretrained", "random" (returns no arrays), or the path of a safetensors file.
         sha256: the expected checksum of the pretrained file, if known.
+        keep_classifier: whether to include the file's classifiers.
 
     Raises:
         WeightsUnavailableError: the file is missing, invalid or for a different model.
@@ -60,6 +67,8 @@ def load(network: VisionModelSpec, weights: str | Path = "pretrained", sha256: s
         for name, shape in head_layers(network).hidden_tensors.items():
             if name in saved and saved[name].shape == shape:
                 arrays[name] = saved[name].numpy()
+    if keep_classifier:
+        arrays |= {name: saved[name].numpy() for name in classifier_shapes(network).keys() & saved}
     return arrays
 
 
@@ -159,13 +168,13 @@ def _build_from_arrays(network: VisionModelSpec, weights: Mapping[str, np.ndarra
 def build_trainable(
     network: VisionModelSpec, classes: int, weights: Mapping[str, np.ndarray], side: int = 0
 ) -> nn.Module:
-    """Build a vision model for fine-tuning from a copy of `weights`, with a new classifier.
+    """Build a vision model for fine-tuning from a copy of `weights`.
 
-    `side` is the input height and width in pixels.
+    The classifier is new unless `weights` has it. `side` is the input height and width in pixels.
     """
     module: nn.Module = network.make(classes)
     state = {name: torch.tensor(value) for name, value in weights.items()}
-    # `state` lacks the new classifier, so missing keys are allowed, but unexpected ones are not.
+    # `state` may lack the classifier, so missing keys are allowed, but unexpected ones are not.
     unexpected = module.load_state_dict(state, strict=False).unexpected_keys
     assert not unexpected, unexpected
     if side:

@@ -54,6 +54,7 @@ LATER: dict[str, Any] = {
     "backbone.batch_norm": False,
     "backbone.conv_init": "pytorch",
     "backbone.gradient_checkpointing": False,
+    "backbone.keep_classifier": False,
     "backbone.template": "auto",
     "compile": False,
     "data.client": "",
@@ -114,6 +115,7 @@ ONLY_FOR: dict[str, tuple[str, ...]] = {
     "backbone.batch_norm": ("mlp",),
     "backbone.conv_init": ("cnn",),
     "backbone.gradient_checkpointing": (),
+    "backbone.keep_classifier": (),
     "backbone.template": (),
     "privacy.calibration": ("dp_sgd",),
     "regime.clients_per_round": ("gossip", "server"),
@@ -123,7 +125,7 @@ ONLY_FOR: dict[str, tuple[str, ...]] = {
 """The keys of `LATER` that only some components have, each with the names of those components.
 
 For example, `fill_added_settings` adds `backbone.batch_norm` only to runs with `backbone.name=mlp`.
-The settings of language models list no component, so they are never filled in.
+The settings of pretrained models list no component, so they are never filled in.
 `python tests/released/test_added_settings.py` writes this table from the components' fields, and
 adds each new setting to `LATER` with its default.
 """

@@ -163,6 +163,7 @@ COMPANIONS = {
     "backbone.name=hf:./llama": INSTRUCTIONS,
     "backbone.rank": {"backbone.train": "lora"},
     "backbone.gradient_checkpointing": {"backbone.train": "lora"},
+    "backbone.keep_classifier": {"backbone.name": "hf:./tuned"},
     "prompts.pool": {"prompts.count": 1},
     "lora.name=standard": LORA,
     "algorithm.name=feddf": {"data.public": "10"},
@@ -339,6 +340,7 @@ class Half(fs.Transform):
 
 def write_files(folder):
     """Write the custom code, data and models that the tables name."""
+    import timm
     import transformers
 
     from tests.support import languages
@@ -378,3 +380,5 @@ def write_files(folder):
     sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
     config = transformers.ViTConfig(**sizes, intermediate_size=8, image_size=16, patch_size=8)
     transformers.ViTModel(config).save_pretrained(folder / "vit")
+    tuned = timm.create_model("test_resnet", num_classes=10)
+    timm.models._hub.save_for_hf(tuned, folder / "tuned", safe_serialization=True)

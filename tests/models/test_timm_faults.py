@@ -25,6 +25,7 @@ MODELS = {
     "pooled": ("vit_tiny_patch16_224", VIT | {"global_pool": "avg", "fc_norm": False}),
     "wide": ("vit_tiny_patch16_224", VIT | {"img_size": [32, 48]}),
     "distilled": ("deit_tiny_distilled_patch16_224", VIT),
+    "fine-tuned": ("deit_tiny_distilled_patch16_224", VIT | {"num_classes": 3}),
     "normalized head": ("shvit_s1", SHVIT),
     "headless": ("shvit_s1", SHVIT | {"num_classes": 0}),
     "hybrid": ("vit_tiny_r_s16_p8_224", {"img_size": 64, "depth": 1, "embed_dim": 12}),
@@ -43,6 +44,7 @@ IMAGES = np.random.default_rng(0).integers(256, size=(6, 32, 32, 3), dtype=np.ui
 LABELS = np.arange(6) % 3
 ONE_STEP = {"rounds": 1, "local.steps": 1}
 HEAD = {"backbone.train": "head"}
+KEEP = {"backbone.keep_classifier": True}
 
 
 @pytest.fixture(scope="module")
@@ -99,6 +101,35 @@ def test_the_hidden_layers_of_a_head_are_loaded(export, train):
     for name, expected in timm_model(export("normalized head")).state_dict().items():
         if not name.startswith("head.l") and name.endswith(("weight", "bias")):
             torch.testing.assert_close(used[name], expected, atol=1e-4, rtol=0)
+
+
+@pytest.mark.slow_except("head")
+@pytest.mark.parametrize("train", ["all", "head", "lora"])
+def test_a_classifier_for_the_same_classes_can_be_kept(export, train, tmp_path):
+    reference = timm_model(export("fine-tuned"))
+    expected = reference(pixels(reference)).detach()
+    keys = ONE_STEP | {"backbone.train": train, "local.lr": 1e-9}
+    new = fs.run(configure("fedavg", export("fine-tuned"), keys))
+    assert not torch.allclose(fs.load_model(new)(IMAGES), expected, atol=0.01)
+    kept = fs.run(configure("fedavg", export("fine-tuned"), keys | KEEP))
+    fs.save_model(kept, tmp_path / "kept.safetensors")
+    for source in (kept, tmp_path / "kept.safetensors"):
+        torch.testing.assert_close(fs.load_model(source)(IMAGES), expected, atol=1e-4, rtol=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "kind", "keys", "cause"),
+    [
+        ("fedavg", "vit", {}, "no classifier head.weight .* 3 classes"),
+        ("fedavg", "headless", {}, "no classifier head.l.weight"),
+        ("fedavg", "vit", {"backbone.weights": "random"}, "use no pretrained classifier"),
+        ("afl", "vit", HEAD, "use no pretrained classifier"),
+    ],
+)
+def test_a_classifier_that_cannot_be_kept_is_refused(export, method, kind, keys, cause):
+    with pytest.raises(fs.ConfigError, match=f"{cause}.*; remove "):
+        fs.run(configure(method, export(kind), keys | KEEP))
 
 
 @pytest.mark.slow
