@@ -131,10 +131,9 @@ def _with_one_spelling(records: pd.DataFrame) -> pd.DataFrame:
     records = records.replace({key: change for key, change in changes.items() if change})
     runs = records.drop_duplicates("run_id").sort_values("run_id")
     runs = runs.sort_values("status", key=lambda status: status != "completed", kind="stable")
-    kept = runs.drop_duplicates([*runs.filter(["sweep"]), "method", "label", "seed", *settings])[
-        "run_id"
-    ]
-    return records[records["run_id"].isin(kept)]
+    identity = [*runs.filter(["sweep"]), "method", "label", "seed", *settings]
+    kept = runs.drop_duplicates(identity)
+    return records[records["run_id"].isin(kept["run_id"])]
 
 
 def _changed_keys(selections: Sequence[Selection]) -> set[str]:

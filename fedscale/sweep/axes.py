@@ -85,9 +85,8 @@ class Axis:
             return values
         if fields := foreign_axes.convert(values):
             return Axis.of(fields.values) if fields.values else Axis(*fields)
-        is_single = isinstance(values, str | Part | type | nx.Graph) or not hasattr(
-            values, "__iter__"
-        )
+        is_iterable = hasattr(values, "__iter__")
+        is_single = isinstance(values, str | Part | type | nx.Graph) or not is_iterable
         # Read only enough of a huge or endless iterable for `check` to reject it.
         options = (values,) if is_single else islice(values, MAX_RUNS + 1)
         # `item` converts the scalars of NumPy and PyTorch to Python numbers.

@@ -290,9 +290,10 @@ class Study:
             lines.append(f"pruned early: {len(self.pruned)} of {len(self.told)}")
         with suppress(files.StoreError):  # The sweep's summary reports unreadable results.
             with_runs = of_search(self.place, {"about": self.about, "events": self.events})
-            # A single setting has the importance 1, so only a lack of signal is worth a line.
-            if len(self.space) > 1 or not importance._with_signal(with_runs):
-                lines += importance.format_importances(with_runs, metric)
+            importances = importance.format_importances(with_runs, metric)
+            # A single setting has the importance 1, so only the line on a lack of signal is useful.
+            if len(self.space) > 1 or len(importances) == 1:
+                lines += importances
         return lines
 
     def _best_number(self, failed: Collection[int]) -> int | None:

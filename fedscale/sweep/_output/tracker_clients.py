@@ -129,7 +129,7 @@ class TensorBoard:
             return
         if run_id in self.runs:
             self.runs[run_id].close()
-        shutil.rmtree(target, ignore_errors=True)  # A merge may have brought a copy of the run.
+        shutil.rmtree(target, ignore_errors=True)  # A merged folder may hold a copy of the run.
         self._folders[run_id] = self._folders[run_id].rename(target)
         if run_id in self.runs:
             self.runs[run_id] = self.make(str(target))
