@@ -122,7 +122,7 @@ def without_ray(monkeypatch, request):
     """Run the trials of sweeps in this process, which saves about 20 seconds.
 
     The test's own `monkeypatch` is used, so that all replacements are undone in reverse order.
-    Only the tests of reports and of the manual render the figures at the end of a sweep.
+    Only the tests of reports and of the manual draw the figures at the end of a sweep.
     """
     from tests.support.inline_tune import run_inline
 

@@ -95,10 +95,6 @@ class SweepProcess:
         assert (self.process.returncode, stderr) == (status, ""), stdout + stderr
         return stdout
 
-    def run(self, *flags):
-        self.start(*flags, marker=None)
-        return self.finish(0)
-
     def run_inline(self, *flags):
         """Run the script to its end in this process, for steps that test no signal or crash."""
         self.set_marker(None)
@@ -206,7 +202,7 @@ def test_search_resumes_identically_after_repeated_driver_kills(sweep, tmp_path)
         sweep.wait_for_more_rounds(rounds)
         sweep.process.kill()
         sweep.process.communicate()
-    sweep.run(*flags, "4")
+    sweep.run_inline(*flags, "4")
     sweep.assert_results_equal(reference)
     expected, events = (
         json.loads((each.results / "_search.json").read_text())[-1]["events"]

@@ -72,16 +72,22 @@ def single_worker(config, *_):
 
 
 @contextmanager
-def without_rendering():
+def without_figures():
+    from matplotlib.figure import Figure
+
+    from fedscale.report import build
+
+    draw_figure = build.draw_figure
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)
+        patch.setattr(Figure, "savefig", lambda *_, **__: None)
+        patch.setattr(build, "draw_figure", lambda root, name, _: draw_figure(root, name, Figure))
         yield
 
 
 def run_inline(patch, figures=False):
     """Make sweeps with one worker per run run in this process until `patch` is undone.
 
-    Without `figures`, a sweep's final report builds its figures, but leaves their files empty.
+    Without `figures`, a sweep's final report draws nothing, and leaves its figures' files empty.
     """
     tune_runner.import_tune()
     import ray
@@ -99,7 +105,7 @@ def run_inline(patch, figures=False):
     patch.setattr(tune, "with_resources", lambda trainable, resources: trainable)
     patch.setattr(tune, "Tuner", InlineTuner)
     if not figures:
-        patch.setattr(summary, "_print_findings", without_rendering()(summary._print_findings))
+        patch.setattr(summary, "_print_findings", without_figures()(summary._print_findings))
 
 
 @contextmanager
