@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from html import escape
 
-from fedscale.records import files, reading
+from fedscale.records import _folders, files, reading
 from fedscale.records.answers import FIELDS, read_answers
 
 MAX_RUNS = 50
@@ -18,6 +18,10 @@ def answers_html(results: files.Place, names: Sequence[str]) -> str:
     sections = []
     for name in names:
         folder = files.join(results, name)
+        system, path = files.locate(folder)
+        with files.as_store_error(path):
+            if not _folders.entries(system, f"{path}/answers"):
+                continue  # Reading the runs of a large sweep takes long.
         # Only language model runs have the setting `task.answers`, so `dropna` removes the others.
         runs = reading.load(folder, "runs").reindex(columns=["run_id", "task.answers"]).dropna()
         for run_id in runs["run_id"][:MAX_RUNS]:
