@@ -125,7 +125,7 @@ ONLY_FOR: dict[str, tuple[str, ...]] = {
 """The keys of `LATER` that only some components have, each with the names of those components.
 
 For example, `fill_added_settings` adds `backbone.batch_norm` only to runs with `backbone.name=mlp`.
-The settings of pretrained models list no component, so they are never filled in.
+The settings of language models list no component, so they are never filled in.
 `python tests/released/test_added_settings.py` writes this table from the components' fields, and
 adds each new setting to `LATER` with its default.
 """
@@ -199,7 +199,10 @@ def fill_added_settings(config: dict[str, Any]) -> dict[str, Any]:
         settings = result.get(slot, {})
         selector = selector_key(slot).partition(".")[2]  # This is "name" or "partition".
         component = settings.get(selector)  # For the slot "regime", this may be "gossip".
-        if key in ONLY_FOR and component not in ONLY_FOR[key]:
+        applies = key not in ONLY_FOR or component in ONLY_FOR[key]
+        if key == "backbone.keep_classifier":  # Pretrained vision models have no fixed names.
+            applies = str(component).startswith(("timm:", "hf:")) and "image_size" in settings
+        if not applies:
             continue
         result[slot] = {name: value, **settings}  # A stored value takes precedence.
     return result

@@ -16,6 +16,7 @@ from fedscale.models.errors import UnknownModelError
 from fedscale.models.prompted.dispatch import with_prompts
 from fedscale.models.prompted.general import SlowPrompted
 from fedscale.models.specs import HALF, BackboneSpec
+from fedscale.records.keys import fill_added_settings
 from fedscale.report._notes._overlap import overlapping_splits
 
 VIT = {"img_size": 32, "patch_size": 8, "depth": 1, "embed_dim": 12}
@@ -130,6 +131,13 @@ def test_a_classifier_for_the_same_classes_can_be_kept(export, train, tmp_path):
 def test_a_classifier_that_cannot_be_kept_is_refused(export, method, kind, keys, cause):
     with pytest.raises(fs.ConfigError, match=f"{cause}.*; remove "):
         fs.run(configure(method, export(kind), keys | KEEP))
+
+
+def test_a_stored_run_without_the_setting_had_a_new_classifier(export):
+    current = json.loads(configure("fedavg", export("vit"), {}).json_text())
+    earlier = current | {"backbone": dict(current["backbone"])}
+    del earlier["backbone"]["keep_classifier"]
+    assert fill_added_settings(earlier) == current
 
 
 @pytest.mark.slow
