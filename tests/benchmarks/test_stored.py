@@ -401,7 +401,7 @@ def is_within_rounding(config, rounds, loss, expected):
     return error <= 0.01 * abs(expected) or any(error <= 5 * abs(each - loss) for each in nudged)
 
 
-def assert_follows_from_its_command(benchmark, replayed_elsewhere=()):
+def assert_follows_from_its_command(benchmark):
     """Check every run's ID and score and every search, and replay the start of one seed."""
     stored = benchmark._stored(with_runs=True)
     stored = stored.rows(stored.methods)
@@ -424,8 +424,7 @@ def assert_follows_from_its_command(benchmark, replayed_elsewhere=()):
         if run["status"] == "completed":
             final = stored.scores[method][stored.seeds.index(run["seed"])]
             assert final == pytest.approx(rows[stored.metric].iloc[-1]), method
-            if method not in replayed_elsewhere:
-                replayed[method] = config, rows
+            replayed[method] = config, rows
     for method, (config, rows) in replayed.items():
         # The loss depends on aggregation from the second round on, unless clients mix every step.
         # A round of ten epochs takes minutes, and the other boards replay FedAvg's aggregation.
@@ -484,10 +483,7 @@ def test_shipped_baselines_follow_from_their_command(name, monkeypatch):
         status, output = command(f"sweep fedavg --benchmark {name} --baselines stored")
         assert status == 2 and "has no stored baselines" in output
     elif benchmark.settings["data.name"] == "fmnist":  # CI has this dataset in full.
-        # A board's second version trains the methods of its third with the same model and data.
-        successor = _benchmarks.find(name.replace("-v2", "-v3"))
-        replayed_elsewhere = successor.baselines if name.endswith("-v2") else ()
-        assert_follows_from_its_command(benchmark, replayed_elsewhere)
+        assert_follows_from_its_command(benchmark)
     elif benchmark.settings["data.name"] in ("mnist", "cifar10", "cifar100"):
         assert not stored_baselines.outdated(benchmark, stored)
     else:  # Building its configuration would download the data.
