@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import matplotlib
 import numpy as np
 import pytest
 
@@ -77,6 +78,8 @@ def test_features_are_computed_once_without_prompts(downloaded, monkeypatch):
 
 def test_dry_run_lists_downloads_without_starting_them(downloaded, tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("FEDSCALE_DATA", "")
+    # Matplotlib would otherwise write its font cache to the folder that must not be created.
+    monkeypatch.setenv("MPLCONFIGDIR", matplotlib.get_cachedir())
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "none"))
     (tmp_path / "file").write_bytes(bytes(2_000_000))
     server = Server(tmp_path)
