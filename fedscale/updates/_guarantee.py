@@ -8,8 +8,10 @@ code that aggregates.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 from fedscale.heads.sums import Ridge
@@ -30,15 +32,14 @@ def require_guarantee(privacy: Any, run: RunSettings) -> None:
     # Clients must send updates of a fixed size. With `trained=False`, these need not be trained
     # parameters, so a method that sends only statistics of the clients' features is accepted too.
     require_updates(privacy, run, trained=False)
-    # Each of the following functions returns a list of error messages, and the first is reported.
+    # Each of the following functions yields error messages, and the first is reported.
     # A component's `as_setting` is its name in messages, such as "regime.name=server".
-    if conflicts := _mechanism_conflicts(privacy, run):
-        raise ValueError(f"{privacy.as_setting}: {conflicts[0]}")
-    if leaks := _leaks(run):
-        raise ValueError(f"{privacy.as_setting}: {leaks[0]}")
+    conflicts = chain(_mechanism_conflicts(privacy, run), _leaks(run))
+    if conflict := next(conflicts, ""):
+        raise ValueError(f"{privacy.as_setting}: {conflict}")
     server_adds_noise = privacy.is_central(run)  # Otherwise, each client adds its own noise.
-    if server_adds_noise and (central_conflicts := _central_conflicts(run)):
-        raise ValueError(f"{privacy.as_setting}: {central_conflicts[0]}; {local_remedy(privacy)}")
+    if server_adds_noise and (conflict := next(_central_conflicts(run), "")):
+        raise ValueError(f"{privacy.as_setting}: {conflict}; {local_remedy(privacy)}")
 
 
 def local_remedy(privacy: Any) -> str:
@@ -47,15 +48,14 @@ def local_remedy(privacy: Any) -> str:
     return f"set {other_mechanism}privacy.mode=local"
 
 
-def _mechanism_conflicts(privacy: Any, run: RunSettings) -> list[str]:
-    """Return the ways in which a user's subclass of `Privacy` breaks the accounting."""
-    conflicts = []
+def _mechanism_conflicts(privacy: Any, run: RunSettings) -> Iterator[str]:
+    """Yield the ways in which a user's subclass of `Privacy` breaks the accounting."""
     custom_methods = custom_hooks(privacy, *MECHANISM, "spent")
 
     # `spent` does the accounting: it returns the privacy budget that has been used so far.
     if custom_methods and "spent" not in custom_methods:
         name = custom_methods[0]
-        conflicts.append(
+        yield (
             f"a custom {name}() needs its own accounting; implement spent() and set "
             f"privacy.noise, or remove {name}()"
         )
@@ -64,26 +64,21 @@ def _mechanism_conflicts(privacy: Any, run: RunSettings) -> list[str]:
     # Its formula assumes the built-in distributions of the noise and of the sampled clients.
     has_custom_draws = any(method in custom_methods for method in _DRAWS)
     if privacy.epsilon and has_custom_draws and "multiplier" not in custom_methods:
-        conflicts.append(
+        yield (
             "privacy.epsilon calibrates the noise of the built-in mechanism only; set privacy.noise"
         )
 
     if "sample_cohort" in custom_methods and not privacy.is_central(run):
-        conflicts.append(
-            "sample_cohort() is called only if a server adds the noise; remove that method"
-        )
-    return conflicts
+        yield "sample_cohort() is called only if a server adds the noise; remove that method"
 
 
-def _leaks(run: Any) -> list[str]:
-    """Return the ways in which data would leave a client without noise in this run."""
-    leaks = []
-
+def _leaks(run: Any) -> Iterator[str]:
+    """Yield the ways in which data would leave a client without noise in this run."""
     # In a survey, the communication protocol collects statistics of the clients, for example to
     # cluster them as SSD-FL does. The message suggests SSD-FL's two baselines, sdfl and pdfl.
     protocol = run.regime
     if protocol.needs_survey(run) or protocol.survey_each_step:
-        leaks.append(
+        yield (
             f"{protocol.as_setting} collects unprotected gradients or samples in its survey of the "
             "clients; use regime.name=sdfl or pdfl without diagnostics"
         )
@@ -91,7 +86,7 @@ def _leaks(run: Any) -> list[str]:
     # A classifier head may be fitted in closed form from statistics of the clients' features. Only
     # the statistics of the ridge head are protected.
     if run.head.from_statistics and not isinstance(run.head, Ridge):
-        leaks.append(
+        yield (
             f"the feature statistics of {run.head.as_setting} would be sent without privacy "
             "protection; use head.name=ridge"
         )
@@ -101,73 +96,63 @@ def _leaks(run: Any) -> list[str]:
     for component in run.parts:
         if run.serves and overrides_hook(component, "finalize"):
             prefix = component.slot  # The component's settings start with this, such as "merge".
-            leaks.append(
+            yield (
                 f"the privacy guarantee does not cover the distillation of {component.as_setting}; "
                 f"choose a {prefix}.name without finalize()"
             )
 
     if run.devices is not None:
-        leaks += _timing_leaks(run)
+        yield from _timing_leaks(run)
     if run.trains:
-        leaks += _local_rule_leaks(run.local)
-    return leaks
+        yield from _local_rule_leaks(run.local)
 
 
-def _timing_leaks(run: Any) -> list[str]:
-    """Return the ways in which the simulated training times would reveal the sample counts."""
-    leaks = []
+def _timing_leaks(run: Any) -> Iterator[str]:
+    """Yield the ways in which the simulated training times would reveal the sample counts."""
     devices = run.devices  # This component simulates the clients' hardware.
     if devices.drops_clients:  # A round may end without its slowest clients.
-        leaks.append(
+        yield (
             "which clients finish in time would reveal their private sample counts; remove "
             "devices.deadline and devices.over_selection"
         )
     has_time_budget = devices.budget and "budget" not in devices.ignored_settings(run)
     if has_time_budget:
-        leaks.append(
+        yield (
             "the number of rounds that fit into devices.budget would reveal the clients' private "
             "sample counts; remove devices.budget and set rounds"
         )
-    return leaks
 
 
-def _local_rule_leaks(rule: Any) -> list[str]:
-    """Return the way, if any, in which the local update rule escapes the accounting."""
+def _local_rule_leaks(rule: Any) -> Iterator[str]:
+    """Yield the ways in which the local update rule escapes the accounting."""
     remedy = "use local.name=train or fedprox"
     if overrides_hook(rule, "receive"):  # This hook runs after aggregation.
-        return [f"{rule.as_setting} changes the model after the noise is added; {remedy}"]
+        yield f"{rule.as_setting} changes the model after the noise is added; {remedy}"
     # A rule may declare its own conflict, such as "sends unprotected control variates".
     if rule._privacy_conflict:
-        return [f"{rule.as_setting} {rule._privacy_conflict}; {remedy}"]
-    return []
+        yield f"{rule.as_setting} {rule._privacy_conflict}; {remedy}"
 
 
-def _central_conflicts(run: RunSettings) -> list[str]:
-    """Return the reasons why a server's noise would not protect the clients in this run."""
-    conflicts = _sampling_conflicts(run.regime)
+def _central_conflicts(run: RunSettings) -> Iterator[str]:
+    """Yield the reasons why a server's noise would not protect the clients in this run."""
+    yield from _sampling_conflicts(run.regime)
     # `run.merge` is the aggregation rule, whose own `merge` method would replace the plain sum.
     if overrides_hook(run.merge, "merge"):
-        conflicts.append(
-            f"the server's noise covers a sum, not the result of {run.merge.as_setting}"
-        )
+        yield f"the server's noise covers a sum, not the result of {run.merge.as_setting}"
     if run.attack is not None and run.attack._reads_all_updates():
-        conflicts.append(
-            f"{run.attack.as_setting} reads honest updates before the server adds noise"
-        )
-    return conflicts
+        yield f"{run.attack.as_setting} reads honest updates before the server adds noise"
 
 
-def _sampling_conflicts(protocol: Any) -> list[str]:
-    """Return the reason, if any, why the privacy mechanism cannot draw each round's clients."""
+def _sampling_conflicts(protocol: Any) -> Iterator[str]:
+    """Yield the reasons why the privacy mechanism cannot draw each round's clients."""
     problem = "does not use the Poisson sampling that central privacy needs"
     # Each of these methods plans rounds or samples clients, so a user's version of it could choose
     # other clients than the mechanism does.
     if custom := custom_hooks(protocol, "steps", "_cohort_step", "sample_cohort"):
-        return [f"the custom {custom[0]}() of {protocol.as_setting} {problem}"]
+        yield f"the custom {custom[0]}() of {protocol.as_setting} {problem}"
     # A protocol that accepts cohorts can plan a round for clients that are chosen elsewhere.
     if not protocol._accepts_cohorts():
-        return [f"{protocol.as_setting} {problem}"]
-    return []
+        yield f"{protocol.as_setting} {problem}"
 
 
 def _plan_all_rounds(run: RunSettings, placeholders: dict[str, Any]) -> None:
