@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Annotated, Any, ClassVar, Literal, NamedTuple, cast
+from typing import Annotated, Any, ClassVar, Literal, cast
 
 import numpy as np
 from pydantic import Field
@@ -49,15 +49,6 @@ CLIP_TOO_LARGE = (
     "the updates are so much shorter than privacy.clip that the noise swamps them; lower "
     "privacy.clip, or set privacy.name=adaptive with a server"
 )
-
-
-class _Release(NamedTuple):
-    """The averaged tensors to which a trusted server adds one vector of noise."""
-
-    names: list[str]
-    noise_std: float
-    is_model_update: bool
-    """True for the model's parameters, and False for feature statistics."""
 
 
 class Privacy(UpdateTransform):
@@ -422,26 +413,23 @@ class Privacy(UpdateTransform):
         rng = neighbourhood._noise_rng(self)
         update_std = self._bound(neighbourhood.before) * self._update_multiplier(run)
         statistics_std = self._statistics_bound() * self.multiplier(run)
-        # A round may have no training, or no computation of statistics (`step.describe`).
-        update_names = parameters(list(merged)) if step.train else []
-        statistics_names = statistics(list(merged)) if step.describe else []
-        releases = (
-            _Release(update_names, update_std, is_model_update=True),
-            _Release(statistics_names, statistics_std, is_model_update=False),
-        )
+
+        def release(names: list[str], origin: torch.Tensor | int, noise_std: float) -> Payload:
+            # `flatten` joins the named tensors into a matrix with one row per receiver, and
+            # `unflatten` reverses that. All rows get the same vector of noise.
+            num_sampled = len(step.cohort.ids)
+            total = (flatten(merged, names) - origin) * num_sampled
+            noise = self._call(hooks, "sample_noise", total[0], rng)
+            total += noise_std * noise
+            return unflatten(origin + total / num_expected, merged, names)
+
         # `seed_hook` seeds the global random generators, which a custom `sample_noise` may use.
         with hooks.seed_hook(self, "sample_noise", neighbourhood):
-            for names, noise_std, is_model_update in releases:
-                if not names:
-                    continue
-                # `flatten` joins the named tensors into a matrix with one row per receiver, and
-                # `unflatten` reverses that. All rows get the same vector of noise.
-                origin = flatten(neighbourhood.before, names) if is_model_update else 0
-                num_sampled = len(step.cohort.ids)
-                total = (flatten(merged, names) - origin) * num_sampled
-                noise = self._call(hooks, "sample_noise", total[0], rng)
-                total += noise_std * noise
-                noisy_tensors |= unflatten(origin + total / num_expected, merged, names)
+            # A round may have no training, or no computation of statistics (`step.describe`).
+            if step.train and (names := parameters(list(merged))):
+                noisy_tensors |= release(names, flatten(neighbourhood.before, names), update_std)
+            if step.describe and (names := statistics(list(merged))):
+                noisy_tensors |= release(names, origin=0, noise_std=statistics_std)
         return noisy_tensors
 
     def _round_columns(self, run: RunSettings, step: Step, hooks: Hooks) -> dict[str, float]:
