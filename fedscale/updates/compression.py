@@ -24,6 +24,7 @@ from typing import Annotated, Any, ClassVar
 import numpy as np
 from pydantic import Field
 
+from fedscale.data.partitioning import select_largest
 from fedscale.lazy import torch
 from fedscale.part import Clients, Fraction, Near, RunSettings, Step, overrides_hook
 from fedscale.payload import Payload
@@ -383,10 +384,7 @@ class TopK(Sparsifier):
         if update.is_cuda:
             return _zero_except(update, update.abs().argsort(descending=True, stable=True)[:k])
         magnitudes = update.abs().numpy()  # On a CPU, selection is much faster than sorting.
-        kth_largest = np.partition(magnitudes, -k)[-k]
-        larger = np.flatnonzero(magnitudes > kth_largest)
-        tied = np.flatnonzero(magnitudes == kth_largest)
-        return _zero_except(update, np.append(larger, tied)[:k])
+        return _zero_except(update, np.flatnonzero(select_largest(magnitudes, k)))
 
 
 class RandK(Sparsifier):
