@@ -246,10 +246,7 @@ def _largest(name: str, values: torch.Tensor) -> float:
     """Return the largest absolute value; raise a ValueError if a value is not finite."""
     low, high = values.aminmax()
     largest = max(float(high), -float(low))
-    # A finite range shows cheaply that all values are finite. Otherwise each value is checked,
-    # because the range of very large finite values can overflow too.
-    has_finite_range = math.isfinite(float(high) - float(low))
-    if not has_finite_range and not values.isfinite().all():
+    if not math.isfinite(largest):  # Both extremes are NaN if any value is.
         index = tuple((~values.isfinite()).nonzero()[0].tolist())
         raise ValueError(
             f"{name}: the prompts contain {float(values[index])} at {index}, but optimal transport "
