@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import ArrayLike
 
+from fedscale.data.partitioning import group_rows
 from fedscale.lazy import nx
 
 if TYPE_CHECKING:
@@ -90,9 +91,7 @@ class EdgeList:
         from scipy.sparse.csgraph import connected_components
 
         labels = connected_components(self.adjacency(), directed=False)[1]
-        # Sort the nodes by component, and cut where each component ends.
-        groups = np.split(np.argsort(labels, kind="stable"), np.cumsum(np.bincount(labels))[:-1])
-        return sorted(groups, key=lambda nodes: nodes[0])
+        return sorted(group_rows(labels), key=lambda nodes: nodes[0])
 
     def bridged(self, rng: np.random.Generator) -> EdgeList:
         """Connect the graph with the fewest edges by chaining its components in random order."""
