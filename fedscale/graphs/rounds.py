@@ -132,7 +132,7 @@ def _disconnection_warnings(run: RunSettings) -> list[str]:
 def _conversion_warnings(run: RunSettings) -> list[str]:
     """Return a warning if the run discards the directions or weights of a custom `draw`."""
     drawn = first_custom_draw(run)
-    if drawn is None or isinstance(drawn, EdgeList):
+    if drawn is None:
         return []
     if is_mixing_matrix(drawn) and _accepts_matrix(run):
         return []
