@@ -115,7 +115,7 @@ def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str]
                 return
             # An interrupted chunked response raises HTTPException rather than OSError.
             except (OSError, http.client.HTTPException) as error:
-                reasons[address] = " ".join(f"{type(error).__name__}: {error}".split())
+                reasons[address] = _one_line(error)
                 asked_s = _retry_after(error)
                 if waited_s + asked_s > _MAX_WAIT_S:
                     reasons[address] += (
@@ -217,6 +217,10 @@ class _Transfer:
                 out.write(block)
                 self._hasher.update(block)
                 self.size += len(block)
+
+
+def _one_line(error: BaseException) -> str:
+    return " ".join(f"{type(error).__name__}: {error}".split())
 
 
 def _retry_after(error: Exception) -> int:

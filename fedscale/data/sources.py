@@ -26,7 +26,7 @@ from pathlib import Path
 
 from fedscale.data import mnist_m
 from fedscale.data.custom.table import join_first
-from fedscale.data.download import download, remote, unpack
+from fedscale.data.download import _one_line, download, remote, unpack
 from fedscale.data.formats import Images, Labels, RawSplit
 from fedscale.data.layouts import SOURCES
 
@@ -293,7 +293,3 @@ def _missing_files(name: str, folder: Path) -> list[str]:
 
     missing_by_form = [[file for file in form if not exists(file)] for form in SOURCES[name].forms]
     return min(missing_by_form, key=len)
-
-
-def _one_line(error: BaseException) -> str:
-    return " ".join(f"{type(error).__name__}: {error}".split())
