@@ -102,7 +102,8 @@ def train(
         on_step: called after every step with (step, loss, accuracy on the batch, the model).
     """
     model: Any = weights.build_random(Nano().network, recipe.seed).requires_grad_().train()
-    heads = _zero_heads(model.embed_dim)
+    head_sizes = (formula.CLASSES, formula.CLASSES, THUMBNAIL**2)
+    heads = nn.ModuleList(zero_head(model.embed_dim, size) for size in head_sizes)
     class_head, patch_head, thumbnail_head = heads
     parameters = dict([*model.named_parameters(), *heads.named_parameters(prefix="classifiers")])
     optimizer = _optimizer(parameters, recipe)
@@ -133,14 +134,13 @@ def train(
     return model
 
 
-def _zero_heads(width: int) -> nn.ModuleList:
-    """Return linear heads for the class from CLS, the class from the patches, and the thumbnail."""
+def zero_head(width: int, outputs: int) -> nn.Linear:
+    """Return a linear head whose weight and bias are zero."""
     with torch.random.fork_rng(devices=[]):  # nn.Linear consumes global random numbers
-        head_sizes = (formula.CLASSES, formula.CLASSES, THUMBNAIL**2)
-        heads = nn.ModuleList(nn.Linear(width, count) for count in head_sizes)
-    for values in heads.parameters():
-        nn.init.zeros_(values)
-    return heads
+        head = nn.Linear(width, outputs)
+    nn.init.zeros_(head.weight)
+    nn.init.zeros_(head.bias)
+    return head
 
 
 def _optimizer(parameters: dict[str, nn.Parameter], recipe: Recipe) -> torch.optim.Optimizer:

@@ -169,12 +169,9 @@ class Student(nn.Module):
             "early_attributes": scenes.ATTRIBUTES,
             "late_attributes": scenes.ATTRIBUTES,
         }
-        with torch.random.fork_rng(devices=[]):  # nn.Linear consumes global random numbers
-            self.heads = nn.ModuleDict(
-                {name: nn.Linear(width, size) for name, size in output_sizes.items()}
-            )
-        for values in self.heads.parameters():
-            nn.init.zeros_(values)
+        self.heads = nn.ModuleDict(
+            {name: pretrain.zero_head(width, size) for name, size in output_sizes.items()}
+        )
         # `stream` returns a seeded NumPy generator. There are no clients here, so its argument
         # `client` only selects an independent stream.
         rng = stream(seed, "pretrain", client=2)
