@@ -10,6 +10,7 @@ A client has either one sample set or several splits, each of which is a sample 
 
 from __future__ import annotations
 
+from collections import UserList
 from collections.abc import Mapping
 from typing import Any
 
@@ -119,17 +120,5 @@ def as_dataset(value: Any) -> Any:
     """
     if not isinstance(value, list):
         return value
-    return _ItemList(value) if _is_item_list(value) else tuple(value)
-
-
-class _ItemList:
-    """A list of (sample, label) pairs as a PyTorch-style dataset."""
-
-    def __init__(self, items: list[Any]) -> None:
-        self.items = items
-
-    def __len__(self) -> int:
-        return len(self.items)
-
-    def __getitem__(self, index: int) -> Any:
-        return self.items[index]
+    # Unlike a list, a `UserList` is recognized as a PyTorch-style dataset.
+    return UserList(value) if _is_item_list(value) else tuple(value)

@@ -12,6 +12,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from io import StringIO
+from statistics import mode
 from typing import NamedTuple
 
 from fedscale.data.custom import conversations
@@ -57,8 +58,8 @@ def detect_structure(text: str, known: set[str], sniff_length: int) -> Structure
 
     top_index, below = _find_top_row(rows, known)
     top_row = rows[top_index]
-    widths = Counter(len(row) for row in below or [top_row])
-    width = max(len(top_row), _most_common(widths))
+    typical_width = mode(len(row) for row in below or [top_row])
+    width = max(len(top_row), typical_width)
     if _is_data(top_row, below, known):  # There is no header, so the columns are numbered.
         names = [str(number + 1) for number in range(width)]
         first_data_row = top_index
@@ -133,11 +134,11 @@ def _find_top_row(rows: list[list[str]], known_names: set[str]) -> tuple[int, li
 def _find_table_rows(rows: list[list[str]], known_names: set[str]) -> list[int]:
     """Return the indices of the table's rows, which fill more cells than titles and footnotes."""
     num_filled_by_row = [sum(bool(cell) for cell in row) for row in rows]
-    rows_by_num_filled = Counter(count for count in num_filled_by_row if count)
-    if not rows_by_num_filled:
+    nonzero_counts = [count for count in num_filled_by_row if count]
+    if not nonzero_counts:
         raise BadDataError("the file is empty; provide a header row and one row per sample")
     # A row of the table fills at least two cells, and at least 60 % as many as a typical row.
-    min_filled = max(2, 0.6 * _most_common(rows_by_num_filled))
+    min_filled = max(2, 0.6 * mode(nonzero_counts))
     table_indices = [index for index, count in enumerate(num_filled_by_row) if count >= min_filled]
     if table_indices:
         return table_indices
@@ -238,11 +239,6 @@ def _drop_first_lines(text: str, count: int) -> str:
     """Return `text` without its first `count` lines."""
     pieces = text.split("\n", maxsplit=count)  # These are `count` lines, and then all the rest.
     return pieces[count]
-
-
-def _most_common(counts: Counter[int]) -> int:
-    [(value, _)] = counts.most_common(1)
-    return value
 
 
 def is_numbering(names: Sequence[str]) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from statistics import mode
 
 import numpy as np
 
@@ -101,7 +102,7 @@ def _opposite_masks(surrounding_class: dict[Mask, int]) -> tuple[Mask, Mask] | N
     """
     if not surrounding_class:
         return None
-    [(usual_class, _)] = Counter(surrounding_class.values()).most_common(1)
+    usual_class = mode(surrounding_class.values())
     usual = next(mask for mask, label in surrounding_class.items() if label == usual_class)
     deviating = [mask for mask, label in surrounding_class.items() if label != usual_class]
     # The deviation is systematic if it affects at least three masks and a tenth of all masks.

@@ -9,6 +9,7 @@ For example, the samples ("to b", "e") and ("o be", " ") become the text "to be 
 from __future__ import annotations
 
 import csv
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
@@ -97,10 +98,8 @@ def overlap_warning(texts: Iterable[str], labels: np.ndarray) -> tuple[str, ...]
 
 
 def _group_by_client(samples: Iterable[Sample]) -> dict[Any, _Stream]:
-    streams: dict[Any, _Stream] = {}
+    streams: dict[Any, _Stream] = defaultdict(_Stream)
     for client, window, character in samples:
-        if client not in streams:
-            streams[client] = _Stream()
         stream = streams[client]
         if window != stream.expected:
             stream.contexts[len(stream.characters)] = window
