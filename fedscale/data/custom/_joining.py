@@ -7,8 +7,10 @@ a few clients have, checks that the formats agree, and concatenates the rest.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -243,7 +245,7 @@ def _concatenate(parts: Sequence[Any]) -> Any:
         # The constructor applies the given function to each input's list of arrays.
         return InputArrays(arrays, _concatenate)
     if isinstance(first, EncodedImages):
-        return _join_images(parts)
+        return join_images(parts)
     if isinstance(first, Frame):
         return _join_frames(parts)
     if _are_ragged(parts):  # Pad all token sequences on the right to the same length.
@@ -260,20 +262,20 @@ def _are_ragged(parts: Sequence[Any]) -> bool:
     return isinstance(parts[0], np.ndarray) and len({part.shape[1:] for part in parts}) > 1
 
 
-def _join_images(parts: Sequence[EncodedImages]) -> EncodedImages:
+def join_images(parts: Sequence[EncodedImages]) -> EncodedImages:
     """Concatenate lists of image files without reading them."""
-    sources = [(part, number) for part in parts for number in range(len(part))]
+    starts = list(accumulate(map(len, parts), initial=0))
 
     def get(index: int) -> Any:
-        part, number = sources[index]
-        return part.get(number)
+        part = bisect_right(starts, index) - 1
+        return parts[part].get(index - starts[part])
 
     def name(index: int) -> str:
-        part, number = sources[index]
-        return part.name(number)
+        part = bisect_right(starts, index) - 1
+        return parts[part].name(index - starts[part])
 
     # `EncodedImages` fetches a file and its name on demand, through these two functions.
-    return EncodedImages(len(sources), get, name)
+    return EncodedImages(starts[-1], get, name, side=parts[0].side)
 
 
 def _join_frames(parts: Sequence[Frame]) -> Frame:

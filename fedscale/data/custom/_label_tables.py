@@ -31,6 +31,7 @@ from fedscale.data.custom.columns import (
 )
 from fedscale.data.custom.listing import (
     File,
+    _undecoded,
     paths_of,
     split_from_name,
 )
@@ -39,7 +40,6 @@ from fedscale.data.custom.table import (
     TESTS,
     TRAINS,
     BadDataError,
-    EncodedImages,
     RawSplit,
     ignored_note,
     join_first,
@@ -246,9 +246,7 @@ def _read_label_table(
     else:
         labels = np.array(parsing.parse_labels(cells[label_column]).to_pylist(), object)
     return RawSplit(
-        items=EncodedImages(
-            len(images), get=lambda n: images[n].path, name=lambda n: images[n].name
-        ),
+        items=_undecoded(images),
         labels=labels[has_image],
         classes=tuple(label_columns) if len(label_columns) > 1 else (),
         _other_columns=cells.filter(has_image).select(other_columns),

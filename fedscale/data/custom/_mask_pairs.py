@@ -10,7 +10,6 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 from fedscale.data.custom._layout import (
     CLIENT,
@@ -26,13 +25,13 @@ from fedscale.data.custom._sample_paths import CLIENTS_NAME, enclosing_pattern
 from fedscale.data.custom._split_names import whole_split
 from fedscale.data.custom.listing import (
     File,
+    _undecoded,
     paths_of,
     strip_enclosing_folders,
 )
 from fedscale.data.custom.table import (
     TRAINS,
     BadDataError,
-    EncodedImages,
     RawSplit,
     join_first,
     name_key,
@@ -198,10 +197,3 @@ def _guess_entry(file: File, client: str, num_enclosing: int) -> Entry:
         client_name = folders[client_depth]
         pattern_parts[client_depth] = CLIENT
     return Entry(file, split, client=client_name, label="", pattern="/".join([*pattern_parts, "*"]))
-
-
-def _undecoded(files: Sequence[File]) -> Any:
-    """Return the files as `EncodedImages`, a sequence of images that are decoded later."""
-    return EncodedImages(
-        count=len(files), get=lambda n: files[n].path, name=lambda n: files[n].name
-    )

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import reduce
 from typing import Any
 
 import numpy as np
@@ -25,6 +24,7 @@ from fedscale.data._overlap import FOLDS, GROUP_HASHES, GROUPS
 from fedscale.data.custom import _identities, _next_character, conversations, labels
 from fedscale.data.custom._chosen_columns import require_columns
 from fedscale.data.custom._fold_column import unstated_fold_warnings
+from fedscale.data.custom._joining import join_images
 from fedscale.data.custom._mask_encoding import UNSTATED, MaskEncoding
 from fedscale.data.custom._masks import are_masks, encode_masks, match_images
 from fedscale.data.custom._packing import InputArrays, common_layout
@@ -306,7 +306,7 @@ def convert_samples(
             packed_rows, about=(f"inputs {layout}",), preprocessing={"layout": layout.entries}
         )
     if isinstance(train.items, EncodedImages):
-        return Samples(reduce(_join_images, items))
+        return Samples(join_images(items))
     if isinstance(train.items, Frame):
         return _convert_table(train, _join_tables(splits), training, text)
     # `read_array` infers from an array's dtype, shape and range whether it holds images, token IDs
@@ -411,19 +411,6 @@ def _texts(
         )
     about = (f"texts: {text_column}",) if text_column else ()
     return Samples(Texts.of(texts), tuple(notes), about)
-
-
-def _join_images(train: EncodedImages, test: Any) -> EncodedImages:
-    """Concatenate two lists of image files without reading them."""
-    count = len(train)
-
-    def joined(first: Callable[[int], Any], second: Callable[[int], Any]) -> Callable[[int], Any]:
-        return lambda number: first(number) if number < count else second(number - count)
-
-    # Given an image's index, `get` returns its path or bytes, and `name` its name for messages.
-    get = joined(train.get, test.get)
-    name = joined(train.name, test.name)
-    return EncodedImages(count + len(test), get, name, side=train.side)
 
 
 def _join_arrays(splits: Sequence[RawSplit]) -> Samples:

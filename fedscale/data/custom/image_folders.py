@@ -53,6 +53,7 @@ from fedscale.data.custom.listing import (
     CLIENTS_FOLDER,
     IMAGE_EXTENSIONS,
     File,
+    _undecoded,
     paths_of,
     split_files,
     strip_enclosing_folders,
@@ -223,11 +224,9 @@ def _read_split(entries: Sequence[Entry]) -> tuple[RawSplit, Sequence[int]]:
     The second result tells `read_samples` the entry from which each sample came. Here, every entry
     gives exactly one sample.
     """
-    paths = [entry.file.path for entry in entries]
-    # `get` and `name` are functions that return the path and the name of the image at an index.
-    images = EncodedImages(len(paths), get=paths.__getitem__, name=lambda n: entries[n].file.name)
+    files = [entry.file for entry in entries]
     labels = np.array([entry.label for entry in entries])
-    return RawSplit(images, labels, files=frozenset(paths)), range(len(paths))
+    return RawSplit(_undecoded(files), labels, files=paths_of(files)), range(len(files))
 
 
 def _from_tables(

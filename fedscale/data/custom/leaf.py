@@ -28,12 +28,12 @@ from fedscale.data.custom._roles import NO_PATH_LABELS, assign_roles
 from fedscale.data.custom.listing import (
     IMAGE_EXTENSIONS,
     File,
+    _undecoded,
     paths_of,
 )
 from fedscale.data.custom.table import (
     LAYOUT_REVISION,
     BadDataError,
-    EncodedImages,
     Info,
     RawSplit,
     ignored_note,
@@ -329,8 +329,7 @@ def _from_image_names(
             "data.name to a folder that contains both"
         )
     files = [images[os.path.basename(name)] for name in names]
-    encoded = EncodedImages(len(files), get=lambda n: files[n].path, name=lambda n: files[n].name)
-    return RawSplit(encoded, _label_array(labels), clients, files=paths_of(files))
+    return RawSplit(_undecoded(files), _label_array(labels), clients, files=paths_of(files))
 
 
 def _from_word_sequences(samples: list[Any], clients: np.ndarray) -> RawSplit:

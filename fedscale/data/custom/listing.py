@@ -13,10 +13,10 @@ import os
 import re
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from pathlib import PurePath
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from fedscale.data.custom._split_names import split_words, whole_split
-from fedscale.data.custom.table import TESTS, TRAINS, ignored_note, join_first
+from fedscale.data.custom.table import TESTS, TRAINS, EncodedImages, ignored_note, join_first
 
 IMAGE_EXTENSIONS = (
     ".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm",
@@ -75,6 +75,11 @@ def list_files(place: str) -> list[File]:
 def paths_of(files: Iterable[File]) -> frozenset[str]:
     """Return the paths of files, for `RawSplit.files`."""
     return frozenset(file.path for file in files)
+
+
+def _undecoded(files: Sequence[File]) -> Any:
+    """Return the files as `EncodedImages`, a sequence of images that are decoded later."""
+    return EncodedImages(len(files), get=lambda n: files[n].path, name=lambda n: files[n].name)
 
 
 def is_documentation(file: File) -> bool:
