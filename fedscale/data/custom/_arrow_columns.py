@@ -15,7 +15,7 @@ from fedscale.data.custom.table import (
     BadDataError,
     EncodedImages,
 )
-from fedscale.data.custom.values import PAD, padding_note
+from fedscale.data.custom.values import _pad_flat_tokens
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -132,7 +132,8 @@ def stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
                 f"column {name}: {values.null_count:,} samples are missing; remove them from the "
                 "table or fill in the empty cells"
             )
-        lengths = pc.unique(pc.list_value_length(values)).to_pylist()
+        row_lengths = pc.list_value_length(values)
+        lengths = pc.unique(row_lengths).to_pylist()
         if len(lengths) > 1:
             is_outermost = len(shape) == 1
             are_token_lists = is_outermost and kinds.is_integer(values.type.value_type)
@@ -142,7 +143,8 @@ def stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
                     "every row a list of the same length, because only lists of token IDs are "
                     "padded automatically"
                 )
-            return _padded(values, max(lengths)), padding_note(min(lengths), max(lengths))
+            flat = values.flatten().to_numpy(zero_copy_only=False)
+            return _pad_flat_tokens(flat, row_lengths.to_numpy(zero_copy_only=False))
         values = values.flatten()
         shape.append(lengths[0] if lengths else 0)
     if len(shape) < 2 or not is_number_type(values.type):
@@ -152,14 +154,3 @@ def stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
             "prompt and response, or remove the column"
         )
     return values.to_numpy(zero_copy_only=False).reshape(shape), ""
-
-
-def _padded(token_lists: pa.Array, longest: int) -> np.ndarray:
-    """Return lists of token IDs as a matrix whose shorter rows end with `PAD`."""
-    import pyarrow.compute as pc
-
-    lengths = pc.list_value_length(token_lists).to_numpy(zero_copy_only=False)
-    tokens = np.full((len(token_lists), longest), PAD, np.int64)
-    is_token = np.arange(longest) < lengths[:, None]  # (rows, longest)
-    tokens[is_token] = token_lists.flatten().to_numpy(zero_copy_only=False)
-    return tokens

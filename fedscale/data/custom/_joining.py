@@ -30,7 +30,7 @@ from fedscale.data.custom.table import (
     name_key,
 )
 from fedscale.data.custom.texts import Texts
-from fedscale.data.custom.values import PAD
+from fedscale.data.custom.values import _pad_to_longest
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -248,12 +248,8 @@ def _concatenate(parts: Sequence[Any]) -> Any:
         return join_images(parts)
     if isinstance(first, Frame):
         return _join_frames(parts)
-    if _are_ragged(parts):  # Pad all token sequences on the right to the same length.
-        width = max(part.shape[1] for part in parts)
-        parts = [
-            np.pad(part, ((0, 0), (0, width - part.shape[1])), constant_values=PAD)
-            for part in parts
-        ]
+    if _are_ragged(parts):
+        parts = _pad_to_longest(parts)
     return np.concatenate(parts)
 
 

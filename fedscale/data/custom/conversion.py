@@ -46,11 +46,11 @@ from fedscale.data.custom.table import (
 )
 from fedscale.data.custom.texts import Texts
 from fedscale.data.custom.values import (
-    PAD,
     Concatenation,
     Samples,
     _check_finite,
     _feature_samples,
+    _pad_to_longest,
     read_array,
 )
 
@@ -447,15 +447,6 @@ def _join_arrays(splits: Sequence[RawSplit]) -> Samples:
             )
     joined = np.concatenate([samples.items for samples in converted])
     return replace(train, items=joined, corrected=any(samples.corrected for samples in converted))
-
-
-def _pad_to_longest(token_arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
-    """Pad arrays of token IDs (N, length) on the right to a common length."""
-    longest = max(array.shape[1] for array in token_arrays)
-    return [
-        np.pad(array, ((0, 0), (0, longest - array.shape[1])), constant_values=PAD)
-        for array in token_arrays
-    ]
 
 
 def _have_same_format(first: np.ndarray, second: np.ndarray) -> bool:

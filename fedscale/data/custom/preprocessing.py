@@ -149,17 +149,9 @@ class Preprocessor:
 
         takes_token_ids = self.dtype.kind == "i" and not tokenize
         if takes_token_ids and isinstance(samples, list) and array.ndim == 2:
-            return self._pad_to_training_length(array)
+            # `to_array` has padded the lists only to the longest of them.
+            return values._pad_to_length(array, self.shape[0])
         return array
-
-    def _pad_to_training_length(self, token_ids: np.ndarray) -> np.ndarray:
-        """Pad token IDs (N, length) on the right to the length of the training sequences.
-
-        For the lists [[5, 8], [7]], `to_array` has already produced [[5, 8], [7, 0]]. If the
-        training sequences have the length 3, the result is [[5, 8, 0], [7, 0, 0]].
-        """
-        padding = max(0, self.shape[0] - token_ids.shape[1])
-        return np.pad(token_ids, ((0, 0), (0, padding)), constant_values=values.PAD)
 
     def _read_path(self, path: str) -> Any:
         """Read prediction inputs from a path, as a table, named arrays or a list of image paths."""

@@ -11,7 +11,7 @@ functions resize images and pad token sequences.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -463,10 +463,27 @@ def pad_tokens(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
             "them resized"
         )
     lengths = np.array([len(row) for row in rows])
-    tokens = np.full((len(rows), max(1, lengths.max())), PAD, np.int64)
+    return _pad_flat_tokens(np.concatenate(rows), lengths)
+
+
+def _pad_flat_tokens(flat: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, str]:
+    """Do the work of `pad_tokens` for sequences of these `lengths` that are joined end to end."""
+    tokens = np.full((len(lengths), max(1, lengths.max())), PAD, np.int64)
     has_token = np.arange(tokens.shape[1]) < lengths[:, None]  # the leading positions of each row
-    tokens[has_token] = np.concatenate(rows)
+    tokens[has_token] = flat
     return tokens, padding_note(int(lengths.min()), int(lengths.max()))
+
+
+def _pad_to_longest(token_arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
+    """Pad arrays of token IDs (N, length) on the right to a common length."""
+    longest = max(array.shape[1] for array in token_arrays)
+    return [_pad_to_length(array, longest) for array in token_arrays]
+
+
+def _pad_to_length(token_ids: np.ndarray, length: int) -> np.ndarray:
+    """Pad an array of token IDs on the right if its sequences are shorter than `length`."""
+    padding = max(0, length - token_ids.shape[1])
+    return np.pad(token_ids, ((0, 0), (0, padding)), constant_values=PAD)
 
 
 def padding_note(least: int, most: int) -> str:
