@@ -33,7 +33,7 @@ from fedscale.data.custom._arrow_columns import (
 )
 from fedscale.data.custom._chosen_columns import require_columns
 from fedscale.data.custom._nested_instances import flatten_instances
-from fedscale.data.custom._split_names import validation_name
+from fedscale.data.custom._validation_set import SplitNames
 from fedscale.data.custom.frame import Frame, _infer_type, is_prose
 from fedscale.data.custom.labels import match_classes
 from fedscale.data.custom.parsing import FileFormat
@@ -41,9 +41,7 @@ from fedscale.data.custom.table import (
     LABELS,
     NO_CLIENTS,
     SAMPLES,
-    TESTS,
     TOKENS,
-    TRAINS,
     BadDataError,
     EncodedImages,
     RawSplit,
@@ -95,33 +93,25 @@ def _divide_rows(
     Otherwise, these are attached to the training split.
     """
     row_splits = np.array([str(value).strip().lower() for value in column.to_pylist()])
-
-    def rows_of(split_names: Sequence[str]) -> np.ndarray | None:
-        """Return the row mask of the first of these splits that has rows, or None if none has."""
-        return next((row_splits == word for word in split_names if word in row_splits), None)
-
-    is_train = rows_of(TRAINS)
-    is_test = rows_of(TESTS)
-    if is_train is None:
+    present = set(row_splits.tolist())
+    names = SplitNames.of(present)
+    if not names.train:
         raise BadDataError(
             f"column {name} marks no training rows (its values are "
-            f"{', '.join(sorted(set(row_splits))[:6])}); write 'train' in it for training rows and "
+            f"{', '.join(sorted(present)[:6])}); write 'train' in it for training rows and "
             "'test' for test rows, or numbers if it states folds"
         )
-    train = replace(read(is_train), _split_column=name)
-    test = None if is_test is None else read(is_test)
-    is_unused = ~is_train if is_test is None else ~(is_train | is_test)
-    if is_unused.any() and (
-        validation := validation_name([word for word in TESTS if word in row_splits])
-    ):
-        is_validation = row_splits == validation
-        is_unused &= ~is_validation
-        note = f"{is_validation.sum():,} rows are ignored ({name}={validation})"
+    train = replace(read(row_splits == names.train), _split_column=name)
+    test = read(row_splits == names.test) if names.test else None
+    if names.validation:
+        is_validation = row_splits == names.validation
+        note = f"{is_validation.sum():,} rows are ignored ({name}={names.validation})"
         train = replace(train, _validation=_ValidationSet(partial(read, is_validation), note))
-    if is_unused.any():
-        other_splits = ", ".join(sorted(set(row_splits[is_unused]))[:3])
+    used = [split for split in (names.train, names.validation, names.test) if split]
+    if unused := sorted(present.difference(used)):
+        num_unused = len(row_splits) - np.isin(row_splits, used).sum()
         train = train.with_notes(
-            f"{int(is_unused.sum()):,} rows are ignored ({name}={other_splits}), because "
+            f"{num_unused:,} rows are ignored ({name}={', '.join(unused[:3])}), because "
             "they belong to neither the training nor the test set"
         )
     return train, test
