@@ -187,7 +187,7 @@ def _group_paths(
     extensions = []
     for file in files:
         *folders, name = file.name.split("/")
-        stem, extension = _stem_and_extension(name)
+        stem, extension = stem_and_extension(name)
         paths.append([*folders, stem if uses_file_name else ""])
         extensions.append(extension)
 
@@ -204,7 +204,7 @@ def _group_paths(
     return sorted(groups.values(), key=slots_and_paths, reverse=True)
 
 
-def _stem_and_extension(name: str) -> tuple[str, str]:
+def stem_and_extension(name: str) -> tuple[str, str]:
     """Divide a file name before the extension of its format: a.CSV.gz gives ("a", ".CSV.gz")."""
     # `file_extension` returns ".csv" here, because it lowers the case and ignores compression.
     start = name.lower().rindex(delimited.file_extension(name))

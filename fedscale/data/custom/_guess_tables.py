@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from fedscale.data.custom import delimited
+from fedscale.data.custom._fitting_layouts import stem_and_extension
 from fedscale.data.custom._layout import (
     CLIENT,
     SPLIT,
@@ -73,8 +73,7 @@ def _table_entry(file: File) -> Entry:
     {client}/{client}_{split}.csv. The split is "" if the path names none.
     """
     *folders, name = file.name.split("/")
-    stem = name[: name.lower().rindex(delimited.file_extension(name))]
-    extension = literal(name[len(stem) :])
+    stem, extension = stem_and_extension(name)
     # `whole_split` gives the split that a whole name denotes, or "". Every other folder is a part
     # of the client's name. `literal` gives the pattern that matches a fixed name.
     pattern_parts = [literal(folder) if whole_split(folder) else CLIENT for folder in folders]
@@ -89,10 +88,10 @@ def _table_entry(file: File) -> Entry:
         split = words[-1].split
         separator = words[-1].before[-1]
         client_parts.append(words[-1].before[:-1])
-        pattern_parts.append(CLIENT + literal(separator) + SPLIT + extension)
+        pattern_parts.append(CLIENT + literal(separator) + SPLIT + literal(extension))
     else:  # CLIENT.csv, train/CLIENT.csv
         client_parts.append(stem)
-        pattern_parts.append(CLIENT + extension)
+        pattern_parts.append(CLIENT + literal(extension))
         split_depths = [depth for depth, folder in enumerate(folders) if whole_split(folder)]
         if split_depths:  # The innermost folder that names a split decides.
             split = whole_split(folders[split_depths[-1]])

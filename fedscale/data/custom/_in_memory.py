@@ -25,7 +25,7 @@ from fedscale.data.custom._masks import are_masks
 from fedscale.data.custom._object_hashes import hash_objects, members
 from fedscale.data.custom._packing import InputLayout
 from fedscale.data.custom._stated_splits import stated_splits
-from fedscale.data.custom.conversion import convert_splits
+from fedscale.data.custom.conversion import _existing_splits, convert_splits
 from fedscale.data.custom.decoding import Decoder
 from fedscale.data.custom.metadata import (
     ARRAYS_PREFIX,
@@ -121,7 +121,7 @@ class Source:
         if train._validation:
             also_hashed.append(np.array([data.metadata._validation]))
         sha = _hash_and_hold(data, *also_hashed)
-        raw_splits[sha] = [split for split in (train, test, validation) if split]
+        raw_splits[sha] = _existing_splits(train, test, validation)
         return held[sha]
 
     @property

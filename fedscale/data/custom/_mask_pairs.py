@@ -21,7 +21,7 @@ from fedscale.data.custom._layout import (
     literal,
 )
 from fedscale.data.custom._roles import assign_roles, read_samples
-from fedscale.data.custom._sample_paths import CLIENTS_NAME, enclosing_pattern
+from fedscale.data.custom._sample_paths import CLIENTS_NAME, IMAGE_FOLDERS, enclosing_pattern
 from fedscale.data.custom._split_names import whole_split
 from fedscale.data.custom.listing import (
     File,
@@ -37,9 +37,8 @@ from fedscale.data.custom.table import (
     name_key,
 )
 
-_IMAGE_FOLDERS = {"images", "image", "imgs", "img"}
 _MASK_FOLDERS = {"masks", "mask", "labels", "annotations"}
-_PAIR_FOLDERS = _IMAGE_FOLDERS | _MASK_FOLDERS
+_PAIR_FOLDERS = IMAGE_FOLDERS | _MASK_FOLDERS
 _MASK_SUFFIX = re.compile(r"[_.-](mask|seg|segmentation|label|gt)$")
 _FIRST_FOLDER = "1"
 """The value of `data.client` that makes the first level of folders the clients."""
@@ -171,7 +170,7 @@ def _guess_entry(file: File, client: str, num_enclosing: int) -> Entry:
 
     # 1. A folder is free unless it is an image folder, clients/ or a split. `whole_split` is ""
     # unless the whole name denotes a split. In the example, only the folder a is free.
-    has_role = [key in (*_IMAGE_FOLDERS, CLIENTS_NAME) or bool(whole_split(key)) for key in keys]
+    has_role = [key in (*IMAGE_FOLDERS, CLIENTS_NAME) or bool(whole_split(key)) for key in keys]
     free_depths = [depth for depth in range(num_enclosing, len(folders)) if not has_role[depth]]
     # A free folder starts as * in the pattern, and any other as its own name: */Test/images.
     pattern_parts = [

@@ -21,7 +21,7 @@ from fedscale.data.custom import (
     objects,
     parsing,
 )
-from fedscale.data.custom.frame import ColumnEncoder
+from fedscale.data.custom.frame import ColumnEncoder, _is_string
 from fedscale.data.custom.table import (
     TEXT_COLUMNS,
     BadDataError,
@@ -115,7 +115,7 @@ class TableReader:
         Suppose that the file had three columns, of which the first was the label. A table with two
         columns then gets the names of the inputs, "2" and "3", and one with three gets all names.
         """
-        table = _without_pandas_index(table)
+        table = columns._without_index(table)
         if set(table.column_names) == set(self.inputs):
             return table
         all_columns = [str(number) for number in range(1, self.file_format.numbered + 1)]
@@ -167,7 +167,7 @@ class TableReader:
     def _as_features(self, table: pa.Table) -> np.ndarray:
         """Take columns that training has not seen as the features (N, D), without encoding them."""
         try:
-            inputs = _without_pandas_index(table).columns
+            inputs = columns._without_index(table).columns
             return np.stack([column.cast("float64", safe=False).to_numpy() for column in inputs], 1)
         except (ValueError, NotImplementedError):
             expected_input = (
@@ -193,12 +193,6 @@ class TableReader:
         }
         mark, _ = parsing.detect_decimal_mark(numeric_columns, semicolons=separator == ";")
         return mark
-
-
-def _without_pandas_index(table: pa.Table) -> pa.Table:
-    """Return a table without the columns that hold the index of a pandas DataFrame."""
-    # `select_features` returns a wrapper, whose attribute `columns` is the resulting Arrow table.
-    return columns.select_features(table).columns
 
 
 def _sentence_pairs(table: pa.Table, names: Sequence[str]) -> list[tuple[str, str]]:
@@ -265,14 +259,13 @@ def _encode_numbers_or_dates(
     expects_dates = encoder.origin is not None  # Only the encoder of a date column has an origin.
     if pa.types.is_dictionary(column.type):  # Arrow's dictionary encoding is undone first.
         column = column.cast(column.type.value_type)
-    string_types = (pa.string(), pa.large_string())
-    if column.type in string_types:
+    if _is_string(column):
         text = parsing.to_strings(column)
         dates = parsing.parse_dates(text, encoder.date_format) if expects_dates else None
         column = parsing.parse_column(name, text, decimal_mark) if dates is None else dates
 
     # A column that still has strings could not be parsed. One with only nulls may have any type.
-    is_unparsed = column.type in string_types or pa.types.is_nested(column.type)
+    is_unparsed = _is_string(column) or pa.types.is_nested(column.type)
     has_wrong_type = is_unparsed or pa.types.is_temporal(column.type) != expects_dates
     if has_wrong_type and len(column.drop_null()):
         first_values = [str(value)[:40] for value in column.drop_null()[:3].to_pylist()]

@@ -286,7 +286,12 @@ def _label_columns(names: Sequence[str], label: str) -> list[str]:
 
 def select_features(columns: pa.Table) -> Frame:
     """Return the feature columns of an unlabelled table, without its pandas index."""
-    return Frame(columns.drop_columns(_index_columns(columns)))
+    return Frame(_without_index(columns))
+
+
+def _without_index(columns: pa.Table) -> pa.Table:
+    """Return a table without the columns in which pandas has stored its row index."""
+    return columns.drop_columns(_index_columns(columns))
 
 
 # The label and client columns, which the readers also look for before they build a split

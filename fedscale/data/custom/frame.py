@@ -134,8 +134,7 @@ class Frame:
         columns = self.columns.columns
 
         def is_complete_numbers(column: pa.ChunkedArray) -> bool:
-            kind = column.type
-            is_number = kinds.is_integer(kind) or kinds.is_floating(kind) or kinds.is_boolean(kind)
+            is_number = _is_number(column) or kinds.is_boolean(column.type)
             return bool(is_number) and not column.null_count
 
         # A table of only numbers is hashed as one matrix, and any other as strings with its names.

@@ -198,7 +198,7 @@ def _decode_bytes(column: np.ndarray) -> np.ndarray:
 
 def _is_binary_matrix(column: np.ndarray) -> bool:
     """Return whether labels are a matrix of zeros and ones with several columns."""
-    wide = column.ndim == 2 and column.shape[1] > 1 and column.dtype.kind in "buif"
+    wide = _is_matrix(column) and column.dtype.kind in "buif"
     return wide and bool(((column == 0) | (column == 1)).all())
 
 

@@ -275,15 +275,14 @@ class UserData:
 
     def _select_from_both_splits(self, is_selected: np.ndarray) -> Split:
         """Return the training and test samples in the (N,) mask `is_selected` as one split."""
-        selected = self._combined().at(np.flatnonzero(is_selected))
+        rows = np.flatnonzero(is_selected)
+        selected = self._combined().at(rows)
         items: Any = self.items
         if not isinstance(items, Concatenation):
             return selected
         # The samples are stored in two arrays, so the selected ones are copied into a single one.
-        train_mask, test_mask = np.split(is_selected, [len(items.train)])
-        copied = np.concatenate([items.train[train_mask], items.test[test_mask]])
         # The copy has only the selected samples, so the indices that `at` put in `rows` are reset.
-        return replace(selected, images=(copied,), rows=None)
+        return replace(selected, images=(items[rows],), rows=None)
 
     def _select(self, is_selected: np.ndarray) -> Split:
         """Return the samples in the (N,) mask `is_selected`, without a copy where possible."""

@@ -140,7 +140,7 @@ def _are_inputs_and_targets(first: Any, second: Any) -> bool:
     """Return whether two values are tables with equally many rows but no common column."""
     if not (is_table(first) and is_table(second) and len(first) == len(second)):
         return False
-    inputs = columns.select_features(to_arrow(first)).columns
+    inputs = columns._without_index(to_arrow(first))
     return set(inputs.column_names).isdisjoint(to_arrow(second).column_names)
 
 

@@ -322,7 +322,9 @@ def _check_has_columns(test: pa.Table, train: pa.Table, client: str) -> None:
     the labels under an unusual name, as in GLUE, whose test files have no labels.
     """
     present = set(map(name_key, test.column_names))
-    missing = [name for name in _without_index(train).column_names if name_key(name) not in present]
+    missing = [
+        name for name in columns._without_index(train).column_names if name_key(name) not in present
+    ]
     if not missing:
         return
     # The clients may share one test set, so a test table need not have client IDs. A table without
@@ -334,12 +336,6 @@ def _check_has_columns(test: pa.Table, train: pa.Table, client: str) -> None:
         f"the test table lacks column {join_first(missing)}, which the training table has; use "
         "the same columns in both tables"
     )
-
-
-def _without_index(table: pa.Table) -> pa.Table:
-    """Return a table without the columns in which pandas has stored its row index."""
-    frame = columns.select_features(table)  # This drops the index, and wraps the remaining table.
-    return frame.columns
 
 
 def _unify_types(shards: Sequence[_Shard], label: str) -> list[_Shard]:
@@ -398,7 +394,7 @@ def _align_classes(shards: Sequence[_Shard]) -> tuple[list[_Shard], int, list[st
 def _drop_extra_columns(shards: Sequence[_Shard]) -> tuple[list[_Shard], list[str]]:
     """Return the files without the columns that only a few of them have, and a warning each."""
     training = [shard for shard in shards if shard.split in TRAINS]
-    tables = {shard.file.name: _without_index(shard.rows) for shard in training}
+    tables = {shard.file.name: columns._without_index(shard.rows) for shard in training}
     warning_by_column = extra_columns(tables)
     reduced = []
     for shard in shards:
@@ -500,9 +496,9 @@ def _concatenate(shards: Sequence[_Shard]) -> pa.Table:
     import pyarrow as pa
 
     first = shards[0]
-    expected = set(_without_index(first.rows).column_names)
+    expected = set(columns._without_index(first.rows).column_names)
     for shard in shards[1:]:
-        found = set(_without_index(shard.rows).column_names)
+        found = set(columns._without_index(shard.rows).column_names)
         # An unnamed column is a row index, which only some files may have and is never a feature.
         if different := (found ^ expected) - {""}:
             raise BadDataError(
