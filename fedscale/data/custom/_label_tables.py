@@ -141,11 +141,11 @@ def look_up_labels(entries: Sequence[Entry], tables: Sequence[File], label: str)
             continue
         # A table's name gives its split, such as "val" for val_labels.csv. The default is "train".
         split_name = split_from_name(os.path.basename(table.name)) or TRAINS[0]
-        table_labels = _labels_by_path(listed_images)
-        label_by_path |= table_labels
         for index, cells in enumerate(listed_images._other_columns.to_pylist()):
-            other_cells[listed_images.items.get(index)] = cells
-        split_by_path |= dict.fromkeys(table_labels, split_name)
+            path = listed_images.items.get(index)
+            label_by_path[path] = listed_images.labels[index]
+            split_by_path[path] = split_name
+            other_cells[path] = cells
         notes.append(listed_images.note)
         used_tables.append(table)
         label_column = listed_images.label
@@ -165,12 +165,6 @@ def _images_for_table(table: File, entries: Sequence[Entry]) -> list[File]:
         if entry.file.name.startswith(folder)
     ]
     return below or [entry.file for entry in entries]
-
-
-def _labels_by_path(split: RawSplit) -> dict[str, Any]:
-    """Return the label of each image of a split, by the image's path."""
-    path_at = split.items.get  # This function returns the path of the image at an index.
-    return {path_at(index): value for index, value in enumerate(split.labels)}
 
 
 def _index_by_name(images: Sequence[File]) -> dict[str, File | None]:
@@ -225,7 +219,7 @@ def _read_label_table(
     label_columns = _label_columns(cells.column_names, label) or [label_column]
     used_columns = "", image_column, *label_columns, client_column or ""
     other_columns = [name for name in cells.column_names if name not in used_columns]
-    if note := ignored_note(f"columns of {table_file.name}", cells.column_names, used_columns):
+    if note := ignored_note(f"columns of {table_file.name}", other_columns):
         notes.append(note)
 
     images = [image for image in image_of_row if image is not None]

@@ -274,7 +274,7 @@ class _Pattern:
         for index, token in enumerate(self._tokens):
             after = literals[index + 1]
             ends_pattern = index == len(self._tokens) - 1 and not after
-            is_file_name = ends_pattern and _ends_with_lone_token(literals)
+            is_file_name = ends_pattern and _is_last_token_alone(literals)
             # A greedy token at the end would take the optional extension.
             is_greedy = self._stated_greed.get(index, greedy) and not ends_pattern
             expression += self._group(token, after, is_file_name, is_greedy) + re.escape(after)
@@ -382,13 +382,9 @@ def _tokenize(text: str) -> tuple[list[str], list[str]]:
     return literals, tokens
 
 
-def _ends_with_lone_token(literals: Sequence[str]) -> bool:
-    """Return whether a pattern's last path component is one token, as in "a/*" but not "a/b*"."""
-    if len(literals) < 2:  # The pattern has no token.
-        return False
-    before_last_token, after_last_token = literals[-2:]
-    if after_last_token:
-        return False
+def _is_last_token_alone(literals: Sequence[str]) -> bool:
+    """Return whether the token that ends a pattern is a whole name, as in "a/*" but not "a/b*"."""
+    before_last_token = literals[-2]
     is_whole_pattern = len(literals) == 2 and not before_last_token
     return is_whole_pattern or before_last_token.endswith("/")
 
@@ -440,11 +436,9 @@ def check_complete(entries: Sequence[Entry], field: str) -> None:
 
     The field is `CLIENT`, `LABEL` or `GROUP`.
     """
-    values = [getattr(entry, field.strip("{}")) for entry in entries]
-    if any(values) and not all(values):
-        strays = [
-            entry.file.name for entry, value in zip(entries, values, strict=True) if not value
-        ]
+    role = field.strip("{}")
+    strays = [entry.file.name for entry in entries if not getattr(entry, role)]
+    if 0 < len(strays) < len(entries):
         raise LayoutError(
             f"the pattern of {join_first(strays)} has no {field}, unlike that of other files of "
             "the same split; add the field in data.layout"

@@ -58,12 +58,13 @@ def read_named_arrays(
     arrays = _NamedArrays(by_name, label, client)
     # `TESTS` lists "test", "validation", "val" and similar names in order of preference. If none of
     # these splits is complete, reading "test" returns None or reports the array that is missing.
-    test_name = next((split for split in TESTS if arrays.has_split(split)), "test")
+    complete_splits = [split for split in TESTS if arrays.has_split(split)]
+    test_name = complete_splits[0] if complete_splits else "test"
     train = arrays.read_split("train", read)
     test = arrays.read_split(test_name, read)
     assert train is not None
 
-    if name := validation_name([split for split in TESTS if arrays.has_split(split)]):
+    if name := validation_name(complete_splits):
         keys = [arrays._use(role, name)[0] for role in ARRAY_NAMES]
         read_validation: Any = partial(arrays.read_split, name, read)
         note = ignored_note("arrays", filter(None, keys))

@@ -144,10 +144,11 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     is_unlabelled = bool(no_label_error)
     is_unlabelled_chat = is_unlabelled and conversations.has_conversations(columns)
     sample_name = "" if is_unlabelled_chat else _sample_column(columns, input_names)
+    unused = [name for name in input_names if name != sample_name] if sample_name else []
 
     items: np.ndarray | EncodedImages | Frame
     if sample_name:
-        items, note, are_tokens = _read_sample_column(columns, sample_name, input_names)
+        items, note, are_tokens = _read_sample_column(columns, sample_name, unused)
     elif input_names:
         items, note, are_tokens = Frame(columns.select(input_names)), "", False
     else:
@@ -171,7 +172,6 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
     # The user is told about ignored index columns, except for plain row numbers.
     if named_index := [name for name in index_names if not name.startswith(_ROW_NUMBERS)]:
         split = split.with_notes(ignored_note("index columns", named_index))
-    unused = [name for name in input_names if name != sample_name] if sample_name else []
     if unused or named_index:
         split = replace(split, _other_columns=columns.select([*unused, *named_index]))
     # The file's parser has recorded a revision number in the table. It is nonzero if earlier
@@ -220,16 +220,16 @@ def _sample_column(columns: pa.Table, names: Sequence[str]) -> str:
 
 
 def _read_sample_column(
-    columns: pa.Table, sample_name: str, input_names: Sequence[str]
+    columns: pa.Table, sample_name: str, unused: Sequence[str]
 ) -> tuple[np.ndarray | EncodedImages, str, bool]:
     """Return a column's samples, a note for the user, and whether the samples are token IDs.
 
-    The note reports any padding, and the other input columns, which are ignored.
+    The note reports any padding, and the other input columns, which are `unused`.
     """
     items, note = read_samples(columns[sample_name], sample_name)
     was_padded = bool(note)  # Only lists of token IDs are ever padded.
     are_tokens = was_padded or name_key(sample_name) in TOKENS
-    if unused := [name for name in input_names if name != sample_name]:
+    if unused:
         ignored = f"only column {sample_name} is used as input; ignored: {join_first(unused, 8)}"
         note = f"{note}; {ignored}" if was_padded else ignored
     return items, note, are_tokens
