@@ -13,7 +13,7 @@ from pydantic.fields import FieldInfo
 from fedscale.config.settings import iter_settings
 from fedscale.config.slots import BASES, with_defaults
 from fedscale.part import Part
-from fedscale.records.keys import LAYOUT_KEYS
+from fedscale.records.keys import LAYOUT_KEYS, selector_key
 
 
 def overridden_keys(
@@ -31,7 +31,7 @@ def overridden_keys(
     keys = before["overridden"].split()
     old_parts = with_defaults(before)
     keys += _changed_run_settings(before, after, overrides, run_fields)
-    for slot, base in BASES.items():
+    for slot in BASES:
         old = old_parts.get(slot)
         new = after.get(slot)
         if type(old) is not type(new):
@@ -39,7 +39,7 @@ def overridden_keys(
             # being tested. If a user tests the class `MyMethod`, the run's `method` is "MyMethod".
             is_tested_method = type(new).__name__ == before["method"]
             if not is_tested_method:
-                keys.append(f"{slot}.{base.selector}")
+                keys.append(selector_key(slot))
         if new is not None and new is not old:
             keys += _changed_component_settings(slot, old, new, overrides)
     return " ".join(dict.fromkeys(keys))

@@ -15,7 +15,7 @@ from typing import Any
 from fedscale.config.settings import ConfigError
 from fedscale.config.slots import BASES, DEFAULTS, is_switched_off
 from fedscale.part import Part
-from fedscale.records.keys import OPTIONAL_SLOTS
+from fedscale.records.keys import OPTIONAL_SLOTS, selector_key
 
 
 def switch_optional_slots(
@@ -29,7 +29,7 @@ def switch_optional_slots(
     values = {**values}
     overrides = {**overrides}
     for slot in OPTIONAL_SLOTS:
-        selector = f"{slot}.{BASES[slot].selector}"
+        selector = selector_key(slot)
         keys = [key for key in overrides if key.partition(".")[0] == slot]
         # The user chooses a component as in `server.name=adam`, or as in `server="adam"`.
         choice = overrides.get(selector, overrides.get(slot, ""))
@@ -53,7 +53,7 @@ def _discard_overrides(
     Any settings of the missing component would have no effect. They are appended to `spare` or, if
     that is None, raise a ConfigError.
     """
-    selector = f"{slot}.{BASES[slot].selector}"
+    selector = selector_key(slot)
     ignored = [key for key in keys if key not in (slot, selector)]
     if spare is not None:
         spare += ignored
@@ -76,7 +76,7 @@ def _should_fill_slot(slot: str, keys: list[str], is_sweep: bool) -> bool:
     if not is_sweep:
         return True
     default_settings = (f"{slot}.{name}" for name in type(DEFAULTS[slot]).model_fields)
-    known = {slot, f"{slot}.{BASES[slot].selector}", *default_settings}
+    known = {slot, selector_key(slot), *default_settings}
     return any(key in known for key in keys)
 
 

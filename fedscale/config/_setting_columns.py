@@ -11,6 +11,7 @@ from functools import cache
 from fedscale.config.settings import choices
 from fedscale.config.slots import BASES
 from fedscale.records import _placeholders, files
+from fedscale.records.keys import selector_key
 
 _ALGORITHM_SETTINGS = {
     bool: "adaptive average_iterates lite nesterov own_best_round refit_before_eval second_order",
@@ -28,7 +29,7 @@ def setting_types() -> dict[str, type]:
     """Return the type of every built-in component's settings, by dotted key."""
     types: dict[str, type] = {}
     for slot, base in BASES.items():
-        types |= {f"{slot}.{base.selector}": str, f"{slot}.code": str}
+        types |= {selector_key(slot): str, f"{slot}.code": str}
         for component in (base, *choices(base).values()):
             for name, field in component.model_fields.items():
                 types[f"{slot}.{name}"] = type(field.default)

@@ -27,7 +27,7 @@ from fedscale.config.slots import BASES, DEFAULTS
 from fedscale.methods import METHODS
 from fedscale.models.full.custom import FactoryBackbone
 from fedscale.part import Part
-from fedscale.records.keys import OPTIONAL_SLOTS
+from fedscale.records.keys import OPTIONAL_SLOTS, selector_key
 
 START = """# Settings
 
@@ -139,11 +139,6 @@ def _slot_section(slot: str, component_by_method: dict[str, Any]) -> list[str]:
     ]
 
 
-def _selector_key(slot: str) -> str:
-    """Return the key of the setting that chooses a slot's class, such as "merge.name"."""
-    return f"{slot}.{BASES[slot].selector}"
-
-
 def _main_choices(
     component_by_method: dict[str, Any], name_of_class: dict[type[Part], str]
 ) -> dict[str, str]:
@@ -157,12 +152,12 @@ def _main_choices(
 
 def _default_sentence(slot: str, default_name: str, name_by_method: dict[str, str]) -> str:
     """Say which of a slot's classes is the default, and which the given methods use instead."""
-    return f"The default is {_format_defaults(_selector_key(slot), default_name, name_by_method)}."
+    return f"The default is {_format_defaults(selector_key(slot), default_name, name_by_method)}."
 
 
 def _empty_slot_sentence(slot: str, name_of_class: dict[type[Part], str]) -> str:
     """Say that a slot has no component by default, and which one its settings would switch on."""
-    selector = _selector_key(slot)
+    selector = selector_key(slot)
     # Setting a key of an optional slot, such as `server.lr`, fills the slot with the component
     # `DEFAULTS[slot]`. The sentence mentions it only if it has a name (`key`) that users can type.
     if slot in OPTIONAL_SLOTS and DEFAULTS[slot].key:

@@ -25,6 +25,7 @@ from fedscale.methods import METHODS, SCALES, Method
 from fedscale.models.base import Frozen
 from fedscale.models.full.custom import ModuleBackbone
 from fedscale.part import Part
+from fedscale.records.keys import selector_key
 
 
 def scales(method: str = "dfrost") -> tuple[str, ...]:
@@ -228,7 +229,7 @@ def _still_applies(key: str, scale_preset: _ScalePreset, overrides: Mapping[str,
     """
     fields, dotted_settings = scale_preset
     slot, _, name = key.partition(".")
-    selector = f"{slot}.{BASES[slot].selector}"  # the key that chooses the class, as `merge.name`
+    selector = selector_key(slot)  # the key that chooses the class, as `merge.name`
 
     # The user may pass a whole component, as in `merge=Trimmed()`. The setting then applies only if
     # that object has the preset's class and does not set it itself.

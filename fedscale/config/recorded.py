@@ -21,7 +21,7 @@ from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError, choices, format_validation_error, make_component
 from fedscale.config.slots import BASES, DEFAULTS, resolve_component
 from fedscale.part import CORRECTION_PREFIX, Part
-from fedscale.records.keys import LATER, fill_added_settings
+from fedscale.records.keys import LATER, fill_added_settings, selector_key
 
 
 @backward_compatible("clusters.part")
@@ -78,7 +78,7 @@ def is_sklearn_metric(name: str) -> bool:
 def _stored_class(slot: str, name: str, code: str, custom_component: Any) -> type[Part]:
     """Return the class of a stored component, which is either built in or passed by the caller."""
     base = BASES[slot]
-    as_setting = f"{slot}.{base.selector}={name}"
+    as_setting = f"{selector_key(slot)}={name}"
     has_custom_code = bool(code) and not code.startswith(CORRECTION_PREFIX)
     built_in_class: type[Part] | None = None
     if not has_custom_code:

@@ -72,7 +72,7 @@ from fedscale.models.base import Backbone, Prompts
 from fedscale.models.lora import LoRA
 from fedscale.part import Part, overrides_hook
 from fedscale.records._run_ids import hash_settings
-from fedscale.records.keys import ALWAYS_CONNECTED, OPTIONAL_SLOTS
+from fedscale.records.keys import ALWAYS_CONNECTED, OPTIONAL_SLOTS, selector_key
 from fedscale.records.keys import LATER as NEUTRAL_VALUES
 from fedscale.regimes.base import Regime
 from fedscale.server_optimizers.base import ServerOptimizer
@@ -726,5 +726,5 @@ def check_key(key: str, value: Any = "") -> None:
     if is_component_setting or key in known_keys(RunConfig):
         return
     if key in BASES:  # For "merge", this suggests "merge.name".
-        raise ConfigError(f"{key}={value}: unknown key; did you mean {key}.{BASES[key].selector}?")
+        raise ConfigError(f"{key}={value}: unknown key; did you mean {selector_key(key)}?")
     raise ConfigError(f"{key}={value}: unknown key; {suggest_keys(key, known_keys(RunConfig))}")
