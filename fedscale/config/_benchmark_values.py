@@ -26,7 +26,13 @@ from fedscale.config._benchmark_methods import check_methods
 from fedscale.config._benchmark_regime import with_regime
 from fedscale.config.run import check_key
 from fedscale.config.settings import ConfigError, apply_overrides, combine, make_component
-from fedscale.config.slots import BASES, DEFAULTS, requested_task, resolve_component
+from fedscale.config.slots import (
+    BASES,
+    DEFAULTS,
+    _with_labels_for_task,
+    requested_task,
+    resolve_component,
+)
 from fedscale.data.base import Dirichlet
 from fedscale.heads.base import Trained
 from fedscale.local.base import Train
@@ -93,7 +99,8 @@ def _fedavg_on_benchmark(
     # the keys in which the run departs from that benchmark.
     defaults = {**_FEDAVG_COMPONENTS, "method": name, "scale": benchmark.name, "overridden": ""}
     try:
-        fields = _with_settings(_with_labels_for_task(defaults, settings), settings)
+        task = requested_task(settings)
+        fields = _with_settings(_with_labels_for_task(defaults, task), settings)
     except ConfigError as error:
         raise ConfigError(f"benchmark={benchmark.name}: {error}") from None
     if "graph" in fields and fields["regime"].server:
@@ -102,16 +109,6 @@ def _fedavg_on_benchmark(
             "regime.name=gossip to its settings, or remove the graph"
         )
     return fields
-
-
-def _with_labels_for_task(fields: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return `fields` with data whose labels are parsed for the task that `settings` select."""
-    task = requested_task(settings)
-    if not task:
-        return dict(fields)
-    is_regression = task._target_type == "continuous"
-    is_segmentation = task._target_type == "masks"
-    return {**fields, "data": fields["data"].reading(amounts=is_regression, masks=is_segmentation)}
 
 
 def _with_settings(fields: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -49,6 +49,7 @@ from fedscale.config.settings import (
 )
 from fedscale.config.slots import (
     BASES,
+    _with_labels_for_task,
     call_config_hook,
     check_columns,
     component_settings,
@@ -548,7 +549,7 @@ def _create_run(
     `base_values` are its fields from before that, and serve only to find out what has changed.
     """
     task = requested_task(overrides)  # It is None unless the overrides select a task.
-    initial_parts = _initial_components(switched_values, task)
+    initial_parts = _with_labels_for_task(with_defaults(switched_values), task)
     grouped = _group_overrides(overrides, initial_parts)
     parts = _overridden_components(initial_parts, grouped, inapplicable_keys)
     is_sweep = inapplicable_keys is not None
@@ -566,16 +567,6 @@ def _create_run(
     run = _validate(run_settings, parts, task)
     _reject_unused_components(run, parts, grouped.by_slot, inapplicable_keys)
     return run
-
-
-def _initial_components(values: Mapping[str, Any], task: Task | None) -> dict[str, Any]:
-    """Return the components before any override, with labels parsed for the user's `task`."""
-    parts = with_defaults(values)
-    if not task:
-        return parts
-    is_regression = task._target_type == "continuous"
-    is_segmentation = task._target_type == "masks"
-    return parts | {"data": parts["data"].reading(is_regression, is_segmentation)}
 
 
 class _GroupedOverrides(NamedTuple):

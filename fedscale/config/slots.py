@@ -185,6 +185,15 @@ def requested_task(typed: Mapping[str, Any]) -> Task | None:
     return resolve_component("task", DEFAULTS["task"], choice)  # type: ignore[return-value]
 
 
+def _with_labels_for_task(parts: dict[str, Any], task: Task | None) -> dict[str, Any]:
+    """Return `parts` with data whose labels are parsed for the requested `task`, if any."""
+    if not task:
+        return parts
+    is_regression = task._target_type == "continuous"
+    is_segmentation = task._target_type == "masks"
+    return parts | {"data": parts["data"].reading(amounts=is_regression, masks=is_segmentation)}
+
+
 def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
     """Make the task and the dataset agree on whether labels are classes or regression targets.
 
