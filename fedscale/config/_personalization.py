@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
+from fedscale._builtin import is_builtin_class
 from fedscale.part import Part, has_custom_hook
 
 
 def is_personalized(part: Part) -> bool:
     """Return whether a component declares `personalized`, or implies it by a custom hook."""
-    custom_bases = (
-        base for base in type(part).__mro__ if not base.__module__.startswith("fedscale.")
-    )
+    custom_bases = (base for base in type(part).__mro__ if not is_builtin_class(base))
     # A custom class that sets `personalized`, even to False, has the last word.
     if part.personalized or any("personalized" in vars(base) for base in custom_bases):
         return bool(part.personalized)

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from fedscale._builtin import is_builtin_class
 from fedscale.compat.members import names_used
 from fedscale.config.user_errors import locate_user_error
 from fedscale.identity import modules
@@ -150,7 +151,7 @@ def check_overrides_hook(kind: type[Part]) -> None:
         kind._check_class()
 
     # The user's classes are `kind` and those of its bases that come before fedscale's first one.
-    builtin_bases = [base for base in kind.__mro__ if base.__module__.startswith("fedscale.")]
+    builtin_bases = [base for base in kind.__mro__ if is_builtin_class(base)]
     custom_bases = kind.__mro__[: kind.__mro__.index(builtin_bases[0])]
     # Collect their public methods and properties, which are the attributes that have `__get__`.
     # The prefix "model_" belongs to pydantic.
@@ -277,7 +278,7 @@ def register_custom_class(kind: type[Part]) -> None:
     Raises:
         ConfigError: the class defines only methods that fedscale never calls.
     """
-    if "origin" in vars(kind) or kind.__module__.startswith("fedscale."):
+    if "origin" in vars(kind) or is_builtin_class(kind):
         return
     check_overrides_hook(kind)
     # A class that fedscale generates around a user's object, such as a model function, keeps that

@@ -69,7 +69,7 @@ def _built_in_subclasses(base: type[Part]) -> tuple[tuple[str, type[Part]], ...]
         # on which ones have been used. Only algorithms have the class method `_lazy_names`.
         is_algorithm = hasattr(cls, "_lazy_names")
         has_own_key = "key" in vars(cls) and cls.key
-        if has_own_key and not is_algorithm and cls.__module__.startswith("fedscale."):
+        if has_own_key and not is_algorithm and is_builtin_class(cls):
             classes[cls.key] = cls
     return tuple(sorted(classes.items()))
 

@@ -11,6 +11,7 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from fedscale._builtin import is_builtin_class
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.config import loading
 from fedscale.config._early_stopping import EarlyStopping
@@ -351,5 +352,5 @@ def _reserved_columns(settings: Iterable[str]) -> set[str]:
 
 def _inherited_columns(part: Part) -> set[str]:
     """Return the result columns of a component's built-in base classes, which it may repeat."""
-    built_in_bases = [cls for cls in type(part).__mro__ if cls.__module__.startswith("fedscale.")]
+    built_in_bases = [cls for cls in type(part).__mro__ if is_builtin_class(cls)]
     return {column for cls in built_in_bases for column in getattr(cls, "columns", ())}
