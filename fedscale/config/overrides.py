@@ -179,7 +179,7 @@ def _check(key: str, value: str) -> None:
         check_key(key, value)  # This rejects an unknown key; the value only appears in its message.
     except ConfigError:
         # The key may differ from a valid one only in case or hyphens, as in Eval-Every.
-        if _is_valid_key(normalized) and normalized != key:
+        if _is_valid_key(normalized):
             raise ConfigError(f"{key}={value}: unknown key; did you mean {normalized}?") from None
         raise
 
