@@ -13,28 +13,23 @@ _NO_SUCH_PATH = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
 def entries(
-    system: fs.FileSystem,
-    folder: str,
-    *,
-    recursive: bool = False,
-    files_only: bool = False,
-    follow_links: bool = True,
+    system: fs.FileSystem, folder: str, *, recursive: bool = False, files_only: bool = False
 ) -> list[fs.FileInfo]:
     """Return the files and subfolders in a folder; none if it does not exist.
+
+    Symbolic links are followed, except for dangling and cyclic ones, which are left out.
 
     Args:
         system, folder: The filesystem, and the folder's path in it.
         recursive: Return the files at any depth, and no folders.
         files_only: Leave out the subfolders, which are expensive to find on Google Cloud Storage.
-        follow_links: Whether to include the symbolic links inside `folder`. Dangling and cyclic
-            links are always left out.
 
     Raises:
         OSError: The folder cannot be listed.
     """
     with_folders = not (recursive or files_only)
     if system.type_name == "local":
-        found = list(_on_disk(folder, recursive, follow_links))
+        found = list(_on_disk(folder, recursive))
     elif system.type_name == "gcs" and with_folders:
         found = _with_implied_folders(system, folder)
     else:
@@ -54,21 +49,21 @@ def _with_implied_folders(system: fs.FileSystem, folder: str) -> list[fs.FileInf
 
 
 def _on_disk(
-    folder: str, recursive: bool, follow_links: bool, ancestors: tuple[str, ...] = ()
+    folder: str, recursive: bool, ancestors: tuple[str, ...] = ()
 ) -> Iterator[fs.FileInfo]:
     ancestors = (*ancestors, folder)
-    for entry, status in _scan(folder, follow_links):
+    for entry, status in _scan(folder):
         if stat.S_ISREG(status.st_mode):
             size = status.st_size
             yield fs.FileInfo(entry.path, fs.FileType.File, mtime_ns=status.st_mtime_ns, size=size)
         elif stat.S_ISDIR(status.st_mode) and not _is_cyclic(entry, ancestors):
             if recursive:
-                yield from _on_disk(entry.path, recursive, follow_links, ancestors)
+                yield from _on_disk(entry.path, recursive, ancestors)
             else:
                 yield fs.FileInfo(entry.path, fs.FileType.Directory)
 
 
-def _scan(folder: str, follow_links: bool) -> Iterator[tuple[os.DirEntry[str], os.stat_result]]:
+def _scan(folder: str) -> Iterator[tuple[os.DirEntry[str], os.stat_result]]:
     """Yield a folder's entries, except for those that another process deletes meanwhile."""
     try:
         scanned = list(os.scandir(folder))
@@ -79,7 +74,7 @@ def _scan(folder: str, follow_links: bool) -> Iterator[tuple[os.DirEntry[str], o
     for entry in scanned:
         try:
             entry.name.encode()
-            yield entry, entry.stat(follow_symlinks=follow_links)
+            yield entry, entry.stat()
         except UnicodeEncodeError:  # The file is not fedscale's, and pyarrow cannot name it.
             continue
         except OSError as error:

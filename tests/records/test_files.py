@@ -237,7 +237,6 @@ def test_a_listing_skips_dangling_and_cyclic_links(linked):
 
     assert names() == ["own", "paper"]
     assert names(recursive=True) == ["a", "b"]
-    assert names(recursive=True, follow_links=False) == ["a"]
 
 
 def test_nothing_is_deleted_behind_a_link(linked, tmp_path):
