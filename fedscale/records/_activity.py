@@ -140,8 +140,7 @@ def _read(folder: files.Place) -> Activity | None:
 
 def sweeps_without_runs(root: files.Place) -> list[str]:
     """Return the sweeps in a results folder that have started but have stored no run."""
-    entries = files._list_folder(*files.locate(root))
-    names = sorted(entry.base_name for entry in entries if not entry.is_file)
+    names = files._subfolders(root)
     folders = {name: files.join(root, name) for name in names if name[0] not in "._"}
     return [
         name

@@ -135,9 +135,7 @@ def commit_journals(folder: files.Place) -> None:
 
 def _tuning_places(folder: files.Place) -> list[str]:
     tuning_folder = files.join(folder, "_searches")
-    entries = files._list_folder(*files.locate(tuning_folder))
-    names = sorted(entry.base_name for entry in entries if not entry.is_file)
-    return [files.join(tuning_folder, name) for name in names]
+    return [files.join(tuning_folder, name) for name in files._subfolders(tuning_folder)]
 
 
 def _searches(folder: files.Place) -> Iterator[_Settings]:

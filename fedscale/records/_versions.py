@@ -201,10 +201,9 @@ def with_unrecorded(
 def in_other_sweeps(root: str, own_name: str) -> dict[str, list[Use]]:
     """Return the recorded uses in a results folder by sweep, skipping unreadable folders."""
     try:
-        entries = files._list_folder(*files.locate(root))
+        names = set(files._subfolders(root)) - {own_name}
     except files.StoreError:
         return {}
-    names = {entry.base_name for entry in entries if not entry.is_file} - {own_name}
     uses = {}
     for name in sorted(name for name in names if not name.startswith((".", "_"))):
         with suppress(files.StoreError):

@@ -332,6 +332,12 @@ def _list_folder(files: fs.FileSystem, folder: str, **options: bool) -> list[fs.
     return _request(folder, lambda: _folders.entries(files, folder, **options))
 
 
+def _subfolders(place: Place) -> list[str]:
+    """Return the sorted names of a folder's subfolders; none if it does not exist."""
+    entries = _list_folder(*locate(place))
+    return sorted(entry.base_name for entry in entries if not entry.is_file)
+
+
 def remove_folder(files: fs.FileSystem, path: str) -> None:
     """Delete a folder and its contents if it exists, but nothing behind a symbolic link."""
     with contextlib.suppress(MissingResultError):
