@@ -18,6 +18,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fedscale.records import _revisions, _warning_kinds, files
+from fedscale.records._nested import leaves
 from fedscale.records.keys import fill_added_settings
 from fedscale.records.tuning import Selection
 
@@ -252,12 +253,7 @@ def _run_row(run: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored run's row of the `runs` table, with a column for each setting."""
     # A run that an earlier release stored lacks the settings that have been added since.
     config = fill_added_settings(run["config"])
-    row = dict[str, Any]()
-    for key, value in config.items():
-        if type(value) is dict:  # {"local": {"lr": 0.1}} becomes the column "local.lr".
-            row |= {f"{key}.{name}": setting for name, setting in value.items()}
-        else:
-            row[key] = value
+    row = dict(leaves(config))  # {"local": {"lr": 0.1}} becomes the column "local.lr".
     row |= {key: run[key] for key in _RUN_FIELDS}
     row |= {key: run.get(key) for key in _LATER_FIELDS}
     row["label"] = ""
