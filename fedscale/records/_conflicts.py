@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from fedscale.records import checkpoint, files, lock
 from fedscale.records._commands import COMMANDS
-from fedscale.records._current import COLUMN, CURRENT, IN_TABLES, UNSELECTED, StoredSweep, describe
+from fedscale.records._current import COLUMN, CURRENT, UNSELECTED, StoredSweep, describe
 from fedscale.records._versions import SHORT_HASH
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def omissions(sweep: StoredSweep) -> dict[str, str]:
     """
     if sweep.left_out.empty:
         return {}
-    shown = sweep.runs[sweep.runs[COLUMN].isin(IN_TABLES)]
+    shown = sweep.in_tables
     omitted = sweep.left_out
     is_unshown = ~omitted["method"].isin(shown["method"])
     found: dict[str, str] = {}

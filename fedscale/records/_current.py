@@ -192,6 +192,11 @@ class StoredSweep:
     def _verdict(self) -> _reruns.Verdict:
         return self._judge(self._stored.runs)
 
+    @property
+    def in_tables(self) -> pd.DataFrame:
+        """The runs that tables show."""
+        return self.runs[self.runs[COLUMN].isin(IN_TABLES)]
+
     @cached_property
     def left_out(self) -> pd.DataFrame:
         """The completed runs that tables leave out, unless they show a copy of the run."""
@@ -202,8 +207,7 @@ class StoredSweep:
     @cached_property
     def variants(self) -> list[_variants.Variants]:
         """The groups of runs in tables that only a hash of custom code tells apart."""
-        in_tables = self.runs[self.runs[COLUMN].isin(IN_TABLES)]
-        return _variants.find(in_tables, self.versions, self._shown_hashes)
+        return _variants.find(self.in_tables, self.versions, self._shown_hashes)
 
     @cached_property
     def _shown_hashes(self) -> dict[Version, str]:
@@ -215,7 +219,7 @@ class StoredSweep:
     def _poolable_runs(self) -> pd.DataFrame:
         if self.trials or self._selections:  # These are recognized by their exact settings.
             return self.runs.iloc[:0]
-        return self.runs[self.runs[COLUMN].isin(IN_TABLES)]
+        return self.in_tables
 
     @cached_property
     def superseded(self) -> set[str]:
@@ -250,7 +254,7 @@ class StoredSweep:
         exact_hashes: bool = False,
     ) -> pd.DataFrame:
         """Return the rows of a result table; the arguments are those of `load`."""
-        runs = self.runs if replaced else self.runs[self.runs[COLUMN].isin(IN_TABLES)]
+        runs = self.runs if replaced else self.in_tables
         runs = self._with_one_source(runs)
         shown_hashes = {} if exact_hashes else self._shown_hashes
         if shown_hashes:
