@@ -8,7 +8,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from fedscale.records import checkpoint, files, lock
+from fedscale.records import checkpoint, files, lock, packs
 from fedscale.records._commands import COMMANDS
 from fedscale.records._current import COLUMN, CURRENT, UNSELECTED, StoredSweep, describe
 from fedscale.records._versions import SHORT_HASH
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     import pandas as pd
 
 _RUN_ID = re.compile(r"\w+-s\d+-[0-9a-f]{12}")
-_NUMBERED_PACK = re.compile(r"pack-\d{5}\.parquet")
-"""The names that releases before 0.9 gave to the result files of every sweep."""
 
 
 def notes(sweep: StoredSweep, run_ids: Collection[str]) -> list[str]:
@@ -136,7 +134,8 @@ def losses(sweep: StoredSweep, saved: Collection[str] | None = None) -> list[str
 
     Without the IDs of the `saved` checkpoints, these are listed only if a command's run is missing.
     """
-    if not any(map(_NUMBERED_PACK.fullmatch, sweep._stored.listing.packs["runs"])):
+    pack_names = sweep._stored.run_index.listing.packs["runs"]
+    if not any(map(packs._APPENDABLE_PACK.fullmatch, pack_names)):
         return []
     lost: set[str] = set()
     with suppress(files.StoreError):

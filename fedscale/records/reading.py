@@ -87,10 +87,6 @@ class _StoredRuns(NamedTuple):
     run_index: RunIndex
     runs: pd.DataFrame
 
-    @property
-    def listing(self) -> Listing:
-        return self.run_index.listing
-
 
 def _open_runs(place: Place) -> _StoredRuns:
     stored_runs, index = _open_sweep(place)
