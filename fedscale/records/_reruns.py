@@ -203,14 +203,14 @@ def _replaced_by_versions(runs: Sequence[_Run], lineages: Lineages) -> set[str]:
         return False
 
     def replaces(request: Hashable, versions: _Versions, run: _Run) -> bool:
-        if not difference_of(versions, run.versions):
+        difference = difference_of(versions, run.versions)
+        if not difference:
             return False
         if has_fewer_variants(request, versions, run.versions):
             return False
         repeats_a_seed = not seeds[request, versions].isdisjoint(seeds[request, run.versions])
         if not repeats_a_seed:
-            return bool(run.age) and difference_of(versions, run.versions) is _Difference.CODE
-        difference = difference_of(versions, run.versions)
+            return bool(run.age) and difference is _Difference.CODE
         if difference is _Difference.MORE_SOURCES:
             return (request, versions, run.seed) in completed
         return True

@@ -37,6 +37,7 @@ _SEARCH_OPTIONS = (
     "objectives",
     "widens",
 )
+_EMPTY_SLOTS = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
 _BOOLEANS = {"true": True, "yes": True, "false": False, "no": False}
 _Settings = Mapping[str, Any]
 
@@ -167,8 +168,7 @@ def _fixed_settings(about: _Settings, point: _Settings) -> dict[str, Any]:
     # A search over methods stores the settings of all but the first as "METHOD: KEY".
     prefix = f"{point.get('method')}: "
     of_method = {key.removeprefix(prefix): about[key] for key in about if key.startswith(prefix)}
-    absent = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
-    base = {**LATER, **absent, **(of_method or about)}
+    base = {**LATER, **_EMPTY_SLOTS, **(of_method or about)}
 
     varying = {*_SEARCH_OPTIONS, *point, "compile"}
     if any(key.startswith("regime.tau") for key in point):  # Longer cycles mean fewer of them.
@@ -196,9 +196,8 @@ class _RunIndex:
     """Looks runs up by the values of their searched settings."""
 
     def __init__(self, runs: pd.DataFrame) -> None:
-        absent = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
         self._settings = {
-            run_id: absent | dict(leaves(json.loads(config)))
+            run_id: _EMPTY_SLOTS | dict(leaves(json.loads(config)))
             for run_id, config in zip(runs["run_id"], runs["config"], strict=True)
         }
         self._by_key: dict[str, dict[object, set[str]]] = {}
