@@ -40,7 +40,7 @@ def describe_experiment(grid: Arrangement) -> str:
     for key, pattern in _SETTING_PHRASES.items():
         if titles := [grid.titles.of_value(key, value) for value in _stated_values(grid, key)]:
             setup.append(pattern.format(" or ".join(titles)))
-    if "method" not in (*grid.row_keys, *grid.column_keys):
+    if "method" not in grid.keys:
         methods = dict.fromkeys(run.settings["method"] for run in runs)
         setup.insert(0, " or ".join(grid.titles.of_value("method", name) for name in methods))
     settings = _settings(grid)
@@ -67,7 +67,7 @@ def _settings(grid: Arrangement) -> pd.DataFrame:
 def _stated_values(grid: Arrangement, key: str) -> list[object]:
     """Return a setting's value if all runs share it, or those that a partition's name hides."""
     values = dict.fromkeys(run.settings.get(key) for run in grid.runs)
-    is_hidden = key in _PARTITION_PARAMETERS and key not in (*grid.row_keys, *grid.column_keys)
+    is_hidden = key in _PARTITION_PARAMETERS and key not in grid.keys
     return [value for value in values if value] if is_hidden or len(values) == 1 else []
 
 
@@ -130,7 +130,7 @@ def about_settings(grid: Arrangement) -> Iterator[str]:
 
 
 def _unequal_settings(grid: Arrangement) -> Iterator[str]:
-    if changed_keys := _overridden_keys(grid.runs, [*grid.row_keys, *grid.column_keys]):
+    if changed_keys := _overridden_keys(grid.runs, grid.keys):
         yield markup.plain(f"Changed from the benchmark: {', '.join(changed_keys)}.")
     # These are settings of the experiment, such as `rounds`, that differ without being shown.
     if unequal_keys := grid.unequal_conditions():

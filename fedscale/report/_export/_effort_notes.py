@@ -24,11 +24,10 @@ def effort_notes(
     crossing_keys = grid.row_keys if of_columns else grid.column_keys
     cell_notes: dict[Position, dict[str, _footnotes.Note]] = {}
     title = partial(grid.title_at, keys=keys)
-    shown = [*grid.row_keys, *grid.column_keys]
     for group in _rivals.groups(grid, grid.cells, keys):
         rivals = {place: cells[place] for place in group if cells[place].efforts}
         named = grid.moved(group[0], baseline) if baseline.keys() >= {*keys} else None
-        for (row, column), cell in with_effort(rivals, named, title, shown).items():
+        for (row, column), cell in with_effort(rivals, named, title, grid.keys).items():
             notes = cell_notes.setdefault(column if of_columns else row, {})
             notes[grid.title_at((row, column), crossing_keys)] = cell.effort
     positions = grid.columns if of_columns else grid.rows

@@ -53,7 +53,6 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
         repeat: whether every row must stand alone, as in a CSV file. Each row then repeats the
             cells that describe its configuration, and has the runs' warnings in a further column.
     """
-    keys = [*grid.row_keys, *grid.column_keys]
     trial_seconds = _trial_seconds(grid.sweeps)
     # `run.selection` is the result of `--tune` that chose the run's hyperparameters, or None.
     is_tuned = any(run.selection for run in grid.runs)
@@ -64,7 +63,7 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
     searches = [(place, part) for place, runs in grid.cells.items() for part in by_search(runs)]
     for (row, column), runs in searches:
         caveats_by_row[len(rows)] = grid.caveats(runs)
-        name_cells = _name_cells(grid, keys, row + column, runs)
+        name_cells = _name_cells(grid, row + column, runs)
         if grid.averaged_folds and runs[0].selection and fold_of(runs[0].settings):
             name_cells[-1] += f", fold {runs[0].settings[FOLD]}"  # Each has its own search.
         run_cells = _run_cells(runs, has_warnings_column)
@@ -74,7 +73,7 @@ def table(grid: Arrangement, repeat: bool = False) -> TextTable:
         else:
             rows.append([*name_cells, *run_cells])
 
-    name_headings = [grid.titles.of_key(key, heading=True) for key in keys]
+    name_headings = [grid.titles.of_key(key, heading=True) for key in grid.keys]
     value_headings = []
     if is_tuned:
         name_headings.append("Tuned setting")
@@ -107,14 +106,12 @@ def _trial_seconds(sweeps: Sweeps) -> dict[str, float]:
     return seconds
 
 
-def _name_cells(
-    grid: Arrangement, keys: Sequence[str], setting_values: Sequence[Any], runs: Sequence[Run]
-) -> list[str]:
+def _name_cells(grid: Arrangement, setting_values: Sequence[Any], runs: Sequence[Run]) -> list[str]:
     """Return the title of a configuration's value for each key, with the method's citations."""
-    names = [*map(grid.titles.of_value, keys, setting_values)]
-    if "method" in keys:
+    names = [*map(grid.titles.of_value, grid.keys, setting_values)]
+    if "method" in grid.keys:
         papers = sources(grid.sweeps, runs, ["method"])
-        names[keys.index("method")] += "".join(markup.cite(paper.key) for paper in papers)
+        names[grid.keys.index("method")] += "".join(markup.cite(paper.key) for paper in papers)
     return names
 
 
@@ -249,7 +246,7 @@ def _citation_sentences(grid: Arrangement) -> Iterator[str]:
         "Algorithm": [paper for paper in papers_for(["algorithm.name"]) if paper not in methods],
     }
     # If the table has a column for the method, `_name_cells` cites the methods there instead.
-    if "method" not in (*grid.row_keys, *grid.column_keys):
+    if "method" not in grid.keys:
         cited["Method"] = methods
     for title, papers in cited.items():
         if any(paper.key for paper in papers):
@@ -270,10 +267,9 @@ def _all_sources(loaded: Sweeps, key: str) -> list[citations.Source]:
 
 def _unimproved_titles(grid: Arrangement) -> Iterator[str]:
     """Yield the name of each configuration whose search found nothing better than its start."""
-    keys = [*grid.row_keys, *grid.column_keys]
-    for (row, column), runs in grid.cells.items():
+    for place, runs in grid.cells.items():
         if all(run.selection and run.selection.is_unimproved for run in runs):
-            yield grid.titles.of_position(keys, row + column)
+            yield grid.title_at(place, grid.keys)
 
 
 def _software_versions(runs: Sequence[Run]) -> list[str]:
@@ -288,14 +284,7 @@ def _software_versions(runs: Sequence[Run]) -> list[str]:
 
 def _warning_notes(grid: Arrangement) -> Iterator[str]:
     """Yield each warning once, with the configurations whose runs gave it."""
-    keys = [*grid.row_keys, *grid.column_keys]
-    titles_by_warning: dict[str, list[str]] = {}
-    for (row, column), runs in grid.cells.items():
-        for text in warnings(runs):
-            titles_by_warning.setdefault(text, []).append(
-                grid.titles.of_position(keys, row + column)
-            )
-    for text, titles in titles_by_warning.items():
+    for text, titles in grid.titles_by_note(warnings).items():
         concerns_all = len(titles) > 1 and len(titles) == len(grid.cells)
         subject = "all rows" if concerns_all else "; ".join(titles)
         yield f"Warning for {subject}: {text.rstrip('.')}."

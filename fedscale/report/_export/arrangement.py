@@ -17,7 +17,7 @@ of a sweep) and "client". A run's values of all these keys are in `run.settings`
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -50,6 +50,7 @@ class Arrangement:
         sweeps: the loaded runs, together with the user's display names.
         rows, columns: their positions, in the order in which they are printed.
         cells: the runs of each (row, column) that has any, in the order of their seeds.
+        keys: the row keys, followed by the column keys.
         titles: the printed names of the keys, their values, the rows and the columns.
     """
 
@@ -76,17 +77,17 @@ class Arrangement:
         self.column_keys = column_keys
         self._order = order
         self._distinct = distinct
-        keys = [*row_keys, *column_keys]
-        self.titles = Titles(loaded, keys)
-        for key in keys:
+        self.keys = [*row_keys, *column_keys]
+        self.titles = Titles(loaded, self.keys)
+        for key in self.keys:
             loaded.check_key(key)  # This raises a ConfigError if no run has the key.
-            if keys.count(key) > 1:
+            if self.keys.count(key) > 1:
                 raise ConfigError(f"{key}: it is listed twice in the rows and columns; remove one")
         grouped = self._under_every_topology(self._group_by_cell())
         self.rows = self._sorted({row for row, _ in grouped}, row_keys)
         self.columns = self._sorted({column for _, column in grouped}, column_keys)
         self.cells = {
-            (row, column): self._one_per_seed(grouped[row, column], row + column)
+            (row, column): self._one_per_seed(grouped[row, column], (row, column))
             for row in self.rows
             for column in self.columns
             if (row, column) in grouped
@@ -114,7 +115,7 @@ class Arrangement:
     @cached_property
     def averaged_folds(self) -> _folds.FoldsByDataset:
         """The folds that cells average; empty if the table shows the folds."""
-        if FOLD in (*self.row_keys, *self.column_keys):
+        if FOLD in self.keys:
             return {}
         return _folds.averaged_folds(run.settings for run in self.sweeps.runs)
 
@@ -125,7 +126,7 @@ class Arrangement:
     def settings_at(self, place: Place) -> dict[str, Any]:
         """Return a cell's value of each row key and column key."""
         row, column = place
-        return dict(zip([*self.row_keys, *self.column_keys], row + column, strict=True))
+        return dict(zip(self.keys, row + column, strict=True))
 
     def moved(self, place: Place, changes: Mapping[str, object]) -> Place:
         """Return the cell that differs from `place` in the given values of some keys."""
@@ -137,6 +138,16 @@ class Arrangement:
         """Return a cell's name in terms of some keys, such as "FedProx, μ = 0.1"."""
         settings = self.settings_at(place)
         return self.titles.of_position(keys, [settings[key] for key in keys])
+
+    def titles_by_note(
+        self, notes_of: Callable[[Sequence[Run]], Iterable[str]]
+    ) -> dict[str, list[str]]:
+        """Return the names of the cells that have each note, given the notes of a cell's runs."""
+        titles: dict[str, list[str]] = {}
+        for place, runs in self.cells.items():
+            for note in notes_of(runs):
+                titles.setdefault(note, []).append(self.title_at(place, self.keys))
+        return titles
 
     def without_clients(self) -> Arrangement:
         """Return the same table without the key "client", so that each cell holds whole runs."""
@@ -253,15 +264,12 @@ class Arrangement:
         tuned = {key for run in runs if run.selection for key in run.selection.defaults}
         return [key for key in differing if key not in tuned and key != "overridden"]
 
-    def _one_per_seed(self, runs: list[Run], cell_values: Position) -> list[Run]:
-        """Return one run per seed and fold; raise ConfigError if a cell has several configurations.
-
-        `cell_values` holds the values of the row keys, followed by those of the column keys.
-        """
+    def _one_per_seed(self, runs: list[Run], place: Place) -> list[Run]:
+        """Return one run per seed and fold; raise ConfigError for several configurations."""
         # Several sweeps may hold the same run, or runs with the same configuration and seed.
         unique_runs = list(_one_per_value(runs, "run_id").values())
         if differing := self._conflicts(unique_runs):
-            settings = zip([*self.row_keys, *self.column_keys], cell_values, strict=True)
+            settings = self.settings_at(place).items()
             name = ", ".join(f"{key}={value}" for key, value in settings if value is not None)
             raise ConfigError(f"{name or 'the table'}: {_ambiguity(unique_runs, differing)}")
         by_seed = _one_per_value(unique_runs, "seed")

@@ -148,12 +148,8 @@ class Plot:
             sentences.append("Small dots show the seeds.")
         if num_incomplete := sum(not run.is_completed for run in self.grid.runs):
             sentences.append(f"Runs that did not complete are left out ({num_incomplete}).")
-        titles_by_caveat: dict[str, list[str]] = {}
         whole = self.grid.without_clients()
-        for place, runs in whole.cells.items():
-            title = whole.title_at(place, [*whole.row_keys, *whole.column_keys])
-            for caveat in whole.caveats(runs):
-                titles_by_caveat.setdefault(caveat, []).append(title)
+        titles_by_caveat = whole.titles_by_note(whole.caveats)
         sentences += [f"{'; '.join(titles)}: {text}" for text, titles in titles_by_caveat.items()]
         return " ".join(sentences)
 
@@ -201,7 +197,7 @@ class Plot:
 
     def _check_options(self, x: str, width: str) -> None:
         """Raise ConfigError if the figure cannot have the requested x axis or width."""
-        choices = [ROUND, ROWS, *self.grid.row_keys, *self.grid.column_keys, *RUNNING_TOTALS]
+        choices = [ROUND, ROWS, *self.grid.keys, *RUNNING_TOTALS]
         if self.x not in choices:
             raise ConfigError(f"x {x}: this cannot be the x axis; choose from {', '.join(choices)}")
         if width not in ("", "column", "page"):

@@ -272,7 +272,7 @@ class Summary:
         for place, cell in self._compared.items():
             if cell.baseline is None or not paired_differences(cell, cell.baseline)[0]:
                 continue
-            name = grid.title_at(place, [*grid.row_keys, *grid.column_keys])
+            name = grid.title_at(place, grid.keys)
             margin = quantity.factor * margins.get(self._runs[place][0].settings["benchmark"], 0)
             found.append(_decisions.Difference(name, cell, self._num_comparisons, margin, point))
         if not found:
