@@ -20,6 +20,7 @@ from fedscale.report._export.sweeps import Run, inheritance_note
 from fedscale.report._export.values import Value
 from fedscale.report._notes import _experiment, _guarantee, _subsets
 from fedscale.report._results import _finals
+from fedscale.report._summary._layout import with_remarks
 from fedscale.report._table import markup
 
 _SETTING_PHRASES = {
@@ -71,27 +72,10 @@ def _stated_values(grid: Arrangement, key: str) -> list[object]:
     return [value for value in values if value] if is_hidden or len(values) == 1 else []
 
 
-def about_evaluation(
-    grid: Arrangement,
-    quantities: Sequence[Value],
-    *,
-    last: int,
-    num_seeds: int,
-    final: bool,
-) -> Iterator[str]:
-    """Yield the sentences that say when, and on which samples, the runs were evaluated.
-
-    Args:
-        grid: the table's runs.
-        quantities: what the table shows, such as the accuracy.
-        last: the number of last evaluations whose mean is a run's final value.
-        num_seeds: the usual number of seeds in a cell.
-        final: whether the runs' final values are shown, as opposed to curves.
-    """
-    runs = grid.runs
-    yield evaluation_note(grid, last, num_seeds, final)
+def about_samples(grid: Arrangement, quantities: Sequence[Value]) -> Iterator[str]:
+    """Yield the sentences that say on which samples the table's `quantities` were evaluated."""
     split = scores.split_name(grid.sweeps.rounds)
-    if split == "test" and any(run.settings.get("data.test_client") for run in runs):
+    if split == "test" and any(run.settings.get("data.test_client") for run in grid.runs):
         yield "A held-out client does not train, and its samples are the test set."
     if grid.sweeps.by_client:  # The table shows per-client scores, which need explaining.
         yield from _clients.caption(grid.sweeps, quantities)
@@ -99,7 +83,14 @@ def about_evaluation(
 
 
 def evaluation_note(grid: Arrangement, last: int, num_seeds: int, final: bool) -> str:
-    """Return a sentence on the reported round, the data split and the seeds."""
+    """Return a sentence on the reported round, the data split and the seeds.
+
+    Args:
+        grid: the table's runs.
+        last: the number of last evaluations whose mean is a run's final value.
+        num_seeds: the usual number of seeds in a cell.
+        final: whether the runs' final values are shown, as opposed to curves.
+    """
     evaluation = _finals.reported_round(grid.sweeps.rounds, last).capitalize()
     seeds = f"mean ± standard deviation over {num_seeds} seeds" if num_seeds > 1 else "one seed"
     split = scores.split_name(grid.sweeps.rounds)
@@ -174,8 +165,7 @@ def with_stored_remarks(table: pd.DataFrame, grid: Arrangement) -> pd.DataFrame:
     """Return a table for a CSV file, with columns for privacy and remarks on stored results."""
     if guarantee := _guarantee.phrase(_settings(grid), grid.sweeps.rounds):
         table = table.assign(privacy_guarantee=guarantee)
-    remarks = _stored_remarks(grid)
-    return table.assign(**{_caveats.COLUMN: " ".join(remarks)}) if remarks else table
+    return with_remarks(table, _stored_remarks(grid))
 
 
 def _stored_remarks(grid: Arrangement) -> list[str]:

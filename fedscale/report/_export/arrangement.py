@@ -80,7 +80,7 @@ class Arrangement:
         self.keys = [*row_keys, *column_keys]
         self.titles = Titles(loaded, self.keys)
         for key in self.keys:
-            loaded.check_key(key)  # This raises a ConfigError if no run has the key.
+            sweeps.check_key(key, loaded.runs)
             if self.keys.count(key) > 1:
                 raise ConfigError(f"{key}: it is listed twice in the rows and columns; remove one")
         grouped = self._under_every_topology(self._group_by_cell())
@@ -97,7 +97,7 @@ class Arrangement:
     def runs(self) -> list[Run]:
         """The runs in the table, each once."""
         all_runs = [run for runs in self.cells.values() for run in runs]
-        by_id = {_recorded(run, "run_id"): run for run in all_runs}
+        by_id = {run.id: run for run in all_runs}
         return list(by_id.values())
 
     @cached_property
@@ -314,11 +314,6 @@ class Arrangement:
         return key in explained or _component(key) in explained
 
 
-def _recorded(run: Run, field: str) -> Any:
-    """Return a field of a run's record in the stored results, such as its "run_id" or "seed"."""
-    return run.row[field]
-
-
 def _component(key: str) -> str:
     """Return the component to which a setting belongs, such as "attack" for `attack.name`."""
     return key.partition(".")[0]
@@ -337,7 +332,7 @@ def _one_per_value(runs: Sequence[Run], field: str) -> dict[Any, Run]:
     """Return one run for each fold and value of a recorded field, preferably a completed one."""
     # Completed runs are sorted last, and so replace the others in the dictionary.
     ordered = sorted(runs, key=lambda run: run.is_completed)
-    return {(_recorded(run, field), fold_of(run.settings)): run for run in ordered}
+    return {(run.row[field], fold_of(run.settings)): run for run in ordered}
 
 
 def _ambiguity(runs: Sequence[Run], keys: Sequence[str]) -> str:

@@ -21,7 +21,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from fedscale.config import ConfigError
-from fedscale.report import canvas
+from fedscale.report import canvas, tables
 from fedscale.report._export import _curves, _dots, _points, sweeps, values
 from fedscale.report._export._figure_data import FONT_SIZE, ROUND, FigureData, drawn_length, wrapped
 from fedscale.report._export.arrangement import Position
@@ -160,7 +160,7 @@ class Plot:
             if key in self.grid.column_keys:
                 return key
 
-        setting_keys = [key for key in self.grid.row_keys if key != "method"]
+        setting_keys = tables.setting_keys(self.grid.row_keys)
         if len(setting_keys) == 1 and self._is_numeric_ablation(setting_keys[0]):
             return setting_keys[0]
         if setting_keys:

@@ -336,13 +336,8 @@ class Summary:
         """
         if experiment := _caption.describe_experiment(self.grid):
             yield f"{experiment}."
-        yield from _caption.about_evaluation(
-            self.grid,
-            self.values,
-            last=self.last,
-            num_seeds=self.seeds,
-            final=final,
-        )
+        yield _caption.evaluation_note(self.grid, self.last, self.seeds, final)
+        yield from _caption.about_samples(self.grid, self.values)
         yield from _caption.about_settings(self.grid)
         yield from _caption.about_stored_results(self.grid)
 

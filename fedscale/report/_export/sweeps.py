@@ -9,7 +9,6 @@ key is the dotted name of a setting, such as "data.alpha", or one of "method", "
 from __future__ import annotations
 
 import difflib
-import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -25,9 +24,8 @@ from fedscale.config._own_data import is_own_data
 from fedscale.records import _baselines, _rounding, files, loading, store
 from fedscale.records._current import split_folder, with_common_hashes
 from fedscale.records._folds import fold_of
-from fedscale.records._nested import leaves
 from fedscale.records._trials import without_trial_folders
-from fedscale.records.keys import OPTIONAL_SLOTS, fill_added_settings, selector_key
+from fedscale.records.keys import OPTIONAL_SLOTS, selector_key
 from fedscale.records.tuning import Selection
 from fedscale.report import _objective, differences, legends, sequential, tables, tuning
 from fedscale.report._export import citations
@@ -186,10 +184,6 @@ class Sweeps:
             if text:  # `markup.plain` turns a text into a single line.
                 yield markup.plain(f"{benchmark}: {text}" if len(benchmarks) > 1 else text)
 
-    def check_key(self, key: str) -> None:
-        """Raise ConfigError unless some run has the setting `key`."""
-        _check_key(key, self.runs)
-
 
 def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequence[Any]]) -> Sweeps:
     """Load the sweeps `names`, and keep the runs that have one of the values in `where` per key.
@@ -215,7 +209,7 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
     ]
     all_runs = runs = _with_one_spelling(runs)
     for key, wanted in where.items():
-        _check_key(key, runs)
+        check_key(key, runs)
         runs = _select(runs, key, wanted)
     if not any(run.is_completed for run in runs):
         raise ConfigError(f"{', '.join(names)}: no run has completed yet; finish the sweep first")
@@ -309,9 +303,7 @@ def _run_settings(record: Mapping[Any, Any], display_name: str, sweep: str) -> d
     # Each optional component defaults to "none", as in attack.name="none", so that a table can also
     # arrange the runs that lack it.
     configuration: dict[str, Any] = {selector_key(slot): "none" for slot in OPTIONAL_SLOTS}
-    # The stored configuration is nested JSON. `fill_added_settings` adds the settings that older
-    # releases did not store, and `leaves` flattens the result to dotted keys.
-    configuration |= leaves(fill_added_settings(json.loads(record["config"])))
+    configuration |= tuning._flat_settings(record["config"])
     return {
         "case": "",  # The configuration replaces this default if it has a case.
         **configuration,
@@ -345,7 +337,8 @@ def inheritance_note(runs: Sequence[Run]) -> Iterator[str]:
         yield "A row that changes one of these values does not count as tuned."
 
 
-def _check_key(key: str, runs: Sequence[Run]) -> None:
+def check_key(key: str, runs: Sequence[Run]) -> None:
+    """Raise ConfigError unless some run has the setting `key`."""
     if any(key in run.settings for run in runs):
         return
     known = sorted({name for run in runs for name in run.settings})
