@@ -109,7 +109,7 @@ def _over_seeds(
         own = seed_means(own, ["round"], ["x", "y"], dict.fromkeys(of_runs(own), folds))
     by_round = own.dropna(subset=["x", "y"]).groupby("round")[["x", "y"]]
     # A mean over fewer seeds in some rounds would bend the curve, so those rounds are left out.
-    has_all_seeds = by_round.size() == len(_folds.complete_seeds(grid, runs))
+    has_all_seeds = by_round.size() == _folds.count_seeds(grid, runs)
     return by_round.mean()[has_all_seeds], by_round.std()["y"][has_all_seeds].fillna(0)
 
 

@@ -18,17 +18,14 @@ def of_cell(grid: Arrangement, runs: Sequence[Run]) -> _folds.Folds | None:
     return grid.averaged_folds.get(_folds.dataset_of(runs[0].settings))
 
 
-def complete_seeds(grid: Arrangement, runs: Sequence[Run]) -> dict[int, list[Run]]:
-    """Return a cell's runs by seed, for the seeds that have completed all of the table's folds."""
+def count_seeds(grid: Arrangement, runs: Sequence[Run]) -> int:
+    """Return the number of a cell's seeds that have completed all of the table's folds."""
     completed = [run for run in runs if run.is_completed]
-    by_seed: dict[int, list[Run]] = {}
-    for run in completed:
-        by_seed.setdefault(run.row["seed"], []).append(run)
     folds = of_cell(grid, runs)
     if folds is None:
-        return by_seed
+        return len({run.row["seed"] for run in completed})
     pairs = {(run.row["seed"], run.settings[FOLD]) for run in completed}
-    return {seed: by_seed[seed] for seed in by_seed if seed in _folds.complete_seeds(pairs, folds)}
+    return len(_folds.complete_seeds(pairs, folds))
 
 
 def with_client_means(grid: Arrangement, cells: dict[Place, Sample]) -> dict[Place, Sample]:

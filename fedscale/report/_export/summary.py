@@ -52,12 +52,10 @@ class _Column(NamedTuple):
     Attributes:
         quantity: what the column shows, such as the accuracy.
         position: the grid's column, such as (0.1,) for α = 0.1.
-        by_row: the column's cells.
     """
 
     quantity: Value
     position: Position
-    by_row: dict[Position, Sample]
 
 
 @dataclass(frozen=True)
@@ -85,7 +83,7 @@ class Summary:
             means = [sample.mean for sample in self._samples[quantity].values()]
             divisor, title = self.heading(quantity, means)
             cells = self._value_cells(quantity, divisor)
-            for _, position, _ in columns:
+            for _, position in columns:
                 terms = map(grid.titles.term, grid.column_keys, position)  # such as "α = 0.1"
                 levels = [title + _ARROWS[quantity.best], *terms]
                 headings.append(_marked(levels, column_marks.get(position, "")))
@@ -140,15 +138,12 @@ class Summary:
         keeps_empty = CLIENT in self.grid.column_keys  # A site with an undefined score is shown.
         positions = dict.fromkeys([*self.grid.columns, *(column for _, column in self._runs)])
         for quantity, samples in self._samples.items():
+            recorded = {
+                column for (_, column), cell in samples.items() if cell.by_seed or cell.missing
+            }
             for position in positions:
-                by_row = {
-                    row: sample
-                    for (row, grid_column), sample in samples.items()
-                    if grid_column == position
-                }
-                relevant = samples.values() if keeps_empty else by_row.values()
-                if any(sample.by_seed or sample.missing for sample in relevant):
-                    columns.append(_Column(quantity, position, by_row))
+                if position in recorded or (recorded and keeps_empty):
+                    columns.append(_Column(quantity, position))
         if not columns:
             names = ", ".join(quantity.name for quantity in self.values)
             raise ConfigError(f"value {names}: these runs did not record it; choose another value")
@@ -176,7 +171,7 @@ class Summary:
     def seeds(self) -> int:
         """The most common number of completed seeds in a cell; a tie goes to the larger one."""
         frequency = Counter(
-            len(_folds.complete_seeds(self.grid, runs)) for runs in self.grid.cells.values()
+            _folds.count_seeds(self.grid, runs) for runs in self.grid.cells.values()
         )
         counts = [count for count in frequency if count > 0]
         return max(counts, key=lambda count: (frequency[count], count), default=1)
@@ -192,12 +187,9 @@ class Summary:
         def datasets(place: Place) -> set[str]:
             return {_problems.dataset_of(run.settings) for run in self._runs[place]}
 
-        places = {
-            (row, column.position)
-            for column in self._columns
-            for row in column.by_row
-            if column.quantity is self.values[0]
-        }
+        first = self.values[0]
+        shown = {position for quantity, position in self._columns if quantity is first}
+        places = {(row, column) for row, column in self._samples[first] if column in shown}
         pairs = {}
         for place in places:
             other = self.grid.moved(place, self._baseline)
@@ -275,8 +267,6 @@ class Summary:
             name = grid.title_at(place, grid.keys)
             margin = quantity.factor * margins.get(self._runs[place][0].settings["benchmark"], 0)
             found.append(_decisions.Difference(name, cell, self._num_comparisons, margin, point))
-        if not found:
-            return []
         has_stored = any(run.is_stored for run in grid.runs)
         can_add_seeds = not (grid.sweeps.is_adaptive or has_stored)
         return [
@@ -353,7 +343,7 @@ class Summary:
         targets = [f"{target:g}" for target in _finals.target_suffixes(self.target)]
         if targets:
             yield f"The target is a score of {' or '.join(targets)}."
-        difference = f"the paired difference from {self._baseline_title}" if self._pairs else ""
+        difference = f"the paired difference from {self._baseline_title}"
         if self._has_intervals:
             reasons = [f"{self._num_comparisons} comparisons"] if self._num_comparisons > 1 else []
             if self.grid.sweeps.is_adaptive:
@@ -389,7 +379,8 @@ class Summary:
         if statistic not in ("mean", "std", "seeds"):
             raise ConfigError(f"statistic={statistic!r}: unknown; choose mean, std or seeds")
 
-        def number(sample: Sample) -> float:
+        def number(row: Position, column: _Column) -> float:
+            sample = self._samples[column.quantity].get((row, column.position), Sample({}))
             return len(sample.by_seed) if statistic == "seeds" else getattr(sample, statistic)
 
         def index(keys: Sequence[str], positions: Sequence[Position]) -> pd.Index:
@@ -397,10 +388,7 @@ class Summary:
             levels = pd.MultiIndex.from_tuples(labels, names=[*keys])
             return levels if len(keys) > 1 else levels.get_level_values(0)
 
-        numbers_by_row = [
-            [number(column.by_row.get(row, Sample({}))) for column in self._columns]
-            for row in self._rows
-        ]
+        numbers_by_row = [[number(row, column) for column in self._columns] for row in self._rows]
         # The first level of the column index, named "value", holds the quantity's name.
         column_positions = [(column.quantity.name, *column.position) for column in self._columns]
         return pd.DataFrame(
@@ -443,7 +431,7 @@ class Summary:
         """Return the paired differences and the half-widths of their intervals, by CSV column."""
         name = f"{self.values[0].name}_difference"
         columns = {}
-        for quantity, position, _ in self._columns:
+        for quantity, position in self._columns:
             places = [(row, position) for row in self._rows]
             if quantity is not self.values[0] or self._pairs.keys().isdisjoint(places):
                 continue
