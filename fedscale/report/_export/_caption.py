@@ -144,7 +144,7 @@ def _overridden_keys(runs: Sequence[Run], shown_keys: Sequence[str]) -> list[str
 
 def about_stored_results(grid: Arrangement) -> Iterator[str]:
     """Yield the sentences on results that came with a benchmark, if the table has any."""
-    if any(run.is_stored for run in grid.runs):
+    if grid.has_stored_runs:
         yield stored_note(grid)
     yield from _stored_remarks(grid)
 
@@ -170,7 +170,7 @@ def with_stored_remarks(table: pd.DataFrame, grid: Arrangement) -> pd.DataFrame:
 
 def _stored_remarks(grid: Arrangement) -> list[str]:
     """Return the remarks that were saved with stored results, and the benchmarks' caveats."""
-    if not any(run.is_stored for run in grid.runs):
+    if not grid.has_stored_runs:
         return []
     benchmarks = [run.settings["benchmark"] for run in grid.runs]
     return [*grid.sweeps.stored_notes(), *_caveats.sentences(benchmarks)]

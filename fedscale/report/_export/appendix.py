@@ -208,7 +208,7 @@ def _caption(grid: Arrangement) -> Iterator[str]:
         yield f"{_EDGE} At the edge of the range."
     # A stored run is a benchmark's baseline, whose results come with the package. The first
     # sentence explains the mark after its name, and some benchmarks add a caveat on tuning.
-    if any(run.is_stored for run in runs):
+    if grid.has_stored_runs:
         yield stored_note(grid)
         yield from _caveats.sentences(run.settings["benchmark"] for run in runs)
     facts = {

@@ -100,6 +100,11 @@ class Arrangement:
         by_id = {run.id: run for run in all_runs}
         return list(by_id.values())
 
+    @property
+    def has_stored_runs(self) -> bool:
+        """Whether some results came with a benchmark."""
+        return any(run.is_stored for run in self.runs)
+
     @cached_property
     def evidence(self) -> Evidence:
         """What the table's notes need to know of its runs."""

@@ -267,8 +267,7 @@ class Summary:
             name = grid.title_at(place, grid.keys)
             margin = quantity.factor * margins.get(self._runs[place][0].settings["benchmark"], 0)
             found.append(_decisions.Difference(name, cell, self._num_comparisons, margin, point))
-        has_stored = any(run.is_stored for run in grid.runs)
-        can_add_seeds = not (grid.sweeps.is_adaptive or has_stored)
+        can_add_seeds = not (grid.sweeps.is_adaptive or grid.has_stored_runs)
         return [
             *_decisions.decided(found, self._baseline_title, ("Higher", "Lower")),
             *_decisions.undecided(found, can_add_seeds=can_add_seeds, with_until=False),
@@ -282,7 +281,7 @@ class Summary:
         """Yield the sentences that a terminal prints in place of the caption."""
         grid = self.grid
         yield _caption.evaluation_note(grid, self.last, self.seeds, final=True)
-        if any(run.is_stored for run in grid.runs):
+        if grid.has_stored_runs:
             yield f"{STORED} Stored result."
         if self._has_intervals:
             covered, _ = self._coverage
