@@ -20,23 +20,26 @@ _SIZES = {"offline": -1, "paper": 1}
 
 
 class _ShownScale(NamedTuple):
+    folder: str | None = None
+    """The sweep's folder, or None outside `each`."""
     name: str = ""
     """It is "" if the folder has only one scale."""
     run_ids: Sequence[str] = ()
     is_largest: bool = True
 
 
-_shown = ContextVar[dict[str, _ShownScale] | None]("shown scale", default=None)
-"""The scale of the enclosing call of `each`, under the sweep's folder."""
+_NO_SCALE = _ShownScale()
+_shown = ContextVar("shown scale", default=_NO_SCALE)
+"""The scale of the enclosing call of `each`."""
 
 
 def each(folder: files.Place, write: Callable[[], Sequence[Output]]) -> list[Output]:
     """Call `write` for each scale, and join its results. A nested call keeps the outer scale."""
-    if str(folder) in (_shown.get() or {}):
+    if _shown.get().folder == str(folder):
         return [*write()]
     outputs: list[Output] = []
     for scale in _find(folder):
-        token = _shown.set({str(folder): scale})
+        token = _shown.set(scale)
         try:
             outputs += write()
         finally:
@@ -53,26 +56,25 @@ def _find(folder: files.Place) -> list[_ShownScale]:
     names = sorted(scales.unique(), key=lambda name: (_SIZES.get(name, 0), name))
     # Stored baselines belong to the whole folder.
     if len(names) < 2 or _baselines.read(folder, with_runs=False):
-        return [_ShownScale()]
+        return [_ShownScale(str(folder))]
     return [
-        _ShownScale(name, runs.loc[scales == name, "run_id"].tolist(), name == names[-1])
+        _ShownScale(
+            str(folder), name, runs.loc[scales == name, "run_id"].tolist(), name == names[-1]
+        )
         for name in names
     ]
 
 
-def _current_scale() -> _ShownScale:
-    return next(iter((_shown.get() or {}).values()), _ShownScale())
-
-
 def load(folder: files.Place, table: str = "rounds") -> pd.DataFrame:
     """Return the rows of a result table that the present report shows."""
-    scale = (_shown.get() or {}).get(str(folder), _ShownScale())
-    return _current.load(folder, table, {"run_id": scale.run_ids} if scale.name else None)
+    scale = _shown.get()
+    is_divided = scale.name and scale.folder == str(folder)
+    return _current.load(folder, table, {"run_id": scale.run_ids} if is_divided else None)
 
 
 def name() -> str:
     """Return the scale that is being reported, or "" if the sweep has only one."""
-    return _current_scale().name
+    return _shown.get().name
 
 
 def titled(title: str) -> str:
@@ -85,6 +87,6 @@ def figures_folder(results: files.Place) -> str:
 
     The largest scale has the usual one, so that a small trial never replaces a paper's figure.
     """
-    if _current_scale().is_largest:
+    if _shown.get().is_largest:
         return files.join(results, "figures")
     return files.join(results, "figures", re.sub(r"[^\w-]", "_", name()))
