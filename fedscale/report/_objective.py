@@ -159,6 +159,8 @@ def current(rounds: pd.DataFrame) -> Objective | None:
     """
     score = scores.primary_metrics(rounds)[0]  # the task's score, such as "accuracy"
     column, mode = _column_and_mode(rounds, score.name)
+    # Without a stated mode, the column's name decides, as "log_loss" does for "min".
+    mode = mode or measures.direction(column) or "max"
     # `score.mean` is the column of the default ranking, such as "accuracy_mean".
     if not column or (column, mode) == (score.mean, "max"):
         return None
@@ -168,23 +170,18 @@ def current(rounds: pd.DataFrame) -> Objective | None:
 
 
 def _column_and_mode(rounds: pd.DataFrame, score_name: str) -> tuple[str, str]:
-    """Return the objective's column, or "" without any objective, and "min" or "max"."""
+    """Return the objective's column, or "" without any objective, and its mode, if stated."""
     saved_column, saved_mode = parse(_saved.get() or "", score_name)
     requested = _requested.get()
     if not requested:
-        return saved_column, saved_mode or _default_mode(saved_column)
+        return saved_column, saved_mode
 
     column, mode = parse(requested, score_name)
     _check_recorded(column, rounds)
     # A request for "loss" inherits the mode of a saved objective such as "loss:min".
     if column == saved_column and not mode:
-        return column, saved_mode or _default_mode(column)
-    return column, mode or _default_mode(column)
-
-
-def _default_mode(column: str) -> str:
-    """Guess a column's mode from its name, such as "min" for "log_loss"; the fallback is "max"."""
-    return measures.direction(column) or "max"
+        return column, saved_mode
+    return column, mode
 
 
 def _title(column: str, score_name: str, score_title: str) -> str:
