@@ -25,7 +25,7 @@ import pandas as pd
 from fedscale.config import ConfigError
 from fedscale.records import _revisions, files
 from fedscale.report import scores
-from fedscale.report._results._finals import _CUMULATIVE, COUNTERS, TOTAL
+from fedscale.report._results import _finals
 from fedscale.tasks import measures
 from fedscale.tasks._column_names import split_statistic, split_target
 
@@ -33,7 +33,7 @@ NAME = "_objective.txt"
 """The file in a sweep's folder that stores its objective."""
 VALUE = "objective.value"
 """The column with the objective's mean over seeds, in a table with one row per configuration."""
-TOTALS = tuple(TOTAL + name for name in COUNTERS)
+TOTALS = _finals.TOTALS
 """The sums over rounds, which can only be the second of two objectives."""
 _SIZES = ("trained_weights", "gradient_samples", "finetuning_samples", "prompts_mean")
 """The further built-in columns that measure a cost."""
@@ -78,7 +78,7 @@ def split(text: str) -> list[str]:
 
 def cost_mode(column: str) -> str:
     """Return "min" if a column measures communication, computation or privacy loss, else ""."""
-    return "min" if column in (*COUNTERS, *_CUMULATIVE, *_SIZES) else ""
+    return "min" if column in (*_finals.COUNTERS, *_finals._CUMULATIVE, *_SIZES) else ""
 
 
 def check_distinct(columns: Sequence[str]) -> None:

@@ -27,6 +27,7 @@ from fedscale.report._export._figure_data import FONT_SIZE, ROUND, FigureData, d
 from fedscale.report._export.arrangement import Position
 from fedscale.report._export.summary import Summary
 from fedscale.report._export.values import Value
+from fedscale.report._results import _finals
 from fedscale.report._table import markup
 from fedscale.report.lines import COLORS_AND_STYLES
 
@@ -38,7 +39,7 @@ MAX_HEIGHT = 7.5
 """The height in inches that leaves room for a caption on the page."""
 ROWS = "rows"
 """The value of `x` that draws one labelled point per row."""
-RUNNING_TOTALS = (*(f"total_{name}" for name in values.COUNTERS), "sim_seconds")
+RUNNING_TOTALS = (*_finals.TOTALS, "sim_seconds")
 """The cumulative costs, such as bytes or simulated time, that can replace the round as x axis."""
 _LINE_HEIGHT = 0.16
 """The height of a line of text in inches."""

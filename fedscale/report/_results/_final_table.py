@@ -18,7 +18,6 @@ NAME = "final"
 REFERENCE = "reference"
 """The column that marks the runs of a sweep's references, which have a label."""
 _FIRST = ("run_id", "method", "label", REFERENCE, "seed", _trials.COLUMN, "status")
-_TOTALS = tuple(_finals.TOTAL + name for name in _finals.COUNTERS)
 
 
 def select(sweep: StoredSweep, where: Mapping[str, Any]) -> pd.DataFrame:
@@ -64,5 +63,5 @@ def values(sweep: StoredSweep, runs: pd.DataFrame) -> pd.DataFrame:
     finals = _finals.of_completed(numbers, [*recorded, *totals])
     finals.index = pd.Index(completed["run_id"]).take(finals.index)
     task_scores = [score.mean for score in scores.primary_metrics(runs)]
-    columns = dict.fromkeys(["round", *task_scores, *_TOTALS, *recorded])
+    columns = dict.fromkeys(["round", *task_scores, *_finals.TOTALS, *recorded])
     return finals.reindex(columns=[*columns]).astype({"round": "Int64"})

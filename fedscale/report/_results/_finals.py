@@ -20,10 +20,11 @@ COUNTERS = ("bytes_sent", "bytes_downloaded", "gradient_steps")
 """These columns hold a round's sum over the clients, and are shown per active client."""
 TOTAL = "total_"
 """The prefix that names the running total of a counter."""
+TOTALS = tuple(TOTAL + name for name in COUNTERS)
 SCORE_SETTINGS = ("task.measures", "early_stopping.name")
 """The settings that say which column and which round hold a run's score."""
 _AVERAGED = (*COUNTERS, "train_seconds", "merge_seconds", "measure_seconds")
-_CUMULATIVE = ("privacy_epsilon", "sim_seconds", *(TOTAL + name for name in COUNTERS))
+_CUMULATIVE = ("privacy_epsilon", "sim_seconds", *TOTALS)
 
 
 def completed_metrics(rounds: pd.DataFrame, names: Iterable[str]) -> pd.DataFrame:
@@ -33,7 +34,7 @@ def completed_metrics(rounds: pd.DataFrame, names: Iterable[str]) -> pd.DataFram
     """
     needed = ["run_id", "status", "round", "active_clients", BEST_ROUND, *SCORE_SETTINGS]
     needed += [score.mean for score in scores.primary_metrics(rounds)]
-    needed += [name.removeprefix(TOTAL) if name in _CUMULATIVE else name for name in names]
+    needed += [name.removeprefix(TOTAL) if name in TOTALS else name for name in names]
     return rounds.filter([*dict.fromkeys(needed)])[rounds["status"] == "completed"]
 
 
@@ -128,7 +129,7 @@ def by_round(done: pd.DataFrame, name: str) -> pd.Series:
     """
     if name in COUNTERS:
         return done[name].astype(float) / done["active_clients"].where(done["active_clients"] > 0)
-    if name in _CUMULATIVE and name.startswith(TOTAL):
+    if name in TOTALS:
         return running_total(done, name.removeprefix(TOTAL))
     return done[name].astype(float)
 
