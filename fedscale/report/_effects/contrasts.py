@@ -75,7 +75,7 @@ def _num_contrasts(term: Effect) -> int:
 def _estimated(term: Effect, error_share: float, is_adaptive: bool) -> Effect:
     grid = term.grid.part(term.keys)
     # The last two axes are the seeds and the folds.
-    means = grid.means_by_fold(term.keys) if grid.folds else grid.means(term.keys)[..., None]
+    means = grid.means_by_fold(term.keys)
     positions = []
     if len(term.keys) == 2:
         before, after = _strongest_pair(means.mean(axis=(-2, -1)))

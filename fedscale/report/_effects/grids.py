@@ -65,8 +65,7 @@ class CompleteGrid:
     @cached_property
     def seeds(self) -> list[int]:
         """The seeds that all cells have."""
-        counts = Counter(seed for cell in self.cells for seed in cell.by_seed)
-        return sorted(seed for seed, count in counts.items() if count == len(self.cells))
+        return _shared([cell.by_seed for cell in self.cells])
 
     @property
     def notes(self) -> list[str]:
@@ -79,8 +78,7 @@ class CompleteGrid:
     @cached_property
     def folds(self) -> list[int]:
         """The folds of a cross-validation in which all cells have a value."""
-        counts = Counter(fold for cell in self.cells if cell.folds for fold in cell.folds.folds)
-        return sorted(fold for fold, count in counts.items() if count == len(self.cells))
+        return _shared([cell.folds.folds if cell.folds else () for cell in self.cells])
 
     def part(self, keys: Sequence[str]) -> CompleteGrid:
         """Return the part of the grid in which the settings `keys` exist. It may have no cells."""
@@ -97,18 +95,16 @@ class CompleteGrid:
 
     def means(self, keys: Sequence[str]) -> np.ndarray:
         """Average over all other settings. The result's axes are `keys` and then the seeds."""
-        if self.folds:
-            return self.means_by_fold(keys).mean(axis=-1)
-        values = [[cell.by_seed[seed] for seed in self.seeds] for cell in self.cells]
-        return self._average(np.array(values), keys)
+        return self.means_by_fold(keys).mean(axis=-1)
 
     def means_by_fold(self, keys: Sequence[str]) -> np.ndarray:
-        """Return `means` with a last axis for the folds."""
-        values = [cell.folds.at(self.seeds, self.folds) for cell in self.cells if cell.folds]
-        return self._average(np.array(values), keys)
-
-    def _average(self, values: np.ndarray, keys: Sequence[str]) -> np.ndarray:
-        shape = [*map(len, self.levels.values()), *values.shape[1:]]
+        """Return `means` with a last axis for the folds, which has length 1 if there are none."""
+        values: list[Any]
+        if self.folds:
+            values = [cell.folds.at(self.seeds, self.folds) for cell in self.cells if cell.folds]
+        else:
+            values = [[cell.by_seed[seed] for seed in self.seeds] for cell in self.cells]
+        shape = [*map(len, self.levels.values()), len(self.seeds), -1]
         others = tuple(axis for axis, key in enumerate(self.levels) if key not in keys)
         return np.reshape(values, shape).mean(axis=others)
 
@@ -151,6 +147,12 @@ def find(summary: SweepSummary, runs: pd.DataFrame) -> Iterator[CompleteGrid]:
             scopes = _scopes(own)
             levels, cells, notes = _arrange(own, summary.cells, scopes)
             yield CompleteGrid(str(name), fixed, levels, cells, str(metric), notes, scopes)
+
+
+def _shared(groups: Sequence[Iterable[int]]) -> list[int]:
+    """Return the seeds or folds that all groups have, in increasing order."""
+    counts = Counter(number for group in groups for number in group)
+    return sorted(number for number, count in counts.items() if count == len(groups))
 
 
 def _varying(settings: pd.DataFrame) -> list[str]:
@@ -286,8 +288,7 @@ def _with_intervals(
     For example, a trial of the grid with `rounds=1` and one seed is left out.
     """
     seeds = {values: frozenset(cell.by_seed) for values, cell in cells.items()}
-    counts = Counter(seed for values in largest for seed in seeds[values])
-    if [*counts.values()].count(len(largest)) >= differences.MIN_SEEDS:
+    if len(_shared([seeds[values] for values in largest])) >= differences.MIN_SEEDS:
         return largest
     options = [
         _complete([values for values in cells if seeds[values] >= shared])
