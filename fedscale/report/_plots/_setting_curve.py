@@ -70,7 +70,9 @@ class SettingCurve:
         self.is_categorical = any(value != x for value, x in self.x_by_value.items())
         self.lines = self._group_into_lines(table)
         with_markers = [index for index, line in enumerate(self.lines) if not line.is_band]
-        self.offset_by_line = dict(zip(with_markers, self._line_offsets(table), strict=False))
+        markers_overlap = self.is_categorical and bool(x_values.duplicated().any())
+        offsets = _line_offsets(len(with_markers), markers_overlap)
+        self.offset_by_line = dict(zip(with_markers, offsets, strict=True))
 
     def _group_into_lines(self, table: pd.DataFrame) -> list[_Line]:
         """Return the lines that have at least one completed run."""
@@ -82,17 +84,6 @@ class SettingCurve:
             for is_band, own_rows in rows.groupby(rows[self.x_key].isna()):
                 lines.append(_Line(bool(reference), values, own_rows, bool(is_band)))
         return lines
-
-    def _line_offsets(self, table: pd.DataFrame) -> np.ndarray:
-        """Return each line's shift along x, which puts the markers of one category side by side."""
-        # Horizontal bands need no shift, so their rows are left out.
-        points = table[table[self.x_key].notna() & (table["runs"] > 0)]
-        num_lines = len(points.drop_duplicates(["reference", *self.line_keys]))
-        markers_overlap = self.is_categorical and points[self.x_key].duplicated().any()
-        # Categories are 1 apart. Neighbouring markers are 0.18 apart, or closer if that would put
-        # one more than 0.3 from its category. Three lines get the shifts −0.18, 0 and 0.18.
-        max_offset = min(0.3, 0.09 * (num_lines - 1)) if markers_overlap else 0.0
-        return np.linspace(-1, 1, num_lines) * max_offset
 
     def draw(self, axes: Axes, panel: Panel) -> None:
         """Plot the metric that `panel` names: its mean over seeds, and a faint dot for each run."""
@@ -143,6 +134,14 @@ class SettingCurve:
         if self.is_categorical:
             return ""  # Categories have no order, so they are not connected.
         return "--" if is_reference else "-"
+
+
+def _line_offsets(num_lines: int, markers_overlap: bool) -> np.ndarray:
+    """Return each line's shift along x, which puts the markers of one category side by side."""
+    # Categories are 1 apart. Neighbouring markers are 0.18 apart, or closer if that would put one
+    # more than 0.3 from its category. Three lines get the shifts −0.18, 0 and 0.18.
+    max_offset = min(0.3, 0.09 * (num_lines - 1)) if markers_overlap else 0.0
+    return np.linspace(-1, 1, num_lines) * max_offset
 
 
 def _mean_and_std(rows: pd.DataFrame, panel: Panel) -> tuple[pd.Series, pd.Series]:
