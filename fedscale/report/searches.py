@@ -38,18 +38,18 @@ def _plotly_script() -> str:
 
 
 def _sections(results: files.Place, names: Sequence[str]) -> str:
-    # A sweep that ran a search keeps its Optuna study in a journal file; others give None.
-    studies: dict[str, optuna.Study | None] = {}
-    for name in names:
+    sections = []
+    for name in dict.fromkeys(names):
         folder = files.join(results, name)
-        if journal.read(folder):
-            studies.update(_scales.each(folder, partial(_titled_study, folder, name)))
-    return "".join(_section(name, study) for name, study in studies.items() if study is not None)
+        if journal.read(folder):  # Only a sweep that ran a search has a journal.
+            sections += _scales.each(folder, partial(_section_of_scale, folder, name))
+    return "".join(sections)
 
 
-def _titled_study(folder: str, name: str) -> list[tuple[str, optuna.Study | None]]:
+def _section_of_scale(folder: str, name: str) -> list[str]:
     run_ids = _scales.load(folder, "runs")["run_id"].tolist() if _scales.name() else None
-    return [(_scales.titled(name), latest(folder, run_ids))]
+    study = latest(folder, run_ids)
+    return [_section(_scales.titled(name), study)] if study else []
 
 
 def _section(name: str, study: optuna.Study) -> str:
@@ -80,7 +80,6 @@ def _as_in_tables(study: optuna.Study) -> optuna.Study:
     is_percent = len(study.directions) == 1 and scores.is_percent(metric)
     factor = 100 if is_percent else 1
     shown = optuna.create_study(directions=study.directions)
-    shown.set_user_attr("objectives", study.user_attrs.get("objectives"))
     shown.set_user_attr("label", literal(metric) + (" (%)" if is_percent else ""))
     # Optuna counts from 0, so failed trials, which no plot shows, fill the unused numbers.
     by_number = {trial.user_attrs["trial"]: trial for trial in study.get_trials(deepcopy=False)}
