@@ -21,7 +21,8 @@ from tests.reproduce.test_verdicts import TABLE2, invent, judged
 
 def headline_verdict(results):
     paper = results.experiments.paper
-    return verdicts.judge(results, paper.items[0], paper.headline_claim)
+    tested_leads = verdicts._count_tested_leads(results)
+    return verdicts.judge(results, paper.items[0], paper.headline_claim, tested_leads)
 
 
 def released_results(experiments):
@@ -33,7 +34,7 @@ def test_the_runs_of_the_earlier_cpu_scale_keep_their_numbers_and_get_no_verdict
     results = released_results(Experiments(PAPERS["dfrost"], "cpu").earlier())
     outcomes = verdicts.judge_all(results, results.experiments.reported_items)
     assert {verdict.text for *_, verdict in outcomes} == {verdicts.UNTESTABLE}
-    assert headline_verdict(results).lead == pytest.approx(-5.205)
+    assert headline_verdict(results).interval.estimate == pytest.approx(-5.205)
 
 
 @pytest.mark.slow
@@ -48,7 +49,8 @@ def test_frozen_prompts_must_lose_in_the_column_of_the_claim(options):
     results, item = invent([*TABLE2[:2], [20, 30, 40, 60, 50, 60]], noise=0, **options)
     assert "direction holds" in judged(results, item)["F1"]
     verdict = headline_verdict(results)
-    assert verdict.text == verdicts.UNTESTABLE and verdict.lead == pytest.approx(20, abs=0.3)
+    assert verdict.text == verdicts.UNTESTABLE
+    assert verdict.interval.estimate == pytest.approx(20, abs=0.3)
     assert "no trained row beats frozen" in markdown(verdict_tables.verdict_table(results, [item]))
 
 

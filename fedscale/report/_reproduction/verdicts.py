@@ -74,16 +74,6 @@ class Verdict:
     """Why the positive control fails."""
 
     @property
-    def lead(self) -> float:
-        """The estimate of the lead."""
-        return self.interval.estimate
-
-    @property
-    def margin(self) -> float:
-        """Half the width of the lead's interval."""
-        return (self.interval.high - self.interval.low) / 2
-
-    @property
     def is_decided(self) -> bool:
         """Whether the direction is known, or the published lead is excluded."""
         return self.direction in (DIRECTION_HOLDS, FAILS) or self.size in (SMALLER, LARGER)
@@ -121,16 +111,11 @@ class RivalLead(NamedTuple):
     """The published lead, if the paper states it over this rival."""
 
 
-def judge(results: Results, item: Item, claim: Claim) -> Verdict:
-    """Apply `RULE` to one claim of a report."""
-    return _judge(results, item, claim, _count_tested_leads(results))
-
-
 def judge_all(results: Results, items: Iterable[Item]) -> list[tuple[Item, Claim, Verdict]]:
     """Apply `RULE` to all claims of some of a report's items."""
     tested_leads = _count_tested_leads(results)
     return [
-        (item, claim, _judge(results, item, claim, tested_leads))
+        (item, claim, judge(results, item, claim, tested_leads))
         for item in items
         for claim in item.claims
     ]
@@ -173,7 +158,8 @@ def _count_tested_leads(results: Results) -> int:
     return max(count, 1)
 
 
-def _judge(results: Results, item: Item, claim: Claim, tested_leads: int) -> Verdict:
+def judge(results: Results, item: Item, claim: Claim, tested_leads: int) -> Verdict:
+    """Apply `RULE` to one claim, given the number of published leads that its report tests."""
     cells = results.experiments.claim_cells(item, claim)
     if obstacle := _obstacle(results, claim, cells):
         return Verdict(obstacle)
