@@ -157,9 +157,7 @@ def _report_scale(
     if over_rounds and _has_learning_curves(rounds):
         _steps.announce("drawing the learning curves", len(runs))
         learning_curves = rounds_curve(rounds, keys, runs=runs)
-        paths += save(
-            learning_curves, files.join(_scales.figures_folder(results), f"{sweep}_rounds")
-        )
+        paths += _save_figure(results, f"{sweep}_rounds", learning_curves)
     return paths
 
 
@@ -339,6 +337,10 @@ def draw_figure(results: files.Place, name: str, draw: Callable[[], Figure]) -> 
     except ValueError as error:
         terminal().print(f"no figure: {error}", markup=False, emoji=False)
         return []
+    return _save_figure(results, name, figure)
+
+
+def _save_figure(results: files.Place, name: str, figure: Figure) -> list[str]:
     return save(figure, files.join(_scales.figures_folder(results), name))
 
 

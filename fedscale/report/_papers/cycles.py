@@ -18,14 +18,14 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from fedscale.records import files
-from fedscale.report import _objective, _scales, scores, tuning
+from fedscale.report import _objective, scores, tuning
 from fedscale.report._papers import equal_cost
 from fedscale.report._papers.networks import topology_figure
 from fedscale.report._table.cells import reached_note
 from fedscale.report._table.model import Cell, TextTable
 from fedscale.report.axes import set_integer_axis, split_label
-from fedscale.report.build import _show, report
-from fedscale.report.canvas import canvas, finish, mean_band, save
+from fedscale.report.build import _save_figure, _show, report
+from fedscale.report.canvas import canvas, finish, mean_band
 from fedscale.report.lines import lines
 from fedscale.report.tables import (
     _method_title,
@@ -197,10 +197,9 @@ def cycles_report(results: str, sweep: str, key: str) -> list[str]:
     for case in cases(rounds)[1:]:  # The main figure shows the first scenario.
         # Runs that belong to no scenario have the case "", and their file is named "others".
         suffix = re.sub("[^a-z0-9]+", "_", case.lower()) or "others"
-        stem = files.join(_scales.figures_folder(results), f"{sweep}_{suffix}")
-        paths += save(cycles_curve(rounds, key, case=case), stem)
-    stem = files.join(_scales.figures_folder(results), f"{sweep}_network")
-    return paths + save(topology_figure(files.join(results, sweep)), stem)
+        paths += _save_figure(results, f"{sweep}_{suffix}", cycles_curve(rounds, key, case=case))
+    network = topology_figure(files.join(results, sweep))
+    return paths + _save_figure(results, f"{sweep}_network", network)
 
 
 def _equal_cost_report(
@@ -222,7 +221,7 @@ def _equal_cost_report(
     shown = shown[shown["method"] == method]
     title = " · ".join(filter(None, (describe(shown), case)))
     figure = equal_cost.figure(shown, key, measure, title)
-    return paths + save(figure, files.join(_scales.figures_folder(results), name))
+    return paths + _save_figure(results, name, figure)
 
 
 def _render(

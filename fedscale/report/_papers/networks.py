@@ -23,12 +23,11 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from fedscale.records import store
-from fedscale.report import _scales
 from fedscale.report._scales import load
 from fedscale.report._table.model import Cell, TextTable
 from fedscale.report.axes import set_integer_axis
-from fedscale.report.build import _show, draw_figure, report
-from fedscale.report.canvas import COLORS, canvas, finish, mean_line, save
+from fedscale.report.build import _save_figure, _show, draw_figure, report
+from fedscale.report.canvas import COLORS, canvas, finish, mean_line
 from fedscale.report.lines import lines
 from fedscale.report.tables import format_cell, varying_keys
 from fedscale.report.titles import describe
@@ -317,5 +316,4 @@ def score_report(results: str, sweep: str, key: str = "regime.tau_a") -> list[st
     )
     paths = _show(results, sweep, shown.literal(), clusters)
     paths += draw_figure(results, sweep, lambda: score_curve(clusters, key))
-    stem = store.join(_scales.figures_folder(results), f"{sweep}_network")
-    return [*paths, *save(topology_figure(place), stem)]
+    return paths + _save_figure(results, f"{sweep}_network", topology_figure(place))
