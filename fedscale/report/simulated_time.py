@@ -32,6 +32,7 @@ from fedscale.records.timeline import ACTIVITIES, Timeline
 from fedscale.report import legends, scores, tuning
 from fedscale.report._notes._evidence import Evidence
 from fedscale.report._results import _folds
+from fedscale.report._results._varying import _varies_within
 from fedscale.report._summary import _note_columns
 from fedscale.report._table.cells import reached_note
 from fedscale.report._table.model import Cell, TextTable
@@ -165,13 +166,10 @@ def _necessary_keys(timed: pd.DataFrame, settings: list[str]) -> list[str]:
     For example, `local.lr` is dropped if each method has only one learning rate.
     """
 
-    def count_configurations(columns: list[str]) -> int:
-        return len(timed[columns].drop_duplicates())
-
     keys = ["name", *settings]
     for setting in reversed(settings):
         others = [key for key in keys if key != setting]
-        if count_configurations(others) == count_configurations(keys):
+        if not _varies_within(timed, others, setting):
             keys = others
     return keys
 

@@ -29,6 +29,7 @@ from fedscale.report.tables import (
     completed_rounds,
     final_rounds,
     run_names,
+    setting_keys,
     summarize_runs,
 )
 from fedscale.report.titles import describe
@@ -96,7 +97,7 @@ def _local_only_partners(finals: pd.DataFrame, keys: Sequence[str]) -> dict[Hash
     """
     data_keys = finals.filter(regex=r"^data\.(?!eval_size|split_sha256)").columns
     required = ["seed", *data_keys]
-    swept = [key for key in keys if key != "method"]
+    swept = setting_keys(keys)
     distinct_keys = list({*required, *swept})  # A data setting may be in both lists.
     settings = finals[distinct_keys].astype(object)
     is_local_only = finals["method"] == BASELINE

@@ -6,6 +6,7 @@ from fedscale.records.tuning import unimproved_note
 from fedscale.report import legends, scores
 from fedscale.report._notes import _decisions
 from fedscale.report._results import _finals, _folds, _intervals
+from fedscale.report._results._varying import _not_constant
 from fedscale.report._summary._columns import (
     CLIENT_COLUMNS,
     _ranked_measure,
@@ -85,7 +86,7 @@ def _decided(summary: SweepSummary) -> list[str]:
     if not summary.cells or summary.is_search:
         return []
     rows = summary.rows
-    keys = [key for key in summary.swept_keys if rows[key].nunique(dropna=False) > 1]
+    keys = _not_constant(rows, summary.swept_keys)
     compared = rows[rows["difference"].notna()]
     swept_names = rows.loc[~rows["reference"], "name"]
     found = []
