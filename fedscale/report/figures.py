@@ -23,13 +23,13 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from fedscale.records import schemas
 from fedscale.records._folds import FOLD
 from fedscale.report._plots._learning_curves import draw_learning_curves, shade_attack
 from fedscale.report._plots._setting_curve import MARKERS as MARKERS  # a released name
 from fedscale.report._plots._setting_curve import SettingCurve
 from fedscale.report._results import _folds
 from fedscale.report._summary._model import SweepSummary
+from fedscale.report._summary._numbers import status_text
 from fedscale.report.axes import (
     _LOSS,
     Panel,
@@ -337,13 +337,12 @@ def _not_completed_note(table: pd.DataFrame, keys: Sequence[str]) -> str:
     """
     entries = []
     for row in table.to_dict("records"):
-        # The table counts the incomplete runs in one column per status, such as "failed".
-        counts = [f"{row[status]} {status}" for status in schemas.STATUSES if row.get(status)]
+        counts = status_text(row)
         if not counts:
             continue
         # `format_value` returns "" for a setting that the configuration lacks.
         settings = [f"{key}={format_value(row[key])}" for key in keys if format_value(row[key])]
-        entries.append(f"{', '.join(counts)} ({', '.join([row['name'], *settings])})")
+        entries.append(f"{counts} ({', '.join([row['name'], *settings])})")
     if not entries:
         return ""
     if len(entries) > 3:

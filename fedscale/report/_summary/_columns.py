@@ -17,7 +17,13 @@ from fedscale.report import legends, scores
 from fedscale.report._results import _finals
 from fedscale.report._summary._column_names import TO_TARGET
 from fedscale.report._summary._model import SweepSummary
-from fedscale.report._summary._numbers import bytes_text, mean_std_text, number_text, score_text
+from fedscale.report._summary._numbers import (
+    bytes_text,
+    mean_std_text,
+    number_text,
+    score_text,
+    status_text,
+)
 from fedscale.report._table.cells import reached_note
 from fedscale.report._table.model import Cell
 from fedscale.report.tables import format_cell, format_value
@@ -263,11 +269,5 @@ def _local_score_columns(summary: SweepSummary, objective_column: str) -> list[C
 
 def status_column(table: pd.DataFrame) -> Column | None:
     """Return the column that counts runs which did not complete, or None if all completed."""
-    statuses = [name for name in STATUSES if name in table.columns and table[name].any()]
-    if not statuses:
-        return None
-    cells = [
-        ", ".join(f"{row[status]} {status}" for status in statuses if row[status])
-        for row in table.to_dict("records")
-    ]
-    return Column("not completed", cells)
+    cells = [status_text(row) for row in table.filter(STATUSES).to_dict("records")]
+    return Column("not completed", cells) if any(cells) else None

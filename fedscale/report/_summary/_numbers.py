@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from fedscale.records.schemas import STATUSES
 from fedscale.report import _objective, scores
 from fedscale.report._table.cells import byte_unit, three_digits
 from fedscale.tasks.measures import Measure
@@ -41,6 +42,11 @@ def number_text(value: float) -> str:
     if not 1e-4 <= abs(value) < 1e6:
         return f"{value:.2e}"
     return format(value, three_digits(abs(value)))
+
+
+def status_text(row: Mapping[Any, Any]) -> str:
+    """Count a row's incomplete runs, as in "2 diverged, 1 failed". Each status has a column."""
+    return ", ".join(f"{row[status]} {status}" for status in STATUSES if row.get(status))
 
 
 def bytes_text(count: float) -> str:
