@@ -15,11 +15,11 @@ quantity, and not a number.
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import groupby
+from statistics import multimode
 from typing import Any, NamedTuple
 
 import pandas as pd
@@ -170,11 +170,9 @@ class Summary:
     @cached_property
     def seeds(self) -> int:
         """The most common number of completed seeds in a cell; a tie goes to the larger one."""
-        frequency = Counter(
-            _folds.count_seeds(self.grid, runs) for runs in self.grid.cells.values()
-        )
-        counts = [count for count in frequency if count > 0]
-        return max(counts, key=lambda count: (frequency[count], count), default=1)
+        counts = [_folds.count_seeds(self.grid, runs) for runs in self.grid.cells.values()]
+        most_common = multimode(count for count in counts if count > 0)
+        return max(most_common, default=1)
 
     @cached_property
     def _baseline(self) -> _rivals.Baseline:

@@ -54,10 +54,10 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
     completed_ids = completed_rounds(rounds)["run_id"]
     completed = rounds[rounds["run_id"].isin(completed_ids)]
     per_run = _costs_per_run(completed, key)
-    names = list(dict.fromkeys(per_run["name"]))
-    by_name = per_run.groupby("name")[["train", "merge", "bytes"]]
-    mean = by_name.mean().loc[names]
-    std = by_name.std(ddof=1).fillna(0).loc[names]
+    by_name = per_run.groupby("name", sort=False)[["train", "merge", "bytes"]]
+    mean = by_name.mean()
+    std = by_name.std(ddof=1).fillna(0)
+    names = mean.index
 
     figure, panels = canvas(title=describe(completed))  # The title lists the runs' settings.
     x = np.arange(len(names))

@@ -99,13 +99,15 @@ def _draw_graph(
 ) -> None:
     """Draw the devices, given each cluster's `members` and each device's optimizer."""
     cluster_of = {device: index for index, cluster in enumerate(members) for device in cluster}
-    # Links inside clusters pull harder, so that clusters lie together.
-    weighted = graph.copy()
-    for u, v in weighted.edges:
-        weighted.edges[u, v]["weight"] = 2.0 if cluster_of[u] == cluster_of[v] else 0.5
-    positions = nx.spring_layout(weighted, seed=0, k=1.6 / np.sqrt(len(graph)), iterations=200)
     inner_links = [(u, v) for u, v in graph.edges if cluster_of[u] == cluster_of[v]]
     links_across = [(u, v) for u, v in graph.edges if cluster_of[u] != cluster_of[v]]
+
+    # Links inside clusters pull harder, so that clusters lie together.
+    weighted = graph.copy()
+    weighted.add_edges_from(inner_links, weight=2.0)
+    weighted.add_edges_from(links_across, weight=0.5)
+    positions = nx.spring_layout(weighted, seed=0, k=1.6 / np.sqrt(len(graph)), iterations=200)
+
     nx.draw_networkx_edges(graph, positions, inner_links, ax=axes, edge_color="#555555")
     nx.draw_networkx_edges(
         graph, positions, links_across, ax=axes, edge_color="#bbbbbb", style="dashed"
