@@ -21,13 +21,12 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import MaxNLocator
-from matplotlib.transforms import Transform
 
 from fedscale._papers.declaration import Heading, Item, Position
 from fedscale.report._export.citations import method_title
 from fedscale.report._reproduction import labels
-from fedscale.report._reproduction.results import MEASURES, Results
-from fedscale.report._reproduction.tables import published, sample
+from fedscale.report._reproduction.results import Results
+from fedscale.report._reproduction.tables import measure_of, published, sample
 from fedscale.report.canvas import mean_band
 from fedscale.report.lines import _colors
 
@@ -59,7 +58,7 @@ def draw(results: Results, item: Item) -> Figure:
         axes.set_title(fill(correct(", ".join(title)), 36), fontsize="medium", parse_math=False)
         axes.spines[["top", "right"]].set_visible(False)
         _PLOTS[item.kind](axes, results, item, headings)
-        axes.set_ylabel(_label(results, item, headings[-1]))
+        axes.set_ylabel(measure_of(results, item, headings[-1]).label)
         _note_if_empty(axes, results, item, headings)
     _add_legend(figure, results, item)
     return figure
@@ -104,35 +103,26 @@ def _add_legend(figure: Figure, results: Results, item: Item) -> None:
     )
 
 
-def _label(results: Results, item: Item, heading: Heading) -> str:
-    """Return the axis label of the metric in a column."""
-    first_row = next(iter(item.rows))
-    cell = results.experiments.cell(item, (first_row, *heading))
-    return MEASURES[cell.measure].label
+def _mark_published(
+    axes: Axes, results: Results, item: Item, position: Position, x: float | None
+) -> None:
+    """Draw the paper's value for a position, if there is one, as the height of a star at `x`.
 
-
-def _mark_published(axes: Axes, results: Results, item: Item, position: Position, x: float) -> None:
-    """Draw the paper's value for a position, if there is one, as the height of a star."""
+    If `x` is None, the value is the star's x coordinate instead, just above the x axis.
+    """
     value = published(results.experiments, item, position)
-    if value is not None:
-        _draw_star(axes, _color(results, item, position[0]), x=x, y=value, transform=axes.transData)
-
-
-def _mark_published_x(axes: Axes, results: Results, item: Item, position: Position) -> None:
-    """Draw the paper's value for a position, if there is one, as a star just above the x axis."""
-    value = published(results.experiments, item, position)
-    if value is not None:
-        # With this transform, y is a share of the panel's height.
-        transform = axes.get_xaxis_transform()
-        _draw_star(axes, _color(results, item, position[0]), x=value, y=0.05, transform=transform)
-
-
-def _draw_star(axes: Axes, color: str, x: float, y: float, transform: Transform) -> None:
+    if value is None:
+        return
+    if x is None:
+        point = (value, 0.05)
+        transform = axes.get_xaxis_transform()  # y is a share of the panel's height.
+    else:
+        point = (x, value)
+        transform = axes.transData
     axes.plot(
-        x,
-        y,
+        *point,
         "*",
-        color=color,
+        color=_color(results, item, position[0]),
         markeredgecolor="black",
         markersize=11,
         zorder=4,
@@ -158,11 +148,8 @@ def _draw_curves(axes: Axes, results: Results, item: Item, headings: Sequence[He
                 markersize=3,
             )
             axes.set_xlabel(str(curves[0].index.name))
-        if cell.config.rounds:
-            _mark_published(axes, results, item, position, x=cell.config.rounds)
-        else:
-            # A run without rounds only forms clusters, whose number is on the x axis.
-            _mark_published_x(axes, results, item, position)
+        # A run without rounds only forms clusters, whose number is on the x axis.
+        _mark_published(axes, results, item, position, x=cell.config.rounds or None)
     axes.xaxis.set_major_locator(MaxNLocator(nbins=6, integer=True))
 
 
@@ -215,7 +202,7 @@ def _draw_scatter(axes: Axes, results: Results, item: Item, headings: Sequence[H
         )
         # Times depend on the hardware, so the star is placed at our own x.
         _mark_published(axes, results, item, (row, *y_heading), x=x.mean)
-    axes.set_xlabel(_label(results, item, x_heading))
+    axes.set_xlabel(measure_of(results, item, x_heading).label)
 
 
 _PLOTS = {

@@ -17,7 +17,7 @@ from fedscale.report._notes import _footnotes
 from fedscale.report._reproduction import labels
 from fedscale.report._reproduction.experiments import Experiments
 from fedscale.report._reproduction.listing import format_published
-from fedscale.report._reproduction.results import MEASURES, MOVED_MASS, Results
+from fedscale.report._reproduction.results import MEASURES, MOVED_MASS, Measure, Results
 from fedscale.report._table import samples
 from fedscale.report._table.cells import Style, format_column
 from fedscale.report._table.markup import plain
@@ -55,6 +55,13 @@ def published(experiments: Experiments, item: Item, position: Position) -> float
     if not experiments.cell(item, position).matches_paper:
         return None
     return item.published.get(position)
+
+
+def measure_of(results: Results, item: Item, heading: Heading) -> Measure:
+    """Return what all rows of a column show, such as the accuracy."""
+    first_row = next(iter(item.rows))
+    cell = results.experiments.cell(item, (first_row, *heading))
+    return MEASURES[cell.measure]
 
 
 def item_table(results: Results, item: Item) -> TextTable:
@@ -155,9 +162,7 @@ def _column(
     experiments = results.experiments
     by_row = {row: all_cells[(row, *heading)] for row in item.rows}
 
-    # All rows of a column show the same measure, such as the accuracy.
-    first_row = next(iter(item.rows))
-    measure = MEASURES[experiments.cell(item, (first_row, *heading)).measure]
+    measure = measure_of(results, item, heading)
     # A row that lacks a seed could lead or trail for that reason alone.
     are_comparable = len({_ended_seeds(entry) for entry in by_row.values()}) == 1
     # `best` says whether the "max" or the "min" is bold, and None makes nothing bold.
