@@ -161,4 +161,4 @@ def _read_several(
     notes += _conflicts.namesakes(joined).values()
     if "scale" in joined and joined.groupby("sweep")["scale"].first().nunique() > 1:
         notes.append("these sweeps have different scales, whose scores are not comparable")
-    return joined, [*dict.fromkeys(notes)]
+    return joined, notes

@@ -57,7 +57,7 @@ def measurements(
     """Return the numbers for the columns `metrics` of `rounds`."""
     evaluated = tables.evaluated
     index = pd.MultiIndex.from_frame(evaluated[["run_id", "round"]])
-    costs = _cumulative_costs(tables.rounds).loc[evaluated.index].drop(columns="run_id")
+    costs = _cumulative_costs(tables.rounds).loc[evaluated.index]
     local = {run_id: dict(own.values()) for run_id, own in sites.items()}
     return Measurements(
         final=_finals.final_values(tables.rounds, metrics, _options.get().last),
@@ -162,7 +162,7 @@ def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
         }
     )
     # The simulated time is already cumulative. `filter` omits its column if there is none.
-    return rounds.filter(["run_id", "round", "sim_seconds"]).join(
+    return rounds.filter(["round", "sim_seconds"]).join(
         spent.groupby("run_id", sort=False).cumsum()
     )
 

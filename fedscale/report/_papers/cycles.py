@@ -224,9 +224,7 @@ def _equal_cost_report(
     return paths + _save_figure(results, name, figure)
 
 
-def _render(
-    table: pd.DataFrame, keys: Sequence[str], measure: Measure, split: str = "test"
-) -> TextTable:
+def _render(table: pd.DataFrame, keys: Sequence[str], measure: Measure, split: str) -> TextTable:
     """Format a `threshold_table`: a row per configuration and threshold, a column per method."""
     methods = list(dict.fromkeys(table["method"]))
     body = []

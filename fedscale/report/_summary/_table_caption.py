@@ -44,18 +44,16 @@ def caption(summary: SweepSummary) -> str:
 def legend(summary: SweepSummary) -> str:
     """Return what a reader needs to read the numbers."""
     sentences = [_evaluation_note(summary), *_objective_notes(summary)]
-    has_intervals = summary.rows["difference_ci"].notna().any()
-    if has_intervals:
+    if summary.rows["difference_ci"].notna().any():
         covered, _ = _coverage(summary)
         sentences.append(
             f"Difference: paired, from {_method_title(summary.baseline)}, with its 95 % interval "
             f"{covered}{_star_note(summary)}."
         )
-    elif summary.rows["difference"].notna().any():
-        sentences.append(f"Difference: paired, from {_method_title(summary.baseline)}.")
-    if has_intervals:
         searches = [search for cell in summary.cells for search in cell.selections]
         sentences += _intervals.tuning_legend(_intervals.uncovered(searches, bool(summary.folds)))
+    elif summary.rows["difference"].notna().any():
+        sentences.append(f"Difference: paired, from {_method_title(summary.baseline)}.")
     if len(targets := [*_finals.target_suffixes(summary.target)]) == 1:  # Headings name several.
         sentences.append(f"The target is {targets[0]:g}.")
     return " ".join(sentences)
