@@ -104,7 +104,7 @@ def preview(
 
 def _pending_runs(plan: Plan) -> list[RunConfig]:
     """Return those of a dry run's planned runs that have no stored result to reuse."""
-    runs = [config for config, _ in plan.grid]
+    runs = plan._grid_runs
     # With --tune, the caller has already left out the completed runs.
     return runs if plan.request.tune else plan._without_stored(runs)
 
@@ -122,7 +122,7 @@ def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
 
     The estimate comes from saved runs or the timings per image. Without either, return [].
     """
-    pending = [config for config, _ in plan.grid]
+    pending = plan._grid_runs
     schedule = Schedule(max_parallel)
     runs = _runs_to_estimate(plan, pending)
     run_seconds = {}

@@ -203,6 +203,11 @@ class Plan:
             serialization.check_serializable(components, far=may_use_other_machines)
 
     @property
+    def _grid_runs(self) -> list[RunConfig]:
+        """The configurations in `grid`, without their labels."""
+        return [config for config, _label in self.grid]
+
+    @property
     def every(self) -> list[RunConfig]:
         """Configurations that represent the work still to do, for validation and for estimates.
 
@@ -211,8 +216,7 @@ class Plan:
         If no work is left, the list holds only `base`, so that it is never empty.
         """
         search_examples = self.space.examples() if self.space else []
-        grid_runs = [config for config, _label in self.grid]
-        remaining_runs = [*search_examples, *grid_runs]
+        remaining_runs = [*search_examples, *self._grid_runs]
         return remaining_runs or [self.base]
 
     @cached_property
@@ -437,7 +441,7 @@ class Plan:
         These are partial results without a usable checkpoint or, with `--fresh`, all results of the
         planned runs. Deletion is permanent, so validate the sweep first.
         """
-        runs = [config for config, _ in self.grid]
+        runs = self._grid_runs
         restarts_search = self.request.fresh and self.space is not None
         if restarts_search:
             runs += self._discard_saved_search()

@@ -117,11 +117,9 @@ def _argument_lines(plan: Plan) -> list[str]:
 def _typed_settings(plan: Plan) -> dict[str, Any]:
     """Return each setting's value in the first run that has it, with its type instead of text."""
     # A run has only the settings of its own components, so a single run is not enough.
-    # A search's examples cover every method and component that it can choose.
-    search_runs = plan.space.examples() if plan.space else []
-    grid_runs = [config for config, _label in plan.grid]
+    # `plan.every` covers every method and component that a search can choose.
     settings: dict[str, Any] = {}
-    for run in [plan.base, *search_runs, *grid_runs]:
+    for run in [plan.base, *plan.every]:
         settings = {**run.flat(), **settings}  # `flat` returns the settings by their dotted keys.
     return settings
 

@@ -371,7 +371,7 @@ class TuneRunner:
 
     def _grid_proposer(self) -> Proposer:
         """Return the proposer of the grid's and the references' unfinished runs."""
-        runs = [config for config, _ in self.plan.grid]
+        runs = self.plan._grid_runs
         if self.adaptive_seeds:
             return GrowingGrid(runs, self.plan._rounds_left, self._next_seeds)
         return Grid(runs, self.plan._rounds_left)
@@ -464,7 +464,7 @@ class TuneRunner:
         assert self.adaptive_seeds
         self.plan.progress.grid = self.adaptive_seeds.next(self.parallel_runs())
         self.plan.clear(self.console)  # This deletes the stored results that these runs replace.
-        return [config for config, _ in self.plan.grid]
+        return self.plan._grid_runs
 
     def _on_pruned(self, pruned: tuple[RunConfig, str], result: dict[str, Any]) -> None:
         """Mark a run as "pruned" in the saved results. Its trial's other seeds never start."""
