@@ -80,6 +80,8 @@ def _cached_loader() -> Callable[[RunConfig], Problem]:
 
 def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
     """Return the lines on a sweep's duration, followed by those on its memory, disk and GPUs."""
+    from fedscale.sweep._estimates import storage
+
     load = _cached_loader()
     shortage_lines = _describe_shortage(plan)
     # The sweep runs on this machine unless it names a cluster or the machine is too small.
@@ -91,7 +93,7 @@ def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
     pending = duration._pending_runs(tests)
     # Like the real command, a dry run checks only what it has to train.
     checked = list(pending)
-    if plan.space and duration._num_remaining_trial_runs(plan):
+    if plan.space and plan._num_remaining_trial_runs:
         checked += plan.space.examples()
     if tuning and pending:
         checked += tuning.every
@@ -111,16 +113,15 @@ def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
         max_parallel, gpu_lines = runs_in_memory, []
 
     # The preview has lines on completed runs and pending downloads, and ends with the duration.
-    if tuning:
-        searches = [_remaining_waves(search) for search in tuning.searches]
-        preview = duration.preview(tests, max_parallel, load, searches)
-        # A validation run stores as much as a test run, whose model has been measured.
-        work = [Wave(run, 1) for run, _ in tests.grid]
-        work += [Wave(search.base, sum(search._waves())) for search in tuning.searches]
-    else:
-        preview = duration.preview(plan, max_parallel, load)
-        work = computing.remaining_work(plan, pending, finished_trials=plan._num_finished_trials)
-    storage_lines = _describe_storage([wave for wave in work if wave.size], plan.folder)
+    searches = tuning.searches if tuning else []
+    waves_by_search = [_remaining_waves(search) for search in searches]
+    preview = duration.preview(tests, max_parallel, load, waves_by_search)
+
+    # A validation run stores as much as a test run, whose model has been measured.
+    validation_waves = [Wave(search.base, sum(search._waves())) for search in searches]
+    work = computing.remaining_work(tests, pending, validation_waves)
+    storage_lines = storage.describe(work, plan.folder)
+
     duration_lines = preview[-1:]
     status_lines = [_describe_run_count(plan), *preview[:-1]]
     return [
@@ -132,12 +133,6 @@ def _estimates(plan: Plan, tuning: TuningPlan | None) -> list[str]:
         *storage_lines,
         *gpu_lines,
     ]
-
-
-def _describe_storage(work: Sequence[Wave], folder: str) -> list[str]:
-    from fedscale.sweep._estimates import storage
-
-    return storage.describe(work, folder)
 
 
 def _describe_shortage(plan: Plan) -> list[str]:

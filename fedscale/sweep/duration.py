@@ -80,23 +80,24 @@ def preview(
     """
     schedule = Schedule(max_parallel, searches)
     pending = _pending_runs(plan)
+    validation_waves = [wave for waves in searches for wave in waves]
     if plan.request.tune:
-        num_validation_runs = sum(wave.size for waves in searches for wave in waves)
+        num_validation_runs = sum(wave.size for wave in validation_waves)
         status = f"{num_validation_runs} validation runs and {len(pending)} test runs remain"
     else:
-        num_complete = plan.count - len(pending) - _num_remaining_trial_runs(plan)
+        num_complete = plan.count - len(pending) - plan._num_remaining_trial_runs
         status = f"{num_complete} of the runs are already complete"
     # `downloads.pending` returns a message for each dataset or model that the given runs still have
     # to download. No training step can be timed without these files.
     download_lines = downloads.pending(pending or plan.every)
-    if not (pending or _num_remaining_trial_runs(plan)):
+    if not (pending or plan._num_remaining_trial_runs):
         return [status, *download_lines, "nothing is left to run"]
     if download_lines:
         estimate = _from_image_timings(plan, pending, schedule)
         failure = "timing needs the data and weights; use --download instead of --dry-run first"
     else:
         estimate, failure = _estimate_for_dry_run(plan, pending, schedule, load)
-    work = computing.remaining_work(plan, pending, searches, plan._num_finished_trials)
+    work = computing.remaining_work(plan, pending, validation_waves)
     estimate += computing.describe(work, only_if_long=bool(estimate))
     text = "\n".join(estimate) or f"the duration could not be estimated: {failure}"
     return [status, *download_lines, text]
@@ -107,14 +108,6 @@ def _pending_runs(plan: Plan) -> list[RunConfig]:
     runs = plan._grid_runs
     # With --tune, the caller has already left out the completed runs.
     return runs if plan.request.tune else plan._without_stored(runs)
-
-
-def _num_remaining_trial_runs(plan: Plan) -> int:
-    """Return the number of runs that a search has yet to train."""
-    if not plan.space:
-        return 0
-    num_finished = plan._num_finished_trials if plan.request.dry_run else len(plan.study.told)
-    return max(0, plan.samples - num_finished) * len(plan.request.seeds)
 
 
 def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
@@ -396,7 +389,7 @@ def _run_counts(plan: Plan, pending: Sequence[RunConfig]) -> Counter[str]:
     # three such examples, each example counts ten times.
     search_keys = _examples(plan, pending).keys() - run_counts.keys()
     for key in search_keys:
-        run_counts[key] = round(_num_remaining_trial_runs(plan) / len(search_keys))
+        run_counts[key] = round(plan._num_remaining_trial_runs / len(search_keys))
     return run_counts
 
 

@@ -370,6 +370,14 @@ class Plan:
             return 0
         return min(self.samples, len(self._load_study().told))
 
+    @property
+    def _num_remaining_trial_runs(self) -> int:
+        """The number of runs that a search has yet to train."""
+        if not self.space:
+            return 0
+        num_finished = self._num_finished_trials if self.request.dry_run else len(self.study.told)
+        return max(0, self.samples - num_finished) * len(self.request.seeds)
+
     def _without_stored(self, runs: Sequence[RunConfig]) -> list[RunConfig]:
         """Return those of `runs` that this sweep can neither reuse nor copy, for a dry run."""
         if self.request.fresh:

@@ -27,17 +27,14 @@ MIN_SAVING = 0.1
 
 
 def remaining_work(
-    plan: Plan,
-    pending: Sequence[RunConfig],
-    searches: Sequence[Sequence[Wave]] = (),
-    finished_trials: int = 0,
+    plan: Plan, pending: Sequence[RunConfig], validation_waves: Sequence[Wave] = ()
 ) -> list[Wave]:
     """Return the `pending` runs, the waves of `--tune`, and examples for a search's trials."""
     work = [Wave(run, 1) for run in pending]
-    work += [wave for waves in searches for wave in waves]
+    work += validation_waves
     if plan.space:
         examples = plan.space.examples()
-        num_runs = (plan.samples - finished_trials) * len(plan.request.seeds)
+        num_runs = plan._num_remaining_trial_runs
         for index, example in enumerate(examples):
             work.append(Wave(example, len(range(index, num_runs, len(examples)))))
     return [wave for wave in work if wave.size]

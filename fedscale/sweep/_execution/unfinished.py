@@ -26,9 +26,7 @@ def select(plan: Plan, console: Console) -> None:
     # With GPUs, the duration is estimated later, when it is known how many runs share a GPU.
     uses_gpus = gpu_share(plan.base.gpus_per_worker) and sessions.local_gpus()
     duration_lines = [] if uses_gpus else duration.expected(plan)
-    pending = plan._grid_runs
-    finished_trials = len(plan.study.told) if plan.space else 0
-    work = computing.remaining_work(plan, pending, finished_trials=finished_trials)
+    work = computing.remaining_work(plan, plan._grid_runs)
     download_lines = downloads.pending(wave.example for wave in work)
     for line in (*duration_lines, *computing.describe(work), *download_lines):
         console.print(line, highlight=False)
