@@ -403,8 +403,7 @@ def _describe_requested_resources(plan: Plan) -> str:
     gpus = "up to 1 GPU, if available" if share < 0 else f"{share:g} GPU"
     # The line describes the run with the most workers. `blocks` returns one range of client IDs per
     # worker, and a run without Ray is a single process.
-    largest_run = plan.widest
-    workers = len(largest_run.blocks()) if largest_run.uses_ray else 1
+    workers = len(plan.widest.blocks())
     return (
         f"each run requests {workers} worker(s) × {plan.base.cpus} CPU and {gpus}; "
         f"Ray address: {plan.address}; this machine has {sessions.cpu_count()} CPUs"

@@ -125,7 +125,7 @@ def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     if run_seconds and all(
         _cost_key(run) in run_seconds for run in counted(runs, "estimating time")
     ):
-        return [_format_saved_estimate(plan, pending, run_seconds, schedule)]
+        return [_format_estimate(plan, pending, run_seconds, FROM_SAVED_RUNS, schedule)]
     return _from_image_timings(plan, pending, schedule)
 
 
@@ -142,7 +142,7 @@ def _estimate_for_dry_run(
     }
     unsaved_examples = {key: run for key, run in examples.items() if key not in saved_seconds}
     if not unsaved_examples:
-        return [_format_saved_estimate(plan, pending, saved_seconds, schedule)], ""
+        return [_format_estimate(plan, pending, saved_seconds, FROM_SAVED_RUNS, schedule)], ""
     if estimate := _from_image_timings(plan, pending, schedule):
         return estimate, ""
 
@@ -211,14 +211,13 @@ def _from_image_timings(plan: Plan, pending: Sequence[RunConfig], schedule: Sche
     run_seconds = {}
     for key, run in examples.items():
         if not _has_image_timings(run):
-            continue
+            return []
         prompts_per_client = run.prompts.held  # Soft prompts are trained through the backbone.
         if prompts_per_client:
             run_seconds[key] = TRAIN_SECONDS * _gradient_count(run)
         else:  # Without prompts, each image passes through the frozen backbone only once.
             run_seconds[key] = FORWARD_SECONDS * _training_size(run)
-    covers_all_examples = bool(run_seconds) and len(run_seconds) == len(examples)
-    if not covers_all_examples or plan.request.until is not None:
+    if not run_seconds or plan.request.until is not None:
         return []
     source = "as measured on an AMD EPYC"
     return [_format_estimate(plan, pending, run_seconds, source, schedule)]
@@ -333,27 +332,17 @@ def _extrapolate(examples: dict[str, RunConfig], timings: dict[str, _Timing]) ->
     return run_seconds
 
 
-def _format_saved_estimate(
-    plan: Plan, pending: Sequence[RunConfig], run_seconds: dict[str, float], schedule: Schedule
-) -> str:
-    """Return the message for a sweep all of whose configurations have saved durations."""
-    return _format_estimate(
-        plan, pending, run_seconds, FROM_SAVED_RUNS, schedule, slowdown=_SAVED_RUNS_SLOWDOWN
-    )
-
-
 def _format_estimate(
     plan: Plan,
     pending: Sequence[RunConfig],
     run_seconds: dict[str, float],
     source: str,
     schedule: Schedule,
-    slowdown: float = PARALLEL_SLOWDOWN,
 ) -> str:
     """Return a message with the sweep's estimated duration and number of parallel runs.
 
     `run_seconds` maps a configuration's `_cost_key` to the duration of one run, and `source` says
-    where these durations are from. The range extends from the best case to `slowdown` times that.
+    where these durations are from. The range extends from the best case to the assumed slowdown.
     """
     run_counts = _run_counts(plan, pending)
     # A configuration that `run_seconds` lacks is assumed to take the average time.
@@ -375,6 +364,7 @@ def _format_estimate(
     reuses_workers = plan.request.tune and not plan.request.dry_run
     if not reuses_workers:
         best_case += STARTUP_SECONDS
+    slowdown = _SAVED_RUNS_SLOWDOWN if source == FROM_SAVED_RUNS else PARALLEL_SLOWDOWN
     time_range = format_range(best_case, best_case * slowdown)
     return f"estimated duration: {time_range}, {parallel} runs at a time ({source})"
 
@@ -398,6 +388,6 @@ def _parallel_runs(plan: Plan, max_parallel: float) -> int:
     if plan.address != "local":
         return 1
     # `plan.widest` is the run with the most workers, and its `blocks()` has one item per worker.
-    workers = max(1, len(plan.widest.blocks())) if plan.widest.uses_ray else 1
+    workers = len(plan.widest.blocks())
     cpus_per_run = workers * plan.base.cpus
     return max(1, int(min(max_parallel, sessions.cpu_count() // cpus_per_run)))
