@@ -89,7 +89,7 @@ class Race(Search):
         legacy = self.as_legacy()
         for sweep_name in dict.fromkeys([validation_name(self.final), *other_sweeps]):
             with suppress(files.StoreError):  # Resuming reports a damaged journal.
-                folder, _ = self._journal(self.final.metric, sweep_name)
+                folder = self._journal_folder(sweep_name)
                 for race in (self, legacy) if journal.read(folder) else ():
                     if race._load_study(sweep_name).events:
                         return race
@@ -142,8 +142,7 @@ class Race(Search):
 
     @cached_property
     def _folder(self) -> str:
-        folder, _ = self._journal(self.final.metric)
-        return folder
+        return self._journal_folder()
 
     @cached_property
     def _log(self) -> RaceLog:

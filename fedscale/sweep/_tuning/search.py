@@ -69,20 +69,10 @@ class Search:
         return self.point.label or self.point.method
 
     @property
-    def _untuned_test_run(self) -> RunConfig:
-        """The configuration of the test runs before the best trial's values are applied."""
-        return self.base
-
-    @property
-    def _untuned_validation_run(self) -> RunConfig:
-        """The configuration of the validation runs before a trial's values are applied."""
-        return self.space.base
-
-    @property
     def condition(self) -> str:
         """Text naming the grid point at which the method is tuned, such as "data.alpha=0.1"."""
         # A case is a named group of settings that the sweep compares.
-        case = self._untuned_test_run.case
+        case = self.base.case
         phrases = [case] if case else []
         if not self.point.label:  # The overrides of a named baseline are not grid values.
             for key, value in self.point.overrides.items():
@@ -183,8 +173,7 @@ class Search:
         """The search space used to build the final test runs, which hold out no validation data."""
         # This space has the same ranges (`axes`) as `self.space`, but its method `run` applies a
         # trial's values to the test run instead of the validation run.
-        test_run = self._untuned_test_run
-        return TuningSpace({test_run.method: test_run}, self.space.axes)
+        return TuningSpace({self.base.method: self.base}, self.space.axes)
 
     @cached_property
     def study(self) -> Study:
@@ -199,16 +188,15 @@ class Search:
 
     def _study_options(self, sweep_name: str) -> dict[str, Any]:
         plan = self.final
-        folder, settings = self._journal(plan.metric, sweep_name)
         return {
-            "place": folder,
+            "place": self._journal_folder(sweep_name),
             "space": self.space.distributions(),
             "mode": plan.mode,
             "seed": self.seeds[0] + self._sampler_offset,
-            "about": settings,
+            "about": self._identity(plan.metric),
             "fresh": plan.request.fresh,
             "prune": plan.request.prune,
-            "rounds": self._untuned_validation_run.total_steps,
+            "rounds": self.space.base.total_steps,
             "first": self.space.default_point(),  # The first trial has the untuned values.
             "reproducible": True,  # A resumed search must have the same number of random trials.
         }
@@ -217,29 +205,27 @@ class Search:
         """Return the settings, other than the ranges, that determine this search's results."""
         return {"metric": metric, "seeds": list(self.seeds), **self.space.base.content()}
 
-    def _journal(self, metric: str, sweep_name: str = "") -> tuple[str, dict[str, Any]]:
-        """Return the folder of this search's log, and the settings that identify the search.
+    def _journal_folder(self, sweep_name: str = "", metric: str = "") -> str:
+        """Return the folder of this search's log.
 
         The log, or journal, records the trials and their scores, so that the search can resume.
 
         Args:
-            metric: The result column that the search optimizes.
             sweep_name: The sweep in whose results the log lies. The default is the sweep of this
                 search's validation runs.
+            metric: The result column that the search optimizes. The default is the plan's.
         """
-        validation_run = self._untuned_validation_run
-        settings = self._identity(metric)
+        settings = self._identity(metric or self.final.metric)
         # The folder is RESULTS/SWEEP/_searches/METHOD-HASH. The hash omits the search ranges, so
         # searches that differ only in their ranges share a folder.
-        identity = json.dumps([self._untuned_test_run.run_id, settings], sort_keys=True)
+        identity = json.dumps([self.base.run_id, settings], sort_keys=True)
         digest = hashlib.sha256(identity.encode()).hexdigest()[:12]
-        folder = files.join(
+        return files.join(
             self.final.request.results,
             sweep_name or validation_name(self.final),
             "_searches",
-            f"{validation_run.method}-{digest}",
+            f"{self.space.base.method}-{digest}",
         )
-        return folder, settings
 
     def select(self) -> tuple[RunConfig, Selection] | None:
         """Select the hyperparameters with the best validation score.
@@ -341,7 +327,7 @@ class Search:
 
     def _replaced_defaults(self, tuned_run: RunConfig) -> dict[str, Any]:
         """Return the untuned value of each setting that has another value in `tuned_run`."""
-        untuned = self._untuned_test_run.flat()  # `flat` returns a run's settings by dotted key.
+        untuned = self.base.flat()  # `flat` returns a run's settings by dotted key.
         # `LAYOUT_KEYS` are the resource settings, such as the number of workers.
         return {
             key: untuned.get(key)
@@ -356,7 +342,7 @@ class Search:
         remove these differences. The result is "" if no search is stored, or if one matches as is.
         """
         hints: list[str] = []
-        default_metric = self._untuned_test_run.task.main_measure.mean  # such as "accuracy_mean"
+        default_metric = self.base.task.main_measure.mean  # such as "accuracy_mean"
         # Each objective has its own log. The current and the default one are tried, once each.
         for metric in dict.fromkeys([self.final.metric, default_metric]):
             with suppress(files.StoreError):  # Resuming reports a damaged log.
@@ -371,7 +357,7 @@ class Search:
         For example, if this search tunes `local.lr` and `optimizer.momentum`, and the stored one
         tuned only `local.lr`, the arguments are "optimizer.momentum=0.0", the untuned value.
         """
-        folder, _ = self._journal(metric)
+        folder = self._journal_folder(metric=metric)
         for stored_search in journal.read(folder):
             # `Study` saves the ranges of a search in this entry, by the keys of their settings.
             stored_ranges = stored_search["about"]["space"]
@@ -389,7 +375,7 @@ class Search:
         for key in self.space.axes:
             if key in stored_keys:
                 continue
-            value = setting_value(self._untuned_test_run, key)
+            value = setting_value(self.base, key)
             if value is None:  # The untuned run lacks the whole component.
                 component = key.partition(".")[0]
                 words.append(f"{component}.name=none")

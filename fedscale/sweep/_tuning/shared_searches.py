@@ -89,7 +89,7 @@ def _copy_finalists(plan: TuningPlan, race: Race) -> int:
         return 0
     scores: dict[str, float | None] = {}
     for sweep_name in plan.ledger._other_sweeps:
-        folder, _ = race._journal(race.final.metric, sweep_name)
+        folder = race._journal_folder(sweep_name)
         scores |= RaceLog.read(folder).scores
     scored = [run for run in pending if run.run_id in scores]
     missing = [run for run in scored if run.run_id not in plan.done]
@@ -116,10 +116,7 @@ def _studies_in_other_sweeps(plan: TuningPlan, search: Search) -> list[Study]:
     # The plan's `ledger` knows which runs each sweep in the results folder has stored.
     for sweep_name in plan.ledger._other_sweeps:
         with suppress(files.StoreError):  # That sweep reports its damaged log itself.
-            # `_journal` returns the folder in which that sweep would keep this search's log. The
-            # folder's name depends on the metric that the search optimizes.
-            objective = search.final.metric
-            folder, _ = search._journal(objective, sweep_name)
+            folder = search._journal_folder(sweep_name)
             if journal.read(folder):
                 studies.append(search._load_study(sweep_name))
     return studies
