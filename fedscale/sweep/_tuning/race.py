@@ -355,10 +355,7 @@ class Race(Search):
     def tell(self, run: RunConfig, score: float | None) -> None:
         """Save the score of one of the `race_runs`; None or NaN stands for a failed run."""
         self._log.scores[run.run_id] = score if score is not None and math.isfinite(score) else None
-        entrants = [] if self._unfinished_trials else list(self._qualified)
-        if self._can_inherit:
-            entrants.append(self._inherited)
-        for number, trial_runs, further_runs in entrants:
+        for number, trial_runs, further_runs in self._entrants:
             for own_run in (*trial_runs, *further_runs):
                 self._log.trials[own_run.run_id] = number
         if self._is_decided:  # The choice then no longer depends on the stored runs.
@@ -405,7 +402,11 @@ class Race(Search):
 
     @property
     def _entrants(self) -> list[_Entrant]:
-        return [*self._qualified, self._inherited] if self.baseline else self._qualified
+        """The finalists that the results so far have determined."""
+        entrants = [] if self._unfinished_trials else list(self._qualified)
+        if self._can_inherit:
+            entrants.append(self._inherited)
+        return entrants
 
     def _scores(self, entrant: _Entrant) -> list[float | None]:
         """Return a finalist's score for each seed; those of its trial share their mean."""
