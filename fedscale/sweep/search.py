@@ -272,8 +272,6 @@ class Study:
                 scored with a finite penalty.
         """
         metric = self.about["metric"]
-        unscored = [number for number, score in self.told.items() if not math.isfinite(score)]
-        all_failed = {*failed, *unscored}
         best_number = self._best_number(failed)
         if best_number is None:
             return [f"the search found nothing: no trial completed with a finite {metric}"]
@@ -282,18 +280,26 @@ class Study:
             for key, value in self.points[best_number].items()
         )
         lines = [f"best of the search: {best_values} ({metric} {self.told[best_number]:.4f})"]
-        if all_failed:
-            lines.append(f"failed and ranked last: {len(all_failed)} of {len(self.told)}")
-        if self.is_exhausted:
-            lines.append(f"all {len(self.points)} points were tried")
-        if self.pruned:
-            lines.append(f"pruned early: {len(self.pruned)} of {len(self.told)}")
+        lines += self._describe_trials(failed)
         with suppress(files.StoreError):  # The sweep's summary reports unreadable results.
             with_runs = of_search(self.place, {"about": self.about, "events": self.events})
             importances = importance.format_importances(with_runs, metric)
             # A single setting has the importance 1, so only the line on a lack of signal is useful.
             if len(self.space) > 1 or len(importances) == 1:
                 lines += importances
+        return lines
+
+    def _describe_trials(self, failed: Collection[int] = ()) -> list[str]:
+        """Say how many trials have failed or were pruned, and whether any point is left."""
+        unscored = [number for number, score in self.told.items() if not math.isfinite(score)]
+        all_failed = {*failed, *unscored}
+        lines = []
+        if all_failed:
+            lines.append(f"failed and ranked last: {len(all_failed)} of {len(self.told)}")
+        if self.is_exhausted:
+            lines.append(f"all {len(self.points)} points were tried")
+        if self.pruned:
+            lines.append(f"pruned early: {len(self.pruned)} of {len(self.told)}")
         return lines
 
     def _best_number(self, failed: Collection[int]) -> int | None:

@@ -76,8 +76,4 @@ class ParetoStudy(Study):
 
     def findings(self, failed: Collection[int] = ()) -> list[str]:
         """Return summary lines. There is no best trial, and the report lists the front."""
-        num_failed = sum(not math.isfinite(score) for score in self.told.values())
-        lines = [f"failed and ranked last: {num_failed} of {len(self.told)}"] if num_failed else []
-        if self.is_exhausted:
-            lines.append(f"all {len(self.points)} points were tried")
-        return lines
+        return self._describe_trials()
