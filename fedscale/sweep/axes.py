@@ -141,6 +141,10 @@ class Axis:
         """The first of the values, or else the lower bound."""
         return self.values[0] if self.values else self.low
 
+    def _clip(self, value: Any) -> Any:
+        """Return the nearest value within the range. An axis without one leaves it unchanged."""
+        return min(max(value, self.low), self.high) if self.searched else value
+
     @cached_property
     def choices(self) -> dict[Any, Any]:
         """A mapping from Optuna's categorical choices to the setting values that they stand for.
@@ -429,7 +433,7 @@ class Space:
             return axis.high if axis.searched else max(axis.values, key=int)
         default = setting_value(self.bases[method], key)
         if axis.searched and isinstance(default, int | float):
-            return min(max(default, axis.low), axis.high)
+            return axis._clip(default)
         return _first_value(axis)
 
     def check(self) -> None:

@@ -80,7 +80,7 @@ class TuningSpace(EqualTrainingSpace):
         point = {}
         for key, axis in self.axes.items():
             value = untuned_value(self.base, key)
-            point[key] = min(max(value, axis.low), axis.high) if axis.searched else value
+            point[key] = axis._clip(value)
         return point
 
     def run(self, point: Mapping[str, Any], seed: int | None = None) -> RunConfig:

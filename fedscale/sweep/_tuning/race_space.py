@@ -46,7 +46,7 @@ class RaceSpace(TuningSpace):
             for values in trials:
                 rate = self._with_effective_rate(values)[key]
                 axis = axes[key]
-                if not math.isclose(rate, _clip(rate, axis)):
+                if not math.isclose(rate, axis._clip(rate)):
                     axes[key] = replace(axis, low=min(axis.low, rate), high=max(axis.high, rate))
         return self if axes == self.axes else replace(self, axes=axes)
 
@@ -86,7 +86,7 @@ class RaceSpace(TuningSpace):
         coordinates = self._with_effective_rate(values)
         for key in self._momenta:
             coordinates[key] = 1 - values[key]
-        return {key: _clip(value, self.sampled.axes[key]) for key, value in coordinates.items()}
+        return {key: self.sampled.axes[key]._clip(value) for key, value in coordinates.items()}
 
     def to_values(self, coordinates: Mapping[str, Any]) -> dict[str, Any]:
         """Return the settings for which the sampler's coordinates stand."""
@@ -127,7 +127,7 @@ class RaceSpace(TuningSpace):
             values["local.mu"] = self.axes["local.mu"].low
         for key, value in baseline.chosen.items():
             if key in self.axes and (self.has_range(key) or value in self.axes[key].choices):
-                values[key] = value if key in self.open_rates else _clip(value, self.axes[key])
+                values[key] = value if key in self.open_rates else self.axes[key]._clip(value)
         if not self.has_range(RATE) or RATE not in baseline.chosen:
             return values
         settings = {**self.base.flat(), **values}
@@ -176,7 +176,3 @@ def _gain(settings: Mapping[str, Any], keys: list[str]) -> float:
         elif settings[key] < 1:
             gain /= 1 - settings[key]
     return gain
-
-
-def _clip(value: Any, axis: Axis) -> Any:
-    return min(max(value, axis.low), axis.high) if axis.searched else value
