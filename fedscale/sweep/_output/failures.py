@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 
@@ -36,20 +36,23 @@ def report(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str
     listed = shown[~shown["status"].isin(["completed", "pruned"])]
     unsuccessful = listed[listed["run_id"].isin(plan.run_ids)]
     missing_ids = plan.run_ids - set(runs["run_id"])
-    errors = _divide_errors(plan.reasons, run_ids=missing_ids | set(unsuccessful["run_id"]))
+    # Each of these runs has a line of its own, which includes its error.
+    reported_ids = missing_ids | set(unsuccessful["run_id"])
+    noted_reasons = {key: reason for key, reason in plan.reasons.items() if key in reported_ids}
 
-    _report_unsuccessful_runs(plan, listed, errors.by_run_id, console)
-    never_started = missing_ids - errors.by_run_id.keys()
+    _report_unsuccessful_runs(plan, listed, noted_reasons, console)
+    never_started = missing_ids - noted_reasons.keys()
     is_abridged = len(never_started) > MAX_LISTED
     if is_abridged:
         console.print(f"{len(never_started):,} runs were not started")
     for run_id in sorted(missing_ids - never_started if is_abridged else missing_ids):
-        reason = errors.by_run_id.get(run_id) or "not started"
+        reason = noted_reasons.get(run_id) or "not started"
         console.print(f"{run_id}: {reason}")
-    for subject, reason in errors.others.items():
-        console.print(f"{subject}: {reason}")
+    for subject, reason in plan.reasons.items():
+        if subject not in reported_ids:
+            console.print(f"{subject}: {reason}")
 
-    is_incomplete = bool(missing_ids) or errors.has_aborted_sweep
+    is_incomplete = bool(missing_ids) or ABORTED in plan.reasons
     if is_incomplete or _has_resumable_run(unsuccessful):
         console.print(f"resume with: {resume_command}")
     _report_warnings(shown, console)
@@ -57,25 +60,6 @@ def report(plan: Plan, runs: pd.DataFrame, console: Console, resume_command: str
     # Divergence is a result of the experiment, and not a failure of the sweep.
     has_failed_run = unsuccessful["status"].ne("diverged").any()
     return FAILED if is_incomplete or has_failed_run else 0
-
-
-class _NotedErrors(NamedTuple):
-    """The errors that the sweep's process has noted, divided by where they are printed."""
-
-    by_run_id: dict[str, str]
-    """The errors of the unsuccessful and missing runs, each of which has a line of its own."""
-    others: dict[str, str]
-    """The remaining errors by subject, as in {"the sweep ended early": "No space left"}."""
-    has_aborted_sweep: bool
-
-
-def _divide_errors(reasons: Mapping[str, str], run_ids: set[str]) -> _NotedErrors:
-    """Separate the errors of the runs in `run_ids` from all others."""
-    return _NotedErrors(
-        by_run_id={key: reason for key, reason in reasons.items() if key in run_ids},
-        others={key: reason for key, reason in reasons.items() if key not in run_ids},
-        has_aborted_sweep=ABORTED in reasons,
-    )
 
 
 def _report_unsuccessful_runs(
