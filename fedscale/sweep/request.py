@@ -13,6 +13,7 @@ from typing import Any
 from fedscale.benchmarks._base import Benchmark
 from fedscale.compat.decorators import backward_compatible
 from fedscale.part import ConfigError
+from fedscale.records._baselines import Baselines
 from fedscale.sweep._planning.winners import Winners
 
 MAX_RUNS = 100_000
@@ -144,6 +145,11 @@ class Request:
     @property
     def _chosen_tuner(self) -> str:
         return self.tuner or (self.benchmark.tuner if self.benchmark else "tpe")
+
+    def _starting_baselines(self) -> Baselines | None:
+        """Load the benchmark's stored baselines, if the methods start from their tuned values."""
+        benchmark = self.benchmark
+        return benchmark._stored() if benchmark and benchmark._starts_tuned else None
 
     def __post_init__(self) -> None:
         limit = self.max_silence

@@ -30,17 +30,12 @@ def scores(stored: Baselines) -> dict[str, samples.Sample]:
         value = math.nan if score is None else factor * score
         runs[name].append(samples.RunValue(run["run_id"], run["seed"], run["status"], value))
     cells = {name: samples.collect(values, evidence) for name, values in runs.items()}
-    first, *others = _rivals(stored)
+    first, *others = board_text.rivals(stored)
     cells = samples.with_differences(cells, dict.fromkeys(others, first), len(others))
     # A control, such as centralized training, is never the baseline for effort.
     efforts = {name: cells[name].efforts for name in stored.methods if cells[name].efforts}
     baseline = _effort.default_baseline(efforts) if efforts else None
     return samples.with_effort(cells, baseline, method_title)
-
-
-def _rivals(stored: Baselines) -> list[str]:
-    """Return the rows that compete. As in a sweep, a control on another experiment does not."""
-    return [name for name in stored.scores if stored.controls.get(name, True)]
 
 
 def _evidence(stored: Baselines) -> Evidence:
@@ -64,7 +59,8 @@ def table(stored: Baselines, costs: Mapping[str, Mapping[str, Cell]] | None = No
     seeds = len(stored.seeds)
     style = Style(stored.mode, board_text._decimal_places(board_text.measure_of(stored)))
     formatted = format_column(cells, replace(style, best=None), seeds)
-    formatted |= format_column({name: cells[name] for name in _rivals(stored)}, style, seeds)
+    rival_cells = {name: cells[name] for name in board_text.rivals(stored)}
+    formatted |= format_column(rival_cells, style, seeds)
     columns = {score_title(stored): formatted, **(costs or {})}
     if gains := board_text.second_gains(stored):
         columns["Second search"] = {name: Cell(text) for name, text in gains.items()}

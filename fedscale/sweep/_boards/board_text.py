@@ -38,6 +38,11 @@ def notes(benchmark: Benchmark, stored: Baselines, title: Callable[[str], str]) 
     ]
 
 
+def rivals(stored: Baselines) -> list[str]:
+    """Return the rows that compete. A control that changes the experiment does not."""
+    return [name for name in stored.scores if stored.controls.get(name, True)]
+
+
 def tuned_values(stored: Baselines) -> dict[str, str]:
     """Return the values that tuning chose for each method, as text."""
     texts = {}

@@ -26,6 +26,7 @@ from fedscale.data.custom.loading import with_current_hashes, with_earlier_hashe
 from fedscale.methods import METHODS
 from fedscale.records import _baselines, _revisions, files
 from fedscale.records._baselines import Baselines
+from fedscale.records._nested import leaves
 from fedscale.records.keys import fill_added_settings
 from fedscale.sweep._boards import board_text
 
@@ -134,20 +135,10 @@ def comparable(plan: Plan) -> Baselines | None:
 def _baselines_to_show(plan: Plan, stored: Baselines) -> Baselines:
     """Return the comparable baselines that the sweep does not train, at the sweep's seeds."""
     seeds = plan.request.seeds
-    not_trained = [name for name in _comparable_names(stored) if name not in plan.sweep.methods]
+    not_trained = [name for name in board_text.rivals(stored) if name not in plan.sweep.methods]
     shown = stored.rows(not_trained)  # This copy has only the results with these names.
     runs_at_seeds = [run for run in shown.runs if run["seed"] in seeds]
     return replace(shown, seeds=list(seeds), runs=runs_at_seeds)
-
-
-def _comparable_names(stored: Baselines) -> list[str]:
-    """Return the names of the stored results that come from the benchmark's unchanged experiment.
-
-    Besides methods, a benchmark stores controls, which put the methods' scores in context. Some
-    controls change the experiment, for example by giving the clients IID data.
-    """
-    changed = [name for name, is_comparable in stored.controls.items() if not is_comparable]
-    return [name for name in stored.scores if name not in changed]
 
 
 def _with_sweep_conditions(plan: Plan, runs: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -213,7 +204,7 @@ def _conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
 def _setting_conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
     """Yield the conditions and evaluation settings in which a run differs from the baselines."""
     # `fill_added_settings` supplies the settings that did not exist yet when the run was stored.
-    stored_settings = fill_added_settings(stored.runs[0]["config"])
+    stored_settings = dict(leaves(fill_added_settings(stored.runs[0]["config"])))
     stored_conditions = with_current_hashes(stored.conditions)
     # `plan.every` has the sweep's unfinished grid runs, and samples from its search space.
     for run in plan.every:
@@ -240,20 +231,14 @@ def _setting_conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
 
 
 def _format_setting(key: str, settings: Mapping[str, Any]) -> str:
-    """Return "KEY=VALUE" for a setting, or "no KEY" if it has no value.
-
-    `settings` may be flat, as in {"data.clients": 8}, or nested, as in {"data": {"clients": 8}}.
-    """
-    slot, _, name = key.partition(".")
-    nested_value = settings.get(slot, {}).get(name) if name else None
-    value = settings.get(key, nested_value)
+    """Return "KEY=VALUE" for a setting, or "no KEY" if it has no value."""
+    value = settings.get(key)
     return f"no {key}" if value is None else f"{key}={value}"
 
 
 def notes(plan: Plan, shown: Baselines | None) -> Iterator[str]:
     """Yield lines that name the stored baselines `shown`, and warn of unequal tuning."""
     request = plan.request
-    benchmark = request.benchmark
     if shown:
         yield f"stored baselines, which are not trained: {', '.join(shown.scores)}"
     elif request.baselines:
@@ -269,7 +254,7 @@ def notes(plan: Plan, shown: Baselines | None) -> Iterator[str]:
             yield f"warning: the baselines were tuned with --tuner {tuner}, unlike this sweep"
     # A method starts from the hyperparameters that were tuned for its stored baseline, even without
     # `--baselines stored`. A benchmark whose `_starts_tuned` is false has this turned off.
-    if benchmark and benchmark._starts_tuned and (stored := benchmark._stored()):
+    if stored := request._starting_baselines():
         yield from _starting_point_notes(plan, stored, shows_baselines=bool(shown))
 
 

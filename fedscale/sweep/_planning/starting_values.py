@@ -50,12 +50,8 @@ def inherited(plan: Plan) -> Iterator[_inherited.Inherited]:
     """
     sweep = plan.sweep
     winners = plan.request.winners  # This is None without `--from`.
-    benchmark = plan.request.benchmark
     components = custom_components(plan.every).values()
-    baselines = None
-    # On some benchmarks, each method starts from the values that were tuned for its baseline.
-    if benchmark and benchmark._starts_tuned:
-        baselines = benchmark._stored()  # This loads the baselines that come with the benchmark.
+    baselines = plan.request._starting_baselines()
 
     # Besides its methods, a sweep may have references, which are extra rows for comparison.
     # `references` maps the label of each to (method, overrides). Ordinary methods have no label.

@@ -95,8 +95,7 @@ def _extended_methods(run: RunConfig) -> Iterator[str]:
 
 def _stored_winners(request: Request) -> list[Selection]:
     """Return the winners of the benchmark's methods, without the controls that vary them."""
-    benchmark = request.benchmark
-    stored = benchmark._stored() if benchmark and benchmark._starts_tuned else None
+    stored = request._starting_baselines()
     selections = stored.selections if stored else request._baseline_selections
     winners = [Selection(**fields) for fields in selections.values()]
     return [winner for winner in winners if winner.name == winner.content["method"]]
