@@ -64,9 +64,10 @@ def notes(plan: Plan) -> Iterator[str]:
     saved = {version for versions in _versions.of_runs(plan.recorded()) for version in versions}
     for version, component in components.items():
         earlier = [other for other in saved if other.slot == version.slot]
-        if any(other.code == version.code for other in earlier if _same_class(other, version)):
+        saved_hashes = {other.code for other in earlier if other.class_name == version.class_name}
+        if version.code in saved_hashes:
             continue
-        if any(_same_class(other, version) for other in earlier):
+        if saved_hashes:
             if plan.request.dry_run:  # Otherwise, the sweep counts the runs that it repeats.
                 yield f"{version.name} has changed since its runs were saved; they will be rerun"
         elif former := _former_names(version, component, earlier):
@@ -75,10 +76,6 @@ def notes(plan: Plan) -> Iterator[str]:
                 "of the run ID, so all of its runs will be trained again; to rename it only in "
                 f"reports, keep the old name and pass --label {former[0]}={version.class_name}"
             )
-
-
-def _same_class(first: Version, second: Version) -> bool:
-    return first.class_name == second.class_name
 
 
 def _former_names(version: Version, component: type[Part], earlier: list[Version]) -> list[str]:
