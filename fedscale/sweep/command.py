@@ -100,13 +100,12 @@ def sweep_(
     # The first argument is either the name of a built-in sweep or a list of methods. `find` returns
     # the path of the sweep's script in the first case, and None in the second.
     if builtin_script := shipped.find(methods):
-        return _run_or_copy_builtin(builtin_script, methods, words, flags, name=name, save=save)
+        return _run_or_copy_builtin(builtin_script, words, flags, name=name, save=save)
     return _run_or_save_new(methods, words, flags, name=name, save=save)
 
 
 def _run_or_copy_builtin(
     builtin_script: Path,
-    sweep_name: str,
     words: Sequence[str],
     flags: dict[str, Any],
     *,

@@ -129,7 +129,7 @@ def _train(
             plan.attempt.begin()  # A requeued job will see that this attempt has started.
             _print_notes(plan, console)
             if tuning:
-                tuning_stage._tune_and_test(tuning, plan, console, stop, ray_connection)
+                tuning_stage.tune(tuning, plan, console, stop, ray_connection, tuning_stage._test)
             else:
                 unfinished.select(plan, console)
                 try:

@@ -20,7 +20,7 @@ import json
 import logging
 import math
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from functools import partial
 from threading import Thread
@@ -60,7 +60,7 @@ def execute(plan: Plan, console: Console, stop: StopHandler) -> None:
     TuneRunner(plan, console, stop).run()
 
 
-def _run_all(stages: Stages, stop: StopHandler) -> None:
+def _run_all(stages: Generator[Stage, None, Any], stop: StopHandler) -> None:
     """Run the trials of each stage that the generator `stages` yields."""
     # After an error, closing the generator lets it save what it can and release its locks.
     with closing(stages):

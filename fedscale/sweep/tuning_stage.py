@@ -1,6 +1,6 @@
 """Run the two phases of `--tune`: searches on validation data, and test runs with the best values.
 
-`_tune_and_test` is the entry point. `_validate` runs one hyperparameter search per method and grid
+`tune` is the entry point. `_validate` runs one hyperparameter search per method and grid
 point, `_plan_tests` schedules the best hyperparameters of each search for testing, and `_test`
 trains those runs. A `TuningPlan` holds the searches, and a second `Plan` the test runs.
 
@@ -39,13 +39,6 @@ from fedscale.sweep.tuning_plan import TuningPlan
 
 if TYPE_CHECKING:
     from fedscale.sweep._execution.experiment import Stage, Stages
-
-
-def _tune_and_test(
-    tuning_plan: TuningPlan, test_plan: Plan, console: Console, stop: StopHandler, stack: ExitStack
-) -> None:
-    """Run the remaining tuning trials, and then train the test runs of their winners."""
-    tune(tuning_plan, test_plan, console, stop, stack, _test)
 
 
 # The decorator first prints a warning if the sweep may reuse stored validation runs whose results a

@@ -14,7 +14,6 @@ from collections.abc import Mapping
 from typing import Any
 
 import click
-from click.core import ParameterSource
 from rich.console import Console
 from rich.table import Table
 
@@ -25,6 +24,7 @@ from fedscale.data import layouts
 from fedscale.records import _caveats
 from fedscale.records._baselines import Baselines
 from fedscale.sweep._boards import board_text
+from fedscale.sweep.command import _is_typed
 from fedscale.sweep.options import Seeds
 from fedscale.sweep.request import MAX_RUNS, Request
 
@@ -100,9 +100,8 @@ def benchmarks_(name: str | None, store: bool, **flags: Any) -> int:
 
 def _reject_storing_options(flags: Mapping[str, object]) -> None:
     """Raise ConfigError if the user typed one of these options, which need `--store`."""
-    context = click.get_current_context()
     for option in flags:
-        if context.get_parameter_source(option) == ParameterSource.COMMANDLINE:
+        if _is_typed(option):
             flag = option.replace("_", "-")
             raise ConfigError(f"--{flag}: this option applies only to storing; add --store")
 

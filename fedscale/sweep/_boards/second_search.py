@@ -8,7 +8,6 @@ the hyperparameter sampler, and returns by how much each validation score has im
 from __future__ import annotations
 
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
 
 from rich.console import Console
 
@@ -17,9 +16,6 @@ from fedscale.sweep.interrupt import STOPPED, StopHandler
 from fedscale.sweep.options import FAILED
 from fedscale.sweep.plan import Plan
 from fedscale.sweep.tuning_plan import Search, TuningPlan
-
-if TYPE_CHECKING:
-    from fedscale.sweep._execution.experiment import Stages
 
 ROWS = 3
 """The most methods that `checked_methods` returns."""
@@ -60,15 +56,12 @@ def run(final: Plan, stored: Baselines) -> tuple[int, dict[str, float]]:
     stop = StopHandler(console)  # `stop.requested` tells whether a signal has stopped the searches.
     ray_session = ExitStack()  # The trials' runner adds its connection to Ray to this stack.
 
-    def trial_stages() -> Stages:
-        """Yield the trials that have not run yet as one stage, which is a batch for Ray Tune."""
-        yield from tuning_stage._validate(plan, final, console, stop, ray_session)
-
+    trial_stages = tuning_stage._validate(plan, final, console, stop, ray_session)
     try:
         # Within `immediate()`, SIGTERM raises KeyboardInterrupt, as Ctrl-C does.
         with stop.immediate(), ray_session:
             plan.attempt.begin()
-            tune_runner._run_all(trial_stages(), stop)  # The results go into `plan.searches`.
+            tune_runner._run_all(trial_stages, stop)  # The results go into `plan.searches`.
     except KeyboardInterrupt:
         stop.requested = True
     # `_is_finished` also prints the searches' failures.

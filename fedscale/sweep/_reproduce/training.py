@@ -98,28 +98,23 @@ class Reproduction:
         hardware = self.show()
         if refusal := self._refusal(hardware):
             raise ConfigError(refusal)
-        self._announce_downloads(pending)
-        self._announce_size(pending)
+        self._announce_needs(pending)
         return self._train()
 
     def _preview(self, pending: Sequence[RunConfig]) -> None:
         """Print what training would cost and download, and whether it would be refused."""
         hardware = self.show()
         refusal = self._refusal(hardware)
-        self._announce_downloads(pending)
-        self._announce_size(pending)
+        self._announce_needs(pending)
         if refusal:
             self._say(refusal)
         else:
             self._say(f"results would be saved in {files.display_path(self.folder)}")
 
-    def _announce_downloads(self, runs: Sequence[RunConfig]) -> None:
-        """Print a line for each dataset or pretrained model that `runs` still have to download."""
+    def _announce_needs(self, runs: Sequence[RunConfig]) -> None:
+        """Print what `runs` will download and store, with a warning if the disk has less room."""
         for line in downloads.pending(runs):
             self._say(line)
-
-    def _announce_size(self, runs: Sequence[RunConfig]) -> None:
-        """Print how much `runs` will store, with a warning if the disk has less room."""
         for line in storage.describe([Wave(run, 1) for run in runs], self.folder):
             self._say(line)
 
@@ -153,7 +148,7 @@ class Reproduction:
             except ConfigError as error:
                 errors[key] = error
                 self._say(f"unavailable: {subject}: {error}")
-        if errors and all(problem_key(run) in errors for run in runs):
+        if errors and len(errors) == len(distinct_runs):
             raise next(iter(errors.values()))
         return {run.run_id for run in runs if problem_key(run) in errors}
 
