@@ -18,7 +18,8 @@ from fedscale.config import BASES
 from fedscale.config._custom_methods import custom_method
 from fedscale.config.recorded import is_sklearn_metric
 from fedscale.config.settings import choices
-from fedscale.part import CORRECTION_PREFIX, Part
+from fedscale.part import Part
+from fedscale.records._versions import is_code_hash
 from fedscale.records.keys import LAYOUT_KEYS, OPTIONAL_SLOTS, selector_key
 
 _NOT_INHERITED = ("method", "seed", *LAYOUT_KEYS)
@@ -98,18 +99,8 @@ def is_custom(base_class: type[Part], settings: Mapping[str, Any]) -> bool:
     name = settings.get(selector_key(base_class.slot))
     if name in (None, "none") or (base_class.slot == "metric" and is_sklearn_metric(name)):
         return False
-    return _has_code_hash(base_class.slot, settings) or _is_path_to_code(name, base_class)
-
-
-def _has_code_hash(slot: str, settings: Mapping[str, Any]) -> bool:
-    """Return whether the settings store a hash of the component's code, as for a custom class."""
-    code = settings.get(f"{slot}.code")
-    if not code:
-        return False
-    # A built-in class has this key too if a bug fix has changed its results. The value is then not
-    # a hash, but the label of that fix.
-    is_label_of_fix = code.startswith(CORRECTION_PREFIX)
-    return not is_label_of_fix
+    code = settings.get(f"{base_class.slot}.code")
+    return is_code_hash(code) or _is_path_to_code(name, base_class)
 
 
 def _is_path_to_code(name: Any, base_class: type[Part]) -> bool:

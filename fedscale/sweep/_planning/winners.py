@@ -300,15 +300,12 @@ def _as_settings(changes: Mapping[str, Any]) -> dict[str, Any]:
 
     For example, merge=Trimmed(trim=0.2) adds the keys "merge.name" and "merge.trim".
     """
-    components = {
-        slot: component for slot, component in changes.items() if isinstance(component, Part)
-    }
-    settings: dict[str, Any] = {
-        selector_key(slot): component.display_name for slot, component in components.items()
-    }
-    for slot, component in components.items():
-        for field in component.model_fields_set:
-            settings[f"{slot}.{field}"] = getattr(component, field)
+    settings: dict[str, Any] = {}
+    for slot, component in changes.items():
+        if isinstance(component, Part):
+            settings[selector_key(slot)] = component.display_name
+            for field in component.model_fields_set:
+                settings[f"{slot}.{field}"] = getattr(component, field)
     return {**settings, **changes}
 
 
