@@ -334,6 +334,11 @@ class Space:
             return _adds_component(run, key, axis)
         return has_setting(run, key)
 
+    @property
+    def _sampling_order(self) -> list[str]:
+        """The keys of the axes, beginning with the selectors."""
+        return sorted(self.axes, key=lambda key: not _is_selector(key))
+
     def distributions(self) -> dict[str, Any]:
         """Return the Optuna distribution of each searched setting, in sampling order.
 
@@ -344,8 +349,7 @@ class Space:
         by_key: dict[str, Any] = {}
         if len(self.bases) > 1:
             by_key["method"] = distributions.CategoricalDistribution(list(self.bases))
-        selectors_first = sorted(self.axes, key=lambda name: not _is_selector(name))
-        for key in selectors_first:
+        for key in self._sampling_order:
             axis = self.axes[key]
             if not axis.searched:
                 by_key[key] = distributions.CategoricalDistribution(list(axis.choices))
@@ -419,11 +423,11 @@ class Space:
         examples = []
         for method, choice in product(self.bases, choices or [{}]):
             point = {"method": method}
-            for key in sorted(self.axes, key=lambda name: not _is_selector(name)):
+            for key in self._sampling_order:
                 if self.applies(point, key):
                     point[key] = choice.get(key, self._example_value(method, key))
             if self.error(point):  # Some values may be valid only with those of other settings.
-                point = self._lowest_point(method, self.distributions())
+                point = self._lowest_point(method)
             examples.append((method, self._settings(point)))
         return examples
 
@@ -443,9 +447,9 @@ class Space:
         of a search range is invalid.
         """
         self._check_keys_are_used()
-        distributions = self.distributions()
+        self.distributions()  # raises an error if an integer setting has invalid bounds
         for method in self.bases:
-            lowest = self._lowest_point(method, distributions)
+            lowest = self._lowest_point(method)
             self.run(lowest)  # raises an error if a lower bound is invalid
             self._check_upper_bounds(lowest)
             self._check_lists(lowest)
@@ -479,11 +483,11 @@ class Space:
                 "space, or add a method that uses it"
             )
 
-    def _lowest_point(self, method: str, distributions: Mapping[str, Any]) -> dict[str, Any]:
+    def _lowest_point(self, method: str) -> dict[str, Any]:
         """Return a method's point with each range at its lower bound and each list at its start."""
-        point: dict[str, Any] = {"method": method} if "method" in distributions else {}
+        point: dict[str, Any] = {"method": method}
         # The keys are in sampling order, so the values so far decide whether the next one applies.
-        for key in distributions:
+        for key in self._sampling_order:
             if key != "method" and self.applies(point, key):
                 point[key] = _first_value(self.axes[key])
         return point
