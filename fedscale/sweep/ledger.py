@@ -43,7 +43,8 @@ class Ledger:
         """
         self.place = (results, sweep)
         """The first two arguments of most functions that read or write results."""
-        self._retention = Retention(files.join(results, sweep))
+        self._folder = files.join(results, sweep)
+        self._retention = Retention(self._folder)
         self.fresh = fresh
         self._fresh_since = fresh_since
         """The time at which an earlier attempt of this Slurm job applied `--fresh`, or "".
@@ -69,9 +70,9 @@ class Ledger:
     @cached_property
     def _outdated_ids(self) -> set[str]:
         """IDs of the stored runs that began before `_fresh_since`, and so must start over."""
-        if not self._fresh_since or not reading.is_sweep(files.join(*self.place)):
+        if not self._fresh_since or not reading.is_sweep(self._folder):
             return set()
-        runs = reading.load(files.join(*self.place), "runs")
+        runs = reading.load(self._folder, "runs")
         is_outdated = runs["start"].fillna("") < self._fresh_since
         return set(runs.loc[is_outdated, "run_id"])
 
@@ -208,7 +209,7 @@ class Ledger:
         """Delete the checkpoints, logs and results of runs that start over."""
         for run_id in counted(run_ids, "removing earlier results"):
             self._retention.remove(run_id)
-            files.remove(files.join(*self.place), _logs.name(run_id))
+            files.remove(self._folder, _logs.name(run_id))
         packs.remove_or_unpack(*self.place, delete=run_ids)
 
     def _extend_shorter_runs(self, runs: Sequence[RunConfig], done: Collection[str]) -> int:
@@ -265,7 +266,7 @@ class Ledger:
     @cached_property
     def _stored_round_counts(self) -> list[int]:
         """The numbers of rounds of the runs that earlier commands stored, in descending order."""
-        recorded = reading.load(files.join(*self.place), "runs")["rounds"].dropna()
+        recorded = reading.load(self._folder, "runs")["rounds"].dropna()
         return sorted({int(rounds) for rounds in recorded}, reverse=True)
 
     @cached_property
@@ -291,7 +292,7 @@ class Ledger:
                 packs.pack(*self.place)
             else:
                 packer = packer or packs.Packer(
-                    list_results(*folder_of(*self.place)), _place=files.join(*self.place)
+                    list_results(*folder_of(*self.place)), _place=self._folder
                 )
                 packer.add_live(run_ids)  # It packs those of the runs that have finished.
                 self._packer = packer

@@ -11,7 +11,7 @@ the test runs is called `final`.
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
@@ -124,7 +124,7 @@ class TuningPlan(Plan):
         """With `--fresh`, delete a search's log and the validation runs of its saved trials."""
         validation_runs = [run for values in saved_trials for run in search._possible_runs(values)]
         search._forget()
-        _delete_results(self, validation_runs, done=self.done)
+        _delete_results(self, validation_runs)
         # `started` has the IDs of the prepared runs. If a new trial has the same values as a saved
         # one, its runs are thus not prepared a second time.
         self.progress.started |= {run.run_id for run in validation_runs}
@@ -303,15 +303,15 @@ def _delete_test_runs(search: Search, saved_trials: Sequence[Mapping[str, Any]])
     space = search.test_space
     valid = [values for values in saved_trials if not space.error(values)]
     test_runs = [space.run(values, seed) for values in valid for seed in final.request.seeds]
-    _delete_results(final, test_runs, done=())
+    _delete_results(final, test_runs)
 
 
-def _delete_results(plan: Plan, runs: Sequence[RunConfig], done: Collection[str]) -> None:
+def _delete_results(plan: Plan, runs: Sequence[RunConfig]) -> None:
     """With `--fresh`, delete the stored results of some of a plan's runs."""
-    # A plan's `ledger` manages its stored results. Its method `ready` prepares runs to start, given
-    # the IDs of the completed runs in `done`. With `--fresh`, no run may resume from a checkpoint,
-    # so that preparation deletes everything that is stored of the runs.
-    plan.ledger.ready(runs, done)
+    # A plan's `ledger` manages its stored results, and its method `ready` prepares runs to start.
+    # With `--fresh`, no run is complete and none may resume from a checkpoint, so that preparation
+    # deletes everything that is stored of the runs.
+    plan.ledger.ready(runs, done=())
 
 
 def _describe_ranges(space: TuningSpace) -> str:
