@@ -27,6 +27,7 @@ import torch
 from torch import Tensor, nn
 
 from fedscale.models import passes
+from fedscale.models._client_axis import count_clients, stack_outputs, zero_gradients
 from fedscale.models._client_module import ClientModule
 from fedscale.models._own_losses import OwnLosses
 from fedscale.models._seeding import seed_rng
@@ -61,9 +62,7 @@ class PlainPath:
         `inputs` and `labels` concatenate the clients' mini-batches, whose sizes are `counts`. The
         buffers and seeds in `payload` are updated in place. `chunk` is passed on to `backward`.
         """
-        grads = Payload(
-            {name: value.new_zeros(value.shape) for name, value in payload.trained.items()}
-        )
+        grads = zero_gradients(payload)
         buffers = {name: value for name, value in payload.items() if name not in grads}
         seeds = dropout_seeds(payload)
         losses = []
@@ -107,8 +106,7 @@ class PlainPath:
                     client_outputs.append(torch.func.functional_call(call, weights, (x, training)))
                     if training:
                         client.store(buffers, row)
-        logits, features = zip(*client_outputs, strict=True)
-        return Outputs(torch.stack(logits), torch.stack(features))
+        return stack_outputs(client_outputs)
 
     @torch.no_grad()
     def evaluate(
@@ -137,7 +135,7 @@ class PlainPath:
         """
         device = self.learner.device
         task = self.learner.task
-        num_clients = len(next(iter(payload.values())))
+        num_clients = count_clients(payload)
 
         def scored() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
             """Yield (sample slice, client slice, scores, summed loss) for each batch.
@@ -336,7 +334,7 @@ def dropout_seeds(payload: Mapping[str, Tensor]) -> list[int]:
     """Return each client's seed for its next mini-batch, or zeros if `payload` has no seeds."""
     # The payload entry `DRAWS` has one seed per client. Only models that draw random numbers in
     # training, as dropout does, have this entry.
-    num_clients = len(next(iter(payload.values())))
+    num_clients = count_clients(payload)
     return payload[DRAWS].tolist() if DRAWS in payload else [0] * num_clients
 
 

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedscale.models._client_axis import count_clients
 from fedscale.models._fused_sgd import FusedSGD
 from fedscale.models._group_loss import GroupLoss
 from fedscale.models._memory import retry_with_smaller_passes
@@ -275,7 +276,7 @@ class Learner:
         Returns:
             Per-sample scores (clients, samples) and each client's mean loss, both on the CPU.
         """
-        num_clients = len(next(iter(payload.values())))
+        num_clients = count_clients(payload)
         # In some tasks, samples differ in their number of targets, as texts do in their tokens. The
         # loss is then a mean over all targets. For other tasks, `target_counts` is None.
         target_counts = self.task.targets_per_sample(labels)

@@ -28,6 +28,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedscale.models._client_axis import count_clients
 from fedscale.models._own_losses import OwnLosses
 from fedscale.payload import Payload
 from fedscale.tasks.base import padding_label
@@ -161,7 +162,7 @@ def score(  # noqa: PLR0917 (a released signature)
         sharing: clients per forward pass.
     """
     payload = Payload(payload)
-    num_clients = len(next(iter(payload.values())))
+    num_clients = count_clients(payload)
 
     def score_batch(batch: tuple[slice, slice]) -> tuple[slice, slice, Tensor, Tensor]:
         sample_slice, client_slice = batch

@@ -28,6 +28,7 @@ import torch
 from torch import Tensor
 
 from fedscale.models import passes
+from fedscale.models._client_axis import count_clients
 from fedscale.models._fused_sgd import FusedSGD
 from fedscale.models._group_loss import GroupLoss
 from fedscale.models.full._inspection import Findings
@@ -157,7 +158,7 @@ class DirectPasses:
                 there is a `loss`, or if `sgd.updates_during_backward`.
             loss: replaces the task's loss.
         """
-        num_clients = len(next(iter(payload.values())))
+        num_clients = count_clients(payload)
         block_size = self._block_size(payload, sgd, num_clients)
         losses = torch.zeros(num_clients, device=self.learner.device)
         viewed = None

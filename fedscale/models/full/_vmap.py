@@ -20,6 +20,7 @@ from torch.func import vmap
 from torch.overrides import TorchFunctionMode
 
 from fedscale.models import passes
+from fedscale.models._client_axis import count_clients, stack_outputs, zero_gradients
 from fedscale.models._group_loss import GroupLoss
 from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
 from fedscale.models.full.network import Network
@@ -149,7 +150,7 @@ def run_clients(
         with ClientDropout(dropout_seeds, position) if dropout_seeds else nullcontext():
             return network.call(params, buffers, x, kernels)
 
-    num_clients = len(next(iter(params.values())))
+    num_clients = count_clients(params)
     positions = torch.arange(num_clients, device=x.device)
     if not one_by_one and num_clients > 1:
         x_axis = None if shared else 0
@@ -169,13 +170,7 @@ def run_clients(
         client_buffers = {path: rows[client] for path, rows in buffers.items()}
         batch = x if shared else x[client]
         outputs.append(forward(client_params, client_buffers, batch, positions[client]))
-    logits, features = zip(*outputs, strict=True)
-    return Outputs(torch.stack(logits), torch.stack(features))
-
-
-def zero_gradients(payload: Payload) -> Payload:
-    """Return a contiguous tensor of zeros for each trainable parameter."""
-    return Payload({name: value.new_zeros(value.shape) for name, value in payload.trained.items()})
+    return stack_outputs(outputs)
 
 
 def _writable(grads: Payload) -> Payload:

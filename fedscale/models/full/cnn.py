@@ -26,6 +26,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from fedscale import seeds
+from fedscale.models._client_axis import apply_heads
 from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
 from fedscale.models.full._cnn_sizes import parameter_shapes, pooled_sides
@@ -213,8 +214,7 @@ class Cnn(Learner):
                 x = F.max_pool2d(x, 2)
             x = F.relu(x)
         features = x.to(self.dtype).unflatten(1, (num_clients, -1)).transpose(0, 1).flatten(2)
-        heads = payload["head.weight"].transpose(1, 2)
-        logits = torch.baddbmm(payload["head.bias"][:, None], features, heads)
+        logits = apply_heads(payload, features)
         return Outputs(logits, features)
 
     def _first_conv_of_one_client(self, x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:

@@ -31,6 +31,7 @@ from fedscale import seeds
 from fedscale.compat.decorators import backward_compatible
 from fedscale.models import passes
 from fedscale.models._aliases import alias
+from fedscale.models._client_axis import count_clients, zero_gradients
 from fedscale.models._fused_sgd import FusedSGD
 from fedscale.models._group_loss import GroupLoss
 from fedscale.models._inherited import InheritedWeights, entry_names
@@ -49,7 +50,7 @@ from fedscale.models.full._paths import tensor_at
 from fedscale.models.full._perceptron import PerceptronPasses
 from fedscale.models.full._plain import NetworkPath
 from fedscale.models.full._tracer import UnknownModelError
-from fedscale.models.full._vmap import run_clients, vmap_gradients, zero_gradients
+from fedscale.models.full._vmap import run_clients, vmap_gradients
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.full.network import Network
@@ -685,7 +686,7 @@ class Stacked(Learner):
 
         `payload` holds the clients' stacked weights. Return logits (clients, batch, classes).
         """
-        num_clients = len(next(iter(payload.values())))
+        num_clients = count_clients(payload)
         if self._plain:
             batches = [inputs] * num_clients
             return self._plain.stacked_outputs(payload, batches, training=False).logits

@@ -28,6 +28,7 @@ from torch import Tensor
 from torch.func import functional_call
 
 from fedscale.models._aliases import alias
+from fedscale.models._client_axis import count_clients, stack_outputs, zero_gradients
 from fedscale.models._inherited import InheritedWeights, entry_names
 from fedscale.models._memory import pass_size, retry_with_smaller_passes
 from fedscale.models._own_losses import OwnLosses
@@ -246,9 +247,7 @@ class LanguageLearner(Learner):
         loss_weights = torch.cat(
             [targets / targets.sum().clamp(min=1) for targets in targets_by_client]
         )
-        grads = Payload(  # `payload.trained` selects the trainable tensors.
-            {name: value.new_zeros(value.shape) for name, value in payload.trained.items()}
-        )
+        grads = zero_gradients(payload)
         losses = torch.zeros(len(inputs), device=self.device)
 
         def run(planned: ForwardPass) -> tuple[ForwardPass, Payload, Tensor]:
@@ -312,7 +311,7 @@ class LanguageLearner(Learner):
             return super().evaluate(
                 payload, inputs, labels, chunk=chunk, keep=keep, _own_losses=_own_losses
             )
-        num_clients = len(next(iter(payload.values())))
+        num_clients = count_clients(payload)
         labels = labels.to(self.device)
         results = torch.zeros(2, num_clients, len(labels))  # losses and accuracies
 
@@ -361,8 +360,7 @@ class LanguageLearner(Learner):
 
         with preserve_rng_state(self.device, uses_dropout):
             client_outputs = [run(client) for client in range(len(inputs))]
-        logits, features = zip(*client_outputs, strict=True)
-        return Outputs(torch.stack(logits), torch.stack(features))
+        return stack_outputs(client_outputs)
 
     @torch.no_grad()
     def logits(self, payload: Payload, inputs: Tensor) -> Tensor:
@@ -371,7 +369,7 @@ class LanguageLearner(Learner):
         `payload` holds the clients' stacked parameters. The result is (clients, batch, outputs).
         A causal model's outputs are the logits of all input tokens, flattened to one axis.
         """
-        num_clients = len(next(iter(payload.values())))
+        num_clients = count_clients(payload)
         return self.outputs(payload, inputs.expand(num_clients, *inputs.shape)).logits
 
     def scored_at_once(self, payload: Payload, inputs: Tensor) -> int:

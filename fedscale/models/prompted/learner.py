@@ -32,6 +32,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from fedscale import seeds
+from fedscale.models._client_axis import apply_heads
 from fedscale.models._memory import pass_size
 from fedscale.models.learner import Learner
 from fedscale.models.passes import parallel_map, plan_evaluation_passes
@@ -212,7 +213,7 @@ class PromptLearner(Learner):
             padded = padded.index_copy(0, padded_rows, features)
             targets = labels.new_full((len(padded), *labels.shape[1:]), padding_label(labels))
             targets = targets.index_copy(0, padded_rows, labels[samples])
-            logits = _apply_heads(leaves, padded.view(num_clients, pad, -1))
+            logits = apply_heads(leaves, padded.view(num_clients, pad, -1))
 
             # `task.padded` returns per-sample losses, which are 0 where the target is the padding
             # label.
@@ -246,7 +247,7 @@ class PromptLearner(Learner):
         allowed = self._selectable(x, payload, counts, training)
         features, _ = self._features(x, payload["prompts"], counts, prompt_counts, allowed)
         features = features.unflatten(0, inputs.shape[:2])
-        return Outputs(_apply_heads(payload, features), features)
+        return Outputs(apply_heads(payload, features), features)
 
     @torch.no_grad()
     def _selectable(
@@ -479,12 +480,6 @@ def chunks(counts: Sequence[int], size: int) -> Iterator[_Chunk]:
         sizes.append(remaining)
     if sizes:
         yield _Chunk(slice(first_client, len(counts)), slice(start, start + sum(sizes)), sizes)
-
-
-def _apply_heads(payload: Mapping[str, Tensor], features: Tensor) -> Tensor:
-    """Apply each client's linear classifier to its features (clients, batch, width)."""
-    weights = payload["head.weight"].transpose(1, 2)
-    return torch.baddbmm(payload["head.bias"][:, None], features, weights)
 
 
 @lru_cache(256)
