@@ -90,16 +90,14 @@ class DirectPasses:
     Attributes:
         learner: the `Stacked` object that trains the clients and delegates the passes to this one.
         together: whether clients share a forward pass.
-        channels_last: whether convolutions use the channels-last memory format.
         network: holds the one `module` that all clients run, and calls it with given weights.
         default_buffers: that module's own buffers, by their paths in it.
         padding_per_pass: the number of padding samples that cost as much as another pass.
     """
 
-    def __init__(self, learner: Any, together: bool, channels_last: bool = False) -> None:
+    def __init__(self, learner: Any, together: bool) -> None:
         self.learner = learner
         self.together = together
-        self.channels_last = channels_last
         self.network: Network = learner.network
         self.default_buffers = {
             path: self.network.module.get_buffer(path)
@@ -129,7 +127,7 @@ class DirectPasses:
         if can_run_together and num_weights >= MIN_WEIGHTS_TOGETHER:
             return cls(learner, together=True)
         if num_weights >= MIN_WEIGHTS_ALONE or _convolves_faster_alone(network):
-            return cls(learner, together=False, channels_last=True)
+            return cls(learner, together=False)
         return None
 
     def sgd_steps(
@@ -352,29 +350,13 @@ class DirectPasses:
         with torch.enable_grad():
             logits, factors = self._logits(params, buffers, x, dropout_seeds)
             logits = logits.unflatten(0, y.shape[:2])  # (clients, batch, …)
-            losses = self._losses(logits, y, group, counts[clients], loss)
+            losses = learner._pass_losses(logits, y, group, counts[clients], loss)
 
         # Write back the buffers whose dtype was converted, such as BatchNorm's integer counter.
         for path, value in stored_buffers.items():
             if buffers[path] is not value:
                 value.copy_(buffers[path])
         return _Pass(clients, params, factors, losses)
-
-    def _losses(
-        self,
-        logits: Tensor,
-        labels: Tensor,
-        group: list[BatchSlice],
-        counts: Sequence[int],
-        loss: GroupLoss | None,
-    ) -> Tensor:
-        """Return each client's summed loss in this pass, divided by its batch size in `counts`."""
-        sizes = [batch_slice.size for batch_slice in group]
-        if loss:
-            clients = slice(group[0].client, group[-1].client + 1)
-            return loss.at(clients)(logits, labels, sizes)
-        sums = self.network.losses(logits, labels, sizes)
-        return sums / passes.to_device(counts, self.learner.device)
 
     def _logits(
         self,
@@ -384,7 +366,7 @@ class DirectPasses:
         dropout_seeds: list[int],
     ) -> tuple[Tensor, list[Factors]]:
         """Run the module with `Kernels`; return its outputs and the recorded factors."""
-        kernels = Kernels(params, self.channels_last)
+        kernels = Kernels(params, channels_last=not self.together)
         # With `place=None`, `ClientDropout` takes the batch to be the concatenation of the clients'
         # equally large batches. There are no seeds if the model has no dropout.
         with ClientDropout(dropout_seeds, place=None) if dropout_seeds else nullcontext():

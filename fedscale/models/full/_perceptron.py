@@ -167,13 +167,13 @@ class PerceptronPasses(DirectPasses):
         counts: Sequence[int],
         loss: GroupLoss | None,
     ) -> tuple[Tensor, Tensor]:
-        """Return the result of `_losses`, and its gradient with respect to `logits`."""
+        """Return the result of `_pass_losses`, and its gradient with respect to `logits`."""
         has_class_indices = labels.ndim == 2
         if self.has_cross_entropy and has_class_indices and not loss:
             return _cross_entropy(logits, labels, counts)
         with torch.enable_grad():
             logits = logits.detach().requires_grad_()
-            losses = self._losses(logits, labels, group, counts, loss)
+            losses = self.learner._pass_losses(logits, labels, group, counts, loss)
             (grad,) = torch.autograd.grad(losses.sum(), logits)
         return losses, grad
 

@@ -115,14 +115,8 @@ def _forward(
     for name, path in network._buffer_paths.items():
         if name in payload:
             payload[name][index] = buffers[path].to(payload[name].dtype)
-    sizes = [batch_slice.size for batch_slice in group]
-    if group_loss:
-        return index, params, group_loss.at(clients)(logits, y, sizes)
-    loss_sums = network.losses(logits, y, sizes)
-    # Each sum is divided by the size of the client's whole batch, so that the parts of a split
-    # batch add up to its mean loss.
-    batch_sizes = to_device([counts[client] for client in clients], learner.device)
-    return index, params, loss_sums / batch_sizes
+    batch_sizes = [counts[client] for client in clients]
+    return index, params, learner._pass_losses(logits, y, group, batch_sizes, group_loss)
 
 
 def run_clients(

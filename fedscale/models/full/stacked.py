@@ -648,6 +648,25 @@ class Stacked(Learner):
         # split into parts of 4, 4 and 2 samples thus uses the seeds 100, 104 and 108.
         return [seed + batch.before for seed, batch in zip(client_seeds, group, strict=True)]
 
+    def _pass_losses(
+        self,
+        logits: Tensor,
+        labels: Tensor,
+        group: Sequence[BatchSlice],
+        batch_sizes: Sequence[int],
+        loss: GroupLoss | None,
+    ) -> Tensor:
+        """Return each client's summed loss in one pass, divided by the size of its whole batch.
+
+        The parts of a split batch thus add up to its mean loss. `loss` replaces the task's loss.
+        """
+        sizes = [batch.size for batch in group]
+        if loss:
+            clients = [batch.client for batch in group]
+            return loss.at(clients)(logits, labels, sizes)
+        sums = self.network.losses(logits, labels, sizes)
+        return sums / passes.to_device(batch_sizes, self.device)
+
     def buffers(self, payload: Payload, who: Tensor) -> dict[str, Tensor]:
         """Return copies of the buffers, such as BatchNorm statistics, of the clients `who`.
 
