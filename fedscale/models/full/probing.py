@@ -90,10 +90,22 @@ class ModelProbe:
         # tested for errors, and gets no warnings.
         should_warn = not self.learner._backbone.pure
         plain_path = self.learner._plain  # It is None if the learner takes a fast path.
+        has_hidden_state = False
         if plain_path:
-            self._probe_plain_path(plain_path, should_warn)
-        else:
-            self._probe_fast_path(should_warn)
+            # `open` loads trial client 0 into an ordinary module, and `keeping_generators` restores
+            # the global random generators afterwards.
+            with plain_path.keeping_generators(), plain_path.open(self.payload, 0) as client:
+                step = self._trial_step(plain_path, client)
+                if should_warn:
+                    has_hidden_state = self._warn_after_step(plain_path, client, step)
+        self._require_finite_eval_loss()
+        if not should_warn:
+            return
+        self._warn_of_common_mistakes()
+        # An attribute that changes between batches (hidden state) would by itself make the
+        # predictions unstable.
+        if plain_path and not has_hidden_state:
+            self._warn_of_unstable_predictions()
 
     def _warn_of_lightning_hooks(self) -> None:
         """Warn about the methods that Lightning's trainer would call, but fedscale does not."""
@@ -108,30 +120,6 @@ class ModelProbe:
                 "and the optimizer.* settings; move that code to a method loss(logits, labels), "
                 "or call it in the client_update of an fs.Algorithm"
             )
-
-    def _probe_fast_path(self, should_warn: bool) -> None:
-        """Run the tests that need no training step."""
-        self._require_finite_eval_loss()
-        if should_warn:
-            self._warn_of_common_mistakes()
-
-    def _probe_plain_path(self, plain_path: PlainPath, should_warn: bool) -> None:
-        """Take a training step, run the tests of a fast path, and compare repeated predictions."""
-        has_hidden_state = False
-        # `open` loads trial client 0 into an ordinary module, and `keeping_generators` restores the
-        # global random generators afterwards.
-        with plain_path.keeping_generators(), plain_path.open(self.payload, 0) as client:
-            step = self._trial_step(plain_path, client)
-            if should_warn:
-                has_hidden_state = self._warn_after_step(plain_path, client, step)
-        self._require_finite_eval_loss()
-        if not should_warn:
-            return
-        self._warn_of_common_mistakes()
-        # An attribute that changes between batches (hidden state) would by itself make the
-        # predictions unstable.
-        if not has_hidden_state:
-            self._warn_of_unstable_predictions()
 
     def _require_finite_eval_loss(self) -> None:
         labels = self._first_client_labels()

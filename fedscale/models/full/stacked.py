@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 import numpy as np
 import torch
@@ -86,15 +86,6 @@ PROBE_TOKENS = 8
 
 SMALL_COHORT = 64
 """Up to this many clients, evaluation passes have a fixed size, which keeps rounding stable."""
-
-
-class _TrialBatch(NamedTuple):
-    """The few samples on which a model is tested, in two forms."""
-
-    cached: Tensor
-    """The samples as a worker caches them, which is the form that a learner's methods take."""
-    preprocessed: Tensor
-    """The samples after resizing and normalization, which is the form that the module takes."""
 
 
 class Stacked(Learner):
@@ -208,8 +199,7 @@ class Stacked(Learner):
                 failure = (
                     f"the model fails on a batch with the inputs {self._input_transform.layout}"
                 )
-            trial = _TrialBatch(cached=self.examples, preprocessed=x)
-            trial = self._wrap_in_network(module, run, trial, tuple(mask_shape))
+            trial = self._wrap_in_network(module, run, x, tuple(mask_shape))
             trial = self._choose_path(run, trial, half)
             self._probe(run, trial)
         except UnsupportedModelError as error:
@@ -284,13 +274,12 @@ class Stacked(Learner):
         return self._backbone.drawn(self._model_inputs, self.classes, self.weights, rng)
 
     def _wrap_in_network(
-        self,
-        module: torch.nn.Module,
-        run: RunSettings,
-        trial: _TrialBatch,
-        mask_shape: tuple[int, ...],
-    ) -> _TrialBatch:
-        """Create `self.network` for `module`, and return the trial batch for the further tests."""
+        self, module: torch.nn.Module, run: RunSettings, x: Tensor, mask_shape: tuple[int, ...]
+    ) -> Tensor:
+        """Create `self.network` for `module`, and return the trial batch for the further tests.
+
+        `x` holds the preprocessed trial samples. The result has them as a worker caches them.
+        """
         # `_probe` warns about weights that are kept in plain lists or attributes.
         self._unregistered_weights = (
             [] if self._backbone.pure else find_unregistered_weights(module)
@@ -299,11 +288,11 @@ class Stacked(Learner):
 
         # A text encoder is tested on shortened texts, which is faster. Token IDs are neither
         # resized nor normalized, so both forms of its samples are the same.
-        full_length = trial.preprocessed
+        trial = self.examples
+        full_length = x
         if isinstance(module, Encoder):
-            shortened = full_length[:, :PROBE_TOKENS]
-            trial = _TrialBatch(cached=shortened, preprocessed=shortened)
-        x = trial.preprocessed
+            x = full_length[:, :PROBE_TOKENS]
+            trial = x
         # `Network` runs the module on `x` to find its output layer and each client's own tensors.
         self.network = Network(
             module,
@@ -328,7 +317,7 @@ class Stacked(Learner):
         self.uncut_batches = bool(self.network._buffer_paths) or self.network.loss is not None
         return trial
 
-    def _choose_path(self, run: RunSettings, trial: _TrialBatch, half: bool) -> _TrialBatch:
+    def _choose_path(self, run: RunSettings, trial: Tensor, half: bool) -> Tensor:
         """Set up a fast path or else the plain path, and return the trial batch for that path."""
         try:
             return self._choose_fast_path(run, trial, half)
@@ -336,10 +325,10 @@ class Stacked(Learner):
             self._choose_plain_path(str(reason), half)
             return trial
 
-    def _choose_fast_path(self, run: RunSettings, trial: _TrialBatch, half: bool) -> _TrialBatch:
+    def _choose_fast_path(self, run: RunSettings, trial: Tensor, half: bool) -> Tensor:
         """Set up the fastest path that is known to be correct, and return the trial batch for it.
 
-        With feature caching, the samples' features replace both forms of the trial batch.
+        With feature caching, the samples' features replace the trial batch.
 
         Raises:
             UnknownModelError: the model needs the plain path.
@@ -350,9 +339,9 @@ class Stacked(Learner):
         if self._backbone.alone:
             raise UnknownModelError("the backbone asks for it")
 
-        findings, features = self._inspect_and_cache_features(run, trial.preprocessed)
+        findings, features = self._inspect_and_cache_features(run, self.ready(trial))
         if features is not None:
-            trial = _TrialBatch(cached=features, preprocessed=features)
+            trial = features
 
         network._uses_bfloat16 = half
         if findings.modifies_input:
@@ -360,7 +349,7 @@ class Stacked(Learner):
         self.random = findings.dropout or bool(network.lora.dropout)
         self._use_direct_passes_or_vmap(DirectPasses.choose(self, findings))
         if not self.one_by_one:  # Clients that share passes need a model that works under vmap.
-            failure = ModelProbe(self, trial.cached, trial.preprocessed).vmap_failure()
+            failure = ModelProbe(self, cached=trial, x=trial).vmap_failure()
             if failure:
                 raise UnknownModelError(f"vmap fails: {failure}")
         return trial
@@ -396,14 +385,12 @@ class Stacked(Learner):
             # On a CPU, vmap gets faster convolutions, unless the model uses LoRA or bfloat16.
             network = self.network
             has_cpu_kernels = self.device.type == "cpu" and not network._uses_lora_or_bfloat16
-            self.one_by_one = False
             self._uses_grouped_kernels = has_cpu_kernels and bool(network.convolutions)
             return
         # `direct.together` says that several clients share a forward pass, in which each trained
         # layer is a batched matrix product. This requires that all trained layers are linear. If
         # the flag is false, the clients run one after the other.
         self.one_by_one = not direct.together
-        self._uses_grouped_kernels = False
         if direct.together:
             # `PerceptronPasses` is a subclass of `DirectPasses` that computes the same results
             # faster. `of` returns None unless the model is a plain multilayer perceptron.
@@ -419,14 +406,12 @@ class Stacked(Learner):
         self.network._modifies_input = True
         self.network._uses_bfloat16 = half
 
-    def _probe(self, run: RunSettings, trial: _TrialBatch) -> None:
+    def _probe(self, run: RunSettings, trial: Tensor) -> None:
         """Test the chosen path, and add warnings about common mistakes to `self.notes`."""
         # An algorithm's own loss may train layers that the model's loss does not reach.
         own_loss = run.algorithm is not None and overrides_hook(run.algorithm, "client_update")
         warns_of_unused_layers = not own_loss
-        probe = ModelProbe(
-            self, trial.cached, trial.preprocessed, unused_layers=warns_of_unused_layers
-        )
+        probe = ModelProbe(self, cached=trial, x=trial, unused_layers=warns_of_unused_layers)
         probe.run()
         if not (run.algorithm and has_custom_hook(run.algorithm, "client_update")):
             probe._warn_of_lightning_hooks()
