@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, nullcontext
-from functools import partial
 from typing import Any
 
 import torch
@@ -21,7 +20,6 @@ from fedscale.models._modules import (
     ForwardContext,
     FrozenParameter,
     ModuleFactory,
-    is_layer,
     keep_in_eval_mode,
     share_tensors,
     use_autocast,
@@ -31,6 +29,7 @@ from fedscale.models.full._copies import copy_faithfully
 from fedscale.models.full._lora_layers import add_adapters, tensor_paths
 from fedscale.models.full._onednn import RejectFaultyKernel
 from fedscale.models.full._recent_calls import model_that_returned, record_calls_of
+from fedscale.models.full._trial_pass import record_layer_calls
 from fedscale.models.full.dropout import NoDropout, preserve_rng_state
 from fedscale.models.full.network import Network
 from fedscale.models.full.unwrapping import copy_module
@@ -69,15 +68,8 @@ class StackedModules(ModuleFactory):
     @property
     def _is_black_box(self) -> bool:
         """Whether nothing may be assumed about the model, so that no optimization is safe."""
-        # If the learner cannot batch a model, it runs one client at a time on an ordinary module.
-        # `plain_reason` is then a text that says why, and is otherwise empty.
-        reason = self.learner.plain_reason
-        if not reason:  # The learner knows the model well enough to batch the clients.
-            return False
-        if reason == "fast_paths=false":  # The user has turned the optimizations off.
-            return True
-        # A model that cannot be batched is still trusted if its backbone declares it stateless.
-        return not self.learner._backbone.pure
+        has_optimizations_off = self.learner.plain_reason == "fast_paths=false"
+        return has_optimizations_off or not self.learner._is_stateless
 
     @property
     def copyable(self) -> bool:
@@ -192,26 +184,18 @@ class StackedModules(ModuleFactory):
     @torch.no_grad()
     def _find_head(self, module: nn.Module) -> str | None:
         """Return the path of the layer that computes the prediction, or None if there is none."""
-        calls: list[tuple[str, Any]] = []  # the path and the output of each layer that has run
-
-        def record(path: str, layer: nn.Module, inputs: object, output: object) -> None:
-            calls.append((path, output))
-
-        hooks = [
-            layer.register_forward_hook(partial(record, path))
-            for path, layer in module.named_modules()
-            if path and is_layer(layer)  # It has parameters, and its children have none.
-        ]
-        with preserve_rng_state(self.learner.device):
-            outputs = self.call(module.eval(), self.inputs(self.learner.examples))
-        for hook in hooks:
-            hook.remove()
+        examples = self.learner.examples
+        with (
+            record_layer_calls(module, len(examples)) as calls,
+            preserve_rng_state(self.learner.device),
+        ):
+            outputs = self.call(module.eval(), self.inputs(examples))
         # Among several outputs, the prediction is found by its name or by its shape per sample.
         logits = select_prediction(outputs, self.learner.network.shape)
         # If the learner's model has no output layer, its variants are treated as having none too.
         if not self.learner.network._head_path:
             return None
-        return output_layer_name(calls, outputs, logits)
+        return output_layer_name(calls.outputs, outputs, logits)
 
     def _prepared(
         self, module: nn.Module, head_path: str | None, persist_buffers: bool

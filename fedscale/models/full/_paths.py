@@ -33,9 +33,8 @@ def canonical_paths(module: nn.Module) -> dict[str, str]:
     Only a tied weight has several paths. If `decoder.weight` is tied to `embedding.weight`, both
     paths map to `embedding.weight`. The path of any other parameter maps to itself.
     """
-    first_paths: dict[int, str] = {}
-    for path, parameter in module.named_parameters():
-        first_paths.setdefault(id(parameter), path)
+    # `named_parameters` lists a tied weight only under its first path.
+    first_paths = {id(parameter): path for path, parameter in module.named_parameters()}
     all_paths = module.named_parameters(remove_duplicate=False)
     return {path: first_paths[id(parameter)] for path, parameter in all_paths}
 

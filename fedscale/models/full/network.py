@@ -753,11 +753,8 @@ class Network:
             if inputs and isinstance(inputs[0], Tensor) and get_ident() == thread:
                 features.append(inputs[0])
 
-        hook = self._head_module.register_forward_pre_hook(record)
-        try:
+        with self._head_module.register_forward_pre_hook(record):
             yield features
-        finally:
-            hook.remove()
 
     def predict(self, module: nn.Module, x: Tensor) -> Tensor:
         """Run a copy of the model on a batch and return its prediction."""
