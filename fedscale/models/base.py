@@ -397,10 +397,7 @@ class BackboneWithWeights(Backbone):
 
 def _is_special_file(path: str) -> bool:
     """Return whether a path is a special file, such as a device or a pipe."""
-    try:
-        return os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
-    except ValueError:  # not a valid path
-        return False
+    return os.path.exists(path) and not (os.path.isfile(path) or os.path.isdir(path))
 
 
 class Frozen(BackboneWithWeights):

@@ -29,7 +29,7 @@ from fedscale.models.factories import make_component_class
 from fedscale.models.full.custom import ModuleBackbone
 from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.problem import Problem
-from fedscale.models.specs import VisionModelSpec, Weights
+from fedscale.models.specs import Weights
 from fedscale.part import Clients, RunSettings
 from fedscale.payload import Payload
 
@@ -46,7 +46,8 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
     # - `ModuleBackbone` trains an `nn.Module`: all its weights, only its head, or LoRA adapters.
     # They differ in the methods `unused_slots`, `initial`, `learner_key` and `learner`, for which
     # `_training_class` chooses between them. The settings `weights` and `sha256`, and the loading
-    # of the weights, always come from `Frozen`.
+    # of the weights, always come from `Frozen`. `check_data` always comes from `ModuleBackbone`,
+    # and suits prompt tuning too, because it calls `learner`.
 
     # This flag tells `ModuleBackbone`'s learner to expand grayscale images to RGB.
     coloured: ClassVar[bool] = True
@@ -97,13 +98,6 @@ class PretrainedBackbone(Frozen, ModuleBackbone):
         """Return the configuration sections to ignore: ("prompts",) unless `train=prompts`."""
         return self._training_class.unused_slots(self, run)
 
-    def check_data(self, run: RunSettings, problem: Problem) -> Any:
-        """Build the model once before training starts, to detect unsupported models or data."""
-        # `problem` holds the loaded dataset and pretrained weights. Only `ModuleBackbone` has this
-        # check, but it suits prompt tuning too: it calls `self.learner`, which builds and returns
-        # the learner for the chosen way of training.
-        return ModuleBackbone.check_data(self, run, problem)
-
     def initial(self, clients: Clients) -> Payload:
         """Return the initial values of the clients' trainable parameters."""
         return self._training_class.initial(self, clients)
@@ -121,11 +115,6 @@ class PretrainedVisionBackbone(PretrainedBackbone):
     """Start from the pretrained classifier, which must have the data's classes in their order."""
 
     @property
-    def _description(self) -> VisionModelSpec:
-        """The model's constructor, image size and normalization, and where its weights are."""
-        return self.network
-
-    @property
     def side(self) -> int:
         """The input height and width in pixels (`image_size`); 0 means the default size."""
         return self.image_size  # `Frozen` reads the image size under the name `side`.
@@ -137,7 +126,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         It is "" for the models that earlier releases read correctly.
         """
         try:
-            description = self._description
+            description = self.network
         except UnknownModelError:  # Loading the weights reports this.
             return ""
         # `legacy_normalization` is the wrong (mean, std) that those releases used, or None.
@@ -149,7 +138,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         """Return this backbone as earlier releases read it, which their saved models need."""
         if not self.correction:
             return self
-        description = self._description
+        description = self.network
         if description.legacy_normalization:
             mean, std = description.legacy_normalization
             legacy_description = replace(description, mean=mean, std=std, legacy_normalization=None)
@@ -177,7 +166,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
                 "weights use no pretrained classifier; remove this setting"
             )
         if self.image_size:
-            sizes.check_image_size(self._description, self.image_size)
+            sizes.check_image_size(self.network, self.image_size)
 
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return a key that separates the loaded weights with and without their classifier."""
@@ -203,7 +192,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         except ValueError as error:
             if error.__cause__:  # The model itself has failed, perhaps because of the image size.
                 side = backbone._input_side or _longest_side(problem)
-                sizes._check_forward_pass(self._description, side)
+                sizes._check_forward_pass(self.network, side)
             raise
         is_automatic = backbone is not self  # `sized` returns a copy only if it chooses a size.
         if warning := backbone._resizing_warning(problem, is_automatic):
@@ -216,7 +205,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         """Return a warning if a frozen layer of the head has no pretrained weights, else ""."""
         if not weights or self.train not in ("head", "lora"):
             return ""
-        hidden_tensors = head_layers(self._description).hidden_tensors
+        hidden_tensors = head_layers(self.network).hidden_tensors
         loaded = self._usable(weights)
         missing = [
             name for name in hidden_tensors if name.endswith("weight") and name not in loaded
@@ -230,9 +219,9 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
     def _usable(self, weights: Weights) -> Weights:
         """Return `weights`, without those that the release of a stored run did not load."""
-        if not self._description.legacy_head:
+        if not self.network.legacy_head:
             return weights
-        lost = head_layers(self._description).hidden_tensors
+        lost = head_layers(self.network).hidden_tensors
         return {name: value for name, value in weights.items() if name not in lost}
 
     def _resizing_warning(self, problem: Problem, is_automatic: bool) -> str:
@@ -251,9 +240,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         """Return this backbone with `image_size` chosen automatically if it is not set."""
         # `default_image_size` is 0, which keeps the model's default, except for a vision
         # transformer whose pretraining size would be too slow.
-        size = self.image_size or sizes.default_image_size(
-            self._description, _longest_side(problem)
-        )
+        size = self.image_size or sizes.default_image_size(self.network, _longest_side(problem))
         if size == self.image_size:
             return self
         return self.model_copy(update={"image_size": size})
@@ -277,27 +264,27 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         from fedscale.models import weights as weight_files
 
         if self.keep_classifier and weights:
-            for name, needed in classifier_shapes(self._description, classes).items():
+            for name, needed in classifier_shapes(self.network, classes).items():
                 if name not in weights or weights[name].shape != needed:
                     raise UnsupportedModelError(
                         f"the weights have no classifier {name} in timm's format for the data's "
                         f"{classes} classes; remove backbone.keep_classifier"
                     )
         usable = self._usable(weights)
-        return weight_files.build_trainable(self._description, classes, usable, self.image_size)
+        return weight_files.build_trainable(self.network, classes, usable, self.image_size)
 
     @property
     def _input_side(self) -> int:
         """The size in pixels to which images are resized; 0 if they keep their own."""
         # The flag `fixed` marks models, such as ViTs, that must be adapted to any size other than
         # the pretraining size.
-        description = self._description
+        description = self.network
         return self.image_size or (description.learned if description.fixed else 0)
 
     def prepare(self) -> dict[str, Any]:
         """Return the image size and normalization that the model expects."""
         # `ModuleBackbone`'s learner overrides its default image preprocessing with this dictionary.
-        description = self._description
+        description = self.network
         size = self._input_side
         return {
             "size": (size, size) if size else None,  # None keeps the size of the dataset's images.

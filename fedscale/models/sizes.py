@@ -57,6 +57,12 @@ def _is_hybrid(embedding: Any) -> bool:
     return hasattr(embedding, "feature_size")
 
 
+def _built_for(module: Any) -> Any:
+    """Return the image size of a model's patch embedding, or None if it states none."""
+    embedding = getattr(module, "patch_embed", None)
+    return getattr(embedding, "img_size", None)
+
+
 def _patch_embedding(network: VisionModelSpec) -> Any:
     """Return a vision transformer's patch embedding layer, or None for other architectures."""
     from fedscale.models.prompted.general import TRANSFORMERS
@@ -89,8 +95,7 @@ def check_image_size(network: VisionModelSpec, side: int) -> None:
 
 def _check_forward_pass(network: VisionModelSpec, side: int) -> None:
     """Raise a ValueError if the model fails on images of `side` pixels, but not at its own size."""
-    embedding = getattr(meta_model(network), "patch_embed", None)
-    built_for = getattr(embedding, "img_size", None)
+    built_for = _built_for(meta_model(network))
     own_side = built_for[0] if isinstance(built_for, tuple) else network.learned
     if side == own_side or _runs_at(network, side, resized=False):
         return
@@ -118,8 +123,7 @@ def _runs_at(network: VisionModelSpec, side: int, *, resized: bool) -> bool:
 def _set_input_size(module: Any, network: VisionModelSpec, side: int) -> None:
     """Adapt a model of the architecture `network`, in place, to images of `side` pixels."""
     resize_position_embeddings(module, side, network.antialias)
-    built_for = getattr(getattr(module, "patch_embed", None), "img_size", None)
-    if built_for == (side, side) or not hasattr(module, "set_input_size"):
+    if _built_for(module) == (side, side) or not hasattr(module, "set_input_size"):
         return
     # Resizing shrinks attention windows, so a model that takes the images as it is stays unchanged.
     if not _runs_at(network, side, resized=False):
@@ -143,15 +147,14 @@ def default_image_size(network: VisionModelSpec, data_size: int) -> int:
     from timm.models.vision_transformer import VisionTransformer
 
     module = meta_model(network)
-    embedding: Any = getattr(module, "patch_embed", None)
-    built_for = getattr(embedding, "img_size", None)
+    built_for = _built_for(module)
     if not isinstance(built_for, tuple):
         return 0
     height, width = built_for
     if height <= STANDARD_IMAGE_SIZE or not isinstance(module, VisionTransformer):
         needs_square = height != width and not _runs_at(network, network.learned, resized=False)
         return height if needs_square else 0
-    patch: int = embedding.patch_size[0]
+    patch: int = module.patch_embed.patch_size[0]
     patches_per_side = max(4, math.ceil(data_size / patch))
     return min(patches_per_side, STANDARD_IMAGE_SIZE // patch) * patch
 

@@ -91,15 +91,14 @@ def _extend_for_prompts(name: str, value: Tensor, insert_at: int, count: int) ->
     """Extend a rotary embedding or attention bias for `count` prompts at index `insert_at`."""
     if not count:
         return value
+    new_rows = value.new_zeros(*value.shape[:-2], count, value.shape[-1])
     if name == "rope":
         # A rotary embedding (…, patches, 2·e) has e sines and then e cosines for each patch token.
         # It has no rows for the tokens before the prompts, so the prompts' rows come first.
-        no_rotation = value.new_zeros(*value.shape[:-2], count, value.shape[-1])
-        no_rotation[..., value.shape[-1] // 2 :] = 1  # sin = 0 and cos = 1
-        return torch.cat([no_rotation, value], -2)
+        new_rows[..., value.shape[-1] // 2 :] = 1  # no rotation: sin = 0 and cos = 1
+        return torch.cat([new_rows, value], -2)
     # An attention bias (1, heads, tokens, tokens) gets `count` zero rows at index `insert_at`.
-    zero_rows = value.new_zeros(*value.shape[:-2], count, value.shape[-1])
-    with_rows = torch.cat([value[..., :insert_at, :], zero_rows, value[..., insert_at:, :]], -2)
+    with_rows = torch.cat([value[..., :insert_at, :], new_rows, value[..., insert_at:, :]], -2)
     # It gets the zero columns by padding the columns from `insert_at` onwards on their left.
     return torch.cat(
         [with_rows[..., :insert_at], F.pad(with_rows[..., insert_at:], (count, 0))], -1
