@@ -40,9 +40,7 @@ def encode_texts(source: LanguageModelSpec, texts: Sequence[Any], length: int) -
         return token_ids
     if source.causal:
         rows = [np.array(_text_ids(tokenizer, text), np.int64) for text in texts]
-        # `TokenizedTexts` holds all tokens in one array, and the position where each text ends.
-        ends = np.cumsum([len(row) for row in rows])
-        tokenized = tokenization.TokenizedTexts(np.concatenate(rows), ends)
+        tokenized = tokenization._concatenate_texts(rows)
     else:
         # `marked` adds an encoder's special tokens, such as [CLS] and [SEP].
         tokenized = tokenization.tokenize_texts(Texts.of(texts), tokenizer, marked=True)

@@ -10,7 +10,6 @@ folder (`repo`), whether it is `causal` or an encoder, and the contents of confi
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 from collections.abc import Mapping
 from dataclasses import replace
@@ -261,7 +260,7 @@ def load_tokenizer(source: LanguageModelSpec) -> Any:
         raise WeightsUnavailableError(
             f"{source.name}: cannot download the tokenizer: {error}"
         ) from None
-    except (OSError, ValueError, KeyError, json.JSONDecodeError) as error:
+    except (OSError, ValueError, KeyError) as error:
         reason = str(error).partition("\n")[0][:160]
         raise WeightsUnavailableError(
             f"{source.name}: cannot load the tokenizer: {reason}; download or save the "

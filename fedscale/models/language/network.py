@@ -100,12 +100,7 @@ class LanguageNetwork(nn.Module):
         """Return whether the model's logits for `hidden` differ from the output of its LM head."""
         large = 1000 * hidden  # A soft cap hardly changes small logits.
         from_head = self.model.get_output_embeddings()(large).float()
-        # The whole model runs on one dummy token. `head_input` replaces the hidden states on their
-        # way into the LM head, so the head gets `large`, as a batch of one sequence.
-        dummy = torch.ones(1, 1, dtype=torch.long, device=large.device)
-        with PassState(head_input=lambda _: large[None]).activate():
-            from_model = self.model(input_ids=dummy, use_cache=False).logits[0]
-        return not torch.equal(from_head, from_model.float())
+        return not torch.equal(from_head, self._rescaled_logits(large, head_adapters={}))
 
     def forward(self, work: Callable[[], Any]) -> Any:
         """Call the function `work`, which runs the language model, and return its result.
@@ -158,9 +153,13 @@ class LanguageNetwork(nn.Module):
             with PassState(head_adapters).activate():
                 logits: Tensor = self.model.get_output_embeddings()(hidden)
             return logits.float()
-        # Run the model on one dummy token and give its LM head `hidden` instead, so that the
-        # model's own code post-processes the logits.
+        return self._rescaled_logits(hidden, head_adapters)
+
+    def _rescaled_logits(self, hidden: Tensor, head_adapters: Mapping[str, Adapter]) -> Tensor:
+        """Return the logits of `hidden` after the model's own code has post-processed them."""
+        # The whole model runs on one dummy token. `head_input` replaces the hidden states on their
+        # way into the LM head, so the head gets `hidden`, as a batch of one sequence.
         dummy = torch.ones(1, 1, dtype=torch.long, device=hidden.device)
         with PassState(head_adapters, head_input=lambda _: hidden[None]).activate():
-            logits = self.model(input_ids=dummy, use_cache=False).logits[0]
+            logits: Tensor = self.model(input_ids=dummy, use_cache=False).logits[0]
         return logits.float()

@@ -50,6 +50,12 @@ class TokenizedTexts:
         return self.ids[start : self.ends[row]]
 
 
+def _concatenate_texts(ids_per_text: Sequence[np.ndarray]) -> TokenizedTexts:
+    """Join the token IDs of single texts into one array."""
+    ends = np.cumsum([len(ids) for ids in ids_per_text], dtype=np.int64)
+    return TokenizedTexts(np.concatenate(ids_per_text), ends)
+
+
 class Question(NamedTuple):
     """A test prompt for generation: its token IDs, its text and the reference answer."""
 
@@ -164,23 +170,19 @@ def _write_cache(path: Path, tokenized: TokenizedTexts) -> None:
 
 def tokenize_texts(texts: Texts, tokenizer: Any, marked: bool) -> TokenizedTexts:
     """Tokenize texts in batches, adding special tokens if `marked` is true."""
-
-    def read() -> Iterator[np.ndarray]:
-        os.environ.setdefault("TOKENIZERS_PARALLELISM", "true")  # avoids a warning about forking
-        # One counter increases every `BATCH_SIZE` texts, and the other every `MAX_EXAMPLE_BYTES`
-        # bytes. A new batch starts wherever either increases, which is where their sum changes.
-        by_count = np.arange(len(texts)) // BATCH_SIZE
-        by_bytes = texts.ends // MAX_EXAMPLE_BYTES
-        batch_starts = np.flatnonzero(np.diff(by_count + by_bytes)) + 1
-        for indices in np.split(np.arange(len(texts)), batch_starts):
-            batch = [texts[index] for index in indices]
-            for ids in tokenizer(batch, add_special_tokens=marked)["input_ids"]:
-                yield np.array(ids, np.int32)
-
     _check_sizes(texts)
-    ids_per_text = [*read()]
-    ends = np.cumsum([len(ids) for ids in ids_per_text], dtype=np.int64)
-    return TokenizedTexts(np.concatenate(ids_per_text), ends)
+    os.environ.setdefault("TOKENIZERS_PARALLELISM", "true")  # avoids a warning about forking
+    # One counter increases every `BATCH_SIZE` texts, and the other every `MAX_EXAMPLE_BYTES` bytes.
+    # A new batch starts wherever either increases, which is where their sum changes.
+    by_count = np.arange(len(texts)) // BATCH_SIZE
+    by_bytes = texts.ends // MAX_EXAMPLE_BYTES
+    batch_starts = np.flatnonzero(np.diff(by_count + by_bytes)) + 1
+    ids_per_text = []
+    for indices in np.split(np.arange(len(texts)), batch_starts):
+        batch = [texts[index] for index in indices]
+        for ids in tokenizer(batch, add_special_tokens=marked)["input_ids"]:
+            ids_per_text.append(np.array(ids, np.int32))
+    return _concatenate_texts(ids_per_text)
 
 
 def _check_sizes(texts: Any) -> None:
@@ -264,9 +266,7 @@ def encode_pairs(
             # `TOKEN_FLAG` exceeds every token ID. Adding it to the tokens of the second text
             # lets one array hold both the token IDs and the token type IDs.
             ids_per_pair.append(np.array(ids, np.int64) + TOKEN_FLAG * (np.array(segments) == 1))
-    tokens = TokenizedTexts(
-        np.concatenate(ids_per_pair), np.cumsum([len(pair_ids) for pair_ids in ids_per_pair])
-    )
+    tokens = _concatenate_texts(ids_per_pair)
     return pad_and_truncate(tokens, length, separator_id(tokenizer)), num_truncated
 
 
