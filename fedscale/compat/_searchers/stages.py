@@ -9,12 +9,11 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ray.tune.search import Searcher
-
+from fedscale.compat._searchers.base import SweepSearcher
 from fedscale.config import RunConfig
 
 
-class BatchSearcher(Searcher):
+class BatchSearcher(SweepSearcher):
     """A Ray Tune searcher that starts a batch of runs only after the previous batch has ended.
 
     The choice of the next batch therefore does not depend on which runs finish first. A grid is a
@@ -33,14 +32,6 @@ class BatchSearcher(Searcher):
         self.following = following
         self.trials: set[str] = set()
         """IDs of the running trials."""
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Return an empty state for Ray Tune to pickle; sweeps resume from their saved results."""
-        return {}
-
-    def set_search_properties(self, *_: Any, **__: Any) -> bool:
-        """Return True to accept any metric and mode from Ray Tune; this searcher uses neither."""
-        return True
 
     def suggest(self, trial_id: str) -> Any:
         """Give Ray Tune the configuration of the next run.
@@ -61,9 +52,3 @@ class BatchSearcher(Searcher):
     ) -> None:
         """Mark a trial as finished, whether it succeeded or failed."""
         self.trials.discard(trial_id)
-
-    def save(self, checkpoint_path: str) -> None:
-        """Do nothing when Ray Tune checkpoints; sweeps resume from their saved results."""
-
-    def restore(self, checkpoint_path: str) -> None:
-        """Ignore Tune's checkpoint; sweeps resume from their saved results."""

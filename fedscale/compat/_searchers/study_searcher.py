@@ -9,14 +9,13 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from ray.tune.search import Searcher
-
+from fedscale.compat._searchers.base import SweepSearcher
 from fedscale.config import RunConfig
 from fedscale.sweep.search import Study
 from fedscale.sweep.suggestions import Point
 
 
-class StudySearcher(Searcher):
+class StudySearcher(SweepSearcher):
     """Ray Tune searcher that gets hyperparameters from an Optuna `Study` and reports scores."""
 
     def __init__(
@@ -41,17 +40,6 @@ class StudySearcher(Searcher):
         self.width = width
         self.numbers: dict[str, int] = {}
         """The study's number of each running trial, by Ray Tune's trial ID."""
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Give Ray Tune an empty state to pickle when it checkpoints this searcher.
-
-        No state is needed because the search resumes from its history in the results folder.
-        """
-        return {}
-
-    def set_search_properties(self, *_: Any, **__: Any) -> bool:
-        """Return True to accept Ray Tune's metric and mode, which the study already has."""
-        return True
 
     def suggest(self, trial_id: str) -> Any:
         """Give Ray Tune the run configurations of the next trial, one per seed.
@@ -88,9 +76,3 @@ class StudySearcher(Searcher):
         # A result is not `conclusive` after an infrastructure failure, such as a dead worker.
         if result.get("done") and result["conclusive"]:
             self.study.tell(number, float(result["score"]))
-
-    def save(self, checkpoint_path: str) -> None:
-        """Do nothing when Ray Tune checkpoints; the search saves its own log after every event."""
-
-    def restore(self, checkpoint_path: str) -> None:
-        """Do nothing when Ray Tune restores; the search resumes from its own event log."""

@@ -13,13 +13,12 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ray.tune.search import Searcher
-
+from fedscale.compat._searchers.base import SweepSearcher
 from fedscale.config import RunConfig
 from fedscale.sweep.tuning_plan import Search
 
 
-class TuningSearcher(Searcher):
+class TuningSearcher(SweepSearcher):
     """A Ray Tune searcher that runs several independent Optuna searches side by side.
 
     The initial random trials of a search run in parallel. Each later trial (with pruning, every
@@ -42,14 +41,6 @@ class TuningSearcher(Searcher):
         self.prepare = prepare
         self.running: dict[str, tuple[Search, int]] = {}
         """The search and trial index of each running trial, by trial ID."""
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Return an empty state for Ray Tune to pickle; the searches resume from their own logs."""
-        return {}
-
-    def set_search_properties(self, *_: Any, **__: Any) -> bool:
-        """Return True to accept Ray Tune's metric and mode, which the searches already have."""
-        return True
 
     def suggest(self, trial_id: str) -> Any:
         """Give Ray Tune the run configurations of the next tuning trial, one per seed.
@@ -105,9 +96,3 @@ class TuningSearcher(Searcher):
         if result.get("done") and result["conclusive"]:
             search, number = trial
             search.study.tell(number, float(result["score"]))
-
-    def save(self, checkpoint_path: str) -> None:
-        """Do nothing when Ray Tune checkpoints; each search saves its own log after every event."""
-
-    def restore(self, checkpoint_path: str) -> None:
-        """Do nothing when Ray Tune restores; each search resumes from its own event log."""
