@@ -38,6 +38,7 @@ from fedscale.engine.errors import ComponentError, DenseLayoutError, describe_ex
 from fedscale.engine.hooks import undeclared_parts
 from fedscale.local.clients import Clients
 from fedscale.machine import is_out_of_memory
+from fedscale.models.full.dropout import rng_state
 from fedscale.part import Part, has_custom_hook
 from fedscale.payload import Payload
 from fedscale.regimes.asynchronous import AsyncServer
@@ -150,7 +151,5 @@ def _invoke_with_proxy(
 
 def _generator_states(device: torch.device) -> tuple[Any, ...]:
     """Return the states of Python's, PyTorch's and NumPy's generators, comparable with `==`."""
-    states: list[Any] = [torch.get_rng_state(), *np.random.get_state()]
-    if device.type == "cuda":
-        states.append(torch.cuda.get_rng_state(device))
-    return random.getstate(), *(np.asarray(state).tobytes() for state in states)
+    _, numpy_key, *numpy_position = np.random.get_state()
+    return rng_state(device), random.getstate(), np.asarray(numpy_key).tobytes(), numpy_position
