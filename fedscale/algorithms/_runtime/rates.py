@@ -28,7 +28,7 @@ def current_rates(run: RunSettings, step: Step, names: Sequence[str]) -> dict[st
 
 
 def is_earlier_rate(run: RunSettings, step: Step, rate: float) -> bool:
-    """Return whether `rate` is the general learning rate of an earlier round, but not of this."""
+    """Return whether `rate` is the general learning rate of an earlier round."""
     current_period = step.cycle or step.round  # The rate is constant within a period.
     # `learning_rates` returns the rate of the period that it is given only if the step's cycle
     # is 0. Otherwise, it would return the current cycle's rate for every period.
@@ -37,8 +37,7 @@ def is_earlier_rate(run: RunSettings, step: Step, rate: float) -> bool:
         learning_rates(run.local, [ORDINARY_WEIGHT], period, inputs)[ORDINARY_WEIGHT]
         for period in range(1, current_period)
     )
-    current_rate = current_rates(run, step, [ORDINARY_WEIGHT])[ORDINARY_WEIGHT]
-    return rate != current_rate and rate in earlier_rates
+    return rate in earlier_rates
 
 
 class _RateInputs(NamedTuple):

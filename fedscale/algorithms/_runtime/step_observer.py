@@ -15,7 +15,7 @@ from fedscale.algorithms._runtime.effort import SCHEDULE, WEIGHT_DECAY
 from fedscale.algorithms._runtime.environment import Environment
 from fedscale.algorithms._runtime.opacus_use import record_step
 from fedscale.algorithms._runtime.parties import Party
-from fedscale.algorithms._runtime.rates import ORDINARY_WEIGHT, current_rates, is_earlier_rate
+from fedscale.algorithms._runtime.rates import is_earlier_rate
 
 
 class StepObserver:
@@ -95,13 +95,7 @@ class StepObserver:
         0.05 (`built_rate`), and then calls `load_state_dict` to recover its momentum from round 1.
         That also restores the old rate, so the step uses 0.1 (`used_rate`).
         """
-        step = party._step
-        scheduled_rate = current_rates(self.run, step, [ORDINARY_WEIGHT])[ORDINARY_WEIGHT]
-        was_built_on_schedule = built_rate == scheduled_rate
-        if (
-            was_built_on_schedule
-            and used_rate is not None
-            and is_earlier_rate(self.run, step, used_rate)
-        ):
+        was_built_on_schedule = built_rate == party._scheduled_rate()
+        if was_built_on_schedule and is_earlier_rate(self.run, party._step, used_rate):
             # The run warns the user about the conditions in the set `violated`.
             party._activity.effort.violated.add(SCHEDULE)
