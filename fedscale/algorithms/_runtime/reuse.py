@@ -71,21 +71,15 @@ class _LayerRecord(NamedTuple):
     """A copy of `vars(layer)`, in which each tensor is wrapped in a `_Same`."""
 
 
-class _TensorFlags(NamedTuple):
+class _TensorRecord(NamedTuple):
     """A tensor of a layer, and the properties that it had when the module was new."""
 
     tensor: Tensor
     requires_grad: bool
     attributes: dict[str, Any]
     """A copy of the Python attributes that were set on the tensor."""
-
-
-class _TensorMemory(NamedTuple):
-    """A tensor of a layer, and the memory that it used when the module was new."""
-
-    tensor: Tensor
     memory: Tensor
-    """The original `tensor.data`, which refers to that memory without copying it."""
+    """The original `tensor.data`, which refers to its memory without copying it."""
 
 
 class _Snapshot:
@@ -103,15 +97,11 @@ class _Snapshot:
             for layer in module.modules()
         ]
         # A `FrozenParameter` is shared by all copies of the model, so it is never restored.
-        own_tensors = [
-            tensor for tensor in self._found_tensors.values() if type(tensor) is not FrozenParameter
+        self.tensors = [
+            _TensorRecord(tensor, tensor.requires_grad, {**vars(tensor)}, memory=tensor.data)
+            for tensor in self._found_tensors.values()
+            if type(tensor) is not FrozenParameter
         ]
-        self.flags = [
-            _TensorFlags(tensor, tensor.requires_grad, {**vars(tensor)}) for tensor in own_tensors
-        ]
-        self.memory_records = {
-            id(tensor): _TensorMemory(tensor, memory=tensor.data) for tensor in own_tensors
-        }
 
     def _record_items(self, items: dict[Any, Any]) -> dict[Any, Any]:
         return {key: self._record(item) for key, item in items.items()}
@@ -157,7 +147,7 @@ class _Snapshot:
                 # An attribute has been replaced by a tensor or an array, for which the comparison
                 # has no single truth value.
                 return False
-        for tensor, requires_grad, attributes in self.flags:
+        for tensor, requires_grad, attributes, _ in self.tensors:
             has_hooks = tensor._backward_hooks or tensor._post_accumulate_grad_hooks
             if has_hooks or tensor.requires_grad != requires_grad or vars(tensor) != attributes:
                 return False
@@ -236,9 +226,7 @@ class ReusedModule:
         call. The unstored ones, such as non-persistent buffers, are reset to their initial values.
         """
         state = module.state_dict(keep_vars=True)
-        memory_by_id = {
-            tensor_id: record.memory for tensor_id, record in snapshot.memory_records.items()
-        }
+        memory_by_id = {id(record.tensor): record.memory for record in snapshot.tensors}
         # `factory.keys` maps the name of each entry to its key in the state dict.
         self._stored_entries = [
             _Entry(name, key, state[key], memory=memory_by_id.pop(id(state[key])))
@@ -262,7 +250,7 @@ class ReusedModule:
         for layer_record in snapshot.layers:
             vars(layer_record.layer)["training"] = training and layer_record.was_training
         # A hook may have pointed a tensor to other memory, as `vector_to_parameters` does.
-        for tensor, original_memory in snapshot.memory_records.values():
+        for tensor, _, _, original_memory in snapshot.tensors:
             tensor.grad = None
             tensor.data = original_memory
         # The entries get this call's weights, and the unstored tensors get their initial values.
