@@ -163,9 +163,8 @@ class OutcomeChecker:
         if client._activity.checks_mistakes:
             keep_largest(self.seen.trained, self.changes(model.state_dict()))
 
-        if is_kept:  # The whole model is preserved, so no training can be lost.
-            self.seen.kept.add(client.round)
-        elif self._discards_training(client, model, received, sent, other_values):
+        # No training can be lost if the whole model is kept.
+        if not is_kept and self._discards_training(client, model, received, sent, other_values):
             self.seen.discarded.add(client.round)
         else:
             self.seen.kept.add(client.round)
