@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from fedscale.compat import settings
+from fedscale.compat._mappings import without
 
 if TYPE_CHECKING:
     from fedscale.config import RunConfig
@@ -36,9 +37,7 @@ def translate_overrides(overrides: _Overrides, run: RunConfig) -> dict[str, Any]
     # are exempt from renaming if the current one is meant.
     exempt_keys = settings.REUSED if _means_server_optimizer(overrides, run) else ()
     # `translate_keys` renames old keys, such as `local.momentum` to `optimizer.momentum`.
-    renamed = settings.translate_keys(
-        {key: overrides[key] for key in overrides if key not in exempt_keys}
-    )
+    renamed = settings.translate_keys(without(overrides, *exempt_keys))
     renamed |= {key: overrides[key] for key in exempt_keys if key in overrides}
     # The remaining keys kept their names, but used to select or configure another component.
     with_prompts = _translate_prompts(renamed, run)
@@ -84,13 +83,13 @@ def _translate_prompts(overrides: dict[str, Any], run: RunConfig) -> dict[str, A
         # `prompts.init` used to set the initialization of models without prompts too.
         if "prompts.init" in overrides:
             init = overrides["prompts.init"]
-            return _without(overrides, "prompts.init") | {"backbone.init": init}
+            return without(overrides, "prompts.init") | {"backbone.init": init}
         return overrides
     if "prompts.pool" not in overrides or "prompts.name" in overrides:
         return overrides
     # The pool size used to choose the kind of prompts too, and 0 meant that all prompts are used.
     if int(overrides["prompts.pool"]) == 0:
-        return _without(overrides, "prompts.pool") | {"prompts.name": "all"}
+        return without(overrides, "prompts.pool") | {"prompts.name": "all"}
     if run.prompts.key == "batch_pool":  # This is already a kind of pool, and is kept.
         return overrides
     return overrides | {"prompts.name": "pool"}
@@ -108,7 +107,7 @@ def _translate_mu(overrides: dict[str, Any], run: RunConfig) -> dict[str, Any]:
         proximal_parameters = "prompts" if run.prompts else "all"
         return overrides | {"local.name": "fedprox", "local.on": proximal_parameters}
     is_plain_training = run.local.display_name == "train"  # This is what mu=0 used to mean.
-    return _without(overrides, "local.mu") if is_plain_training else overrides
+    return without(overrides, "local.mu") if is_plain_training else overrides
 
 
 def _translate_mixed_optimizer(
@@ -133,12 +132,8 @@ def _translate_mixed_optimizer(
     if "local.optimizer" in as_written and overrides.get("optimizer.name") == "sgd":
         # local.optimizer=sgd alone leaves the run in the first row. Its literal translation,
         # optimizer.name=sgd, would lead to the second row, so it is removed.
-        return _without(overrides, "optimizer.name")
+        return without(overrides, "optimizer.name")
     return overrides
-
-
-def _without(overrides: _Overrides, removed_key: str) -> dict[str, Any]:
-    return {key: value for key, value in overrides.items() if key != removed_key}
 
 
 def renaming_notes(overrides: _Overrides) -> list[str]:

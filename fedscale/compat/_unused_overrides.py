@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from fedscale.compat import settings
+from fedscale.compat._mappings import without
 from fedscale.compat.decorators import warn_once
 from fedscale.part import ConfigError
 
@@ -76,7 +77,7 @@ def _build_without_diagnostics(make: MakeRun, changes: _Overrides) -> tuple[RunC
     such bound, `make` raises an error for this setting, even if it may skip unused overrides.
     """
     unused_keys = ["diagnostics"]
-    other_changes = {key: value for key, value in changes.items() if key != "diagnostics"}
+    other_changes = without(changes, "diagnostics")
     return make(other_changes, unused_keys), unused_keys
 
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedscale.compat import clusters, settings
+from fedscale.compat._mappings import without
 from fedscale.compat._old_overrides import is_legacy_key, renaming_notes, translate_overrides
 from fedscale.compat._unused_overrides import MakeRun, build_leniently
 from fedscale.compat.aliases import resolve_old_name
@@ -160,9 +161,7 @@ def upgrade_configuration(tree: Settings) -> RunConfig:
     # The method and the scale are passed to `preset` separately, and the other two are dropped.
     skipped = ("method", "scale", "cpus_per_worker", "backbone.sha256")
     flat = dict(settings.leaves(tree))  # the settings by dotted key
-    translated = settings.translate_keys(
-        {key: value for key, value in flat.items() if key not in skipped}
-    )
+    translated = settings.translate_keys(without(flat, *skipped))
     # Current presets may evaluate on a subset of the test set, decay the learning rate, or limit
     # the number of local steps. These values turn all three off, unless the old settings use them.
     complete = {"data.eval_size": 0, "local.decay": 1.0, "local.steps": 0} | translated
@@ -322,7 +321,7 @@ def load(original: Any, *args: Any, **kwargs: Any) -> Any:
     # 2. Load the table with the other filters, translated if they may have old names or values.
     keys_to_translate = {*settings.RENAMED, *settings.OLD_SELECTORS, *SPELLINGS}
     if derived_filters or where.keys() & keys_to_translate:
-        stored_filters = {key: value for key, value in where.items() if key not in derived_filters}
+        stored_filters = without(where, *derived_filters)
         args = args[:2]  # The new `where` is passed by keyword instead of by position.
         kwargs = {**kwargs, "where": _translate_filter(stored_filters)}
     loaded = original(*args, **kwargs)

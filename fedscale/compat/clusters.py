@@ -24,6 +24,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from fedscale.compat._mappings import without
 from fedscale.part import ConfigError, Part
 
 _REMOVED_SETTINGS = ("rule", "accept")
@@ -127,7 +128,7 @@ def translate_overrides(own: Mapping[str, Any], settings: Mapping[str, Any]) -> 
     translated = to_current_settings(complete_old_settings)
     if translated is None:
         return {**settings}
-    others = {name: value for name, value in settings.items() if name not in OLD_SETTINGS}
+    others = without(settings, *OLD_SETTINGS)
     return others | translated
 
 

@@ -28,6 +28,7 @@ from contextlib import suppress
 from itertools import combinations, product
 from typing import Any, NamedTuple
 
+from fedscale.compat._mappings import without
 from fedscale.compat._source_hash import source_hash
 from fedscale.compat.suspect_runs import reuse_warnings
 from fedscale.config.run import RunConfig, run_id_of
@@ -144,7 +145,7 @@ def _older_ids(run: RunConfig, tries_source_hashes: bool) -> Iterator[_OlderId]:
         if fix_labels:
             # Without a correction, a component has either no label or an empty one.
             emptied = older_content | dict.fromkeys(fix_labels, "")
-            for before_fixes in (_without(older_content, fix_labels), emptied):
+            for before_fixes in (without(older_content, *fix_labels), emptied):
                 yield _OlderId(run_id_of(before_fixes), old_defaults, predates_fix=True)
 
 
@@ -207,11 +208,7 @@ def _with_old_defaults(content: _Content, defaults: dict[str, Any]) -> _Content:
     which gives the earlier behaviour. For example, data.scale=none removes the entry `data.scale`.
     """
     neutral_keys = {key for key, value in defaults.items() if NEUTRAL_VALUES.get(key) == value}
-    return _without(content | defaults, neutral_keys)
-
-
-def _without(content: _Content, keys: Collection[str]) -> _Content:
-    return {key: value for key, value in content.items() if key not in keys}
+    return without(content | defaults, *neutral_keys)
 
 
 def _is_equivalent(run: RunConfig, defaults: dict[str, Any]) -> bool:

@@ -23,6 +23,7 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 
 from fedscale.compat import clusters, settings
+from fedscale.compat._mappings import without
 from fedscale.compat._old_columns import translate_columns
 from fedscale.compat.calls import upgrade_configuration
 from fedscale.compat.older_runs import match_older_runs
@@ -239,9 +240,7 @@ def _upgrade_search(search: Mapping[str, Any]) -> dict[str, Any]:
         return dict(search)
     stored_settings = search["about"]  # those of the search and those of its runs
     search_keys = ("metric", "seeds", "mode", "space")
-    run = upgrade_configuration(
-        {key: value for key, value in stored_settings.items() if key not in search_keys}
-    )
+    run = upgrade_configuration(without(stored_settings, *search_keys))
     space = {settings.current_key(key): axis for key, axis in stored_settings["space"].items()}
     # An "ask" event holds the hyperparameters that were proposed for a trial.
     events = [
