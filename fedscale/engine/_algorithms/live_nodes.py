@@ -187,8 +187,8 @@ class LiveNodes:
 
     def save(self) -> None:
         """Write all that the round has changed to the store."""
-        # `layout.block` splits the matrix into the model's named tensors, with one row per node.
-        block = self.layout.block(self.weights.cpu().numpy())
+        # `layout.entries` splits the matrix into the model's named tensors, with one row per node.
+        block = blocks.arrays(self.layout.entries(self.weights.cpu()))
         masks = []
         for node in self.nodes.values():
             sent_names = set(node.message.sent_names)

@@ -54,26 +54,18 @@ class FlatLayout:
         ordered_keys = models.with_frozen(placeholder_state, ())
         self.keys = {key: name_and_dtype[key] for key in ordered_keys}
 
-    def block(self, matrix: np.ndarray) -> Block:
-        """Split a matrix with one model per row into a `Block`, without copying it.
-
-        A `Block` maps each tensor's name to an array of shape (models, *shape of the tensor).
-        """
-        parts = np.split(matrix, np.cumsum(self.sizes[:-1], dtype=int), axis=1)
-        named = zip(self.names, parts, self.shapes, strict=True)
-        return {name: part.reshape(len(matrix), *shape) for name, part, shape in named}
-
-    def entries(self, matrix: Tensor) -> dict[str, Tensor]:
-        """Split a matrix on the device in the same way as `block` does."""
-        named = zip(self.names, matrix.split(self.sizes, dim=1), self.shapes, strict=True)
-        return {name: part.view(len(matrix), *shape) for name, part, shape in named}
+    def entries(self, models: Tensor) -> dict[str, Tensor]:
+        """Split a vector, or a matrix with one model per row, into views of its tensors by name."""
+        leading_shape = models.shape[:-1]
+        named = zip(self.names, models.split(self.sizes, dim=-1), self.shapes, strict=True)
+        return {name: part.view(leading_shape + shape) for name, part, shape in named}
 
     def matrix(self, block: Block, count: int) -> Tensor:
         """Return the stored models of `count` nodes as the rows of a new matrix on the device."""
-        matrix = np.empty((count, sum(self.sizes)), np.float32)
-        for name, columns in self.block(matrix).items():
-            columns[:] = block[name]  # Writing to these views fills `matrix`.
-        return torch.from_numpy(matrix).to(self.models.device, non_blocking=True)
+        matrix = torch.from_numpy(np.empty((count, sum(self.sizes)), np.float32))
+        for name, columns in self.entries(matrix).items():
+            columns.numpy()[:] = block[name]  # Writing to these views fills `matrix`.
+        return matrix.to(self.models.device, non_blocking=True)
 
 
 class FlatModel:
@@ -86,9 +78,7 @@ class FlatModel:
     @cached_property
     def entries(self) -> dict[str, Tensor]:
         """The model's tensors by name, as views of the vector."""
-        layout = self.layout
-        named = zip(layout.names, self.vector.split(layout.sizes), layout.shapes, strict=True)
-        return {name: part.view(shape) for name, part, shape in named}
+        return self.layout.entries(self.vector)
 
     @cached_property
     def state_dict(self) -> dict[str, Tensor]:
