@@ -18,7 +18,6 @@ a Python value such as `server.state` is one entry whose rows hold its encoded b
 from __future__ import annotations
 
 import cmath
-from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -173,8 +172,9 @@ class _CustomAggregation:
             # An optimizer that the hook creates resumes from this state. A `Server` refuses
             # assignments to its private attributes, so they go through `vars`.
             vars(server)["_optimizer_states"] = self.codec.decode(old_rows[NODE_OPTIMIZERS])
-        super_calls = self._call_hook(server, receiver_row, receiver_id, updates)
-        self._check_aggregation(super_calls.mixing_weights, has_models)
+        mixing_weights = MixingWeights(updates)
+        super_rows = self._call_hook(server, receiver_row, receiver_id, updates, mixing_weights)
+        self._check_aggregation(mixing_weights, has_models)
 
         # A central server normally has a single row, that of client 0. If a custom component needs
         # all clients at once, every client has a row and repeats the server's work. The logs and
@@ -194,22 +194,31 @@ class _CustomAggregation:
             )
         if has_models and not state_rows and self._ignored_its_senders(receiver_row, model_rows):
             runner.context.warnings.add(advice.UNCHANGED_SERVER)
-        return (
-            super_calls.changed | model_rows | state_rows | self._optimizer_states_to_store(server)
-        )
+        return super_rows | model_rows | state_rows | self._optimizer_states_to_store(server)
 
     def _call_hook(
-        self, server: Server, receiver_row: int, receiver_id: int, updates: list[Update]
-    ) -> _SuperCalls:
-        """Call `aggregate(server, updates)`, and return what its calls of `super()` have done."""
-        super_calls = _SuperCalls(
-            self.default_aggregation, server, receiver_row, MixingWeights(updates), changed={}
-        )
-        vars(server)["_aggregate"] = super_calls.aggregate  # `Algorithm.aggregate` calls it.
+        self,
+        server: Server,
+        receiver_row: int,
+        receiver_id: int,
+        updates: list[Update],
+        mixing_weights: MixingWeights,
+    ) -> Entries:
+        """Call `aggregate(server, updates)`, and return the rows that `super()` has changed."""
+        changed: Entries = {}
+
+        def default_aggregate(chosen: list[Update]) -> None:
+            """Load the aggregate of the updates that the hook has chosen into `server.model`."""
+            with server._activity.uncounted():  # The run's own rule takes no simulated time.
+                merged = self.default_aggregation.apply(server, receiver_row, chosen, changed)
+            changed.update(merged)
+            mixing_weights.record_default_aggregation(chosen)
+
+        vars(server)["_aggregate"] = default_aggregate  # `Algorithm.aggregate` calls it.
         with self.runner.counting_operations(server):  # Simulated time needs the hook's FLOPs.
             self.hooks.call("aggregate", server, receiver_id, updates)
         del vars(server)["_aggregate"]  # The reference cycle would keep the model alive.
-        return super_calls
+        return changed
 
     def _check_aggregation(self, mixing_weights: MixingWeights, has_models: bool) -> None:
         """Reject a hook that has skipped the run's aggregation, and note if it has reweighted."""
@@ -279,30 +288,6 @@ class _CustomAggregation:
                 raise not_finite_error(
                     self.runner.algorithm, "aggregate", self.neighbourhood.step.round
                 )
-
-
-@dataclass
-class _SuperCalls:
-    """Serves and records the calls of `super().aggregate()` in one receiver's hook.
-
-    Attributes:
-        changed: the receiver's rows of the entries that these calls have changed.
-        mixing_weights: records the weights that each call has used.
-    """
-
-    aggregation: DefaultAggregation
-    server: Server
-    receiver_row: int
-    mixing_weights: MixingWeights
-    changed: Entries
-
-    def aggregate(self, updates: list[Update]) -> None:
-        """Load the aggregate of the `updates` that the hook has chosen into `server.model`."""
-        with self.server._activity.uncounted():  # The run's own rule takes no simulated time.
-            self.changed.update(
-                self.aggregation.apply(self.server, self.receiver_row, updates, self.changed)
-            )
-        self.mixing_weights.record_default_aggregation(updates)
 
 
 def _stacked_state(name: str, changed_by_receiver: list[Entries], old: Tensor | None) -> Tensor:
