@@ -286,7 +286,7 @@ class ClientUpdates:
         runner = self.runner
 
         # 1. Store the update. `sent_weights` is its state dict.
-        sent_weights = self._store_update(call, client, update, call.stored_weights)
+        sent_weights = self._store_update(call, client, update)
         # The client's change counts from `result.start`. That stays the stored model, unless the
         # algorithm itself decides both what is sent and how the updates are combined.
         if runner.has_custom_broadcast and runner.has_custom_aggregate:
@@ -302,7 +302,7 @@ class ClientUpdates:
 
         # 3. Store what stays on the client, and its loss and costs.
         self._store_state(call, client, received_weights)
-        self._store_measurements(call.result, client)
+        self._store_measurements(call, client)
 
         # 4. Check that the training takes effect.
         check_training_is_used(runner, call, client, update, received_weights, sent_weights)
@@ -378,18 +378,14 @@ class ClientUpdates:
             return self.hooks.call("client_update", client, call.id, message)
 
     def _store_update(
-        self,
-        call: ClientCall,
-        client: Client,
-        update: Mapping[Any, Any],
-        stored_weights: Mapping[str, Tensor],
+        self, call: ClientCall, client: Client, update: Mapping[Any, Any]
     ) -> dict[str, Tensor]:
         """Check and store an update; return the state dict of its "model".
 
-        The tensors of that state dict must have the same shapes as those in `stored_weights`.
+        The tensors of that state dict must have the shapes of those in `call.stored_weights`.
         """
         result = call.result
-        checked = check_update(self.runner, client, update, stored_weights)
+        checked = check_update(self.runner, client, update, call.stored_weights)
         # This copies the model to the client's row of `new_models`, and returns views of that row.
         call.sent_tensors = self.models.write(
             checked.model,
@@ -474,8 +470,9 @@ class ClientUpdates:
         # list, and so on.
         return list(current.values())
 
-    def _store_measurements(self, result: LocalResult, client: Client) -> None:
+    def _store_measurements(self, call: ClientCall, client: Client) -> None:
         """Store a client's loss, logs and costs."""
+        result = call.result
         activity = client._activity
         loss, mean_logs = activity.loss_and_logs()  # The logs are averaged by name over this call.
         result.has_loss = loss is not None
@@ -485,7 +482,8 @@ class ClientUpdates:
             # The entry LOGS keeps the last value that was logged under each of these names.
             latest = {name: value for name, value in activity.latest().items() if name in mean_logs}
             if self.step._position.exchanges > 1:  # Each exchange may log under other names.
-                latest = self._stored_logs(client.id) | latest
+                stored = call.block.get(LOGS, EMPTY)  # `EMPTY` decodes to {}.
+                latest = self.codec.decode(stored) | latest
             result.changed[LOGS], _ = self.codec.encode("client_update", latest, "the log")
 
         result.steps = activity.gradient_steps
@@ -495,15 +493,6 @@ class ClientUpdates:
         if self.run.devices is not None:  # The run simulates the time that devices take.
             # The simulated clock multiplies the duration of an ordinary local update by `fits`.
             result.fits = self._relative_work(client)
-
-    def _stored_logs(self, client_id: int) -> dict[str, float]:
-        """Return the values that a client logged when it last trained."""
-        rows = self.block.get(LOGS, EMPTY)  # `EMPTY` is a single row that decodes to {}.
-        has_row_per_client = len(rows) > 1  # A single row is shared by all clients.
-        if has_row_per_client:
-            rows = rows[self.ids == client_id]
-        logs: dict[str, float] = self.codec.decode(rows)
-        return logs
 
     def _relative_work(self, client: Client) -> float:
         """Return a client's computation as a multiple of one ordinary local update.
