@@ -34,7 +34,7 @@ from fedscale.engine._algorithms.updates import CheckedUpdate, check_update
 from fedscale.engine._local_result import check_finite
 from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError, error_context, failure_text
 from fedscale.engine.rows import StageReport
-from fedscale.engine.traffic import Traffic
+from fedscale.engine.traffic import Links, Traffic
 from fedscale.steps.step import Step
 
 
@@ -126,8 +126,7 @@ class LiveTraining:
         outgoing = node.message
         self.clients[node.id] = client
         if outgoing.has_trained:  # Only the weights differ from those of its previous message.
-            update = CheckedUpdate(model={}, correction_bytes=outgoing.correction_bytes)
-            self._count_bytes(node, update, num_receivers)
+            self._count_bytes(node, num_receivers, outgoing.correction_bytes)
             return
         weights = runner.models.factory.to_state(outgoing.model.entries)
         batched_training.prepare_mistake_checks(runner, client, weights)
@@ -144,9 +143,7 @@ class LiveTraining:
         # The node therefore sends the same tensors as last time, with their current values. Both
         # models are stored as one flat `vector`.
         outgoing.model.vector.copy_(node.weights.vector)
-        # `_count_bytes` always counts those tensors, and adds an update's further bytes to them.
-        update_without_further_bytes = CheckedUpdate(model={})
-        self._count_bytes(node, update_without_further_bytes, num_receivers)
+        self._count_bytes(node, num_receivers, correction_bytes=0)
 
     def _train(self, node: Node, num_receivers: int) -> None:
         """Call `client_update` for a node, and make the result the node's outgoing message."""
@@ -192,7 +189,9 @@ class LiveTraining:
         # `has_state` says that the hook has used `client.state` and left it non-empty.
         has_state = live.keep_state("client_update", client)
         live.keep_optimizer_states("client_update", client, node.kept[OPTIMIZERS])
-        has_new_size_key = self._count_bytes(node, update, num_receivers)
+        has_new_size_key = self._count_bytes(
+            node, num_receivers, update.correction_bytes, update.links
+        )
 
         # Look for mistakes. Doing so after every mini-batch would be slow, so only two kinds of
         # call are checked:
@@ -231,7 +230,9 @@ class LiveTraining:
         if update.packed_items and self.runner.has_custom_aggregate:  # Nothing else reads them.
             outgoing.packed_items = update.packed_items.copy()
 
-    def _count_bytes(self, node: Node, update: CheckedUpdate, num_receivers: int) -> bool:
+    def _count_bytes(
+        self, node: Node, num_receivers: int, correction_bytes: int, links: Links | None = None
+    ) -> bool:
         """Add a node's message to the traffic, and return whether its size key is new.
 
         The size key consists of all that determines a message's size: its tensor names, its further
@@ -240,10 +241,9 @@ class LiveTraining:
         # `links` is None if all neighbours get the same message. If the hook has chosen receivers
         # with `fs.To`, it has three arrays: the receivers, whether each gets the model, and the
         # bytes that are meant for each alone. Unlike arrays, lists can be compared with `!=`.
-        links = update.links
         link_lists = None if links is None else [column.tolist() for column in links]
         sent_names = node.message.sent_names
-        size_key = (sent_names, update.correction_bytes, link_lists, num_receivers)
+        size_key = (sent_names, correction_bytes, link_lists, num_receivers)
         is_new = size_key != node.size_key
         if is_new or node.traffic is None:
             node.size_key = size_key
@@ -255,7 +255,7 @@ class LiveTraining:
                 block=self.runner.models.initial,  # It reads the tensors' sizes from this model.
                 sent=sent_names,
                 outgoing=None,  # The update is not compressed or otherwise transformed.
-                extra=update.correction_bytes,
+                extra=correction_bytes,
                 model=np.zeros(1),  # The node downloads 0 bytes from a server, as there is none.
                 links=links,
             )
