@@ -8,7 +8,7 @@ process.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -21,6 +21,9 @@ from fedscale.lazy import with_float32_default
 from fedscale.part import overrides_hook
 from fedscale.payload import Payload
 from fedscale.records.state import Block
+
+if TYPE_CHECKING:
+    from fedscale.engine.worker import ClientWorker
 
 
 @with_float32_default
@@ -42,12 +45,8 @@ def check_model(run: RunConfig, problem: Problem) -> Any:
     if not needs_initial_model:
         return learner
 
-    worker_class = pools.import_worker()
-    worker = worker_class(threads=0, device="cpu")  # 0 keeps PyTorch's thread count.
-    worker.reuse_learner(run, learner)
     try:
-        partition, client_stats = partition_data(run, problem.dataset)
-        worker.setup(run, problem, range(run.data.clients), partition, client_stats)
+        worker = set_up_temporary_worker(run, problem, learner)
         # `probe` creates the initial model and `worker.algorithm`. With `dense=False`, it
         # initializes a few clients instead of all of them.
         worker.probe(dense=False)
@@ -67,6 +66,16 @@ def check_model(run: RunConfig, problem: Problem) -> Any:
             text = f"{run.algorithm.as_setting}: {text}"
         raise ConfigError(text) from None
     return worker.learner
+
+
+def set_up_temporary_worker(run: RunConfig, problem: Problem, learner: Any = None) -> ClientWorker:
+    """Return a CPU worker in this process that has all clients, and reuses any given `learner`."""
+    worker_class = pools.import_worker()
+    worker = worker_class(threads=0, device="cpu")  # 0 keeps PyTorch's thread count.
+    worker.reuse_learner(run, learner)
+    partition, client_stats = partition_data(run, problem.dataset)
+    worker.setup(run, problem, range(run.data.clients), partition, client_stats)
+    return worker
 
 
 def _cold_start(start: StartingWeights) -> Block:

@@ -10,11 +10,11 @@ import numpy as np
 
 from fedscale.config import RunConfig
 from fedscale.data.catalogue import Dataset
-from fedscale.engine import pools
 from fedscale.engine._measured_sizes import architecture_key, measured
+from fedscale.engine._preflight import set_up_temporary_worker
 from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.footprint import MemoryEstimate, PayloadSizes, dense_reason, footprint
-from fedscale.engine.problems import Problem, partition_data
+from fedscale.engine.problems import Problem
 from fedscale.lazy import with_float32_default
 
 
@@ -70,12 +70,8 @@ def _data_bytes(run: RunConfig, dataset: Dataset) -> int:
 @with_float32_default
 def _measure_payload(run: RunConfig, problem: Problem) -> PayloadSizes:
     """Set up a worker in this process, and return the sizes of one client's initial payload."""
-    worker_class = pools.import_worker()
-    # With `threads=0`, the worker leaves PyTorch's thread count unchanged.
-    worker = worker_class(threads=0, device="cpu")
     try:
-        partition, client_stats = partition_data(run, problem.dataset)
-        worker.setup(run, problem, range(run.data.clients), partition, client_stats)
+        worker = set_up_temporary_worker(run, problem)
         # `probe` initializes only a few clients, and measures the payload of one.
         return worker.probe(dense=False)
     except ClientFailedError:  # The run itself reports and records the errors of custom code.

@@ -11,8 +11,8 @@ from fedscale.engine import blocks
 from fedscale.engine._algorithms import batched_training
 from fedscale.engine._algorithms.batched_loss import NeedsPlainLoopError
 from fedscale.engine._algorithms.live_gossip import is_plain_gossip
-from fedscale.engine.problems import Problem, partition_data
-from fedscale.engine.worker import ClientWorker
+from fedscale.engine._preflight import set_up_temporary_worker
+from fedscale.engine.problems import Problem
 from fedscale.lazy import with_float32_default
 from fedscale.local._poisson import uses_dp_sgd
 from fedscale.steps.waves import count_clients, uniform_step
@@ -29,10 +29,8 @@ def describe_training_path(run: RunConfig, problem: Problem) -> str:
 @with_float32_default
 def _obstacle_in_trial(run: RunConfig, problem: Problem) -> str:
     """Build the model on the CPU and try one step on the batched loop; return why that fails."""
-    partition, client_stats = partition_data(run, problem.dataset)
-    client_id = int(client_stats["samples"].argmax())
-    worker = ClientWorker(threads=0)  # 0 keeps PyTorch's thread count.
-    worker.setup(run, problem, range(run.data.clients), partition, client_stats)
+    worker = set_up_temporary_worker(run, problem)
+    client_id = int(worker.context.client_stats["samples"].argmax())
     worker.probe(dense=False)
     vars(worker.context)["cached_data"] = None  # Only the one client's samples are loaded.
     runner = worker.algorithm
