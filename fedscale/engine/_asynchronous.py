@@ -158,11 +158,11 @@ def train_stale(
         """Upload the results of the clients that trained from `block`, and store their state."""
         # `result.changed` has the tensors that training has changed. They become NumPy arrays here.
         result.changed = blocks.arrays(result.changed)
-        uploaded, private = _split_result(result, stored=block)
+        uploaded = result.take_message(block)  # This leaves the private tensors in `changed`.
         message = {blocks.LOSS: result.loss}
         for name, value in uploaded.items():
             message[name] = value - block[name] if _is_difference(wave, name) else value
-        state.write(as_rows(private, ids))
+        state.write(as_rows(result.changed, ids))
         uploads.append(as_rows(message, ids))
 
     # The trainer splits the clients into groups that fit in memory, given the bytes per client. For
@@ -370,9 +370,9 @@ def train_peers(
         for name in _names_with_start(start):
             if name in result.changed:
                 result.changed[name] = current[name] + (result.changed[name] - start[name])
-        message, unsent = _split_result(result, stored=current)
+        message = result.take_message(current)  # This leaves the private tensors in `changed`.
         messages.append(as_rows(message | {blocks.LOSS: result.loss}, ids))
-        private.append(as_rows(unsent, ids))
+        private.append(as_rows(result.changed, ids))
 
     # For each group of clients, the trainer calls `read`, trains the clients, and calls `send`.
     trainer.train(clients, state.row_bytes, read, send)
@@ -445,16 +445,7 @@ def _names_with_start(block: Block) -> list[str]:
     return [name for name in block if f"{START}.{name}" in block]
 
 
-# Both protocols use the remaining functions.
-
-
-def _split_result(result: LocalResult, stored: Block) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Divide a training result into the tensors to send, and the changed ones that stay private.
-
-    A tensor that is sent although training has not changed it is taken from `stored`.
-    """
-    sent = result.take_message(stored)  # This removes the sent tensors from `result.changed`.
-    return sent, result.changed
+# Both protocols use the remaining function.
 
 
 def _per_row(values: np.ndarray, like: np.ndarray) -> np.ndarray:
