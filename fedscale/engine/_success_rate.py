@@ -86,8 +86,7 @@ def _attacked_test_samples(
     cache = _cache(context)
     if "test samples" not in cache:
         split, is_changed = _attacked_split(context, context.problem.dataset.test)
-        all_rows = np.arange(len(split))
-        changed_rows = all_rows[is_changed[all_rows]]
+        changed_rows = np.flatnonzero(is_changed)
         cache["test samples"] = changed_rows, _preprocess(context, split, changed_rows)
     changed_rows, (inputs, labels) = cache["test samples"]
     if test_rows is None:

@@ -185,8 +185,7 @@ class ClientWorker:
                 client_stats=client_stats,
             )
         if self._trains:
-            max_samples = int(partition.sizes.max(initial=0))
-            compiler_warnings = configure_compiler(self.learner, run, max_samples)
+            compiler_warnings = configure_compiler(self.learner, run, self.context._max_samples)
             self.context.warnings.update(compiler_warnings)
         if run.trains:
             is_pooled = "pooled data" in run.regime.offers

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from fedscale.local import custom_loss
 from fedscale.local._batch_loading import BatchLoader
+from fedscale.local._batched import select_clients
 from fedscale.local.batching import BatchSchedule
 from fedscale.local.custom_loss import CustomLoss
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
@@ -173,10 +174,7 @@ class PlainTraining:
     ) -> None:
         """Apply `correct` to the gradients of `clients`, with their `rows` of its arguments."""
         assert self.correct is not None
-        arguments = {
-            name: value.at(rows) if isinstance(value, Payload) else value[rows]
-            for name, value in correction_args.items()
-        }
+        arguments = {name: select_clients(value, rows) for name, value in correction_args.items()}
         grads = _concatenated([client.grads() for client in clients])
         params = _concatenated([client.params() for client in clients])
         corrected = self.correct(grads, params, **arguments)

@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -64,8 +64,8 @@ class Inbox:
         server: the part of the server's model and state that `broadcast` may have changed.
     """
 
-    messages: dict[int, tuple[np.ndarray, int]] = field(default_factory=dict)
-    server: Block = field(default_factory=dict)
+    messages: dict[int, tuple[np.ndarray, int]]
+    server: Block
 
 
 class AlgorithmRunner:
