@@ -157,7 +157,8 @@ def _from_arrays(splits: Sequence[RawSplit]) -> list[Mask]:
     if fits_into_bytes:
         masks = masks.astype(np.uint8, copy=False)
     # Messages call the training masks "mask 0", "mask 1", …, and any test masks "test mask 0", ….
-    prefixed_arrays = zip(("mask", "test mask"), arrays, strict=False)
+    prefixes = ("mask", "test mask", "validation mask")[: len(arrays)]
+    prefixed_arrays = zip(prefixes, arrays, strict=True)
     names = [f"{prefix} {n}" for prefix, array in prefixed_arrays for n in range(len(array))]
     return list(map(Mask, masks, names, _sites(splits)))
 

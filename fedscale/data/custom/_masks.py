@@ -32,14 +32,18 @@ from fedscale.data.custom.table import (
 )
 from fedscale.tasks.base import NO_LABEL
 
+_VALIDATION_MASKS_REVISION = 9
+"""Marks arrays of masks whose validation set used to be replaced by the last test samples."""
+
 
 def encode_masks(
     splits: Sequence[RawSplit], side: int, encoding: MaskEncoding = UNSTATED
 ) -> EncodedLabels:
     """Convert the masks of all splits to int16 class indices, with `NO_LABEL` for ignored pixels.
 
-    `splits` holds the training split, followed by any test split. Partitioning needs one class per
-    image, so each image is also assigned the class that is most over-represented in it.
+    `splits` holds the training split, followed by any test and validation splits. Partitioning
+    needs one class per image, so each image is also assigned the class that is most
+    over-represented in it.
 
     Raises:
         BadDataError: the masks are invalid, or their classes are unclear.
@@ -77,6 +81,9 @@ def encode_masks(
     # If earlier releases gave these masks other classes, a nonzero revision changes the dataset's
     # hash, so that their stored runs are not reused.
     revision = REVISION if pixels_were_misread or class_map.corrected else 0
+    has_validation_split = len(splits) == 3
+    if has_validation_split and not isinstance(splits[0].labels, EncodedImages):
+        revision = _VALIDATION_MASKS_REVISION
     return EncodedLabels(names, image_classes, tuple(notes), targets=targets, revision=revision)
 
 

@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 
 import fedscale as fs
 from fedscale._cli.data_show import show_partition
-from fedscale.data.custom import table_files
+from fedscale.data.custom import loading, table_files
 
 pytestmark = pytest.mark.usefixtures("cache")
 RNG = np.random.default_rng(0)
@@ -82,6 +82,51 @@ def test_all_forms_give_the_same_three_splits():
         assert_holds(trial.test, "val")
         assert_holds(run.data.load().test, "test")
         assert not run.data.dataset_metadata.warnings
+
+
+def labels_of_kind(kind, rng):
+    return {
+        "classes": rng.integers(0, 2, 34),
+        "numbers": rng.normal(size=34).astype(np.float32),
+        "several numbers": rng.normal(size=(34, 2)).astype(np.float32),
+        "indicators": rng.integers(0, 2, (34, 3)),
+        "masks": (rng.random((34, 8, 8)) < 0.2).astype(np.uint8),
+    }[kind]
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+@pytest.mark.parametrize("kind", ["classes", "numbers", "several numbers", "indicators", "masks"])
+def test_each_split_keeps_its_samples_with_every_kind_of_label(kind, in_file):
+    rng = np.random.default_rng(0)
+    images, labels = rng.integers(0, 256, (34, 8, 8, 3), np.uint8), labels_of_kind(kind, rng)
+    rows = {"train": slice(20), "val": slice(20, 26), "test": slice(26, 34)}
+    arrays = {f"x_{name}": images[part] for name, part in rows.items()}
+    arrays |= {f"y_{name}": labels[part] for name, part in rows.items()}
+    np.savez("all.npz", **arrays)
+    name = "all.npz" if in_file else loading.register_dataset(arrays)
+    options = loading.ReadOptions(amounts="numbers" in kind, use_validation=True, validation=True)
+    metadata = loading.inspect_dataset(name, options)
+    dataset = loading.load(name, metadata.sha256, options)
+    trial = dataset.validating(0.2)
+    splits = {"train": trial.train, "val": trial.test, "test": dataset.test}
+    for name, split in splits.items():
+        np.testing.assert_array_equal(split.images[0][split.rows], images[rows[name]])
+        actual = split.labels if kind == "classes" else split.targets
+        np.testing.assert_array_equal(np.squeeze(actual), labels[rows[name]])
+
+
+def test_runs_that_validated_on_test_masks_are_not_reused():
+    masks = np.zeros((6, 8, 8), np.uint8)
+    masks[:, :3, :3] = 1
+    images = np.random.default_rng(0).integers(0, 256, (3, 6, 8, 8, 3), np.uint8)
+    arrays = {f"x_{name}": part for name, part in zip(PARTS, images, strict=True)}
+    np.savez("all.npz", **arrays, **{f"y_{name}": masks for name in PARTS})
+    options = loading.ReadOptions(use_validation=True)
+    without_validation = loading.inspect_dataset("all.npz", options)
+    with_validation = loading.inspect_dataset("all.npz", options._replace(validation=True))
+    released = "f2bc256a3061"  # Release 0.11 gave this hash to both readings.
+    assert without_validation.sha256.startswith(released)
+    assert not any(sha.startswith(released) for sha in with_validation._hashes)
 
 
 @pytest.mark.slow
