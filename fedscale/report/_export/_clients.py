@@ -252,12 +252,11 @@ def _has_undefined_clients(loaded: Sweeps, column: str) -> bool:
 def _local_score_sources(rounds: pd.DataFrame) -> list[str]:
     """Describe the samples on which the runs have measured their local scores."""
     # A run records a column such as `accuracy_own_weighted` only if its clients have their own test
-    # samples. For the other runs, `round_scores` returns NaN.
-    own_scores = scores.round_scores(rounds, "own_weighted")
-    has_own_samples = own_scores.notna().groupby(rounds["run_id"]).any()  # one value per run
+    # samples.
+    with_own_samples = _runs_with(rounds, "own_weighted")
     sources = []
-    if has_own_samples.any():
+    if with_own_samples:
         sources.append("each client's own samples")
-    if not has_own_samples.all():
+    if with_own_samples != {*rounds["run_id"]}:
         sources.append("all samples, weighted by each client's label distribution")
     return sources

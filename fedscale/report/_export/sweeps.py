@@ -176,11 +176,9 @@ class Sweeps:
         The remarks come with the baselines, and explain, for example, why a control is missing.
         """
         benchmarks = {run.settings["benchmark"] for run in self.runs}
-        sweep_of_benchmark = {
-            run.settings["benchmark"]: run.settings["sweep"] for run in self.runs if run.is_stored
-        }
-        for benchmark, sweep in sweep_of_benchmark.items():
-            text = " ".join(_baselines.notes(store.join(self.results, sweep)))
+        examples = {run.settings["benchmark"]: run for run in self.runs if run.is_stored}
+        for benchmark, run in examples.items():
+            text = " ".join(_baselines.notes(self.folder_of(run)))
             if text:  # `markup.plain` turns a text into a single line.
                 yield markup.plain(f"{benchmark}: {text}" if len(benchmarks) > 1 else text)
 
