@@ -199,8 +199,6 @@ class Arrangement:
         With the column keys graph.name and data.alpha, the runs of (None, 0.1) move to both
         ("ring", 0.1) and ("torus", 0.1). They stay where they are if no such column exists.
         """
-        if not any(key.startswith("graph.") for key in self.column_keys):
-            return grouped
         graph_columns = {
             column for (_, column), runs in grouped.items() if "graph.name" in runs[0].settings
         }
