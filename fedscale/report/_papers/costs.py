@@ -54,7 +54,7 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
     completed_ids = completed_rounds(rounds)["run_id"]
     completed = rounds[rounds["run_id"].isin(completed_ids)]
     per_run = _costs_per_run(completed, key)
-    by_name = per_run.groupby("name", sort=False)[["train", "merge", "bytes"]]
+    by_name = per_run.groupby("name", sort=False)
     mean = by_name.mean()
     std = by_name.std(ddof=1).fillna(0)
     names = mean.index
@@ -71,7 +71,7 @@ def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
 
 
 def _costs_per_run(rounds: pd.DataFrame, key: str) -> pd.DataFrame:
-    """Return each run's mean costs per client and round, with the `name` of its bar."""
+    """Return each run's mean costs per client and round, indexed by its bar's `name` and ID."""
     clients = rounds["active_clients"].clip(lower=1)
     costs = pd.DataFrame(
         {
@@ -86,7 +86,7 @@ def _costs_per_run(rounds: pd.DataFrame, key: str) -> pd.DataFrame:
         ", ".join(map(format_cell, values))
         for values in rounds[[key, *other_keys]].itertuples(index=False)
     ]
-    return costs.groupby(["name", "run"], sort=False).mean().reset_index()
+    return costs.groupby(["name", "run"], sort=False).mean()
 
 
 def _draw_times(axes: Axes, x: np.ndarray, mean: pd.DataFrame, std: pd.DataFrame) -> None:

@@ -63,7 +63,7 @@ def topology_figure(place: store.Place, run_id: str = "") -> Figure:
             "that clusters its clients, such as SSD-FL"
         )
     run = chosen[chosen["run_id"] == run_id].iloc[0]
-    members = [list(cluster) for cluster in run["clusters"]]
+    members = run["clusters"]
     optimizers = list(run["optimizers"])
     graph = nx.empty_graph(len(optimizers))
     graph.add_edges_from(tuple(link) for link in run["links"])
