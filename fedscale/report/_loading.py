@@ -79,8 +79,9 @@ def load(
             f"where: reference={wanted_kinds[0]!r} is neither True nor False; to select a "
             "reference by its name, filter by label"
         )
+    is_final = table == _final_table.NAME
     select: _user_tables.Selector
-    if table == _final_table.NAME:
+    if is_final:
         select = _final_table.select
         if not replaced:
             filters.setdefault(_current.COLUMN, _user_tables.AS_IN_TABLES)
@@ -100,16 +101,16 @@ def load(
     else:
         rows, notes = read(cast("Place", path_or_uri))
     notes += doubts
-    if table == _final_table.NAME and not replaced:
+    if is_final and not replaced:
         rows = _with_one_spelling(rows).reset_index(drop=True)
-    if short or table == _final_table.NAME:
+    if short or is_final:
         places = path_or_uri if isinstance(path_or_uri, list | tuple) else [path_or_uri]
         rows = _short_view.arranged(rows, cast("Sequence[Place]", places), filters, short)
     if {*wanted_kinds} != {False, True}:
         rows = rows[rows["label"].ne("").isin(wanted_kinds)].reset_index(drop=True)
-    if table == _final_table.NAME and not mentions_references:
+    if is_final and not mentions_references:
         notes += _final_table.reference_notes(rows)
-    if table == _final_table.NAME and "reference_metric" in rows:
+    if is_final and "reference_metric" in rows:
         notes.append(
             "the column reference marks the sweep's references; read the logged value of that "
             "name from the column reference_metric"

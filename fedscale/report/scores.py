@@ -36,9 +36,8 @@ def primary_metrics(records: pd.DataFrame) -> list[Measure]:
     """Return the distinct main evaluation metrics of the runs, such as accuracy or R²."""
     column = "task.measures"
     settings = records[column].unique() if column in records else ()
-    names = [measures.score({column: setting}).name for setting in settings]
-    distinct_names = dict.fromkeys(names or [measures.score({}).name])
-    return [measures.score({column: name}) for name in distinct_names]
+    metrics = [measures.score({column: setting}) for setting in settings]
+    return [*dict.fromkeys(metrics)] or [measures.score({})]
 
 
 def round_scores(rounds: pd.DataFrame, statistic: str = "mean") -> pd.Series:

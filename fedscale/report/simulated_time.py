@@ -154,7 +154,7 @@ def _timed_rounds(
         )
     timed = rounds[rounds["devices.name"].notna()]
     varying = _shown_keys(timed.drop_duplicates("run_id"), ())
-    settings = [key for key in varying if key != "method" and (key != FOLD or not folds)]
+    settings = [key for key in varying if key != FOLD or not folds]
     timed = timed.assign(name=run_names(timed), score=scores.round_scores(timed))
     keys = _necessary_keys(timed, settings)
     return timed.sort_values("round", kind="stable"), keys

@@ -10,10 +10,10 @@ from fedscale.report._results import _folds, _problems
 
 def untested_folds(runs: pd.DataFrame) -> dict[str, str]:
     """Return a caveat with the remedy for each such run, by run ID."""
-    if not _folds.are_folds(runs).any():
-        return {}
     all_settings = _problems.dataset_settings(runs)
     cross_validations = _folds.tested_folds(all_settings)
+    if not cross_validations:
+        return {}
     found = {}
     for run_id, settings in zip(runs["run_id"], all_settings, strict=True):
         folds = cross_validations.get(_folds.dataset_of(settings))
