@@ -212,9 +212,8 @@ def _is_built_in(figure: Callable[..., Figure] | None) -> bool:
 
 def _has_learning_curves(rounds: pd.DataFrame) -> bool:
     """Return whether some run has more than one evaluated round."""
-    evaluated_rounds = rounds.loc[scores.round_scores(rounds).notna(), ["run_id"]]
-    evaluations_per_run = evaluated_rounds.groupby("run_id", observed=True).size()
-    return bool(evaluations_per_run.max() > 1)
+    evaluated_runs = rounds.loc[scores.round_scores(rounds).notna(), "run_id"]
+    return not evaluated_runs.is_unique
 
 
 def _show_worst_cases_and_claims(

@@ -164,7 +164,7 @@ def comparisons(runs: pd.DataFrame, keys: Sequence[str]) -> list[tuple[pd.DataFr
         keys: The names of the settings that distinguish configurations.
     """
     # Different tasks are never compared. The column `measure` names the metric of a run's task.
-    tasks = [runs] if runs.empty else [task for _, task in runs.groupby("measure", sort=False)]
+    tasks = [runs] if runs.empty else _split(runs, ["measure"])
     return [pair for task in tasks for pair in _comparisons_in_task(task, keys)]
 
 

@@ -28,6 +28,7 @@ from fedscale.report._plots._learning_curves import draw_learning_curves, shade_
 from fedscale.report._plots._setting_curve import MARKERS as MARKERS  # a released name
 from fedscale.report._plots._setting_curve import SettingCurve
 from fedscale.report._results import _folds
+from fedscale.report._results._varying import _varies_within
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report._summary._numbers import status_text
 from fedscale.report.axes import (
@@ -169,8 +170,7 @@ def _is_implied(table: pd.DataFrame, x_key: str, setting: str) -> bool:
     prefix = x_key.removesuffix("name")  # such as "graph."
     if not setting.startswith(prefix):
         return False
-    values_per_component = table.groupby(x_key, dropna=False)[setting].nunique(dropna=False)
-    return bool(values_per_component.max() == 1)
+    return not _varies_within(table, [x_key], setting)
 
 
 def _set_diagnostic_scale(axes: Axes, table: pd.DataFrame, panel: Panel) -> None:

@@ -23,8 +23,8 @@ from fedscale.report import scores
 from fedscale.report._results import _finals
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report.axes import split_label
-from fedscale.report.canvas import COLORS, canvas, finish, mean_band
-from fedscale.report.lines import STYLES, lines
+from fedscale.report.canvas import canvas, finish, mean_band
+from fedscale.report.lines import COLORS_AND_STYLES, lines
 from fedscale.report.tables import (
     completed_rounds,
     final_rounds,
@@ -201,7 +201,6 @@ def _styled_lines(
     line_key = "case" if "case" in keys else "method"
     # `lines` groups the rows by configuration, and gives each group a colour and a legend name.
     for index, (color, name, line_rounds) in enumerate(lines(named, line_key)):
-        # Each time that the colours are used up, the next dash pattern in `STYLES` is taken.
-        repetition = index // len(COLORS)
-        dashes = STYLES[repetition % len(STYLES)]
+        # Each time that the colours are used up, the next dash pattern is taken.
+        _, dashes = COLORS_AND_STYLES[index % len(COLORS_AND_STYLES)]
         yield name, {"color": color, "linestyle": dashes}, line_rounds
