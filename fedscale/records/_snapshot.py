@@ -10,8 +10,6 @@ import pyarrow.compute as pc
 
 from fedscale.records import files, reading
 from fedscale.records._current import StoredSweep
-from fedscale.records.schemas import SCHEMAS
-from fedscale.records.tables import concatenate_tables
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -48,10 +46,7 @@ def recorded_numbers(sweep: StoredSweep, run_ids: Sequence[str]) -> pd.DataFrame
 
 
 def _numeric_columns(sweep: StoredSweep, run_ids: Sequence[str]) -> pa.Table:
-    index = sweep._stored.run_index
-    reading._check_runs_are_known(index, "rounds")
-    parts = reading._rows(index, "rounds", run_ids)
-    rows = concatenate_tables(parts or [SCHEMAS["rounds"].empty_table()])
+    rows = reading._read_arrow_table(sweep._stored.run_index, "rounds", run_ids)
     positions = pc.index_in(rows["run_id"].cast(pa.string()), pa.array(run_ids, pa.string()))
     columns = {"run_id": positions, "round": rows["round"]}
     for name, column in zip(rows.column_names, rows.columns, strict=True):

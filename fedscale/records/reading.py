@@ -88,11 +88,6 @@ class _StoredRuns(NamedTuple):
     runs: pd.DataFrame
 
 
-def _open_runs(place: Place) -> _StoredRuns:
-    stored_runs, index = _open_sweep(place)
-    return _StoredRuns(index, _frames.sort_runs(with_defaults(stored_runs), stored_runs))
-
-
 def _read_index(place: Place) -> RunIndex:
     return _retry_read(lambda: RunIndex.read_undamaged(list_results(*files.locate(place))))
 
@@ -122,7 +117,7 @@ def _select(stored: _StoredRuns, table: str, where: Mapping[str, Any] | None) ->
     return _frames.join_runs(frame, matching_runs, columns)
 
 
-def _open_sweep(place: Place) -> tuple[pa.Table, RunIndex]:
+def _open_runs(place: Place) -> _StoredRuns:
     """Return a sweep's `runs` table, and the index that locates the runs' other rows.
 
     Raises:
@@ -139,7 +134,7 @@ def _open_sweep(place: Place) -> tuple[pa.Table, RunIndex]:
         raise
     if not len(stored_runs):
         raise _not_a_sweep(place)
-    return stored_runs, index
+    return _StoredRuns(index, _frames.sort_runs(with_defaults(stored_runs), stored_runs))
 
 
 def _not_a_sweep(place: Place) -> StoreError:
@@ -163,9 +158,7 @@ def _runs(listing: Listing) -> tuple[pa.Table, RunIndex]:
 
 def _read_table(index: RunIndex, table: str, runs: pd.DataFrame) -> pd.DataFrame:
     """Read the rows of `table` that belong to `runs`, and prepare them for the join with `runs`."""
-    _check_runs_are_known(index, table)
-    parts = _rows(index, table, runs["run_id"].tolist())
-    frame = concatenate_tables(parts or [SCHEMAS[table].empty_table()]).to_pandas()
+    frame = _read_arrow_table(index, table, runs["run_id"].tolist()).to_pandas()
     # A custom metric may have the name of a column of `runs`. For example, the metric `precision`
     # becomes `precision_metric`, because `precision` is the run's floating-point precision.
     suffixed = {name: f"{name}_metric" for name in runs.columns if name != "run_id"}
@@ -174,8 +167,12 @@ def _read_table(index: RunIndex, table: str, runs: pd.DataFrame) -> pd.DataFrame
     return frame
 
 
-def _check_runs_are_known(index: RunIndex, table: str) -> None:
-    """Raise a DamagedFileError if a file of `table` belongs to a run that `runs` lacks."""
+def _read_arrow_table(index: RunIndex, table: str, run_ids: Collection[str]) -> pa.Table:
+    """Return the given runs' rows of `table` as one Arrow table.
+
+    Raises:
+        DamagedFileError: A file of `table` belongs to a run that `runs` lacks.
+    """
     for file in index.listing.run_files[table]:
         # An attempt that was replaced may go on writing after its run has been deleted.
         if file.run_id not in index.chosen and not file.attempt:
@@ -184,6 +181,8 @@ def _check_runs_are_known(index: RunIndex, table: str) -> None:
                 f"{file.path}: these results belong to a run that is missing from the runs table; "
                 f"remove {run_folder} to rerun it"
             )
+    parts = _rows(index, table, run_ids)
+    return concatenate_tables(parts or [SCHEMAS[table].empty_table()])
 
 
 def _rows(
