@@ -13,10 +13,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-import pyarrow.compute as pc
-
 from fedscale.records import _checkpoint_files, checkpoint, files, packs, reading, store
 from fedscale.records._checkpoint_files import CheckpointFiles
+from fedscale.records._copying import drop_rounds_after
 from fedscale.records._index import ATTEMPT
 from fedscale.records.listing import LIVE, _file_name, folder_of
 from fedscale.records.schemas import check_names, update_run_row
@@ -92,10 +91,8 @@ class Attempt:
         self.resumes = True
 
     def _copy_rows(self, results: packs.Rows, last_round: int) -> None:
-        is_saved = pc.field("round") <= last_round
+        drop_rounds_after(results, last_round)
         tables = {name: concatenate_tables(results[name]) for name in packs.ORDER if results[name]}
-        for name in ("rounds", "clients"):
-            tables[name] = tables[name].filter(is_saved)
         (row,) = tables["runs"].to_pylist()
         tables["runs"] = update_run_row(row, status="running", reason="", **{ATTEMPT: self.id})
         # The record comes last, so this attempt counts only once it has all rows.

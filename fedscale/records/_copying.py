@@ -92,7 +92,7 @@ def copy_checkpoints(
         has_results = saved.round <= _num_rounds(results)
         if not (is_later and has_results):
             return
-        _drop_rounds_after(results, saved.round)
+        drop_rounds_after(results, saved.round)
         config = configs[run_id]
         label = labels.get(run_id, "")
         results["runs"] = [adopt(results, sweep, config, label, status="running", reason="")]
@@ -115,7 +115,8 @@ def _num_rounds(results: _RunResults) -> int:
     return sum(map(len, results["rounds"]))
 
 
-def _drop_rounds_after(results: _RunResults, last_round: int) -> None:
+def drop_rounds_after(results: _RunResults, last_round: int) -> None:
+    """Remove the rows of the rounds later than `last_round` from a run's results."""
     for table in ("rounds", "clients"):
         is_kept = pc.field("round") <= last_round
         results[table] = [part.filter(is_kept) for part in results[table]]
