@@ -46,7 +46,7 @@ class _Run:
     age: int
     """0 if all of its custom code and its files are up to date in this sweep."""
     requests: tuple[Hashable, ...]
-    """What the user asked for: its settings apart from default and tuned ones, and its search."""
+    """What the user asked for: its settings, also without default or tuned ones, and its search."""
     evaluation: str
     is_completed: bool
     start: str
@@ -176,7 +176,7 @@ def _replaced_by_versions(runs: Sequence[_Run], lineages: Lineages) -> set[str]:
     completed = set()
     by_seed: dict[tuple[Hashable, int], set[Version]] = defaultdict(set)
     for run in reversed(runs):  # The latest versions come first, and mostly decide at once.
-        for request in [run.settings, *run.requests]:
+        for request in run.requests:
             seeds[request, run.versions].add(run.seed)
             by_seed[request, run.seed].update(run.versions)
             if run.is_completed:
@@ -216,8 +216,7 @@ def _replaced_by_versions(runs: Sequence[_Run], lineages: Lineages) -> set[str]:
         return True
 
     def is_replaced(run: _Run) -> bool:
-        requests = [run.settings, *run.requests]
-        return any(replaces(each, other, run) for each in requests for other in repeats[each])
+        return any(replaces(each, other, run) for each in run.requests for other in repeats[each])
 
     return {run.id for run in runs if any(map(has_successor, run.versions)) and is_replaced(run)}
 
@@ -251,8 +250,9 @@ def _describe(
         latest = tuple(map(latest_of, versions))
         _unify(settings, latest)
         split_hash = settings.get("data", {}).pop("split_sha256", "")
+        settings_text = json.dumps(settings, sort_keys=True)
 
-        requests: list[Hashable] = []
+        requests: list[Hashable] = [settings_text]
         if versions and is_edited:
             defaults = {version.slot: defaults_of(version) for version in versions}
             for omitted in {frozenset[str](), frozenset(tuned_keys.get(run_id, ()))}:
@@ -264,7 +264,6 @@ def _describe(
             requests.append((search, latest))
         labels = [label for label in code.values() if not _versions.is_code_hash(label)]
         inputs = [each for each in versions if each.is_input]
-        settings_text = json.dumps(settings, sort_keys=True)
         yield _Run(
             id=run_id,
             settings=settings_text,
