@@ -195,8 +195,8 @@ def _by_number(content: list[Line] | str, clients: int) -> _Edges:
     if table.rows:
         return _parse(table, to_clients, "line")
     if _is_header_alone(table):
-        edges, _ = _parse(table, to_clients, "line")
-        return edges, ["the file has only a header, so it links no clients; add one line per edge"]
+        warning = "the file has only a header, so it links no clients; add one line per edge"
+        return _as_pairs([]), [warning]
     raise ValueError(
         f"no line has two client IDs from 0 to {clients - 1}; save the graph as text (an edge "
         "list, a matrix of zeros and ones, GML or GraphML), and if an edge list names the clients "

@@ -148,19 +148,17 @@ class GivenEdges(Directed):
 
         held_out_names = tuple(data._test_clients()) if client_names else ()
         training_names = tuple(name for name in client_names if name not in held_out_names)
-        return self._with_names(training_names, held_out_names)
+        return self._with_names(NodeNames(training_names, held_out_names))
 
     def _for_stored_run(self, training: tuple[str, ...], test_client: str) -> GivenEdges:
         """Return this topology for results, which store only the names of the training clients."""
         held_out = tuple(name for name in possible_names(test_client) if name not in training)
-        return self._with_names(training, held_out)
+        return self._with_names(NodeNames(training, held_out))
 
-    def _with_names(
-        self, training: tuple[str, ...] | None, held_out: tuple[str, ...] = ()
-    ) -> GivenEdges:
-        """Return a copy with these client names, or with unknown ones if `training` is None."""
+    def _with_names(self, names: NodeNames | None) -> GivenEdges:
+        """Return a copy with these client names, or with unknown ones if `names` is None."""
         named = self.model_copy()
-        named._names = None if training is None else NodeNames(training, held_out)
+        named._names = names
         return named
 
     def _read(self, clients: int) -> tuple[np.ndarray, list[str]]:
