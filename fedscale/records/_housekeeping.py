@@ -182,7 +182,7 @@ def _remove_unpacked(folder: files.Place, run_ids: set[str]) -> None:
     run_files = [file for table in packs.ORDER for file in listing.run_files[table]]
     paths = [file.path for file in run_files if file.run_id in run_ids]
     for path in paths:
-        files.remove(folder, path.removeprefix(f"{listing.folder}/"))
+        files._delete(system, path)
     for run_folder in {path.rpartition("/")[0] for path in paths}:
         files.remove_folder(system, run_folder)
 
