@@ -21,6 +21,7 @@ from fedscale.models._memory import retry_with_smaller_passes
 from fedscale.models._modules import ModuleFactory
 from fedscale.models._own_losses import OwnLosses
 from fedscale.models._plain import PlainPath
+from fedscale.models._slicing import batch_slices
 from fedscale.models.passes import CLIENTS_PER_PASS, UNLIMITED_AHEAD, score
 from fedscale.payload import Outputs, Payload
 from fedscale.tasks.base import Task
@@ -194,8 +195,7 @@ class Learner:
         """
         client_payload = payload.at(slice(client, client + 1))
         batch_size = max(1, self.scored_at_once(client_payload, inputs))
-        for start in range(0, len(inputs), batch_size):
-            samples = slice(start, start + batch_size)
+        for samples in batch_slices(len(inputs), batch_size):
             with torch.no_grad():
                 # `[None]` adds a client axis of length 1, and `[0]` removes it again.
                 features = self.outputs(

@@ -30,6 +30,7 @@ from torch import Tensor
 
 from fedscale.models._client_axis import count_clients
 from fedscale.models._own_losses import OwnLosses
+from fedscale.models._slicing import batch_slices
 from fedscale.payload import Payload
 from fedscale.tasks.base import padding_label
 
@@ -189,10 +190,9 @@ def plan_evaluation_passes(
     A pass covers at most `chunk` samples and `sharing` clients.
     """
     chunk = max(1, chunk)
-    for start in range(0, samples, chunk):
-        sample_slice = slice(start, min(start + chunk, samples))
-        for first_client in range(0, clients, sharing):
-            yield sample_slice, slice(first_client, min(first_client + sharing, clients))
+    for sample_slice in batch_slices(samples, chunk):
+        for client_slice in batch_slices(clients, sharing):
+            yield sample_slice, client_slice
 
 
 def collect_scores(

@@ -29,6 +29,7 @@ from fedscale import seeds
 from fedscale.models._client_axis import apply_heads
 from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
+from fedscale.models._slicing import batch_slices
 from fedscale.models.full._cnn_sizes import parameter_shapes, pooled_sides
 from fedscale.models.full._convnet import CNNModules
 from fedscale.models.full._plain import ConvNetPath
@@ -125,14 +126,14 @@ class Cnn(Learner):
         scaled = torch.empty(
             len(images), self.channels, *size, dtype=self.dtype, device=self.device
         )
-        for start in range(0, len(images), batch):
-            x = torch.tensor(images[start : start + batch], device=self.device)
+        for rows in batch_slices(len(images), batch):
+            x = torch.tensor(images[rows], device=self.device)
             x = x.permute(0, 3, 1, 2).to(self.dtype)
             if self.channels != 3:
                 x = x.mean(dim=1, keepdim=True)
             if x.shape[2:] != size:
                 x = F.interpolate(x, size=size, mode="bilinear", antialias=True)
-            scaled[start : start + len(x)] = x / 127.5 - 1
+            scaled[rows] = x / 127.5 - 1
         return scaled
 
     def _keeps_pixels(self, images: np.ndarray) -> bool:

@@ -37,6 +37,7 @@ from fedscale.models._group_loss import GroupLoss
 from fedscale.models._inherited import InheritedWeights, entry_names
 from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
+from fedscale.models._slicing import batch_slices
 from fedscale.models._state import survives_deepcopy
 from fedscale.models.base import _plain_reason
 from fedscale.models.full._closed_form import check_closed_form
@@ -750,8 +751,7 @@ class Stacked(Learner):
             yield from super().features(payload, inputs, client)
             return
         # All clients then have the same features, so `payload` is not needed.
-        for start in range(0, len(inputs), self._samples_per_pass()):
-            samples = slice(start, start + self._samples_per_pass())
+        for samples in batch_slices(len(inputs), self._samples_per_pass()):
             yield (
                 samples,
                 self.network.features(self.ready(inputs[samples].to(self.device))).flatten(1),

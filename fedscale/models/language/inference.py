@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from fedscale.data.custom.table import BadDataError
 from fedscale.data.custom.texts import Texts
+from fedscale.models._slicing import batch_slices
 from fedscale.models.language import library, tokenization
 from fedscale.models.language.chat import ChatFormat
 from fedscale.models.language.full import embed_with_prompts
@@ -86,8 +87,8 @@ def generate_answers(
     """
     how = {"do_sample": False, "repetition_penalty": 1.0, "eos_token_id": chat.stop_ids, **how}
     answers = []
-    for start in range(0, len(questions), GENERATION_BATCH):
-        batch = questions[start : start + GENERATION_BATCH]
+    for rows in batch_slices(len(questions), GENERATION_BATCH):
+        batch = questions[rows]
         answers += [text.strip() for text in _generate(source, model, prompts, batch, how)]
     return answers
 

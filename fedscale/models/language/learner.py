@@ -32,6 +32,7 @@ from fedscale.models._client_axis import count_clients, stack_outputs, zero_grad
 from fedscale.models._inherited import InheritedWeights, entry_names
 from fedscale.models._memory import pass_size, retry_with_smaller_passes
 from fedscale.models._own_losses import OwnLosses
+from fedscale.models._slicing import batch_slices
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.unwrapping import check_shapes_match
 from fedscale.models.language import frozen_linear, full, inference, layers, library
@@ -558,8 +559,7 @@ class LanguageLearner(Learner):
         head_input = hidden.detach().requires_grad_()
         token_losses = torch.zeros(labels.shape, device=self.device)
         chunk_size = pass_size(self.chunk_tokens, self.device)
-        for start in range(0, len(hidden), chunk_size):
-            chunk = slice(start, start + chunk_size)
+        for chunk in batch_slices(len(hidden), chunk_size):
             token_index = sequences[chunk], positions[chunk]
             logits = self.shared_model.token_logits(head_input[chunk], self._adapters(params))
             # `backpropagate_cross_entropy` overwrites the logits. If the model rescales them, for
@@ -588,8 +588,7 @@ class LanguageLearner(Learner):
         hidden = self._hidden_states(params, tokens)[sequences, positions]
         losses, correct = torch.zeros(2, *labels.shape, device=self.device)  # One value per token
         chunk_size = pass_size(self.chunk_tokens, self.device)
-        for start in range(0, len(hidden), chunk_size):
-            chunk = slice(start, start + chunk_size)
+        for chunk in batch_slices(len(hidden), chunk_size):
             token_index = sequences[chunk], positions[chunk]
             logits = self.shared_model.token_logits(hidden[chunk], self._adapters(params))
             losses[token_index] = F.cross_entropy(logits, labels[token_index], reduction="none")

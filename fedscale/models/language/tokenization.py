@@ -27,6 +27,7 @@ from fedscale.data.custom._text_limits import MAX_EXAMPLE_BYTES, check_example_s
 from fedscale.data.custom.conversations import as_pair, example_columns
 from fedscale.data.custom.texts import Texts
 from fedscale.data.partitioning import Partition
+from fedscale.models._slicing import batch_slices
 from fedscale.tasks.causal_lm import TOKEN_FLAG
 
 PADDING_ID = -1
@@ -258,8 +259,8 @@ def encode_pairs(
         )
     ids_per_pair = []
     num_truncated = 0
-    for start in range(0, len(pairs), BATCH_SIZE):
-        batch = [tuple(pair) for pair in pairs[start : start + BATCH_SIZE]]
+    for rows in batch_slices(len(pairs), BATCH_SIZE):
+        batch = [tuple(pair) for pair in pairs[rows]]
         num_truncated += sum(len(ids) > length for ids in tokenizer(batch)["input_ids"])
         encoded = tokenizer(batch, truncation=True, max_length=length, return_token_type_ids=True)
         for ids, segments in zip(encoded["input_ids"], encoded["token_type_ids"], strict=True):

@@ -20,6 +20,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from fedscale.models._slicing import batch_slices
 from fedscale.models.passes import parallel_map
 from fedscale.models.prompted.bundled import BundledViT
 from fedscale.models.prompted.frozen import Tape
@@ -114,15 +115,15 @@ class FastPrompted:
         first block's queries, keys and values are appended to each token.
         """
 
-        def tokens_from(start: int) -> Tensor:
-            part = images[start : start + batch]
+        def tokens_of(rows: slice) -> Tensor:
+            part = images[rows]
             # A convolution may round differently for a batch of one image. Such an image is
             # therefore embedded twice (`part[[0, 0]]`), and the next line drops the second result.
             x = preprocess_images(part if len(part) > 1 else part[[0, 0]], self.spec, self.device)
             x = self.embed(x).to(self.dtype)[: len(part)]
             return self.project(x) if projected else x
 
-        return torch.cat([*parallel_map(tokens_from, range(0, len(images), batch), self.device)])
+        return torch.cat([*parallel_map(tokens_of, batch_slices(len(images), batch), self.device)])
 
     def project(self, tokens: Tensor) -> Tensor:
         """Append the first attention layer's query, key and value to each image token.

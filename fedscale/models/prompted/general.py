@@ -25,6 +25,7 @@ from timm.models.vision_transformer import VisionTransformer
 from timm.models.vision_transformer_relpos import VisionTransformerRelPos
 from torch import Tensor, nn
 
+from fedscale.models._slicing import batch_slices
 from fedscale.models.passes import parallel_map
 from fedscale.models.prompted.fast import DTYPES, preprocess_images
 from fedscale.models.specs import BackboneSpec
@@ -156,8 +157,8 @@ class SlowPrompted:
     def tokens(self, images: np.ndarray | Tensor, *, batch: int = 128) -> Tensor:
         """Embed images as the input of the first transformer block, (batch, tokens, width)."""
 
-        def tokens_from(start: int) -> Tensor:
-            x = preprocess_images(images[start : start + batch], self.spec, self.device)
+        def tokens_of(rows: slice) -> Tensor:
+            x = preprocess_images(images[rows], self.spec, self.device)
             try:
                 self.first.forward_features(x)
             except _TokensCapturedError as captured:
@@ -167,7 +168,7 @@ class SlowPrompted:
                 "did not; this is a bug in fedscale, so please report it"
             )
 
-        return torch.cat([*parallel_map(tokens_from, range(0, len(images), batch), self.device)])
+        return torch.cat([*parallel_map(tokens_of, batch_slices(len(images), batch), self.device)])
 
     def project(self, tokens: Tensor) -> Tensor:
         """Return the image tokens unchanged.

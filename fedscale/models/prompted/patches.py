@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from fedscale import seeds
+from fedscale.models._slicing import batch_slices
 from fedscale.part import Clients
 
 _BATCH_SIZE = 128
@@ -60,7 +61,7 @@ def sample_prompts(model: Any, count: int, rng: np.random.Generator) -> Tensor:
     # No patch position is used twice before every position has been used.
     permutations = [rng.permutation(patch_count) for _ in range(math.ceil(count / patch_count))]
     positions = np.concatenate(permutations)[:count]
-    batches = [slice(start, start + _BATCH_SIZE) for start in range(0, count, _BATCH_SIZE)]
+    batches = batch_slices(count, _BATCH_SIZE)
     prompts = torch.cat([embed_patches(images[batch], positions[batch]) for batch in batches])
 
     # Some models apply a LayerNorm, `norm_pre`, before their first block. The patch embeddings are

@@ -22,6 +22,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from fedscale import seeds
+from fedscale.models._slicing import batch_slices
 from fedscale.models.learner import Learner
 from fedscale.models.passes import parallel_map
 from fedscale.models.problem import Problem
@@ -183,12 +184,12 @@ class TextLearner(Learner):
         The other methods receive these features as their `inputs`.
         """
 
-        def encode_chunk(start: int) -> Tensor:
-            x = preprocess_images(images[start : start + CHUNK], self.spec, self.device)
+        def encode_chunk(rows: slice) -> Tensor:
+            x = preprocess_images(images[rows], self.spec, self.device)
             return self._select_tokens(self.module.forward_features(x.to(self.read_as)))
 
-        starts = range(0, len(images), CHUNK)
-        return torch.cat([*parallel_map(encode_chunk, starts, self.device)])
+        chunks = batch_slices(len(images), CHUNK)
+        return torch.cat([*parallel_map(encode_chunk, chunks, self.device)])
 
     def _select_tokens(self, tokens: Tensor) -> Tensor:
         """Return the image tokens that are compared with the class embeddings: here only CLS."""
