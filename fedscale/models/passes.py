@@ -351,17 +351,15 @@ def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[_Adjac
         ):
             stop_client += 1
         num_clients = stop_client - first_client
-        num_samples = num_clients * batch_size
+        stop_sample = first_sample + num_clients * batch_size
 
         # A group of several clients fits into one pass, so this loop runs once for it. The batch of
         # a single client may exceed `chunk`, and is then split into several passes.
-        samples_per_pass = num_samples if num_clients > 1 else min(batch_size, chunk)
-        for offset in range(0, num_samples, samples_per_pass):
-            pass_size = min(samples_per_pass, num_samples - offset)
-            sample_slice = slice(first_sample + offset, first_sample + offset + pass_size)
-            samples_per_client = pass_size // num_clients
+        for start in range(first_sample, stop_sample, chunk):
+            stop = min(start + chunk, stop_sample)
+            samples_per_client = (stop - start) // num_clients
             yield _AdjacentBatches(
-                slice(first_client, stop_client), sample_slice, samples_per_client
+                slice(first_client, stop_client), slice(start, stop), samples_per_client
             )
         first_client = stop_client
-        first_sample += num_samples
+        first_sample = stop_sample
