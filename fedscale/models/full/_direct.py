@@ -119,8 +119,7 @@ class DirectPasses:
         network: Network = learner.network
         if learner.device.type != "cpu" or network._uses_lora_or_bfloat16:
             return None
-        trained = (network.module.get_parameter(path) for path in network._trained_paths.values())
-        num_weights = sum(parameter.numel() for parameter in trained)
+        num_weights = sum(weight.numel() for weight in network._tuned_weights.values())
         # `uncut_batches` means that a batch cannot be split or padded, because its samples may
         # interact. It is set for every model whose buffers change in training, as BatchNorm's do.
         can_run_together = findings.only_linear and not learner.uncut_batches

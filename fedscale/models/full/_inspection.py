@@ -64,7 +64,8 @@ def inspect_model(network: Network, module: nn.Module, inputs: Any) -> Findings:
     # The real layers only supply shapes, so they stay in eval mode. The model's code reads
     # `self.training` from the stand-ins.
     network.set_mode(training=False, batch=batch_size)
-    trained = _trained_parameters(network)
+    # A weight with a LoRA adapter counts as trained.
+    trained = {id(weight): path for path, weight in network._tuned_weights.items()}
     head = network._head_module if network._head_path else None
 
     # Clients evaluate in eval mode. They train in training mode, unless they train only the head.
@@ -138,13 +139,6 @@ def _check_loss(loss: object) -> None:
     are_constant = all(type(argument) in (*CONSTANT_TYPES, Tensor) for argument in arguments)
     if not (is_from_torch and are_constant):
         raise UnknownModelError("it has a custom loss")
-
-
-def _trained_parameters(network: Network) -> dict[int, str]:
-    """Map the ID of each parameter that clients train to its path, such as "fc.weight"."""
-    # A weight with a LoRA adapter counts as trained.
-    paths = *network._trained_paths.values(), *network._lora_prefixes
-    return {id(network.module.get_parameter(path)): path for path in paths}
 
 
 def _trace_prediction(

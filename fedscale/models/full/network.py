@@ -381,6 +381,12 @@ class Network:
         return {*self._trained_paths.values(), *self._buffer_paths.values()}
 
     @property
+    def _tuned_weights(self) -> Tensors:
+        """The module's parameters that clients train in full or adapt with LoRA, by path."""
+        paths = *self._trained_paths.values(), *self._lora_prefixes
+        return {path: self.module.get_parameter(path) for path in paths}
+
+    @property
     def _uses_lora_or_bfloat16(self) -> bool:
         """Whether the run has a setting that keeps the learner from using its fast CPU kernels."""
         return bool(self._lora_prefixes) or self._uses_bfloat16

@@ -799,8 +799,7 @@ class Stacked(Learner):
         # Each client of a pass needs memory for its own weights, its inputs and its activations.
         # Its own weights are the fully trained parameters and the weights with LoRA adapters.
         network = self.network
-        paths = (*network._trained_paths.values(), *network._lora_prefixes)
-        num_weights = sum(network.module.get_parameter(path).numel() for path in paths)
+        num_weights = sum(weight.numel() for weight in network._tuned_weights.values())
         activations_per_sample = network._activations_per_sample
         values_per_client = num_weights + batch.numel() + len(batch) * activations_per_sample
         values_per_pass = self._samples_per_pass() * activations_per_sample
