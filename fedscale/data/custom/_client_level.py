@@ -159,25 +159,16 @@ def _folder_names(paths: Iterable[SamplePath], index: int) -> list[str]:
 def with_doubts(
     guess: Assignment, training_counts: Counter[SamplePath], reading: Reading
 ) -> Assignment:
-    """Return `guess` with the reasons why its reading may be wrong."""
-    warning, error = _doubts(training_counts, reading)
-    return replace(
-        guess,
-        doubt=warning,  # It becomes a part of the note on how the files were read.
-        unclear=error,  # It is raised later, unless the run asks for natural clients.
-        two_readings=reading.two_readings,  # The dataset cache then keeps both readings apart.
-    )
+    """Return `guess` with the reasons why its reading may be wrong.
 
-
-def _doubts(training_counts: Counter[SamplePath], reading: Reading) -> tuple[str, str]:
-    """Return a warning and an error message that say why a guessed reading may be wrong.
-
-    Either may be "". A guess never has the level `INNER`, which only the user can choose.
+    A guess never has the level `INNER`, which only the user can choose.
     """
+    # The dataset cache keeps two readings of the same files apart.
+    guess = replace(guess, two_readings=reading.two_readings)
     has_outer_clients = reading.client_level == OUTER
     has_uncertain_clients = has_outer_clients and (reading.two_readings or reading.disputed)
     if not has_uncertain_clients:
-        return _doubtful_classes(training_counts, has_outer_clients), ""
+        return replace(guess, doubt=_doubtful_classes(training_counts, has_outer_clients))
 
     inner_names = _folder_names(training_counts, 1)
     outer = join_first(_folder_names(training_counts, 0), 4)
@@ -191,7 +182,8 @@ def _doubts(training_counts: Counter[SamplePath], reading: Reading) -> tuple[str
             "data.client=1 if the outer folders are clients or domains, data.client=2 if the inner "
             "ones are, or data.client=none if the outer ones are classes and there are no clients"
         )
-    return warning, error
+    # The error is raised later, unless the run asks for natural clients.
+    return replace(guess, doubt=warning, unclear=error)
 
 
 def _doubtful_classes(training_counts: Counter[SamplePath], has_outer_clients: bool) -> str:

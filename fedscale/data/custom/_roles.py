@@ -22,7 +22,6 @@ import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import NamedTuple
 
 import numpy as np
 
@@ -51,6 +50,8 @@ NO_PATH_LABELS = (
     f"only images, texts and tables take their classes from file names; remove {LABEL} from "
     "data.layout"
 )
+_SPLITS_IN_FILE_NAMES = "the files' names look like splits, but all files are trained on"
+"""The doubt about a guess if the files' own names seem to state splits, as in cat/test_1.png."""
 
 
 def assign_roles(
@@ -111,14 +112,6 @@ def _wildcard_matches_test_word(entry: Entry) -> bool:
     return bool(words - {word.split for word in explained})
 
 
-class _Doubt(NamedTuple):
-    """A reason why a guess may be wrong."""
-
-    message: str
-    is_about_file_names: bool = False
-    """Whether the splits seem to be stated in the files' own names, as in cat/test_1.png."""
-
-
 def review_guess(guess: Assignment, files: Sequence[File], kind: Kind) -> Assignment:
     """Refuse a guess that trains on twins, and add a warning to one that is doubtful."""
     train, _ = guess.splits()
@@ -126,16 +119,18 @@ def review_guess(guess: Assignment, files: Sequence[File], kind: Kind) -> Assign
 
     doubts = []
     if guess.doubt:  # The code that made the guess has reported a doubt of its own.
-        doubts.append(_Doubt(guess.doubt))
+        doubts.append(guess.doubt)
     if doubt := _doubt_about_splits(guess, train, files):
         doubts.append(doubt)
-    if doubts:
-        return _with_warning(guess, doubts, files, kind)
-
-    if CLIENT in guess.pattern:
+    if not doubts and CLIENT in guess.pattern:
         return guess
-    # The guess is plausible, but has found no clients. A run may still ask for them.
-    return _with_client_layouts(guess, _other_patterns(guess, files, kind))
+
+    patterns = fitting_layouts(files, kind, in_names=_SPLITS_IN_FILE_NAMES in doubts)
+    other_patterns = [pattern for pattern in patterns if pattern != guess.pattern]
+    # If a run later needs clients that the guess has not found, its error suggests these patterns.
+    with_clients = tuple(pattern for pattern in other_patterns if CLIENT in pattern)
+    guess = replace(guess, client_layouts=with_clients)
+    return _with_warning(guess, doubts, other_patterns) if doubts else guess
 
 
 def _refuse_twins(
@@ -152,55 +147,29 @@ def _refuse_twins(
     )
 
 
-def _doubt_about_splits(
-    guess: Assignment, train: Sequence[Entry], files: Sequence[File]
-) -> _Doubt | None:
-    """Return the first sign that some of the training files `train` are test files, if any."""
+def _doubt_about_splits(guess: Assignment, train: Sequence[Entry], files: Sequence[File]) -> str:
+    """Return the first sign that some of the training files `train` are test files, or ""."""
     if warning := _split_words_warning(train):
-        return _Doubt(warning)
+        return warning
     # The rest of a path matters only if the guess trains on several files without finding splits.
     if SPLIT in guess.pattern or len(files) <= 1:
-        return None
+        return ""
     if folders := _folders_like_splits(train):
-        return _Doubt(f"the folders {join_first(folders)} look like splits, but all are trained on")
+        return f"the folders {join_first(folders)} look like splits, but all are trained on"
     if _file_names_show_splits(train):
-        message = "the files' names look like splits, but all files are trained on"
-        return _Doubt(message, is_about_file_names=True)
-    return None
-
-
-def _other_patterns(
-    guess: Assignment, files: Sequence[File], kind: Kind, split_in_name: bool = False
-) -> list[str]:
-    """Return patterns that fit the files, apart from the guessed one.
-
-    With `split_in_name`, a pattern may also take the split from a file's own name.
-    """
-    patterns = fitting_layouts(files, kind, in_names=split_in_name)
-    return [pattern for pattern in patterns if pattern != guess.pattern]
-
-
-def _with_client_layouts(guess: Assignment, patterns: Sequence[str]) -> Assignment:
-    """Store those of `patterns` that have a {client} field on a guess.
-
-    If a run later needs clients that the guess has not found, its error suggests these patterns.
-    """
-    with_clients = tuple(pattern for pattern in patterns if CLIENT in pattern)
-    return replace(guess, client_layouts=with_clients)
+        return _SPLITS_IN_FILE_NAMES
+    return ""
 
 
 def _with_warning(
-    guess: Assignment, doubts: Sequence[_Doubt], files: Sequence[File], kind: Kind
+    guess: Assignment, doubts: Sequence[str], other_patterns: Sequence[str]
 ) -> Assignment:
     """Add a warning (`note`) that states the doubts about a guess and offers other patterns."""
-    split_in_name = any(doubt.is_about_file_names for doubt in doubts)
-    other_patterns = _other_patterns(guess, files, kind, split_in_name)
-    reasons = ", and ".join(doubt.message for doubt in doubts)
+    reasons = ", and ".join(doubts)
     note = f"{reasons}; {as_settings([guess.pattern])} confirms this"
     if other_patterns:
         note += f", and the files also fit {as_settings(other_patterns)}"
-    warned = replace(_with_client_layouts(guess, other_patterns), note=note)
-    return _with_patterns_in_error(warned, other_patterns)
+    return _with_patterns_in_error(replace(guess, note=note), other_patterns)
 
 
 def _with_patterns_in_error(guess: Assignment, other_patterns: Sequence[str]) -> Assignment:
