@@ -16,11 +16,11 @@ import os
 import zipfile
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import numpy as np
 
-from fedscale.data.custom import arrays, table_folders
+from fedscale.data.custom import arrays
 from fedscale.data.custom._guess_tables import guess_tables
 from fedscale.data.custom._joining import Tables, join_clients
 from fedscale.data.custom._layout import LABEL, Assignment, Entry, Layout
@@ -28,7 +28,7 @@ from fedscale.data.custom._roles import NO_PATH_LABELS, assign_roles, offer, sta
 from fedscale.data.custom._sample_paths import enclosing_pattern
 from fedscale.data.custom._validation_set import SplitNames
 from fedscale.data.custom.listing import File, paths_of, strip_enclosing_folders
-from fedscale.data.custom.table import NO_CLIENTS, BadDataError, Info, RawSplit, join_first
+from fedscale.data.custom.table import NO_CLIENTS, TRAINS, BadDataError, Info, RawSplit, join_first
 
 _Groups = dict[str, dict[str, File]]
 """The files of each group, as {group name: {array name: file}}.
@@ -38,15 +38,6 @@ file names its arrays itself. It is the only item of its group, and the key of t
 
 A `File` has a `name`, which is its path within the dataset's folder, and a full `path`.
 """
-
-
-class _Group(NamedTuple):
-    """A group whose roles are known. `client` is "" if the paths name no client."""
-
-    name: str
-    split: str
-    client: str
-    file_by_array: dict[str, File]
 
 
 _PICKLED = (
@@ -68,18 +59,18 @@ def read_folder(
         layout: the value of `data.layout`, or None to guess the roles of the files.
     """
     roles, files_by_group = _group_by_layout(files, layout) if layout else _group_by_folder(files)
-    ordered_groups = _training_groups_first(roles, files_by_group)
+    # Each entry stands for a group, and has the group's name as its file name.
+    ordered_groups = sorted(roles.entries, key=lambda group: group.split not in TRAINS)
     names = SplitNames.of({group.split for group in ordered_groups})
     train_name, validation_name, test_name, unused_note = names
     used_groups = [group for group in ordered_groups if group.split in (train_name, test_name)]
     train_by_client, test_by_client = _read_by_client(
-        used_groups, train_name, files, label_setting=label, client_setting=client
+        used_groups, files_by_group, train_name, files, label_setting=label, client_setting=client
     )
     train, test = _join_groups(train_by_client, test_by_client, client_setting=client)
 
-    def read_validation(_: object) -> RawSplit:
-        groups = [group for group in ordered_groups if group.split == validation_name]
-        _, by_client = _read_by_client(groups, train_name, files, label, client)
+    def read_validation(groups: Sequence[Entry]) -> RawSplit:
+        _, by_client = _read_by_client(groups, files_by_group, train_name, files, label, client)
         _, validation = _join_groups(train_by_client, by_client, client_setting=client)
         assert validation is not None
         return validation
@@ -125,7 +116,7 @@ def _add_to_group(group: dict[str, File], entry: Entry) -> None:
     # With the layout {client}_*.npy, for example, north_x.npy holds the array x. If the layout has
     # no *, the array is named after the file.
     array_name = os.path.basename(entry.rest or entry.file.name).removesuffix(".npy")
-    if array_name in group and group[array_name] is not entry.file:
+    if array_name in group:
         raise BadDataError(
             f"{entry.file.name} repeats the array, client and split of {group[array_name].name}; "
             "add {client} or {split} to data.layout"
@@ -208,18 +199,9 @@ def _kind_for_suggestions(files: Sequence[File]) -> Literal["unlabelled", "table
     return "tables"  # For this kind, a file's name may be a client too, as in north.npz.
 
 
-def _training_groups_first(roles: Assignment, groups: _Groups) -> list[_Group]:
-    """Combine each group's files with its roles, and list the groups of the training set first."""
-    # `to_shards` returns the entries of `roles` in that order. Each has its group's name as its
-    # file name.
-    return [
-        _Group(entry.file.name, entry.split, entry.client, file_by_array=groups[entry.file.name])
-        for entry in table_folders.to_shards(roles)
-    ]
-
-
 def _read_by_client(
-    groups: Sequence[_Group],
+    groups: Sequence[Entry],
+    files_by_group: _Groups,
     train_name: str,
     files: Sequence[File],
     label_setting: str,
@@ -234,26 +216,23 @@ def _read_by_client(
     train_by_client = dict[str, RawSplit]()
     test_by_client = dict[str, RawSplit]()
 
-    def add(by_client: dict[str, RawSplit], group: _Group, raw_split: RawSplit) -> None:
+    def add(by_client: dict[str, RawSplit], group: Entry, raw_split: RawSplit) -> None:
         """Store samples under the group's client, which must not have any in `by_client` yet."""
         if group.client in by_client:
             # `offer` returns a text such as "; the files fit data.layout={client}.npz", or "".
             raise BadDataError(
-                f"{group.name} repeats the client and split of another file; keep one "
+                f"{group.file.name} repeats the client and split of another file; keep one "
                 f".npz file per client and split{offer(files, 'tables')}"
             )
         by_client[group.client] = raw_split
 
     for group in groups:
+        file_by_array = files_by_group[group.file.name]
         if group.split == train_name:
-            raw_split, raw_test_split = _read_group(
-                group.file_by_array, label_setting, client_setting
-            )
+            raw_split, raw_test_split = _read_group(file_by_array, label_setting, client_setting)
             add(train_by_client, group, raw_split)
         else:  # `data.client` applies only to training data.
-            raw_split, raw_test_split = _read_group(
-                group.file_by_array, label_setting, client_setting=""
-            )
+            raw_split, raw_test_split = _read_group(file_by_array, label_setting, client_setting="")
             add(test_by_client, group, raw_split)
         if raw_test_split:  # The group also has arrays such as x_test.
             add(test_by_client, group, raw_test_split)
