@@ -53,14 +53,12 @@ _SPECIAL_TOKENS = {"<BOS>", "<EOS>", "<PAD>"}
 
 
 class _User(NamedTuple):
-    """One user's entry in a LEAF file. It has either string samples or numeric batches."""
+    """One user's entry in a LEAF file."""
 
     client_id: Any
     labels: list[Any]
-    string_samples: list[Any]
-    """The samples, if they are strings or lists of strings."""
-    numeric_batches: list[np.ndarray]
-    """The samples as arrays (batch size, …), if they are numbers."""
+    samples: list[Any]
+    """Strings or lists of strings. Numeric samples are batches, which are arrays (size, …)."""
 
 
 def read(
@@ -196,10 +194,9 @@ def _check_record(record: Any, user: object, file_name: str) -> None:
 
 
 def _to_user(user_id: Any, samples: list[Any], labels: list[Any]) -> _User:
-    if isinstance(_first_value(samples), str):
-        return _User(user_id, labels, string_samples=samples, numeric_batches=[])
-    batches = _numeric_batches(samples, user_id)
-    return _User(user_id, labels, string_samples=[], numeric_batches=batches)
+    if not isinstance(_first_value(samples), str):
+        samples = _numeric_batches(samples, user_id)
+    return _User(user_id, labels, samples)
 
 
 def _first_value(value: Any) -> Any:
@@ -236,14 +233,11 @@ def _join_users(
     """Join the users' samples according to their form; return a split and any held-out split."""
     labels = [label for user in users for label in user.labels]
     clients = [user.client_id for user in users for _ in user.labels]
-    if not any(user.string_samples for user in users):
-        batches = [batch for user in users for batch in user.numeric_batches]
-        return _from_numbers(batches, labels, clients), None
+    samples = [sample for user in users for sample in user.samples]
+    if all(isinstance(sample, np.ndarray) for sample in samples):
+        return _from_numbers(samples, labels, clients), None
 
-    # If some users have numbers instead, those are included, so that the checks below report them.
-    samples: list[Any] = [
-        sample for user in users for sample in user.string_samples or user.numeric_batches
-    ]
+    # If only some users have numbers, the checks below report them.
     if _next_character.are_windows(samples, labels):
         # As in LEAF's Shakespeare, each sample is a window of a text, and its label is the next
         # character. The windows are joined into texts again. With `hold_out`, the end of each
