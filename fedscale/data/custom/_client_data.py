@@ -102,7 +102,7 @@ def _are_scalars(values: list[Any]) -> bool:
     first = values[0]
     if isinstance(first, tuple) and first and _num_rows(first[0]):  # This is a sample (x, y).
         return False
-    return isinstance(first, int | float | str) or not _num_rows(first)
+    return not _num_rows(first)
 
 
 def _num_rows(value: Any) -> int:

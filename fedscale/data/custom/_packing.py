@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedscale.data.custom.table import BadDataError
+from fedscale.data.custom.values import _pad_to_length
 from fedscale.lazy import torch
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ def _padded_to_shape(array: np.ndarray, shape: tuple[int, ...]) -> np.ndarray:
     are_integer_sequences = array.ndim == 2 and len(shape) == 1 and array.dtype.kind in "bui"
     if not are_integer_sequences:
         return array
-    return _pad_rows(array, max(0, shape[0] - array.shape[1]))
+    return _pad_to_length(array, shape[0])
 
 
 def _finite_rows(name: str | int, array: np.ndarray, dtype: str) -> np.ndarray:
@@ -113,7 +114,7 @@ def _as_words(rows: np.ndarray) -> np.ndarray:
     """Reinterpret each row's bytes as int64 words, filling up the last word with zeros."""
     row_bytes = rows.view(np.uint8)
     missing_bytes = -row_bytes.shape[1] % _WORD_BYTES  # A row of 12 bytes needs −12 % 8 = 4 more.
-    return _pad_rows(row_bytes, missing_bytes).view(np.int64)
+    return np.pad(row_bytes, ((0, 0), (0, missing_bytes))).view(np.int64)
 
 
 class InputArrays:
@@ -198,11 +199,6 @@ def has_several_inputs(samples: Sequence[Any]) -> bool:
         and all(array.dtype.kind in "bui" for array in arrays)
     )
     return are_tokens and len(first) <= 3 and max(array.max() for array in arrays) < 256
-
-
-def _pad_rows(array: np.ndarray, count: int) -> np.ndarray:
-    """Append `count` zeros to each row of a matrix."""
-    return np.pad(array, ((0, 0), (0, count)))
 
 
 def _is_pil_image(value: Any) -> bool:

@@ -63,7 +63,7 @@ def build_dataset(
         notes += compare_sites(train, samples, encoded, clients, client_names)
 
     # These notes are appended to the reader's note on the training split, which `_metadata` lists.
-    train_with_notes = train.with_notes(*notes) if any(notes) else train
+    train_with_notes = train.with_notes(*notes)
     splits = [train_with_notes] if test is None else [train_with_notes, test]
     metadata = _metadata(splits, samples, encoded, testing)
     if validation:

@@ -35,6 +35,7 @@ from fedscale.data.custom import arrays as named_arrays
 from fedscale.data.custom._array_folders import load_npz
 from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
 from fedscale.data.custom._fitting_layouts import Kind
+from fedscale.data.custom._joining import Tables
 from fedscale.data.custom._layout import CLIENT, Layout
 from fedscale.data.custom._mask_pairs import read_pairs
 from fedscale.data.custom._roles import offer
@@ -56,8 +57,6 @@ from fedscale.data.custom.table import (
 
 __all__ = ["TABLE_EXTENSIONS", "Tables", "load_npz", "read_path"]
 
-Tables = tuple[RawSplit, RawSplit | None]
-"""A training split, and a test split if the data has one."""
 TABLE_EXTENSIONS = (*delimited.CSV_EXTENSIONS, ".parquet", ".arrow", ".feather")
 _ARCHIVE_ERRORS = (
     OSError, EOFError, RuntimeError, LZMAError, tarfile.TarError, zipfile.BadZipFile, zlib.error,
