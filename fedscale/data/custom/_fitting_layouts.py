@@ -13,6 +13,7 @@ search has three steps, shown here for north/train/cat/1.png and south/test/dog/
 from __future__ import annotations
 
 import itertools
+import os
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -155,20 +156,10 @@ def _common_suffix(texts: set[str]) -> str:
     # The first character is left out, so that the suffix is never a whole text.
     tails = [text[1:] for text in texts]
     # The common start of the reversed texts, reversed again, is their common ending.
-    reversed_ending = _common_start([tail[::-1] for tail in tails])
-    ending = "".join(reversed(reversed_ending))
+    reversed_ending = os.path.commonprefix([tail[::-1] for tail in tails])  # noqa: RUF071
+    ending = reversed_ending[::-1]
     from_separator = re.search(rf"[{re.escape(_SEPARATORS)}].*", ending)
     return from_separator[0] if from_separator else ""
-
-
-def _common_start(sequences: Sequence[Sequence[str]]) -> list[str]:
-    """Return the items with which all sequences start."""
-    start = []
-    for items in zip(*sequences, strict=False):
-        if len(set(items)) > 1:
-            break
-        start.append(items[0])
-    return start
 
 
 def _group_paths(
@@ -211,10 +202,10 @@ def stem_and_extension(name: str) -> tuple[str, str]:
     return name[:start], name[start:]
 
 
-def _split_depths(paths: Sequence[Sequence[str]]) -> list[int]:
+def _split_depths(paths: Sequence[list[str]]) -> list[int]:
     """Return for each path the index of the name that states its split, or -1 if none does."""
     # The folders that all paths share cannot tell the splits apart, so they are skipped.
-    num_shared_folders = len(_common_start([path[:-1] for path in paths]))
+    num_shared_folders = len(os.path.commonprefix([path[:-1] for path in paths]))  # noqa: RUF071
     # `split_words` finds the words in a name that denote a split, such as "train" or "test".
     possible_depths = [
         [depth for depth in range(num_shared_folders, len(path)) if split_words(path[depth])]

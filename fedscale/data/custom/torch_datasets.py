@@ -10,8 +10,8 @@ The module `hub` handles Hugging Face datasets.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
+from statistics import multimode
 from typing import Any
 
 import numpy as np
@@ -144,10 +144,8 @@ def _common_image_format(splits: Sequence[Items]) -> tuple[tuple[int, int] | Non
     brightest = max((value for images in images_by_split for _, value in images), default=0)
     shift = decoding.bits_to_drop(brightest) if brightest else 8
     # Take the most common size of the first split; of equally common ones, the smallest.
-    size_counts = Counter(size for size, _ in images_by_split[0])
-    size = min(
-        size_counts, key=lambda candidate: (-size_counts[candidate], candidate), default=None
-    )
+    common_sizes = multimode(size for size, _ in images_by_split[0])
+    size = min(common_sizes, default=None)
     return size, shift
 
 
