@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedscale.data.custom.frame import _is_string
+from fedscale.data.custom.frame import _is_number_or_boolean, _is_string, _without_dictionary
 from fedscale.data.custom.table import (
     BadDataError,
     EncodedImages,
@@ -31,16 +31,6 @@ def is_scalar_type(column_type: pa.DataType) -> bool:
         or kinds.is_binary(column_type)
         or kinds.is_large_binary(column_type)
         or isinstance(column_type, pa.BaseExtensionType)
-    )
-
-
-def is_number_type(column_type: pa.DataType) -> bool:
-    import pyarrow.types as kinds
-
-    return bool(
-        kinds.is_integer(column_type)
-        or kinds.is_floating(column_type)
-        or kinds.is_boolean(column_type)
     )
 
 
@@ -72,8 +62,7 @@ def scalar_values(column: pa.ChunkedArray) -> np.ndarray:
 
     if kinds.is_integer(column.type) and not column.null_count:
         return column.to_numpy()
-    if kinds.is_dictionary(column.type):
-        column = column.cast(column.type.value_type)
+    column = _without_dictionary(column)
     if _is_string(column):
         # To save memory, all rows with the same value refer to one Python string.
         distinct = pc.unique(column)
@@ -147,7 +136,7 @@ def stack_lists(column: pa.ChunkedArray, name: str) -> tuple[np.ndarray, str]:
             return _pad_flat_tokens(flat, row_lengths.to_numpy(zero_copy_only=False))
         values = values.flatten()
         shape.append(lengths[0] if lengths else 0)
-    if len(shape) < 2 or not is_number_type(values.type):
+    if len(shape) < 2 or not _is_number_or_boolean(values):
         raise BadDataError(
             f"column {name} has the unsupported type {column.type}; store each sample as PNG or "
             "JPEG bytes, a list of numbers or a string, flatten nested fields into columns such as "

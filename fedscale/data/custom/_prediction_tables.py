@@ -21,7 +21,7 @@ from fedscale.data.custom import (
     objects,
     parsing,
 )
-from fedscale.data.custom.frame import ColumnEncoder, _is_string
+from fedscale.data.custom.frame import ColumnEncoder, _is_string, _without_dictionary
 from fedscale.data.custom.table import (
     TEXT_COLUMNS,
     BadDataError,
@@ -257,8 +257,7 @@ def _encode_numbers_or_dates(
 
     name = encoder.name
     expects_dates = encoder.origin is not None  # Only the encoder of a date column has an origin.
-    if pa.types.is_dictionary(column.type):  # Arrow's dictionary encoding is undone first.
-        column = column.cast(column.type.value_type)
+    column = _without_dictionary(column)
     if _is_string(column):
         text = parsing.to_strings(column)
         dates = parsing.parse_dates(text, encoder.date_format) if expects_dates else None

@@ -14,7 +14,13 @@ from fedscale.data.custom._fold_column import HELD_OUT, count_folds, read_folds
 from fedscale.data.custom._identities import _columns
 from fedscale.data.custom._split_names import names_both_splits, split_words
 from fedscale.data.custom.columns import _divide_rows
-from fedscale.data.custom.frame import MAX_CATEGORIES, Frame, _is_string, is_prose
+from fedscale.data.custom.frame import (
+    MAX_CATEGORIES,
+    Frame,
+    _is_string,
+    _without_dictionary,
+    is_prose,
+)
 from fedscale.data.custom.table import (
     BadDataError,
     EncodedImages,
@@ -115,10 +121,7 @@ def unstated_split_warnings(train: RawSplit) -> Iterator[str]:
 
 def _split_names_in(name: str, column: pa.ChunkedArray) -> list[str]:
     """Return a column's values if at least half name splits, among them training and test."""
-    import pyarrow as pa
-
-    if pa.types.is_dictionary(column.type):
-        column = column.cast(column.type.value_type)
+    column = _without_dictionary(column)
     if not _is_string(column) or is_prose(name, column):
         return []
     distinct = column.unique().drop_null()

@@ -26,7 +26,6 @@ from fedscale.data.custom import conversations
 from fedscale.data.custom._arrow_columns import (
     encoded_images,
     holds_images,
-    is_number_type,
     is_scalar_type,
     scalar_values,
     stack_lists,
@@ -34,7 +33,7 @@ from fedscale.data.custom._arrow_columns import (
 from fedscale.data.custom._chosen_columns import require_columns
 from fedscale.data.custom._nested_instances import flatten_instances
 from fedscale.data.custom._validation_set import SplitNames
-from fedscale.data.custom.frame import Frame, _infer_type, is_prose
+from fedscale.data.custom.frame import Frame, _infer_type, _is_number_or_boolean, is_prose
 from fedscale.data.custom.labels import match_classes
 from fedscale.data.custom.parsing import FileFormat
 from fedscale.data.custom.table import (
@@ -74,7 +73,7 @@ def to_splits(
     split_column = find_column(columns.column_names, ("split",))
     # A column named "split" is an ordinary one if it holds numbers or was chosen as the label.
     is_split_the_label = bool(label) and name_key(label) == "split"
-    if split_column is None or is_number_type(columns[split_column].type) or is_split_the_label:
+    if split_column is None or _is_number_or_boolean(columns[split_column]) or is_split_the_label:
         return to_split(columns, label, client), None
     others = columns.drop_columns([split_column])
 

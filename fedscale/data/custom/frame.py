@@ -129,16 +129,9 @@ class Frame:
 
     def hashed(self) -> Iterator[np.ndarray]:
         """Yield the arrays from which the table's content hash is computed."""
-        import pyarrow.types as kinds
-
         columns = self.columns.columns
-
-        def is_complete_numbers(column: pa.ChunkedArray) -> bool:
-            is_number = _is_number(column) or kinds.is_boolean(column.type)
-            return bool(is_number) and not column.null_count
-
         # A table of only numbers is hashed as one matrix, and any other as strings with its names.
-        if all(is_complete_numbers(column) for column in columns):
+        if all(_is_number_or_boolean(column) and not column.null_count for column in columns):
             yield np.stack([column.to_numpy().astype(np.float32) for column in columns], axis=1)
             return
         for name, column in zip(self.columns.column_names, columns, strict=True):
@@ -378,13 +371,19 @@ def _infer_type(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
     import pyarrow.compute as pc
     import pyarrow.types as kinds
 
-    if kinds.is_dictionary(column.type):  # pandas.Categorical
-        column = column.cast(column.type.value_type)
+    column = _without_dictionary(column)
     if kinds.is_decimal(column.type):
         return column.cast(pa.float64())
     if _is_string(column):
         return parsing.parse_column(name, pc.utf8_trim_whitespace(column))
     return column
+
+
+def _without_dictionary(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Undo Arrow's dictionary encoding, with which it stores a `pandas.Categorical`."""
+    import pyarrow.types as kinds
+
+    return column.cast(column.type.value_type) if kinds.is_dictionary(column.type) else column
 
 
 def _is_string(column: pa.ChunkedArray) -> bool:
@@ -430,17 +429,23 @@ def _reason_to_ignore(name: str, column: pa.ChunkedArray, training_rows: pa.Chun
     return "row numbers" if _is_number(column) and _is_row_number(training_rows) else ""
 
 
-def _is_number(column: pa.ChunkedArray) -> bool:
+def _is_number(column: pa.ChunkedArray | pa.Array) -> bool:
     import pyarrow.types as kinds
 
     return bool(kinds.is_integer(column.type) or kinds.is_floating(column.type))
+
+
+def _is_number_or_boolean(column: pa.ChunkedArray | pa.Array) -> bool:
+    import pyarrow.types as kinds
+
+    return bool(_is_number(column) or kinds.is_boolean(column.type))
 
 
 def _converts_to_floats(column: pa.ChunkedArray) -> bool:
     import pyarrow.types as kinds
 
     is_date = kinds.is_timestamp(column.type) or kinds.is_date(column.type)
-    return bool(_is_number(column) or is_date or kinds.is_boolean(column.type))
+    return bool(_is_number_or_boolean(column) or is_date)
 
 
 def _check_keepable(name: str, training_rows: pa.ChunkedArray) -> None:
