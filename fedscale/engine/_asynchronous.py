@@ -30,6 +30,7 @@ import numpy as np
 
 from fedscale.algorithms._runtime.entries import SERVER, STALENESS, UPLOADS
 from fedscale.engine import blocks, scheduling
+from fedscale.engine._client_axis import per_row
 from fedscale.engine._exchange import Exchange
 from fedscale.engine._server import Upload, update_server
 from fedscale.engine._stages import Future, Stages
@@ -236,7 +237,7 @@ def _rebased_models(
         if is_model_tensor:
             if not _is_difference(wave, name):
                 rows -= current[name]  # This turns the uploaded values into changes.
-            rows *= _per_row(wave.scales[positions].astype(np.float32), rows)
+            rows *= per_row(wave.scales[positions].astype(np.float32), rows)
             rows += current[name]
         elif name == STALENESS:
             # An `Algorithm`'s other uploads stay as they are, except for this placeholder. It gets
@@ -428,7 +429,7 @@ def mix_peers(
         # The aggregated model becomes the new start copy of each client that has just trained.
         # `step.cohort.at(ids)` returns a mask that is True for those clients.
         for name in _names_with_start(after):
-            has_trained = _per_row(step.cohort.at(ids), after[name])
+            has_trained = per_row(step.cohort.at(ids), after[name])
             start_name = f"{START}.{name}"
             after[start_name] = np.where(has_trained, after[name], after[start_name])
         # Select the receivers' rows from those of `ids`, and store them.
@@ -443,11 +444,3 @@ def _names_with_start(block: Block) -> list[str]:
     The start copy of "head.bias", for example, has the name f"{START}.head.bias".
     """
     return [name for name in block if f"{START}.{name}" in block]
-
-
-# Both protocols use the remaining function.
-
-
-def _per_row(values: np.ndarray, like: np.ndarray) -> np.ndarray:
-    """Reshape one value per client so that it broadcasts over the rows of `like`."""
-    return values.reshape(-1, *[1] * (like.ndim - 1))

@@ -45,6 +45,7 @@ from fedscale.engine import blocks
 from fedscale.engine._algorithms.metrics import AlgorithmMetrics
 from fedscale.engine._algorithms.module_model import ModuleModel
 from fedscale.engine._algorithms.runner import AlgorithmRunner, as_notes
+from fedscale.engine._client_axis import client_row
 from fedscale.engine._global_test import GlobalTestEvaluator, choose_test_samples
 from fedscale.engine._held_out import HeldOutEvaluator
 from fedscale.engine._scoring import Models, StackedModels
@@ -380,11 +381,11 @@ class Evaluator:
         """Return the columns of an algorithm's `metrics` for the models in `block`."""
         assert self._metrics_hook is not None
         converter = self._metrics_hook.runner.models  # It converts arrays to modules.
-        stacked = broadcast(model_entries(block), len(ids))
+        models = model_entries(block)
 
         def model_of(position: int) -> torch.nn.Module:
             """Return a module with the weights of the client `ids[position]`."""
-            rows = {name: values[position : position + 1] for name, values in stacked.items()}
+            rows = client_row(models, position)
             # `state_dict` converts the one-row arrays, and `copy` loads them into a new module.
             return converter.copy(converter.state_dict(rows))
 

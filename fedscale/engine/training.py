@@ -28,6 +28,7 @@ import torch
 
 from fedscale.algorithms._runtime.effort import ALL_CONDITIONS, Effort
 from fedscale.engine import blocks, devices, scheduling
+from fedscale.engine._client_axis import per_row
 from fedscale.engine._in_place_edits import modified_in_place
 from fedscale.engine._local_result import LocalResult, check_finite, detached
 from fedscale.engine._sending import send_updates
@@ -317,8 +318,7 @@ def _restore_unsampled(
     """Give the clients that were not sampled their tensors from `before` again, in `changed`."""
     sampled = torch.from_numpy(is_sampled).to(device, non_blocking=True)
     for name in changed.keys() & before.keys():
-        # The shape (clients, 1, …, 1) broadcasts over the rest of the tensor.
-        mask = sampled.view(-1, *[1] * (changed[name].ndim - 1))
+        mask = per_row(sampled, changed[name])
         changed[name] = torch.where(mask, changed[name], before[name])
 
 
@@ -349,5 +349,5 @@ def _scale_update(block: Block, result: LocalResult, scales: np.ndarray) -> None
     # `blocks.trained` selects the trainable parameters, without buffers and algorithm state.
     for name in blocks.trained(result.changed).keys() & result.sent:
         update = result.changed[name] - block[name]
-        update *= scales.reshape(-1, *[1] * (update.ndim - 1))
+        update *= per_row(scales, update)
         result.changed[name] = block[name] + update

@@ -51,6 +51,7 @@ from fedscale.engine._algorithms.training_checks import (
     warn_if_model_was_missed,
 )
 from fedscale.engine._algorithms.updates import check_update
+from fedscale.engine._client_axis import client_row
 from fedscale.engine._local_result import LocalResult
 from fedscale.engine.blocks import Entries
 from fedscale.engine.deployment import model_entries
@@ -169,7 +170,7 @@ class ClientUpdates:
             name: rows for name, rows in self.block.items() if name not in self._stored_models
         }
         for place, client_id in enumerate(self.ids.tolist()):
-            block = _client_row(other_entries, place)
+            block = client_row(other_entries, place)
             with self._naming_clients([client_id]):
                 call = self._prepare(client_id, place, block, is_active[place])
             yield call
@@ -180,7 +181,7 @@ class ClientUpdates:
         if not (self.step.train and is_active and has_data):
             result = idle_result(self.runner, self.step, block, is_active, has_data)
             return ClientCall(client_id, place, block, result)
-        start = _client_row(self._start_models, place)
+        start = client_row(self._start_models, place)
         result = LocalResult(changed={}, loss=np.full(1, np.nan, np.float32), start=start)
         call = ClientCall(client_id, place, block | start, result, trains=True)
         # If all clients have the same model, they reuse one state dict.
@@ -551,11 +552,3 @@ def _merge_optimizer_states(
     merged = {key: state for key, state in {**earlier, **current}.items() if state}
     # An empty result still has to be stored if it replaces earlier states.
     return merged if merged or earlier else None
-
-
-def _client_row(block: Mapping[str, Any], place: int) -> Entries:
-    """Return one client's row of each entry; an entry with a single row belongs to all clients."""
-    return {
-        name: rows if rows.shape[0] == 1 else rows[place : place + 1]
-        for name, rows in block.items()
-    }

@@ -35,6 +35,7 @@ from fedscale.engine._algorithms.partial_updates import aggregate_partial_update
 from fedscale.engine._algorithms.runner import AlgorithmRunner
 from fedscale.engine._algorithms.server_hooks import finish_server_hook
 from fedscale.engine._algorithms.update_decoder import UpdateDecoder
+from fedscale.engine._client_axis import client_row
 from fedscale.engine.aggregation import Combine
 from fedscale.engine.blocks import Entries
 from fedscale.engine.rows import StageReport
@@ -116,9 +117,8 @@ class _CustomAggregation:
         # - SERVER holds `server.state`.
         # - CLIENT holds a gossip node's `server.client.state`.
         # - NODE_OPTIMIZERS holds the state of the optimizers that a node's hook created earlier.
-        after_training = neighbourhood.payload
-        self.old_entries = neighbourhood.before | after_training.only(SERVER)
-        self.old_entries |= after_training.only(CLIENT, NODE_OPTIMIZERS)
+        current_state = neighbourhood.payload.only(SERVER, CLIENT, NODE_OPTIMIZERS)
+        self.old_entries = neighbourhood.before | current_state
         self.old_arrays = blocks.arrays(self.old_entries)
         self.default_aggregation = DefaultAggregation(
             runner, neighbourhood, self.old_entries, combine
@@ -164,9 +164,7 @@ class _CustomAggregation:
         # The hook may edit the updates, so this is noted before it runs.
         has_models = any(update.get("model") for update in updates)
 
-        old_rows = {
-            name: rows[receiver_row : receiver_row + 1] for name, rows in self.old_arrays.items()
-        }
+        old_rows = client_row(self.old_arrays, receiver_row)
         server = runner.server(neighbourhood.step, old_rows, "aggregate", node=receiver_id)
         if NODE_OPTIMIZERS in old_rows:
             # An optimizer that the hook creates resumes from this state. A `Server` refuses

@@ -25,6 +25,7 @@ from fedscale.algorithms._runtime.entries import (
     SERVER,
 )
 from fedscale.engine._algorithms.runner import AlgorithmRunner
+from fedscale.engine._client_axis import per_row
 from fedscale.engine._exchange import only_averages
 from fedscale.engine.aggregation import Combine
 from fedscale.local.clients import Near
@@ -73,7 +74,7 @@ def _keep_tensors_that_nobody_sent(
     after_training = neighbourhood.payload
     for name, has_received in zip(runner.models.names, is_received.T, strict=True):
         if name in merged and not has_received.all():
-            takes_mean = has_received.view(-1, *[1] * (merged[name].ndim - 1))
+            takes_mean = per_row(has_received, merged[name])
             merged[name] = torch.where(takes_mean, merged[name], after_training[name])
 
 
