@@ -83,12 +83,12 @@ def _attacked_test_samples(
 
     If `test_rows` is given, only the samples in these rows of the test set are returned.
     """
-    cache = _cache(context)
-    if "test samples" not in cache:
+    cache = context.cache
+    if "attacked test samples" not in cache:
         split, is_changed = _attacked_split(context, context.problem.dataset.test)
         changed_rows = np.flatnonzero(is_changed)
-        cache["test samples"] = changed_rows, _preprocess(context, split, changed_rows)
-    changed_rows, (inputs, labels) = cache["test samples"]
+        cache["attacked test samples"] = changed_rows, _preprocess(context, split, changed_rows)
+    changed_rows, (inputs, labels) = cache["attacked test samples"]
     if test_rows is None:
         return changed_rows, inputs, labels
     selected = torch.from_numpy(np.flatnonzero(np.isin(changed_rows, test_rows)))
@@ -99,8 +99,8 @@ def _attacked_held_out_samples(
     context: RunContext, client: int
 ) -> tuple[Tensor | OnDemand, Tensor]:
     """Return the inputs and the attacker's labels of a client's changed held-out samples."""
-    cache = _cache(context)
-    key = f"samples of client {client}"
+    cache = context.cache
+    key = f"attacked samples of client {client}"
     if key not in cache:
         # A client's held-out samples are rows of the training set on which it does not train.
         split, is_changed = _attacked_split(context, context.problem.dataset.train)
@@ -113,12 +113,13 @@ def _attacked_held_out_samples(
 
 def _attacked_split(context: RunContext, clean_split: Any) -> tuple[Any, np.ndarray]:
     """Return the attacked copy of `clean_split`, and a mask of the samples that it changes."""
-    cache = _cache(context)
+    cache = context.cache
     # One cache entry suffices, because a run always evaluates on the same split.
-    if "split" not in cache:
+    if "attacked split" not in cache:
         assert context.run.attack is not None
-        cache["split"] = context.run.attack._targeted_samples(context.problem.dataset, clean_split)
-    split, is_changed = cache["split"]
+        dataset = context.problem.dataset
+        cache["attacked split"] = context.run.attack._targeted_samples(dataset, clean_split)
+    split, is_changed = cache["attacked split"]
     return split, is_changed
 
 
@@ -129,9 +130,3 @@ def _preprocess(
     # Inputs that do not fit in memory are an `OnDemand`, which preprocesses them on each access.
     inputs = context.inputs(split, rows) if len(rows) else torch.empty(0)
     return inputs, torch.as_tensor(split.labels[rows])
-
-
-def _cache(context: RunContext) -> dict[str, Any]:
-    """Return the dict in which this module keeps attacked samples for the rest of the run."""
-    cache: dict[str, Any] = context.cache.setdefault(ATTACK_SUCCESS_RATE, {})
-    return cache
