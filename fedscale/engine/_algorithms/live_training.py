@@ -30,6 +30,7 @@ from fedscale.engine._algorithms.live_batching import NodeGroup
 from fedscale.engine._algorithms.live_nodes import LiveNodes
 from fedscale.engine._algorithms.node import Node
 from fedscale.engine._algorithms.runner import as_notes
+from fedscale.engine._algorithms.training_checks import values_besides_model
 from fedscale.engine._algorithms.updates import CheckedUpdate, check_update
 from fedscale.engine._local_result import check_finite
 from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError, error_context, failure_text
@@ -201,8 +202,7 @@ class LiveTraining:
         #   the first that can reveal an optimizer that loses its momentum between calls.
         is_second_batch = self.step._position.batch == 2
         if has_new_size_key or is_second_batch:
-            other_items = [value for key, value in result.items() if key != "model"]
-            other_values = [other_items, client.state if has_state else None]
+            other_values = values_besides_model(client, result, has_state)
             self._look_for_mistakes(node, client, update, other_values)
 
     def _write_message(self, node: Node, update: CheckedUpdate) -> None:

@@ -78,7 +78,9 @@ def check_training_is_used(
 
     `received` is the state dict with which the client has started, and `sent` is the update's.
     """
-    other_values = _values_besides_model(call, client, update)
+    # `client.state` is a cached property, so it is in `vars` only if the hook has used it.
+    has_new_state = CLIENT in call.result.changed and "state" in vars(client)
+    other_values = values_besides_model(client, update, has_new_state)
     # `holds_arrays` looks for arrays. Single numbers, such as a loss, cannot carry any training.
     _check_change(runner, call, client, keeps_values=holds_arrays(other_values))
     sends_whole_model = len(call.sent_tensors) == len(runner.models.names)
@@ -119,16 +121,14 @@ def _check_change(
         call.result.on_transformed = partial(record, client._step, call.id, is_deferred)
 
 
-def _values_besides_model(call: ClientCall, client: Client, update: Mapping[Any, Any]) -> list[Any]:
+def values_besides_model(client: Client, update: Mapping[Any, Any], has_state: bool) -> list[Any]:
     """Return the two places besides the model in which a client's training can take effect.
 
-    The first is the list of the update's other items. The second is `client.state`, or None if the
-    hook has not changed it.
+    The first is the list of the update's other items. The second is `client.state`, or None unless
+    the hook has stored something there (`has_state`).
     """
     other_items = [value for key, value in update.items() if key != "model"]
-    # `client.state` is a cached property, so it is in `vars` only if the hook has used it.
-    has_new_state = CLIENT in call.result.changed and "state" in vars(client)
-    return [other_items, client.state if has_new_state else None]
+    return [other_items, client.state if has_state else None]
 
 
 def _equals_start(tensors: Mapping[str, Tensor], start: Entries) -> bool:
