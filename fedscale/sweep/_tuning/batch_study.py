@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -37,7 +36,7 @@ class BatchStudy(Study):
         self,
         race_space: RaceSpace,
         first: Point,
-        are_stable: Callable[[Sequence[Point]], list[bool]] = lambda points: [True] * len(points),
+        are_stable: Callable[[Sequence[Point]], list[bool]],
         **options: Any,
     ) -> None:
         self._initial_space = race_space
@@ -49,12 +48,8 @@ class BatchStudy(Study):
     def _num_prerequisites(self, number: int) -> int:
         return number - number % self.startup
 
-    def _replay(self, events: Sequence[Any]) -> None:
-        for kind, number, value in events:
-            if kind == "ask":
-                self.points.append(value)
-            else:
-                self._apply(kind, number, value)
+    def _ask_again(self, saved_point: Point) -> None:
+        self.points.append(saved_point)  # `_begin_batch` restores the sampler when it is needed.
 
     def _apply(self, kind: str, number: int, value: Any) -> bool:
         self.told[number] = self._worst_score if kind == "fail" else value
@@ -95,14 +90,12 @@ class BatchStudy(Study):
         self._distributions = self._race_space.sampled.distributions()
         self._probes = self._probes_after(self.points[:start])
         (seed,) = np.random.SeedSequence([self.about["seed"], start]).generate_state(1)
-        with warnings.catch_warnings():  # Optuna 4 calls `constant_liar` experimental.
-            warnings.simplefilter("ignore", optuna.exceptions.ExperimentalWarning)
-            # `constant_liar` keeps the suggestions of one batch apart.
-            sampler = optuna.samplers.TPESampler(
-                seed=int(seed),
-                n_startup_trials=max(self.startup, MIN_RANDOM_TRIALS),
-                constant_liar=True,
-            )
+        # `constant_liar` keeps the suggestions of one batch apart.
+        sampler = optuna.samplers.TPESampler(
+            seed=int(seed),
+            n_startup_trials=max(self.startup, MIN_RANDOM_TRIALS),
+            constant_liar=True,
+        )
         self.study = optuna.create_study(sampler=sampler, direction=self.study.direction)
         self.study.add_trials(map(self._finished_trial, range(start)))
         self._has_sampler = True
