@@ -304,10 +304,12 @@ class Study:
 
     def _best_number(self, failed: Collection[int]) -> int | None:
         """Return the best trial that was not pruned and has no failed run."""
-        candidates = sorted(self.told.keys() - self.pruned - {*failed})
-        scored = [number for number in candidates if math.isfinite(self.told[number])]
-        sign = 1 if self.about["mode"] == "max" else -1
-        return max(scored, key=lambda number: sign * self.told[number], default=None)
+        candidates = filter(self._has_completed, sorted(self.told.keys() - failed))
+        return max(candidates, key=lambda number: self._sign * self.told[number], default=None)
+
+    def _has_completed(self, number: int) -> bool:
+        """Return whether a finished trial has neither failed nor been pruned."""
+        return math.isfinite(self.told[number]) and number not in self.pruned
 
     def forget(self) -> None:
         """Delete this search's saved history, as `--fresh` requires, keeping other searches."""
@@ -352,8 +354,12 @@ class Study:
         return False
 
     @property
+    def _sign(self) -> int:
+        return 1 if self.about["mode"] == "max" else -1
+
+    @property
     def _worst_score(self) -> float:
-        return -math.inf if self.about["mode"] == "max" else math.inf
+        return -self._sign * math.inf
 
     def _rank_last(self, number: int) -> None:
         """Make Optuna's sampler treat the failed trial `number` as worse than all other trials.

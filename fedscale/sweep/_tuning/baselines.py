@@ -53,8 +53,7 @@ def link(searches: Sequence[Search], request: Request) -> None:
     earlier = [_Candidate.of(winner) for winner in saved if winner.repeat == searches[0].repeat]
     stored = [_Candidate.of(winner) for winner in _stored_winners(request)]
     for search, own in zip(searches, listed, strict=True):
-        tries_every_point = search.space.size(search.trials + 1) <= search.trials
-        if search.trials > 1 and not tries_every_point:
+        if search.trials > 1 and not search._tries_every_point:
             comparable = [winner for winner in earlier if own.has_experiment_of(winner)]
             search.baseline = _baseline_of(search, groups=[listed, comparable, stored])
 

@@ -75,11 +75,10 @@ class BatchStudy(Study):
         space = self._race_space
         if not (points and space.open_rates):
             return []
-        sign = 1 if self.about["mode"] == "max" else -1
         results = []
         for number, is_stable in enumerate(self._are_stable(points)):
             score = self.told[number]
-            merit = sign * score if is_stable and math.isfinite(score) else None
+            merit = self._sign * score if is_stable and math.isfinite(score) else None
             results.append(widening.Result(space.to_coordinates(points[number]), merit))
         probes = widening.probes(results, {key: space.axes[key] for key in space.open_rates})
         return [space.to_values(coordinates) for coordinates in probes]

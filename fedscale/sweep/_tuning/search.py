@@ -263,10 +263,14 @@ class Search:
         return startup_trials(self.final.request.tune)
 
     @property
+    def _tries_every_point(self) -> bool:
+        """Whether the search space has no more points than the search has trials."""
+        return self.space.size(self.trials + 1) <= self.trials
+
+    @property
     def _is_unguided(self) -> bool:
         """Whether the budget suffices neither for a guided trial nor for every point."""
-        has_untried_points = self.space.size(self.trials + 1) > self.trials
-        return self._num_suggested <= self._num_random_trials and has_untried_points
+        return self._num_suggested <= self._num_random_trials and not self._tries_every_point
 
     def _unvaried_keys(self) -> list[str]:
         """Return the tuned settings that had the same value in every trial."""
@@ -310,9 +314,8 @@ class Search:
         study = self.study
         trials = []
         for number, values in enumerate(study.points[: self._num_suggested]):
-            score = study.told[number]
-            is_complete = math.isfinite(score) and number not in study.pruned
-            trials.append((values, score if is_complete else None))
+            score = study.told[number] if study._has_completed(number) else None
+            trials.append((values, score))
         return trials
 
     def _best_so_far(self, scores: Sequence[float | None]) -> list[float | None]:

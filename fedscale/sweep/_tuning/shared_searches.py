@@ -7,7 +7,6 @@ Reusing a search therefore takes two copies: first the runs of its trials, and t
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -46,7 +45,8 @@ def assume_copied(plan: TuningPlan) -> None:
     """Let a dry run count the trials that `copy_searches` would adopt, without writing anything."""
     for search in plan.searches:
         for study in _studies_in_other_sweeps(plan, search):
-            runs = [run for trial in _scored(study) for run in search.runs(study.points[trial])]
+            completed = filter(study._has_completed, study.told)
+            runs = [run for trial in completed for run in search.runs(study.points[trial])]
             if len(study.events) <= len(search.study.events) or plan._without_stored(runs):
                 continue
             if isinstance(search, Race):
@@ -55,12 +55,6 @@ def assume_copied(plan: TuningPlan) -> None:
                     continue  # The race would look for these runs in its own folder.
                 search._log = log
             search.study = study
-
-
-def _scored(study: Study) -> list[int]:
-    """Return the trials that neither failed nor were pruned, and so have completed all runs."""
-    unpruned = study.told.keys() - study.pruned
-    return [trial for trial in unpruned if math.isfinite(study.told[trial])]
 
 
 def _copy_search(plan: TuningPlan, search: Search) -> int:
@@ -141,7 +135,7 @@ def _copy_runs(plan: TuningPlan, search: Search, study: Study) -> bool:
     copied_ids = plan.ledger.copy(missing_runs(all_trials), labels={}, replace=True)
     plan.progress.done |= copied_ids
 
-    if missing_runs(_scored(study)):
+    if missing_runs(filter(study._has_completed, study.told)):
         return False
 
     # Next, copy the runs that ended early with one of these statuses, so that they are not rerun.
