@@ -56,9 +56,9 @@ def choose(
     if fresh or not matching:
         return Choice(_new_search(settings, startup), others, _suggested_points(matching))
     if exact_startup:
-        current = _search_with_startup(matching, startup)
-        others += _searches_with_other_startup(matching, startup)
-        return Choice(current, others, replaced_points=[])
+        by_startup = {_startup(search): search for search in matching}
+        current = by_startup.pop(startup, None) or _derived_search(matching, startup)
+        return Choice(current, [*others, *by_startup.values()], replaced_points=[])
     return Choice(matching[-1], others, replaced_points=[])
 
 
@@ -88,34 +88,24 @@ def _new_search(settings: dict[str, Any], startup: int) -> _SavedSearch:
     return {"about": {**settings, "startup": startup}, "events": []}
 
 
-def _search_with_startup(matching: Sequence[_SavedSearch], startup: int) -> _SavedSearch:
-    """Return the saved search that has `startup` random trials, or else derive one that has.
+def _derived_search(matching: Sequence[_SavedSearch], startup: int) -> _SavedSearch:
+    """Derive a search with `startup` random trials from saved ones that have other numbers.
 
     The `matching` searches differ only in their number of random trials. A random trial depends on
     the seed but not on earlier scores, so all of these searches begin with the same trials. For
     example, a new search with 8 random trials takes over the first 5 trials of a saved search with
     5 random trials. It cannot take over the sixth, which was chosen from the scores.
     """
-    by_startup = _by_startup(matching)
-    if startup in by_startup:
-        return by_startup[startup]
-    largest_startup = max(by_startup)  # This search has the most random trials to offer.
-    num_shared = min(startup, largest_startup)
-    events = by_startup[largest_startup]["events"]
+    source = max(reversed(matching), key=_startup)  # It has the most random trials to offer.
+    num_shared = min(startup, _startup(source))
+    events = source["events"]
     shared_events = [[kind, number, value] for kind, number, value in events if number < num_shared]
     return {"about": {**matching[-1]["about"], "startup": startup}, "events": shared_events}
 
 
-def _searches_with_other_startup(
-    matching: Sequence[_SavedSearch], startup: int
-) -> list[_SavedSearch]:
-    """Return the searches whose number of random trials is not `startup`."""
-    return [search for count, search in _by_startup(matching).items() if count != startup]
-
-
-def _by_startup(searches: Sequence[_SavedSearch]) -> dict[int, _SavedSearch]:
-    """Return saved searches by their number of random start-up trials."""
-    return {search["about"].get("startup", DEFAULT_STARTUP): search for search in searches}
+def _startup(search: _SavedSearch) -> int:
+    """Return a saved search's number of random start-up trials."""
+    return int(search["about"].get("startup", DEFAULT_STARTUP))
 
 
 def _suggested_points(searches: Sequence[_SavedSearch]) -> list[Point]:
