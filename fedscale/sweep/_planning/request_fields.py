@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from fedscale.benchmarks._base import Benchmark
 from fedscale.config import ConfigError, _benchmarks, parse_overrides
@@ -71,12 +71,17 @@ def inheritable_fields(sweep: _Sweep, flags: Mapping[str, Any]) -> dict[str, Any
 
     `flags` holds the options of this invocation, which take priority over the sweep's own.
     """
-    scale = _resolve_scale(flags["scale"], flags.get("benchmark") or sweep.benchmark)
+    # A benchmark takes the place of a scale. `choose` returns the one that either option names.
+    scale = flags["scale"]
+    benchmark = _benchmarks.choose(scale, flags.get("benchmark") or sweep.benchmark)
     winners = None
     if tuned_folder := flags.get("start_from") or sweep.start_from:
         winners = Winners.load(tuned_folder)
-        scale = _scale_of_winners(winners, requested=scale)
-    objective = _choose_objective(sweep, flags, scale.benchmark, winners)
+        # This returns the saved name, and raises an error if the user has requested another.
+        scale = winners.scale(requested=benchmark.name if benchmark else scale)
+        # Results do not store the code of a custom benchmark, so it has to come from the request.
+        benchmark = _benchmarks.choose(scale, benchmark)
+    objective = _choose_objective(sweep, flags, benchmark, winners)
     baselines = flags.get("baselines") or sweep.baselines
     if baselines not in ("", "stored"):
         raise ConfigError(
@@ -84,8 +89,8 @@ def inheritable_fields(sweep: _Sweep, flags: Mapping[str, Any]) -> dict[str, Any
             "them among the methods or in references="
         )
     return {
-        "scale": scale.name,
-        "benchmark": scale.benchmark,
+        "scale": benchmark.name if benchmark else scale,
+        "benchmark": benchmark,
         "baselines": baselines,
         "objective": objective,
         "winners": winners,
@@ -106,33 +111,6 @@ def _choose_objective(
     if benchmark and not objective:
         objective = benchmark.objective
     return objective
-
-
-class _Scale(NamedTuple):
-    """The source of the runs' default dataset, model and budget.
-
-    An ordinary scale is, for example, ("paper", None). A benchmark can take the place of such a
-    scale, and `name` is then the benchmark's name.
-    """
-
-    name: str
-    benchmark: Benchmark | None
-
-
-def _resolve_scale(name: str, benchmark: str | Benchmark | None) -> _Scale:
-    """Return the scale that the options `--scale` and `--benchmark` select together."""
-    # `choose` finds the benchmark that either option names, and returns None if neither names one.
-    if chosen := _benchmarks.choose(name, benchmark):
-        return _Scale(chosen.name, chosen)
-    return _Scale(name, None)
-
-
-def _scale_of_winners(winners: Winners, requested: _Scale) -> _Scale:
-    """Return the scale on which a tuned sweep found its best configurations, the `winners`."""
-    # `winners.scale` returns the saved name, and raises an error if the user has requested another.
-    saved_name = winners.scale(requested=requested.name)
-    # Results do not store the code of a custom benchmark, so it has to come from the request.
-    return _resolve_scale(saved_name, requested.benchmark)
 
 
 def _check_command_line_settings(
