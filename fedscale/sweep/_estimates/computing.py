@@ -73,8 +73,7 @@ def _sample(work: Sequence[Wave]) -> Sequence[Wave]:
 def _mean_hours(work: Sequence[Wave], is_gpu: bool) -> float:
     from fedscale.sweep._reproduce import cost
 
-    hardware = cost.Hardware(1, is_gpu)
-    seconds = sum(cost._run_seconds(run, hardware) * size for run, size in work)
+    seconds = sum(cost._run_seconds(run, is_gpu) * size for run, size in work)
     return seconds / sum(wave.size for wave in work) / 3600
 
 

@@ -9,11 +9,17 @@ from fedscale.part import overrides_hook
 from fedscale.regimes.base import cohort_size
 
 
+def split_size(run: RunConfig, train: bool) -> int:
+    """Return the number of samples in the training or the test split of a run's dataset."""
+    limit = run.data.train_size if train else run.data.test_size
+    # A dataset may combine several sources, or domains, and the limit applies to each of them.
+    return sum(domain.size(train=train, asked=limit) for domain in source_domains(run.data))
+
+
 def _training_size(run: RunConfig) -> float:
     """Return the number of samples that the clients hold together."""
     data = run.data
-    # A dataset may combine several sources, or domains. `train_size` can limit their samples.
-    size = sum(domain.size(train=True, asked=data.train_size) for domain in source_domains(data))
+    size = split_size(run, train=True)
     splits = data.client_splits
     # The public set is taken out first, and then the local test and validation fractions.
     return (size - splits.public_size) * (1 - splits.local_test) * (1 - data.validation)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from fedscale.config import RunConfig
-from fedscale.data.component import source_domains
 from fedscale.models.full.custom import ModuleBackbone
+from fedscale.sweep._estimates.sample_counts import split_size
 
 
 def why_restart(run: RunConfig, length: int) -> str:
@@ -46,7 +46,4 @@ def _may_evaluate_subset(run: RunConfig) -> bool:
     # or synthetic data (which has `dataset_metadata`), a validation set and local test sets.
     if data.dataset_metadata or data.validation or data.client_splits.local_test:
         return True
-    # A dataset combines one or more source datasets, its domains.
-    domains = source_domains(data)
-    test_size = sum(domain.size(train=False, asked=data.test_size) for domain in domains)
-    return bool(data.eval_size < test_size)
+    return bool(data.eval_size < split_size(run, train=False))

@@ -13,7 +13,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from fedscale.config import RunConfig, gpu_share
-from fedscale.data.component import source_domains
 from fedscale.engine.problems import evaluated_clients
 from fedscale.merge.distilled import Distilled
 from fedscale.models.base import CNN
@@ -22,7 +21,7 @@ from fedscale.models.full.mlp import MLP
 from fedscale.placement import capacity, sessions
 from fedscale.regimes.ssdfl.formation import GRADIENT_SAMPLES
 from fedscale.report._reproduction.experiments import Experiments
-from fedscale.sweep._estimates.sample_counts import _gradient_count, _training_size
+from fedscale.sweep._estimates.sample_counts import _gradient_count, _training_size, split_size
 
 GPU_FLOPS = 35e12
 """The assumed speed of one GPU, in operations per second."""
@@ -94,7 +93,7 @@ def seconds(
         return len(runs) * experiments.reduction.run_seconds / hardware.count
     if not all(map(forward_flops, runs)):
         return None
-    durations = [_run_seconds(run, hardware) for run in runs]
+    durations = [_run_seconds(run, hardware.is_gpu) for run in runs]
     # Runs share the hardware evenly, but the sweep cannot end before its longest run does.
     longest = max(durations, default=0.0) / max(workers, 1)
     return max(sum(durations) / hardware.count, longest)
@@ -173,10 +172,8 @@ def evaluation_passes(run: RunConfig) -> float:
     if not run.rounds:
         return 0
     data = run.data
-    # A dataset combines one or more source datasets, its domains, each with its own test set.
-    test_images = sum(
-        domain.size(train=False, asked=data.test_size) for domain in source_domains(data)
-    )
+    test_images = split_size(run, train=False)
+
     # The final evaluation uses the whole test set. The earlier ones, every `eval_every` rounds, use
     # only `eval_size` images unless that setting is 0.
     earlier_evaluations = (run.rounds - 1) // run.eval_every
@@ -188,11 +185,11 @@ def evaluation_passes(run: RunConfig) -> float:
     return models * (test_images + earlier_evaluations * earlier_images)
 
 
-def _run_seconds(run: RunConfig, hardware: Hardware) -> float:
+def _run_seconds(run: RunConfig, is_gpu: bool) -> float:
     """Return the duration of a run on a single GPU or CPU core."""
     passes = training_passes(run) + evaluation_passes(run)
     operations = passes * forward_flops(run)
-    if not hardware.is_gpu:
+    if not is_gpu:
         return operations / CORE_FLOPS + passes * CORE_PASS_SECONDS
     steps = _gradient_count(run) / run.local.batch_size if run.trains else 0
     return max(operations / GPU_FLOPS, steps * GPU_STEP_SECONDS)

@@ -7,6 +7,7 @@ from typing import Any
 
 from fedscale.config import ConfigError, RunConfig
 from fedscale.data.component import source_domains
+from fedscale.sweep._estimates.sample_counts import split_size
 
 VALIDATION = 0.2
 """The fraction of the training data that is held out unless `data.validation` is set."""
@@ -46,9 +47,8 @@ def hold_out(run: RunConfig, overrides: Mapping[str, Any]) -> RunConfig:
         return run
     # A run may combine several source datasets, called domains. The split leaves at least one
     # training sample for each class of each domain.
-    domains = source_domains(data)
-    size = sum(domain.size(train=True, asked=data.train_size) for domain in domains)
-    min_training_size = sum(domain.classes for domain in domains)
+    size = split_size(run, train=True)
+    min_training_size = sum(domain.classes for domain in source_domains(data))
     held_out = min(round(data.validation * size), size - min_training_size)
     if held_out < MIN_VALIDATION_SAMPLES:
         raise ConfigError(
