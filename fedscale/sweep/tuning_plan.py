@@ -11,7 +11,7 @@ the test runs is called `final`.
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
@@ -193,7 +193,7 @@ def _plan_searches(final: Plan, user_ranges: Mapping[str, Axis]) -> list[Search]
     sweep = final.sweep
     request = final.request
     by_run_id: dict[str, Search] = {}
-    unused_keys: list[str] = []  # It collects the keys of `tune_overrides` that a method lacks.
+    unused_keys = set(sweep.tune_overrides)  # the keys that all methods so far have lacked
     with fingerprint.cache_fingerprints():  # The code of each custom component is hashed only once.
         for point in _planned_points(sweep, request):
             # `config` builds the point's untuned test run. A setting that the method lacks is
@@ -209,7 +209,7 @@ def _plan_searches(final: Plan, user_ranges: Mapping[str, Axis]) -> list[Search]
             overrides |= sweep.tune_overrides
             lacking_keys: list[str] = []
             with_tune_overrides = test_run.replace(sweep.tune_overrides, spare=lacking_keys)
-            unused_keys += set(lacking_keys)
+            unused_keys &= set(lacking_keys)
             validation_run = hold_out(with_tune_overrides, overrides)
             # `around` takes the default ranges of the run's components or benchmark, drops those of
             # the settings in `overrides`, and adds the `user_ranges`.
@@ -250,16 +250,11 @@ def _validation_sweeps(results: str) -> list[str]:
 
 
 def _check_tune_overrides(
-    tune_overrides: Mapping[str, Any], unused_keys: Sequence[str], searches: Sequence[Search]
+    tune_overrides: Mapping[str, Any], unused_keys: Collection[str], searches: Sequence[Search]
 ) -> None:
-    """Raise ConfigError if a setting in `tune_overrides` applies to none of the searches.
-
-    Each search has added to `unused_keys` the keys that its method lacks. With three searches, for
-    example, a key that is listed three times is lacking in all of them.
-    """
+    """Raise ConfigError if a setting in `tune_overrides` applies to none of the searches."""
     for key, value in tune_overrides.items():
-        is_unused_by_all = unused_keys.count(key) >= len(searches)
-        if is_unused_by_all:
+        if key in unused_keys:
             raise ConfigError(
                 f"{key}={value}: no method in this sweep has this setting of tune_overrides; "
                 f"{_remedy(key, searches)}"
