@@ -24,13 +24,9 @@ both layouts give the same results up to rounding.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
 from functools import partial
 from typing import Any
-
-import numpy as np
-import torch
 
 from fedscale.compat._guards import GuardedNear
 from fedscale.compat._independence import CheckedClients, IndependenceCheck
@@ -38,7 +34,7 @@ from fedscale.engine.errors import ComponentError, DenseLayoutError, describe_ex
 from fedscale.engine.hooks import undeclared_parts
 from fedscale.local.clients import Clients
 from fedscale.machine import is_out_of_memory
-from fedscale.models.full.dropout import rng_state
+from fedscale.models._seeding import generator_states
 from fedscale.part import Part, has_custom_hook
 from fedscale.payload import Payload
 from fedscale.regimes.asynchronous import AsyncServer
@@ -93,9 +89,9 @@ def _invoke_with_checks(
     watched = _parts_to_watch(part, hook_name, clients)
     if not watched:
         return _invoke_with_proxy(part, hook_name, clients, invoke, hook_arguments)
-    states_before = _generator_states(clients.model.device)
+    states_before = generator_states(clients.model.device)
     result = _invoke_with_proxy(part, hook_name, clients, invoke, hook_arguments)
-    if _generator_states(clients.model.device) != states_before:
+    if generator_states(clients.model.device) != states_before:
         raise DenseLayoutError(
             f"{watched[0].as_setting} needs all clients in one call because it draws random "
             "numbers from a global generator instead of clients.rng(client)"
@@ -147,9 +143,3 @@ def _invoke_with_proxy(
         with IndependenceCheck(part.as_setting) as check:
             return invoke(CheckedClients(clients, check))  # `train` has no further arguments.
     return invoke(clients, *hook_arguments)
-
-
-def _generator_states(device: torch.device) -> tuple[Any, ...]:
-    """Return the states of Python's, PyTorch's and NumPy's generators, comparable with `==`."""
-    _, numpy_key, *numpy_position = np.random.get_state()
-    return rng_state(device), random.getstate(), np.asarray(numpy_key).tobytes(), numpy_position

@@ -11,7 +11,6 @@ the group has (`_call_undeclared`). The functions at the end seed the random gen
 
 from __future__ import annotations
 
-import random
 from bdb import BdbQuit
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -29,8 +28,7 @@ from fedscale.engine.errors import ComponentError, DenseLayoutError, describe_ex
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import Fit
 from fedscale.local.personal import personal_buffers
-from fedscale.models._seeding import seed_rng
-from fedscale.models.full.dropout import preserve_rng_state
+from fedscale.models._seeding import preserve_generators, seed_all_generators
 from fedscale.part import Part, get_hook
 from fedscale.payload import Payload
 from fedscale.updates import _isolation
@@ -275,24 +273,10 @@ def seed_hook(part: Part, method: str, clients: Clients) -> Iterator[None]:
 @contextmanager
 def seed_generators(stream: np.random.Generator, device: torch.device) -> Iterator[None]:
     """Seed the global generators from `stream` in the `with` block, and restore them afterwards."""
-    with _preserve_generators(device):
-        _seed_generators(int(stream.integers(2**32)), device)
+    with preserve_generators(device):
+        seed_all_generators(int(stream.integers(2**32)), device)
         yield
 
 
-def _seed_generators(key: int, device: torch.device) -> None:
-    seed_rng(key, device)
-    random.seed(key)
-    np.random.seed(key)
-
-
-@contextmanager
-def _preserve_generators(device: torch.device) -> Iterator[None]:
-    python_state = random.getstate()
-    numpy_state = np.random.get_state()
-    with preserve_rng_state(device):
-        try:
-            yield
-        finally:
-            random.setstate(python_state)
-            np.random.set_state(numpy_state)
+_preserve_generators = preserve_generators
+_seed_generators = seed_all_generators

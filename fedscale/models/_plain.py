@@ -16,13 +16,11 @@ For each row of the payload, `PlainPath.open` lends a `ClientModule` with that c
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from itertools import accumulate
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -30,8 +28,8 @@ from fedscale.models import passes
 from fedscale.models._client_axis import count_clients, stack_outputs, zero_gradients
 from fedscale.models._client_module import ClientModule
 from fedscale.models._own_losses import OwnLosses
-from fedscale.models._seeding import seed_rng
-from fedscale.models.full.dropout import ClientDropout, preserve_rng_state
+from fedscale.models._seeding import preserve_generators, seed_all_generators
+from fedscale.models.full.dropout import ClientDropout
 from fedscale.payload import DRAWS, Outputs, Payload
 
 BatchLoss = Callable[[Outputs, Tensor], Tensor]
@@ -92,7 +90,7 @@ class PlainPath:
         client_outputs = []
         with self.keeping_generators():
             for row, x in enumerate(inputs):
-                self._seed(seeds[row] if training else 0)
+                seed_all_generators(seeds[row] if training else 0, self.learner.device)
                 with self.open(payload, row) as client, ClientDropout([seeds[row]], place=None):
                     # `open` has only copied the values. For gradients to reach the payload, its
                     # rows must replace the module's parameters during the call. The paths start
@@ -145,7 +143,7 @@ class PlainPath:
             """
             for row in range(num_clients):
                 with self.open(payload, row) as client:
-                    self._seed(0)
+                    seed_all_generators(0, device)
                     # With 1 client per pass, this just cuts the samples into batches.
                     for batch, _ in passes.plan_evaluation_passes(len(labels), batch_size, 1):
                         x = inputs[batch].to(device)
@@ -220,7 +218,7 @@ class PlainPath:
             inputs = x[start : start + pass_size]
             labels = y[start : start + pass_size]
             pass_seed = seed + start
-            self._seed(pass_seed)
+            seed_all_generators(pass_seed, self.learner.device)
             # Inside `with dropout`, PyTorch's dropout functions draw their masks from `pass_seed`.
             # A micro-batch that starts at sample i of the mini-batch gets the seed `seed + i`,
             # whether or not it has its own pass.
@@ -258,23 +256,9 @@ class PlainPath:
             features = head_inputs[-1]
         return Outputs(logits, features.flatten(1).float())
 
-    @contextmanager
-    def keeping_generators(self) -> Iterator[None]:
-        """Restore the global random generators after a block in which `_seed` reseeds them."""
-        python_state = random.getstate()
-        numpy_state = np.random.get_state()
-        try:
-            with preserve_rng_state(self.learner.device):
-                yield
-        finally:
-            random.setstate(python_state)
-            np.random.set_state(numpy_state)
-
-    def _seed(self, seed: int) -> None:
-        """Seed the global generators of PyTorch, Python and NumPy."""
-        seed_rng(seed, self.learner.device)
-        random.seed(seed)
-        np.random.seed(seed % 2**32)  # NumPy accepts only 32-bit seeds.
+    def keeping_generators(self) -> AbstractContextManager[None]:
+        """Restore the global random generators after a block that reseeds them."""
+        return preserve_generators(self.learner.device)
 
     # A subclass implements `build`, and may override the methods after it to suit its model.
 

@@ -15,12 +15,10 @@ The hook runs in every step, so a branch that only a later batch or round takes 
 
 from __future__ import annotations
 
-import random
 import warnings
 from collections.abc import Callable, Sequence, Set
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.autograd.graph import Node
@@ -28,7 +26,7 @@ from torch.autograd.graph import Node
 from fedscale.algorithms._runtime.autograd_graph import all_nodes
 from fedscale.algorithms._runtime.declarations import referenced_names
 from fedscale.algorithms._runtime.parties import Client
-from fedscale.models.full.dropout import rng_state
+from fedscale.models._seeding import generator_states
 
 MIN_VMAP_CLIENTS = 3
 """For fewer clients, the overhead of `torch.vmap` exceeds the cost of separate calls."""
@@ -78,7 +76,7 @@ class BatchedLoss:
         # Between mini-batches, the state stays on the device. A discarded attempt could change it.
         if clients[0]._environment.batches_per_round:
             self._single_client_members -= {"state"}
-        self._generators = _generator_states(clients[0].device)
+        self._generators = generator_states(clients[0].device)
         self._reads_label_counts = reads_label_counts(clients[0])
         _ignore_vmap_loop_warning()
 
@@ -103,7 +101,7 @@ class BatchedLoss:
 
         Reading the generators' states is too slow to do it in every step.
         """
-        if _generator_states(self._clients[0].device) != self._generators:
+        if generator_states(self._clients[0].device) != self._generators:
             raise NeedsPlainLoopError("client_loss() draws random numbers")
 
     def _vectorized(self, places: list[int], logits: Tensor, labels: Tensor) -> Tensor:
@@ -160,9 +158,3 @@ def _ignore_vmap_loop_warning() -> None:
     patterns = [getattr(message, "pattern", "") for _, message, *_ in warnings.filters]
     if _VMAP_LOOP_WARNING not in patterns:
         warnings.filterwarnings("ignore", _VMAP_LOOP_WARNING)
-
-
-def _generator_states(device: torch.device) -> tuple[object, ...]:
-    """Return a value that changes whenever a global random generator is used."""
-    _, numpy_key, *numpy_position = np.random.get_state()
-    return rng_state(device), random.getstate(), np.asarray(numpy_key).tobytes(), numpy_position
