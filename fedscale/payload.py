@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from fedscale._mappings import select_prefix
 from fedscale.lazy import torch
 
 SENT = "sent."
@@ -70,11 +71,7 @@ class Payload(dict[str, "torch.Tensor"]):
             KeyError: no tensor name has the prefix.
         """
         start = f"{prefix}."
-        entries = {
-            name.removeprefix(start): value
-            for name, value in self.items()
-            if name.startswith(start)
-        }
+        entries = select_prefix(self, start)
         if not entries:
             raise KeyError(
                 f"no tensor name starts with {start!r}; call Payload.inside() with a prefix of one "

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from fedscale._mappings import select_prefix
 from fedscale.config import ConfigError, parse_overrides
 from fedscale.config.settings import apply_overrides
 from fedscale.config.slots import requested_task
@@ -20,14 +21,14 @@ from fedscale.models.errors import WeightsUnavailableError
 def show_partition(name: str, words: Sequence[str], seed: int, out: str | None) -> None:
     """Describe and plot the partition of the dataset `name` with the KEY=VALUE settings `words`."""
     overrides = _parse_settings(name, words)
-    backbone_settings = _settings_with_prefix(overrides, "backbone.")
+    backbone_settings = select_prefix(overrides, "backbone.")
     # `apply_overrides(default, base class, settings)` applies the settings to a default component.
     # They may also select another subclass of the base class, as `data.partition=iid` does.
     backbone = apply_overrides(CNN(), Backbone, backbone_settings) if backbone_settings else None
     default = Dirichlet(clients=20)
     if task := requested_task(overrides):
         default = default.reading(task._target_type == "continuous", task._target_type == "masks")
-    data_config = apply_overrides(default, Data, _settings_with_prefix(overrides, "data."))
+    data_config = apply_overrides(default, Data, select_prefix(overrides, "data."))
     assert isinstance(data_config, Data)
     try:
         summary = PartitionSummary.of(data_config, seed)
@@ -57,13 +58,6 @@ def _parse_settings(name: str, words: Sequence[str]) -> dict[str, Any]:
                 "this argument"
             )
     return overrides
-
-
-def _settings_with_prefix(settings: dict[str, Any], prefix: str) -> dict[str, Any]:
-    """Return the settings whose keys start with `prefix`, without that prefix."""
-    return {
-        key.removeprefix(prefix): value for key, value in settings.items() if key.startswith(prefix)
-    }
 
 
 def _save_figure(summary: PartitionSummary, out: str | None) -> Path:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
+from fedscale._mappings import without
 from fedscale.compat import settings
-from fedscale.compat._mappings import without
 
 if TYPE_CHECKING:
     from fedscale.config import RunConfig

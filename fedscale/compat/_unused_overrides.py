@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from fedscale._mappings import without
 from fedscale.compat import settings
-from fedscale.compat._mappings import without
 from fedscale.compat.decorators import warn_once
 from fedscale.part import ConfigError
 

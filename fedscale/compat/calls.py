@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedscale._mappings import without
 from fedscale.compat import clusters, settings
-from fedscale.compat._mappings import without
 from fedscale.compat._old_overrides import is_legacy_key, renaming_notes, translate_overrides
 from fedscale.compat._unused_overrides import MakeRun, build_leniently
 from fedscale.compat.aliases import resolve_old_name

@@ -22,8 +22,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import fs
 
+from fedscale._mappings import without
 from fedscale.compat import clusters, settings
-from fedscale.compat._mappings import without
 from fedscale.compat._old_columns import translate_columns
 from fedscale.compat.calls import upgrade_configuration
 from fedscale.compat.older_runs import match_older_runs

@@ -23,6 +23,7 @@ from pydantic import BeforeValidator, Field, model_validator
 
 from fedscale import seeds
 from fedscale._annotations import own_annotations
+from fedscale._mappings import without
 from fedscale.data import (
     _groups,
     _sample_checks,
@@ -562,14 +563,14 @@ class Data(Part):
         derived_from_task = old._base_settings(("amounts", "masks"))
         kept = derived_from_task | set_by_user
         # Each case that may change the data omits the hash, so that validation computes it again.
-        kept_without_hash = _without(kept, "sha256")
+        kept_without_hash = without(kept, "sha256")
 
         new_name = overrides.get("name", old.name)
         switches_dataset = new_name != old.name
         if switches_dataset and new_name in catalogue.CATALOGUE:  # to built-in images
             return kept_without_hash
         if switches_dataset:  # to any other data, for which the old split sizes were not meant
-            return _without(kept_without_hash, "train_size", "test_size")
+            return without(kept_without_hash, "train_size", "test_size")
 
         if old._synthetic:
             # Synthetic data is generated from the settings, so an override may change it. `clients`
@@ -1017,7 +1018,3 @@ def _defines_clients(name: str) -> bool:
         is_built_in_with_clients = name == synthetic.NAME and not loading.exists(name)
     # `loading.divided` has the names of the in-memory datasets that were passed client by client.
     return is_built_in_with_clients or name in loading.divided
-
-
-def _without(settings: Mapping[str, Any], *keys: str) -> dict[str, Any]:
-    return {key: value for key, value in settings.items() if key not in keys}

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from fedscale import seeds
+from fedscale._mappings import without
 from fedscale.local._poisson import PoissonSchedule
 from fedscale.models._fused_sgd import clipping_factors
 from fedscale.models._memory import pass_size, retry_with_smaller_passes
@@ -116,7 +117,7 @@ class PrivateGradients:
         inputs, labels, batch_sizes = batch
         all_owners = torch.from_numpy(np.arange(len(batch_sizes)).repeat(batch_sizes))
         all_owners = all_owners.to(self.learner.device, non_blocking=True)
-        models = Payload({name: rows for name, rows in state.items() if name != DRAWS})
+        models = Payload(without(state, DRAWS))
         limit = self._copies_per_call(models)
         for start in range(0, len(all_owners), limit):
             samples = slice(start, start + limit)

@@ -11,6 +11,7 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
+from fedscale._mappings import select_prefix
 from fedscale.models.prompted.transformers import from_transformers
 
 State = dict[str, Tensor]
@@ -98,9 +99,7 @@ def _strip_prefix(state: State, module: nn.Module) -> State:
         return sum(prefix + name in state for name in required)
 
     prefix = max(sorted(candidates, key=len), key=matching_tensors)  # the shortest wins a tie
-    return {
-        name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)
-    }
+    return select_prefix(state, prefix)
 
 
 def _convert_names(state: State, module: nn.Module) -> State:

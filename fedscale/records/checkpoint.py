@@ -29,6 +29,7 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
+from fedscale._mappings import select_prefix
 from fedscale.records import (
     _checkpoint_files,
     _safetensors,
@@ -392,8 +393,8 @@ def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
         payload = PopulationPayload(metadata["clients"], shared, read_private_state)
     else:  # Older files have no format number, and store every tensor once per client.
         payload = {name: arrays[name] for name in metadata["order"]}
-    counts = _with_prefix(arrays, FACTS)
-    simulation = _with_prefix(arrays, SIMULATION)
+    counts = select_prefix(arrays, FACTS)
+    simulation = select_prefix(arrays, SIMULATION)
     history = metadata["past"]
     input_format = metadata.get("samples", {})
     saved = Checkpoint(
@@ -412,11 +413,6 @@ def _has_all_shards(shard_folder: str, shards: Shards) -> bool:
         return True
     actual_bytes = _file_sizes(shard_folder)
     return recorded_bytes.items() <= actual_bytes.items()  # This is a subset test.
-
-
-def _with_prefix(arrays: State, prefix: str) -> State:
-    """Return the arrays whose names start with `prefix`, under their names without it."""
-    return {k.removeprefix(prefix): v for k, v in arrays.items() if k.startswith(prefix)}
 
 
 def _private_state_in(arrays: State) -> list[Rows]:

@@ -11,6 +11,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from fedscale._mappings import without
 from fedscale.part import Count, RunSettings, Step
 from fedscale.payload import ClientStats
 from fedscale.regimes.ssdfl.cycles import SSDFL
@@ -53,7 +54,7 @@ class TTHF(SSDFL):
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
         """Return the search range for `tau_a`, the training steps between server aggregations."""
-        return {name: axis for name, axis in super().search_space(run).items() if name != "tau_r"}
+        return without(super().search_space(run), "tau_r")
 
     def steps(self, run: RunSettings, client_stats: ClientStats, start: int) -> Iterator[Step]:
         """Yield each round's plan: training with gossip inside clusters, or server aggregation."""

@@ -11,6 +11,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from fedscale._mappings import without
+
 RECEIVERS = "<receivers>"
 """The item of a stored update that has, for each `To` item, the IDs of its receivers."""
 
@@ -71,7 +73,7 @@ def delivered(items: Mapping[Any, Any], receiver: int, is_sender: bool) -> dict[
     """
     if RECEIVERS not in items:
         return dict(items)
-    result = {key: value for key, value in items.items() if key != RECEIVERS}
+    result = without(items, RECEIVERS)
     for key, receivers in items[RECEIVERS].items():
         is_delivered = receiver in receivers or (is_sender and key == "model")
         if not is_delivered:

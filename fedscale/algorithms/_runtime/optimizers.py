@@ -16,6 +16,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
+from fedscale._mappings import without
 from fedscale.local._write_back import write_back
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
 from fedscale.part import Clients
@@ -281,7 +282,7 @@ class _ComponentOptimizer(torch.optim.Optimizer):
         if not state:
             state.update(settings.init(params, self._clients), step=0)
         state["step"] += 1
-        moments = Payload({name: value for name, value in state.items() if name != "step"})
+        moments = Payload(without(state, "step"))
 
         # A custom `update` may assign new tensors to its dicts instead of changing the tensors in
         # place. It gets shallow copies of the dicts, from which any new tensors are copied back.

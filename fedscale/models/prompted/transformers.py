@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from fedscale._mappings import select_prefix
 from fedscale.lazy import torch
 from fedscale.models import hub
 from fedscale.models.errors import UnknownModelError
@@ -215,9 +216,7 @@ def from_transformers(state: dict[str, Tensor]) -> dict[str, Tensor]:
         return state
     # The CLS token reveals the prefix of the image encoder's names, such as "vision_model.".
     prefix = cls_name[: cls_name.rindex("embeddings.")]
-    vision = {
-        name.removeprefix(prefix): value for name, value in state.items() if name.startswith(prefix)
-    }
+    vision = select_prefix(state, prefix)
     renamed = {
         _timm_name(name): value
         for name, value in vision.items()
