@@ -5,9 +5,8 @@ from __future__ import annotations
 import difflib
 import re
 import warnings
-from collections.abc import Iterator
 
-from fedscale._builtin import is_builtin_class
+from fedscale._builtin import is_builtin_class, subclasses
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.benchmarks._base import Benchmark
 from fedscale.methods import METHODS
@@ -19,7 +18,8 @@ def check_methods(benchmark: Benchmark, method: str) -> None:
 
     An unknown name alone is no error, because it may be a class that this process has not loaded.
     """
-    known = {*METHODS, *_custom_names(Algorithm), method}
+    custom_names = [cls.__name__ for cls in subclasses(Algorithm) if not is_builtin_class(cls)]
+    known = {*METHODS, *custom_names, method}
     # A baseline may be a method's name or a custom class, given as FILE.py:Class.
     baselines = [entry for entry in benchmark.baselines if isinstance(entry, str)]
     known |= {text.rpartition(":")[2] for text in baselines if ":" in text}
@@ -51,15 +51,6 @@ def _may_be_other_class(name: str, meant: str) -> bool:
     """
     looks_like_class = name.isidentifier() and not name.islower()
     return looks_like_class and _plain(name) != _plain(meant)
-
-
-def _custom_names(base: type) -> Iterator[str]:
-    """Yield the names of the user's classes that derive from `base`."""
-    subclasses: list[type] = base.__subclasses__()
-    for subclass in subclasses:
-        if not is_builtin_class(subclass):
-            yield subclass.__name__
-        yield from _custom_names(subclass)
 
 
 def _plain(name: str) -> str:

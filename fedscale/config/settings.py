@@ -22,7 +22,7 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic import ValidationError
 
 from fedscale import methods
-from fedscale._builtin import is_builtin_class
+from fedscale._builtin import is_builtin_class, subclasses
 from fedscale.config import loading
 from fedscale.config._similarity import key_similarity
 from fedscale.data import _flower
@@ -57,14 +57,11 @@ def documented_choices(base: type[Part]) -> dict[str, type[Part]]:
 @functools.cache
 def _built_in_subclasses(base: type[Part]) -> tuple[tuple[str, type[Part]], ...]:
     """Return (key, class) for all direct and indirect built-in subclasses of `base`, sorted."""
-    # `__subclasses__` finds only classes that have been imported, and importing `methods` imports
+    # `subclasses` finds only classes that have been imported, and importing `methods` imports
     # the built-in components. The assertion uses that import, so that linters do not remove it.
     assert methods.METHODS
     classes = {}
-    pending = [base]
-    while pending:
-        cls = pending.pop()
-        pending += cls.__subclasses__()
+    for cls in (base, *subclasses(base)):
         # Built-in algorithms are left out. They are imported on demand, so the result would depend
         # on which ones have been used. Only algorithms have the class method `_lazy_names`.
         is_algorithm = hasattr(cls, "_lazy_names")

@@ -16,6 +16,7 @@ from typing import Any
 
 import pandas as pd
 
+from fedscale._builtin import subclasses
 from fedscale.config import BASES, ConfigError, preset
 from fedscale.records import _current
 from fedscale.records.keys import LATER
@@ -144,10 +145,8 @@ def _defaults(slot: str, name: str) -> list[Any]:
     For `local.lr`, these are the default learning rates of all local training algorithms.
     """
     defaults = []
-    pending = [BASES[slot]]  # The loop visits this base class and all classes derived from it.
-    while pending:
-        component_class = pending.pop()
-        pending += component_class.__subclasses__()
+    base = BASES[slot]
+    for component_class in (base, *subclasses(base)):
         is_built_in = component_class.__module__.startswith("fedscale.")
         if is_built_in and name in component_class.model_fields:
             defaults.append(component_class.model_fields[name].default)

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from fedscale._builtin import subclasses
 from fedscale.config import BASES, ConfigError, RunConfig
 from fedscale.config._known_keys import known_keys
 from fedscale.config._similarity import key_similarity
-from fedscale.part import Part
 from fedscale.sweep.request import Point, Request
 from fedscale.sweep.spec import SweepSpec
 
@@ -111,7 +111,7 @@ def user_keys(sweep: SweepSpec, request: Request) -> set[str]:
 def _resembles_setting(key: str, runs: Iterable[RunConfig]) -> bool:
     """Return whether an unknown key seems to be a mistyped setting, and not a custom one."""
     slot, _, name = key.partition(".")
-    if any(name in component.model_fields for component in _subclasses(BASES[slot])):
+    if any(name in component.model_fields for component in subclasses(BASES[slot])):
         return False
     settings = {*known_keys(RunConfig), *(setting for run in runs for setting in run.flat())}
     # Algorithms often give their own settings the names of others, such as `alpha`.
@@ -119,12 +119,6 @@ def _resembles_setting(key: str, runs: Iterable[RunConfig]) -> bool:
         return True
     siblings = (setting for setting in settings if setting.startswith(f"{slot}."))
     return any(key_similarity(key, sibling) >= _TYPO_SIMILARITY for sibling in siblings)
-
-
-def _subclasses(base: type[Part]) -> Iterator[type[Part]]:
-    for subclass in base.__subclasses__():
-        yield subclass
-        yield from _subclasses(subclass)
 
 
 def _component(config: RunConfig, key: str) -> type:
