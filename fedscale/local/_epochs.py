@@ -1,7 +1,8 @@
-"""Decide whether an epoch leaves out its incomplete last mini-batch, and warn about tiny ones."""
+"""Count the samples and steps of local training, and warn about tiny last mini-batches."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import Any
@@ -29,6 +30,13 @@ def epoch_size(local: Any, sizes: Any, learner: Any = None, batch_size: int = 0)
     remainder = sizes % batch_size
     is_dropped = (remainder < smallest_batch) & (sizes > batch_size)
     return sizes - remainder * is_dropped
+
+
+def count_steps(local: Any, samples_per_epoch: int) -> int:
+    """Return the number of mini-batches in one local update."""
+    steps: int = local.epochs * math.ceil(samples_per_epoch / local.batch_size)
+    step_limit: int = local.steps or steps  # `local.steps=0` sets no limit.
+    return min(steps, step_limit)
 
 
 @lru_cache

@@ -15,7 +15,7 @@ from fedscale.graphs import topology
 from fedscale.graphs.directed import require_undirected
 from fedscale.graphs.rounds import gossip_matrix
 from fedscale.lazy import nx
-from fedscale.local._epochs import epoch_size
+from fedscale.local._epochs import count_steps, epoch_size
 from fedscale.part import Fraction, RunSettings, Step, overrides_hook
 from fedscale.payload import ClientStats
 from fedscale.regimes.base import ClientsPerRound, SamplingRegime
@@ -96,12 +96,7 @@ class Gossip(SamplingRegime):
         """
         if self.mix_after != "batch":
             return 0
-        local = run.local  # the settings of local training
-        num_samples = epoch_size(local, largest)
-        batches_per_epoch = (num_samples + local.batch_size - 1) // local.batch_size  # rounded up
-        batches: int = local.epochs * batches_per_epoch
-        has_step_limit = local.steps > 0
-        return min(batches, local.steps) if has_step_limit else batches
+        return count_steps(run.local, epoch_size(run.local, largest))
 
     def _releases(self, run: RunSettings, round: int) -> tuple[int, int]:
         """Return how often a client has used its data by `round`, for privacy accounting.

@@ -23,7 +23,6 @@ Each class lists the members that hooks use first, and its private ones after th
 from __future__ import annotations
 
 import copy
-import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import suppress
 from functools import cached_property, partial
@@ -56,7 +55,7 @@ from fedscale.algorithms._runtime.training_loop import (
     take_steps,
 )
 from fedscale.local._batch_loading import load_rows, plan_batches
-from fedscale.local._epochs import epoch_size
+from fedscale.local._epochs import count_steps, epoch_size
 from fedscale.local._poisson import hides_sample_counts
 from fedscale.local.batching import current_batch
 from fedscale.local.clients import Clients
@@ -784,10 +783,8 @@ class Client(Party):
         update, so a shorter or longer call gets a proportional limit.
         """
         local = self.config.local
-        steps_per_epoch = math.ceil(self._epoch_size(self.num_samples) / local.batch_size)
-        ordinary_steps = local.epochs * steps_per_epoch
+        ordinary_steps = count_steps(local, self._epoch_size(self.num_samples))
         if local.steps:
-            ordinary_steps = min(ordinary_steps, local.steps)
             num_batches = min(num_batches, local.steps)
         return max(1, num_batches * self._max_steps_by_deadline // max(1, ordinary_steps))
 

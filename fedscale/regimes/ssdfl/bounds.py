@@ -27,7 +27,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.local._epochs import epoch_size
+from fedscale.local._epochs import count_steps, epoch_size
 from fedscale.local.optimizers import MOMENTUM
 from fedscale.part import RunSettings, Step
 from fedscale.payload import ClientStats
@@ -260,12 +260,8 @@ def _local_steps_per_round(run: RunSettings, client_stats: ClientStats) -> int:
     regime: Any = run.regime
     if regime.mix_after == "batch":  # Every mini-batch is a round of its own.
         return 1
-    local = run.local
-    num_samples = epoch_size(local, max(client_stats["samples"]))
-    batches_per_epoch = max(1, math.ceil(num_samples / local.batch_size))
-    steps: int = local.epochs * batches_per_epoch
-    step_limit: int = local.steps or steps  # `local.steps=0` sets no limit.
-    return min(steps, step_limit)
+    num_samples = epoch_size(run.local, max(client_stats["samples"]))
+    return count_steps(run.local, max(1, num_samples))
 
 
 def _finite_mean(values: Sequence[float]) -> float | None:
