@@ -12,6 +12,7 @@ from typing import Protocol
 from torch import Tensor
 
 from fedscale.local.ondemand import OnDemand, evaluate
+from fedscale.models._client_axis import count_clients
 from fedscale.models._own_losses import OwnLosses
 from fedscale.models.learner import Learner
 from fedscale.payload import Payload
@@ -48,7 +49,7 @@ class StackedModels:
     payload: Payload
 
     def __len__(self) -> int:
-        return len(next(iter(self.payload.values())))
+        return count_clients(self.payload)
 
     def at(self, part: slice) -> StackedModels:
         """Return some of the models."""

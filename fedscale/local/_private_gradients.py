@@ -19,6 +19,7 @@ from torch import Tensor
 from fedscale import seeds
 from fedscale._mappings import without
 from fedscale.local._poisson import PoissonSchedule
+from fedscale.models._client_axis import count_clients
 from fedscale.models._fused_sgd import clipping_factors
 from fedscale.models._memory import pass_size, retry_with_smaller_passes
 from fedscale.models.full._ghost_clipping import GhostClipping
@@ -169,7 +170,7 @@ class PrivateGradients:
             return
         path = self.learner._network_path
         buffers = state.only(BUFFERS)
-        for client in range(len(next(iter(state.values())))):
+        for client in range(count_clients(state)):
             with path.open(state, client) as lent:
                 path.set_mode(lent, training=True, size=1)
                 iterate_singular_vectors(lent.module)

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from fedscale import _annotations, machine
 from fedscale.data.catalogue import Split
+from fedscale.models._client_axis import count_clients
 from fedscale.models._own_losses import OwnLosses
 from fedscale.models.learner import Learner
 from fedscale.models.passes import collect_scores
@@ -213,8 +214,7 @@ def evaluate(
     # `keep`, if given, is a (clients, samples, outputs) tensor that receives the logits.
     if isinstance(inputs, Tensor):
         return learner.evaluate(payload, inputs, labels, **_output_arguments(keep, _own_losses))
-    # `payload` maps parameter names to tensors with one row per client.
-    num_clients = len(next(iter(payload.values())))
+    num_clients = count_clients(payload)
     all_clients = slice(None)
 
     def batch_results() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:

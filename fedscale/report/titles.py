@@ -19,7 +19,7 @@ import pandas as pd
 from fedscale._builtin import subclasses
 from fedscale.config import BASES, ConfigError, preset
 from fedscale.records import _current
-from fedscale.records.keys import LATER
+from fedscale.records.keys import LATER, selector_key
 from fedscale.report import legends
 from fedscale.report._notes import _privacy, _subsets
 from fedscale.report._notes._experiment import CYCLE_KEY
@@ -61,7 +61,7 @@ def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
     settings = _common_settings(runs)
     # A slot is a kind of component, such as "optimizer", and `BASES` has each slot's base class. A
     # selector is the setting that chooses the slot's component, such as `optimizer.name`.
-    all_selectors = (f"{slot}.{base.selector}" for slot, base in BASES.items())
+    all_selectors = map(selector_key, BASES)
     selectors = [key for key in all_selectors if key in runs.columns]
     # A setting is dropped if it is a default for any combination of method, scale and components.
     combinations = runs[["method", "scale", *selectors]].drop_duplicates().to_numpy()

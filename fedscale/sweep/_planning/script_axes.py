@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from fedscale.config import BASES, ConfigError
 from fedscale.records._folds import FOLD
+from fedscale.records.keys import selector_key
 from fedscale.sweep.axes import Axis, _is_selector, parse_axis
 from fedscale.sweep.request import Point, Request
 from fedscale.sweep.spec import SweepSpec
@@ -49,7 +50,7 @@ def combine(declared: Mapping[str, Axis], typed: Mapping[str, Axis]) -> dict[str
 
 def _full_key(key: str) -> str:
     """Spell out a key that selects a component: "merge" stands for "merge.name"."""
-    return f"{key}.{BASES[key].selector}" if key in BASES else key
+    return selector_key(key) if key in BASES else key
 
 
 def _is_one_value(sweep: SweepSpec, request: Request, key: str, text: str) -> bool:
