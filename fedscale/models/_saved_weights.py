@@ -252,7 +252,7 @@ def _from_checkpoint(
 def _read_file(path: str) -> SavedWeights:
     """Read a file that `--save-model` has written."""
     try:
-        is_model_file = {"config", "samples"} <= _safetensors.metadata_keys(path)
+        is_model_file = {"config", "samples"} <= _safetensors.metadata_texts(path).keys()
     except files.MissingResultError:
         raise StoreError("this file does not exist; create it with --save-model") from None
     if not is_model_file:

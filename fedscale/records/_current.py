@@ -75,11 +75,6 @@ def load(
     )
 
 
-def stale_notes(folder: files.Place, run_ids: Collection[str]) -> list[str]:
-    """Describe the stale runs among `run_ids` and how to rerun them, once for each component."""
-    return StoredSweep(folder).stale_notes(run_ids)
-
-
 def with_common_hashes(
     folders: Sequence[files.Place], tables: Sequence[pd.DataFrame]
 ) -> list[pd.DataFrame]:

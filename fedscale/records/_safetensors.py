@@ -24,11 +24,6 @@ def parse(content: bytes) -> tuple[dict[str, np.ndarray], dict[str, Any]]:
     return arrays, metadata
 
 
-def metadata_keys(path: str) -> set[str]:
-    """Return the names of a file's metadata; none for another format."""
-    return set(metadata_texts(path))
-
-
 def metadata_texts(path: str) -> dict[str, str]:
     """Return a file's undecoded metadata without reading its arrays; none for another format.
 

@@ -205,7 +205,7 @@ def test_the_trials_of_a_removed_method_recommend_no_command(project, capsys):
     journal.write("a/main-validation/_searches/Mine-0", [])
     tuning.write("a/main", [winner(record("a/main", 1))])
     record("a/other", 2)
-    assert _current.stale_notes("a/main-validation", [config.run_id])
+    assert _current.StoredSweep("a/main-validation").stale_notes([config.run_id])
     assert fedscale("runs remove a/main method=Mine --yes") == fedscale("runs list a") == 0
     assert "To rerun" not in capsys.readouterr().out
 

@@ -93,7 +93,7 @@ def _stale_code(evidence: Evidence) -> dict[str, str]:
     folders = stale["run_id"].map(evidence.folders)
     found: dict[str, str] = {}
     for (folder, _), run_ids in stale["run_id"].groupby([folders, stale["method"]], observed=True):
-        notes = _current.stale_notes(str(folder), run_ids.tolist())
+        notes = _current.StoredSweep(str(folder)).stale_notes(run_ids.tolist())
         found |= dict.fromkeys(run_ids, " ".join(notes))
     return found
 
