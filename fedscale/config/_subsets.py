@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, NamedTuple
 
+from fedscale._context import set_temporarily
 from fedscale.data._sizes import ADJUSTED_SIZE, size_warnings
 from fedscale.data.base import Data
 from fedscale.data.catalogue import CATALOGUE, Dataset, Domain
@@ -173,11 +174,6 @@ def message_writer(default: Callable[[str], object]) -> Callable[[str], object]:
     return _output.get(default)
 
 
-@contextmanager
-def printed_by(write: Callable[[str], object]) -> Iterator[None]:
+def printed_by(write: Callable[[str], object]) -> AbstractContextManager[None]:
     """Send a run's notes and warnings to `write`, since commands keep stderr for problems."""
-    token = _output.set(cache(write))  # Each message is written once.
-    try:
-        yield
-    finally:
-        _output.reset(token)
+    return set_temporarily(_output, cache(write))  # Each message is written once.

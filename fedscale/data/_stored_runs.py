@@ -6,18 +6,14 @@ with, and thus its ID. Opening it also reads no data.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
+
+from fedscale._context import set_temporarily
 
 is_restoring = ContextVar("is_restoring", default=False)
 
 
-@contextmanager
-def restoring() -> Iterator[None]:
+def restoring() -> AbstractContextManager[None]:
     """Take the data settings of the configurations built in a `with` block as they are."""
-    token = is_restoring.set(True)
-    try:
-        yield
-    finally:
-        is_restoring.reset(token)
+    return set_temporarily(is_restoring, value=True)

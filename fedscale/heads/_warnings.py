@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
+
+from fedscale._context import set_temporarily
 
 run_warnings: ContextVar[set[str] | None] = ContextVar("run_warnings", default=None)
 """The warnings of the run whose head is being solved, or None outside a run."""
 
 
-@contextmanager
-def collect_warnings(warnings: set[str]) -> Iterator[None]:
+def collect_warnings(warnings: set[str]) -> AbstractContextManager[None]:
     """Add the solvers' warnings to `warnings` during a `with` block."""
-    token = run_warnings.set(warnings)
-    try:
-        yield
-    finally:
-        run_warnings.reset(token)
+    return set_temporarily(run_warnings, warnings)

@@ -8,6 +8,7 @@ from contextvars import ContextVar
 
 import pyarrow as pa
 
+from fedscale._context import set_temporarily
 from fedscale.records.listing import RunFile
 
 _Key = tuple[RunFile, tuple[str, ...]]
@@ -26,12 +27,9 @@ class ReadCache:
     @contextmanager
     def refreshing(self) -> Iterator[None]:
         """Read only new and changed files in this block, and then forget those it did not need."""
-        token = active.set(self)
         self._used = set()
-        try:
+        with set_temporarily(active, self):
             yield
-        finally:
-            active.reset(token)
         self._tables = {key: self._tables[key] for key in self._used}
 
     def get(

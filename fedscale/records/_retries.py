@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from fedscale._context import set_temporarily
+
 Policy = Callable[[Exception, int], bool]
 """Takes a request's error and its number of failures so far, and returns whether to repeat it."""
 
@@ -29,11 +31,8 @@ def retrying(policy: Policy) -> Iterator[None]:
 @contextmanager
 def disabled() -> Iterator[None]:
     """Do not repeat the requests of the current thread."""
-    token = _is_disabled.set(True)
-    try:
+    with set_temporarily(_is_disabled, value=True):
         yield
-    finally:
-        _is_disabled.reset(token)
 
 
 def should_retry(error: Exception, failures: int) -> bool:

@@ -12,6 +12,7 @@ from typing import NamedTuple, TypeVar
 
 import pandas as pd
 
+from fedscale._context import set_temporarily
 from fedscale.records import _baselines, _current, files
 
 Output = TypeVar("Output")
@@ -39,11 +40,8 @@ def each(folder: files.Place, write: Callable[[], Sequence[Output]]) -> list[Out
         return [*write()]
     outputs: list[Output] = []
     for scale in _find(folder):
-        token = _shown.set(scale)
-        try:
+        with set_temporarily(_shown, scale):
             outputs += write()
-        finally:
-            _shown.reset(token)
     return outputs
 
 

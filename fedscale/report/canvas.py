@@ -28,6 +28,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.legend import Legend
 
+from fedscale._context import set_temporarily
 from fedscale.records import files
 from fedscale.report import legends
 
@@ -91,15 +92,11 @@ def output_format(form: str) -> Iterator[None]:
     """
     page = _PAGES[form]
     ratio = page.font_size / 10  # Matplotlib's lines and markers suit its 10-point font.
-    token = _page.set(page)
-    try:
-        with rc_context():
-            rcParams["font.size"] = page.font_size
-            rcParams["lines.linewidth"] *= ratio
-            rcParams["lines.markersize"] *= ratio
-            yield
-    finally:
-        _page.reset(token)
+    with set_temporarily(_page, page), rc_context():
+        rcParams["font.size"] = page.font_size
+        rcParams["lines.linewidth"] *= ratio
+        rcParams["lines.markersize"] *= ratio
+        yield
 
 
 def canvas(

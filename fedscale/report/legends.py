@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 import pandas as pd
 from matplotlib.colors import is_color_like
 
+from fedscale._context import set_temporarily
 from fedscale.config import ConfigError
 from fedscale.records import _baselines, _revisions, files
 from fedscale.report._export import citations
@@ -106,11 +107,8 @@ def use_legend(place: files.Place, runs: pd.DataFrame) -> Iterator[None]:
     baselines = _baselines.read(place, with_runs=False)
     methods = baselines.scores if baselines else ()  # The keys of `scores` are the methods' names.
     marked = {method: f"{legend.labels.get(method, method)} (stored)" for method in methods}
-    token = _legend.set(legend._replace(labels={**legend.labels, **marked}))
-    try:
+    with set_temporarily(_legend, legend._replace(labels={**legend.labels, **marked})):
         yield
-    finally:
-        _legend.reset(token)
 
 
 def _combined(places: Iterable[files.Place], runs: pd.DataFrame) -> Legend:

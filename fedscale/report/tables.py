@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 
+from fedscale._context import set_temporarily
 from fedscale.config import ConfigError
 from fedscale.records import _trials
 from fedscale.records._folds import FOLD
@@ -244,11 +245,9 @@ def summary_options(
     for number in numbers:
         if not isinstance(number, int) or number < 1:
             raise ConfigError(f"at={number}: this is not a round; use an integer of at least 1")
-    token = _options.set(_Options(last, np.asarray(target).tolist() if targets else None, numbers))
-    try:
+    options = _Options(last, np.asarray(target).tolist() if targets else None, numbers)
+    with set_temporarily(_options, options):
         yield
-    finally:
-        _options.reset(token)
 
 
 def compared_runs(

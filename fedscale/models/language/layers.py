@@ -8,8 +8,8 @@ checkpointing that keeps the adapters active.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,6 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from fedscale._context import set_temporarily
 from fedscale.models.full.adapters import Adapter
 from fedscale.models.language.frozen_linear import product
 from fedscale.models.lora import LoRA, _check_rank
@@ -39,17 +40,12 @@ class PassState:
     adapters: Mapping[str, Adapter] = field(default_factory=dict)
     head_input: Callable[[Tensor], Tensor] | None = None
 
-    @contextmanager
-    def activate(self) -> Iterator[None]:
+    def activate(self) -> AbstractContextManager[None]:
         """Return a context in which the shared language model uses this object's LoRA adapters.
 
         Only the current thread is affected.
         """
-        token = _state.set(self)
-        try:
-            yield
-        finally:
-            _state.reset(token)
+        return set_temporarily(_state, self)
 
 
 _IDLE = PassState()

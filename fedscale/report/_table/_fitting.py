@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.table import Column, Table
 from rich.text import Text
 
+from fedscale._context import set_temporarily
 from fedscale.report._table.markup import to_text
 from fedscale.report._table.model import TextTable
 from fedscale.report._table.typesetting import findings, for_terminal
@@ -72,11 +73,8 @@ def print_table(console: Console, text_table: TextTable) -> None:
 def legends_last(console: Console) -> Iterator[None]:
     """Print the tables' legends at the end of the block, so that its warnings precede them."""
     held: list[str] = []
-    token = _held_legends.set(held)
-    try:
+    with set_temporarily(_held_legends, held):
         yield
-    finally:
-        _held_legends.reset(token)
     for legend in dict.fromkeys(held):
         # The legend of a further table is often a part of the first one's.
         if not any(legend in other and legend != other for other in held):
