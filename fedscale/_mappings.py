@@ -10,7 +10,8 @@ Value = TypeVar("Value")
 
 def without(items: Mapping[str, Value], *keys: str) -> dict[str, Value]:
     """Return a copy of `items` that lacks the `keys`."""
-    return {key: value for key, value in items.items() if key not in keys}
+    excluded = set(keys)
+    return {key: value for key, value in items.items() if key not in excluded}
 
 
 def select_prefix(items: Mapping[str, Value], prefix: str) -> dict[str, Value]:

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from fedscale import part as protocols
 from fedscale import seeds
+from fedscale._mappings import without
 from fedscale.compat._member_names import with_earlier_names
 from fedscale.data.partitioning import Partition
 from fedscale.local import cohort, personal
@@ -212,9 +213,7 @@ class Clients(protocols.Clients):
             )
         fixed = fixed or {}
         if start is None:
-            start = Payload(
-                {name: value for name, value in self.trained.items() if name not in fixed}
-            )
+            start = Payload(without(self.trained, *fixed))
         start = Payload(start)
         if not start:
             raise ValueError(

@@ -24,6 +24,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedscale._mappings import without
 from fedscale.models import passes
 from fedscale.models._client_axis import count_clients, stack_outputs, zero_gradients
 from fedscale.models._client_module import ClientModule
@@ -61,7 +62,7 @@ class PlainPath:
         buffers and seeds in `payload` are updated in place. `chunk` is passed on to `backward`.
         """
         grads = zero_gradients(payload)
-        buffers = {name: value for name, value in payload.items() if name not in grads}
+        buffers = without(payload, *grads)
         seeds = dropout_seeds(payload)
         losses = []
         with self.keeping_generators():
@@ -86,7 +87,7 @@ class PlainPath:
         """Run each client on its batch of `inputs`; the result is differentiable in `payload`."""
         seeds = dropout_seeds(payload)
         trained = payload.trained
-        buffers = {name: value for name, value in payload.items() if name not in trained}
+        buffers = without(payload, *trained)
         client_outputs = []
         with self.keeping_generators():
             for row, x in enumerate(inputs):

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
+from fedscale._mappings import without
 from fedscale.config import BASES, ConfigError
 from fedscale.records._folds import FOLD
 from fedscale.records.keys import selector_key
@@ -29,7 +30,7 @@ def additions(sweep: SweepSpec, request: Request) -> dict[str, Axis]:
     """Return an axis for each list or range among the overrides of `request`."""
     overrides = request.overrides
     candidates = {key: text for key, text in overrides.items() if _may_be_axis(key, text)}
-    single_values = {key: text for key, text in overrides.items() if key not in candidates}
+    single_values = without(overrides, *candidates)
     request = replace(request, overrides=single_values)
     axes = {}
     for key, text in candidates.items():
