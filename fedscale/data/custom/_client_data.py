@@ -11,71 +11,62 @@ A client has either one sample set or several splits, each of which is a sample 
 from __future__ import annotations
 
 from collections import UserList
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from fedscale.data.custom import torch_datasets
 from fedscale.data.custom.arrays import ARRAY_NAMES
 from fedscale.data.custom.table import TRAINS, name_key
 
 
-def is_client(value: Any) -> bool:
-    """Return whether a value is one client's data, with or without splits."""
-    return is_sample_set(value) or has_splits(value)
+class ClientForms:
+    """Recognizes one client's data. `is_dataset` recognizes a single table, dataset or loader."""
 
+    def __init__(self, is_dataset: Callable[[Any], bool]) -> None:
+        self.is_dataset = is_dataset
 
-def has_splits(value: Any) -> bool:
-    """Return whether a value is like (train, test) or {"train": train, "test": test}.
+    def is_client(self, value: Any) -> bool:
+        """Return whether a value is one client's data, with or without splits."""
+        return self.is_sample_set(value) or self.has_splits(value)
 
-    A sequence of three splits is (train, validation, test).
-    """
-    if isinstance(value, Mapping):
-        return any(name in value and is_sample_set(value[name]) for name in TRAINS)
-    is_short_sequence = isinstance(value, tuple | list) and len(value) in (2, 3)
-    return is_short_sequence and all(map(is_sample_set, value))
+    def has_splits(self, value: Any) -> bool:
+        """Return whether a value is like (train, test) or {"train": train, "test": test}.
 
+        A sequence of three splits is (train, validation, test).
+        """
+        if isinstance(value, Mapping):
+            return any(name in value and self.is_sample_set(value[name]) for name in TRAINS)
+        is_short_sequence = isinstance(value, tuple | list) and len(value) in (2, 3)
+        return is_short_sequence and all(map(self.is_sample_set, value))
 
-def is_sample_set(value: Any) -> bool:
-    """Return whether a value is one set of samples, which has neither clients nor splits."""
-    if isinstance(value, Mapping):
-        return has_sample_and_label_keys(value) and all(map(_num_rows, value.values()))
-    if not isinstance(value, tuple | list):
-        return _is_table_or_dataset(value)
-    if _is_item_list(value):
-        return True
-    return len(value) == 2 and _is_samples_and_labels(value)
+    def is_sample_set(self, value: Any) -> bool:
+        """Return whether a value is one set of samples, which has neither clients nor splits."""
+        if isinstance(value, Mapping):
+            return has_sample_and_label_keys(value) and all(map(_num_rows, value.values()))
+        if not isinstance(value, tuple | list):
+            return self.is_dataset(value)
+        if _is_item_list(value):
+            return True
+        return len(value) == 2 and self._is_samples_and_labels(value)
 
+    def _is_samples_and_labels(self, pair: tuple[Any, ...] | list[Any]) -> bool:
+        """Return whether a pair is (samples, labels), as opposed to (train, test) for example."""
+        samples, labels = pair
+        if self.is_dataset(labels) or isinstance(labels, tuple | Mapping):
+            return False
+        # A list holds labels in (x, [0, 1, 1]). It does not in (x, [array, array]), whose entries
+        # are not single values, or in [x, [0, 1, 1]], where the pair itself is not a tuple.
+        if isinstance(labels, list) and not (isinstance(pair, tuple) and _are_scalars(labels)):
+            return False
 
-def _is_samples_and_labels(pair: tuple[Any, ...] | list[Any]) -> bool:
-    """Return whether a pair is (samples, labels), as opposed to (train, test) for example."""
-    samples, labels = pair
-    if _is_table_or_dataset(labels) or isinstance(labels, tuple | Mapping):
-        return False
-    # A list holds labels in (x, [0, 1, 1]). It does not in (x, [array, array]), whose entries
-    # are not single values, or in [x, [0, 1, 1]], where the pair itself is not a tuple.
-    if isinstance(labels, list) and not (isinstance(pair, tuple) and _are_scalars(labels)):
-        return False
-
-    # The samples may consist of several arrays, each of which needs one row per label.
-    if isinstance(samples, Mapping):
-        inputs = list(samples.values())
-    elif isinstance(samples, tuple):
-        inputs = list(samples)
-    else:
-        inputs = [samples]
-    count = _num_rows(labels)
-    return count > 0 and {_num_rows(array) for array in inputs} == {count}
-
-
-def _is_table_or_dataset(value: Any) -> bool:
-    return is_table(value) or torch_datasets.is_dataset(value)
-
-
-def is_table(value: Any) -> bool:
-    """Return whether a value is a pandas, Polars or Arrow table, without converting it."""
-    library = type(value).__module__.partition(".")[0]
-    kind = type(value).__name__
-    return library in ("pandas", "polars", "pyarrow") and kind in ("DataFrame", "Table")
+        # The samples may consist of several arrays, each of which needs one row per label.
+        if isinstance(samples, Mapping):
+            inputs = list(samples.values())
+        elif isinstance(samples, tuple):
+            inputs = list(samples)
+        else:
+            inputs = [samples]
+        count = _num_rows(labels)
+        return count > 0 and {_num_rows(array) for array in inputs} == {count}
 
 
 def has_sample_and_label_keys(value: Mapping[Any, Any]) -> bool:

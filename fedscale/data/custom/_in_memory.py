@@ -17,7 +17,6 @@ import numpy as np
 
 from fedscale.data.custom import hashing, hub, objects
 from fedscale.data.custom._chosen_columns import Exclusion
-from fedscale.data.custom._client_data import is_table
 from fedscale.data.custom._joining import Tables
 from fedscale.data.custom._mask_encoding import ANY_VALUE, AmbiguousMasksError
 from fedscale.data.custom._mask_pixels import fit_masks
@@ -129,7 +128,9 @@ class Source:
         """Whether the objects include tables or named arrays, from which settings can choose."""
         has_named_arrays = isinstance(self.value, Mapping) and not self.clients
         parts = members(self.value if self.clients is None else self.clients.train)
-        return has_named_arrays or any(is_table(part) or hub.is_dataset(part) for part in parts)
+        return has_named_arrays or any(
+            objects._is_table(part) or hub.is_dataset(part) for part in parts
+        )
 
     @cached_property
     def fingerprint(self) -> str:

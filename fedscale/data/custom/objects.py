@@ -15,12 +15,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedscale.data.custom import _per_client, arrays, columns, hub, torch_datasets
+from fedscale.data.custom import arrays, columns, hub, torch_datasets
 from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
-from fedscale.data.custom._client_data import as_dataset, is_table
+from fedscale.data.custom._client_data import as_dataset
 from fedscale.data.custom._joining import join_clients
 from fedscale.data.custom._packing import InputArrays
-from fedscale.data.custom._per_client import Clients
+from fedscale.data.custom._per_client import ClientFinder, Clients
 from fedscale.data.custom._split_names import whole_split
 from fedscale.data.custom._validation_set import SplitNames, with_validation
 from fedscale.data.custom.frame import Frame
@@ -49,7 +49,18 @@ _USUAL_COLUMNS = _Columns()
 
 def find_clients(value: Any) -> Clients | None:
     """Return each client's data if a Python object is divided among clients, or else None."""
-    return _per_client.find(value)
+    return ClientFinder(_is_table_or_dataset).find(value)
+
+
+def _is_table_or_dataset(value: Any) -> bool:
+    return _is_table(value) or torch_datasets.is_dataset(value)
+
+
+def _is_table(value: Any) -> bool:
+    """Return whether a value is a pandas, Polars or Arrow table, without converting it."""
+    library = type(value).__module__.partition(".")[0]
+    kind = type(value).__name__
+    return library in ("pandas", "polars", "pyarrow") and kind in ("DataFrame", "Table")
 
 
 def read_clients(
@@ -138,7 +149,7 @@ def _read_object(value: Any, chosen: _Columns) -> tuple[RawSplit, RawSplit | Non
 
 def _are_inputs_and_targets(first: Any, second: Any) -> bool:
     """Return whether two values are tables with equally many rows but no common column."""
-    if not (is_table(first) and is_table(second) and len(first) == len(second)):
+    if not (_is_table(first) and _is_table(second) and len(first) == len(second)):
         return False
     inputs = columns._without_index(to_arrow(first))
     return set(inputs.column_names).isdisjoint(to_arrow(second).column_names)
