@@ -16,12 +16,12 @@ import torch
 
 from fedscale._builtin import is_builtin_class
 from fedscale.engine.context import RunContext
-from fedscale.engine.hooks import _preserve_generators
 from fedscale.metrics._by_site import SiteOutputs
 from fedscale.metrics._isolation import copied_variables
 from fedscale.metrics._local_scores import local_rows
 from fedscale.metrics._undefined import SiteScorer, SiteScores
 from fedscale.models._own_losses import OwnLosses
+from fedscale.models._seeding import preserve_generators
 from fedscale.part import Part, has_custom_hook
 
 
@@ -191,7 +191,7 @@ def isolated(context: RunContext, part: Part) -> Iterator[bool]:
     if is_builtin_class(type(part)):
         yield False
         return
-    with _preserve_generators(torch.device(context.device)), copied_variables(part) as has_state:
+    with preserve_generators(torch.device(context.device)), copied_variables(part) as has_state:
         yield has_state
 
 
@@ -247,7 +247,7 @@ def _stateful_columns(context: RunContext, scorer: SiteScorer, rows: np.ndarray)
     """Return the columns whose values on the same rows change after another call."""
 
     def measure() -> Mapping[str, np.ndarray]:
-        with _preserve_generators(torch.device(context.device)):
+        with preserve_generators(torch.device(context.device)):
             return scorer.score([rows]).values
 
     before = measure()

@@ -276,7 +276,3 @@ def seed_generators(stream: np.random.Generator, device: torch.device) -> Iterat
     with preserve_generators(device):
         seed_all_generators(int(stream.integers(2**32)), device)
         yield
-
-
-_preserve_generators = preserve_generators
-_seed_generators = seed_all_generators

@@ -43,6 +43,7 @@ from fedscale.algorithms._runtime.opacus_use import opacus_warnings
 from fedscale.algorithms._runtime.parties import Party, Server
 from fedscale.algorithms._runtime.run_length import guarding_run_length
 from fedscale.algorithms._runtime.step_observer import StepObserver
+from fedscale.models._seeding import preserve_generators, seed_all_generators
 from fedscale.part import ConfigError, Part, overrides_hook
 from fedscale.seeds import component_stream
 
@@ -67,27 +68,21 @@ class HookCaller:
         environment: Environment,
         codec: Codec,
         *,
-        seed_generators: Callable[[int, torch.device], None],
-        preserve_generators: Callable[[torch.device], AbstractContextManager[None]],
         attribute_errors: Callable[[Part, str], AbstractContextManager[None]],
     ) -> None:
         """Prepare to call the run's algorithm.
 
-        The three functions are arguments because this package may not import the engine.
+        `attribute_errors` is an argument because this package may not import the engine.
 
         Args:
             environment: what all parties of the run share, such as its configuration and model.
             codec: encodes the results of `broadcast`.
-            seed_generators: seeds the global generators of Python, NumPy and PyTorch.
-            preserve_generators: returns a context that restores those generators at its end.
             attribute_errors: returns a context that adds a hook's name to errors in a user's code.
         """
         self.config: Any = environment.run
         self.algorithm: Any = self.config.algorithm
         self._codec = codec
         self._models = environment.models
-        self._seed_generators = seed_generators
-        self._preserve_generators = preserve_generators
         self._attribute_errors = attribute_errors
         self._condition_watcher = environment.conditions
         self._step_observer = StepObserver(environment)
@@ -108,7 +103,7 @@ class HookCaller:
         self._attribute_watcher = AttributeWatcher(self.algorithm)
         try:
             with (
-                self._preserve_generators(self._models.device),
+                preserve_generators(self._models.device),
                 register_optimizer_step_pre_hook(self._step_observer.before_step),
                 register_optimizer_step_post_hook(self._step_observer.after_step),
                 backward.measuring(),
@@ -131,7 +126,7 @@ class HookCaller:
 
     def call_in_session(self, hook: str, party: Party, seed: int, *arguments: Any) -> Any:
         """Return `algorithm.<hook>(party, *arguments)`, after checking the type of that result."""
-        self._seed_generators(seed, party.device)
+        seed_all_generators(seed, party.device)
         # Direct the three observers to the record of this call.
         activity = party._activity
         self._step_observer.party = party

@@ -42,7 +42,7 @@ from fedscale.engine._algorithms.unreached import UnreachedTransforms
 from fedscale.engine._validation_samples import ClientValidator
 from fedscale.engine.context import NO_STEP, RunContext
 from fedscale.engine.errors import error_context
-from fedscale.engine.hooks import _preserve_generators, _seed_generators, attribute_errors
+from fedscale.engine.hooks import attribute_errors
 from fedscale.engine.problems import public_samples
 from fedscale.part import overrides_hook
 from fedscale.records.schemas import SCHEMAS, UNRESERVED_COLUMNS
@@ -94,13 +94,7 @@ class AlgorithmRunner:
         # `outcomes` collects the evidence for warnings about discarded training.
         self.outcomes = OutcomeChecker(run, self.models)
         self.codec = Codec(self.algorithm, self.models)  # It checks and encodes the hooks' values.
-        self.hooks = HookCaller(
-            self.environment,
-            self.codec,
-            seed_generators=_seed_generators,
-            preserve_generators=_preserve_generators,
-            attribute_errors=attribute_errors,
-        )
+        self.hooks = HookCaller(self.environment, self.codec, attribute_errors=attribute_errors)
         # The cost of any training in `initialize` is kept here, and counts towards the first round.
         self.initial_effort = Effort()
         self._inspect_components()
