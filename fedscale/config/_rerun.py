@@ -15,6 +15,7 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
+from fedscale._mappings import without
 from fedscale.config import _benchmarks, loading
 from fedscale.config._custom_methods import preset_source
 from fedscale.config.presets import preset, scales
@@ -122,7 +123,7 @@ def _overrides(config: RunConfig, scale: str) -> dict[str, Any] | None:
         return None
     # Then drop each setting without which the run ID stays the same.
     for key in reversed(list(settings)):  # A component's settings are dropped before its name.
-        fewer = {name: value for name, value in settings.items() if name != key}
+        fewer = without(settings, key)
         if reproduces(fewer):
             settings = fewer
     return settings

@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Mapping
 
+from fedscale._mappings import without
 from fedscale.identity._snapshot import Snapshot
 from fedscale.records import _commands, _invocation, files
 from fedscale.records._commands import Source
@@ -33,7 +34,7 @@ def store(folder: files.Place, snapshots: Mapping[str, Snapshot]) -> dict[str, S
     contents = set()
     for code, snapshot in snapshots.items():
         omitted = [path for path, location in snapshot.locations.items() if location in ignored]
-        kept = {path: digest for path, digest in digests(snapshot).items() if path not in omitted}
+        kept = without(digests(snapshot), *omitted)
         roots = sorted(snapshot.import_roots)
         sources[code] = Source(kept, roots, snapshot.reference, snapshot.edited, omitted)
         contents |= {snapshot.files[path] for path in kept}

@@ -16,6 +16,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from fedscale._mappings import without
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError, choices, format_validation_error, make_component
@@ -56,7 +57,7 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
         if setting not in cls.model_fields and LATER.get(f"{slot}.{setting}") == value
     ]
     skipped = (base.selector, "code", *inapplicable)
-    settings = {setting: value for setting, value in written.items() if setting not in skipped}
+    settings = without(written, *skipped)
     component: Part = make_component(cls, settings)
     # A bug fix corrected the image normalization of some backbones. If such a backbone was stored
     # without a "code", its model was trained before the fix and needs the old normalization.

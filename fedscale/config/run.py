@@ -24,6 +24,7 @@ import numpy as np
 from pydantic import ConfigDict, Field, SkipValidation, ValidationError, model_validator
 
 from fedscale import seeds
+from fedscale._mappings import without
 from fedscale.algorithms._runtime import features
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.benchmarks._base import NAME as SCALE_NAME
@@ -381,7 +382,7 @@ class RunConfig(PortableModel):
             settings["graph.mixing"] = "as drawn"
 
         omitted = keys_outside_run_id(self, settings)
-        return {key: value for key, value in settings.items() if key not in omitted}
+        return without(settings, *omitted)
 
     @property
     def _keeps_optimizer_state(self) -> bool:
@@ -556,7 +557,7 @@ def _create_run(
     if is_sweep:  # `_reject_unused_components` reports the overrides of a dropped component.
         parts = without_unsupported_additions(parts, base_values, grouped.by_slot)
 
-    run_settings = {key: value for key, value in switched_values.items() if key not in BASES}
+    run_settings = without(switched_values, *BASES)
     run_settings |= grouped.top_level
     is_on_benchmark = base_values.get("overridden") is not None
     if is_on_benchmark:

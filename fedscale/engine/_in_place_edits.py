@@ -6,6 +6,7 @@ That dict holds copies of the stored arrays, so such edits have to be found and 
 
 from __future__ import annotations
 
+from fedscale._mappings import without
 from fedscale.engine import blocks
 from fedscale.engine.errors import DenseLayoutError
 from fedscale.local.clients import MOMENTS, Clients
@@ -52,4 +53,4 @@ def modified_in_place(clients: Clients, block: Block, returned: Payload) -> Bloc
             f"{private_edits[0]} in place, which may also be meant for clients that were not "
             "sampled"
         )
-    return {name: value for name, value in edits.items() if name not in returned}
+    return without(edits, *returned)

@@ -18,6 +18,7 @@ from collections.abc import Callable
 import numpy as np
 import torch
 
+from fedscale._mappings import without
 from fedscale.engine import blocks, hooks
 from fedscale.engine._exchange import (
     Exchange,
@@ -224,7 +225,7 @@ def _aggregate_together(
     # In gossip, the edits that a custom hook has made in place become a part of the result. The
     # hook worked on copies, so `exchange.after` still has the unedited values. `blocks.modified`
     # returns the tensors that differ from those.
-    not_returned = {name: value for name, value in editable.items() if name not in merged}
+    not_returned = without(editable, *merged)
     return blocks.modified(not_returned, exchange.after) | blocks.arrays(merged)
 
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from fedscale._mappings import without
 from fedscale.engine import blocks, scheduling
 from fedscale.engine.context import RunContext
 from fedscale.engine.errors import ComponentError, DenseLayoutError
@@ -99,7 +100,7 @@ class InitialState:
         store.share(self.shared)
         if not self.individual:
             return
-        common = {name: value for name, value in self.shared.items() if name not in self.private}
+        common = without(self.shared, *self.private)
         for ids in context.chunks(context.ids, store.row_bytes):
             # `blocks.tensors` repeats each common array for the clients of this chunk.
             clients = context.view(ids, blocks.tensors(common, context.device, len(ids)))

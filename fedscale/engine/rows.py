@@ -21,6 +21,7 @@ from typing import Any
 import numpy as np
 
 from fedscale import metrics
+from fedscale._mappings import without
 from fedscale.algorithms._runtime.effort import Effort
 from fedscale.engine.traffic import Traffic
 from fedscale.graphs import mixing
@@ -263,7 +264,7 @@ def evaluation_columns(
     notes = {name for chunk in chunks for name in chunk["notes"]}
     custom_columns = notes.union(logged).difference(COLUMNS)
     site_columns = _site_columns(metric, own_scores, chunks, custom_columns)
-    return columns | {name: value for name, value in site_columns.items() if name not in columns}
+    return columns | without(site_columns, *columns)
 
 
 def _site_columns(

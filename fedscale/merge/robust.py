@@ -17,6 +17,7 @@ from typing import Annotated, ClassVar
 import numpy as np
 from pydantic import Field
 
+from fedscale._mappings import without
 from fedscale.lazy import torch
 from fedscale.merge.base import Merge
 from fedscale.part import Clients, Count, Near, Positive, RunSettings
@@ -109,7 +110,7 @@ class RobustMerge(Merge):
             return Payload()
         models = flatten(neighbourhood.received, names)  # (senders, parameters)
         # These are the buffers and the other `sent.*` entries.
-        untrained = Payload({k: v for k, v in neighbourhood.received.items() if k not in names})
+        untrained = Payload(without(neighbourhood.received, *names))
         is_finite = models.norm(dim=1).isfinite()  # (senders,)
         if untrained:
             is_finite &= flatten(untrained, names=untrained).isfinite().all(dim=1)

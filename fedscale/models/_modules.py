@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
+from fedscale._mappings import without
 from fedscale.models._calling import call_model
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.payload import BUFFERS, PROMPT_COUNTS
@@ -351,7 +352,7 @@ def body_and_head(model: nn.Module) -> tuple[dict[str, Tensor], dict[str, Tensor
     head_ids = {id(value) for value in output_layer(model).state_dict(keep_vars=True).values()}
     state = model.state_dict(keep_vars=True)
     body = {key: value for key, value in state.items() if id(value) not in head_ids}
-    head = {key: value for key, value in state.items() if key not in body}
+    head = without(state, *body)
     for part, place in ((body, "before"), (head, "in")):
         if not any(value.requires_grad for value in part.values()):
             raise ValueError(

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
+from fedscale._mappings import without
 from fedscale.models import hub, sizes
 from fedscale.models._architecture import classifier_shapes, head_layers
 from fedscale.models._released_heads import head_correction, with_released_head
@@ -222,7 +223,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         if not self.network.legacy_head:
             return weights
         lost = head_layers(self.network).hidden_tensors
-        return {name: value for name, value in weights.items() if name not in lost}
+        return without(weights, *lost)
 
     def _resizing_warning(self, problem: Problem, is_automatic: bool) -> str:
         """Return a warning if `image_size` was chosen automatically or is very small, else ""."""

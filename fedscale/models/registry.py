@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
 from typing import Any
 
+from fedscale._mappings import without
 from fedscale.models import hub
 from fedscale.models.errors import UnknownModelError
 from fedscale.models.prompted import transformers
@@ -98,7 +99,7 @@ def _timm_export_spec(name: str, repo: str, config: Mapping[str, Any]) -> Vision
             f"timm {timm.__version__} has no architecture {model}; try upgrading timm"
         )
     arguments = config.get("model_args") or {}
-    arguments = {key: value for key, value in arguments.items() if key not in _LOADING_ARGUMENTS}
+    arguments = without(arguments, *_LOADING_ARGUMENTS)
     defaults = timm.get_pretrained_cfg(model) or timm.models.PretrainedCfg()
     return VisionModelSpec(
         name=name,

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from fedscale._mappings import without
 from fedscale.records import _revisions, _warning_kinds, files
 from fedscale.records._nested import leaves
 from fedscale.records.keys import fill_added_settings
@@ -138,7 +139,7 @@ def best_method(scores: Mapping[str, Sequence[float | None]], mode: str) -> str:
 
 def write(folder: files.Place, name: str, baselines: Baselines) -> None:
     """Replace the file `name` in `folder` atomically."""
-    summary = {key: value for key, value in vars(baselines).items() if key != "runs"}
+    summary = without(vars(baselines), "runs")
     lines = (json.dumps(line, separators=(",", ":")) for line in (summary, *baselines.runs))
     save = _revisions.write if name == NAME else files.write_bytes
     save(folder, name, "".join(f"{line}\n" for line in lines).encode())

@@ -8,6 +8,8 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from fedscale._mappings import without
+
 if TYPE_CHECKING:
     import pandas as pd
 
@@ -24,7 +26,7 @@ def hash_settings(content: Mapping[str, object]) -> str:
 def search_id(selection: Selection) -> str:
     """Identify a search by its fixed settings, which stay the same if it is run again."""
     tuned_keys = {*selection.chosen, *selection.defaults}
-    fixed = {key: value for key, value in selection.content.items() if key not in tuned_keys}
+    fixed = without(selection.content, *tuned_keys)
     return hash_settings({**fixed, "seed": 0})
 
 

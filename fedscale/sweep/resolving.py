@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from fedscale._mappings import without
 from fedscale.config import ConfigError, RunConfig
 from fedscale.records._folds import FOLD, FOLDS
 from fedscale.sweep._counting import counted
@@ -148,7 +149,7 @@ def _made_valid(sweep: SweepSpec, request: Request, baseline: Point) -> Point:
     if is_valid({}) or not is_valid(needed):
         return baseline
     for key in sweep.axes:
-        fewer = {name: value for name, value in needed.items() if name != key}
+        fewer = without(needed, key)
         if is_valid(fewer):
             needed = fewer
     return with_values(needed)

@@ -23,6 +23,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from fedscale._mappings import without
 from fedscale.benchmarks._base import Benchmark
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import ConfigError, RunConfig, parse_overrides, preset
@@ -591,7 +592,7 @@ class Sweep:
         is_selection = methods is not None or cases is not None
         request = self.request(other_words if axes or is_selection else words, **flags)
         axes |= script_axes.additions(self, request)
-        fixed = {key: text for key, text in request.overrides.items() if key not in axes}
+        fixed = without(request.overrides, *axes)
         request = replace(
             request, overrides=fixed, _typed_axes=tuple(axes), _is_selection=is_selection
         )

@@ -16,6 +16,7 @@ from typing import Annotated, ClassVar
 import numpy as np
 from pydantic import Field
 
+from fedscale._mappings import without
 from fedscale.lazy import torch
 from fedscale.part import Clients, Near, NotNegative, Positive, RunSettings
 from fedscale.payload import Payload
@@ -66,7 +67,7 @@ class AdaptiveClipping(Privacy):
     def search_space(self, run: RunSettings) -> dict[str, object]:
         """Return the range of the target quantile, which takes the place of the clip norm's."""
         space = super().search_space(run)
-        return {k: v for k, v in space.items() if k != "clip"} | {"quantile": "0.05..0.9"}
+        return without(space, "clip") | {"quantile": "0.05..0.9"}
 
     def _check_run(self, run: RunSettings) -> None:
         super()._check_run(run)

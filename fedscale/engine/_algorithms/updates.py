@@ -28,6 +28,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedscale._mappings import without
 from fedscale.algorithms._runtime import features
 from fedscale.algorithms._runtime.addressing import RECEIVERS, To
 from fedscale.algorithms._runtime.parties import Client
@@ -95,7 +96,7 @@ def check_update(
     dense_model = codec.checked_state_dict("client_update", returned_model, like)
 
     # 3. Check that the run can aggregate and transform this update.
-    other_items = {key: value for key, value in update.items() if key != "model"}
+    other_items = without(update, "model")
     if other_items and not runner.has_custom_aggregate and "model" not in update:
         raise runner.hooks.error(
             "client_update",
@@ -127,7 +128,7 @@ def check_update(
     saved_bytes = _bytes_saved_by_sparsity(runner, returned_model)
     if not addressed:
         return CheckedUpdate(dense_model, packed_items, packed_items.size_bytes - saved_bytes)
-    common_items = {key: value for key, value in other_items.items() if key not in addressed}
+    common_items = without(other_items, *addressed)
     common_bytes = codec.pack("client_update", common_items, "update").size_bytes
     has_item_for_all = len(update) > len(addressed)
     links = _links(runner, client, addressed, has_item_for_all, saved_bytes)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
+from fedscale._mappings import without
 from fedscale.models._modules import FrozenParameter
 from fedscale.models.full._paths import layer_path
 from fedscale.models.full.adapters import Adapter
@@ -79,7 +80,7 @@ def tensor_paths(network: Network) -> dict[str, str]:
             owner += f"parametrizations.{attribute}.0."  # Where PyTorch keeps the `MergedLoRA`
         paths[f"{prefix}.a"] = f"{owner}lora_A"
         paths[f"{prefix}.b"] = f"{owner}lora_B"
-    return {name: path for name, path in paths.items() if name not in network.frozen_factors}
+    return without(paths, *network.frozen_factors)
 
 
 class MergedLoRA(nn.Module):

@@ -38,6 +38,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from fedscale import seeds
+from fedscale._mappings import without
 from fedscale.models._aliases import alias
 from fedscale.models._calling import (
     arguments_for,
@@ -647,7 +648,7 @@ class Network:
             arrays[name] = parameters[path].detach().cpu().numpy()
         for name, path in self._buffer_paths.items():
             arrays[name] = tensor_at(module, path).detach().cpu().numpy().astype(np.float32)
-        return {name: value for name, value in arrays.items() if name not in self.frozen_factors}
+        return without(arrays, *self.frozen_factors)
 
     def call(
         self,

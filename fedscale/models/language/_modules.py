@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from fedscale._mappings import without
 from fedscale.models import _modules  # the helpers for all kinds of model, not this file
 from fedscale.models.full._lora_layers import add_factors, apply_factors
 from fedscale.models.language import frozen_linear, full, layers, library
@@ -75,7 +76,7 @@ def _lora_state_dict_keys(lora: LoRAParameters) -> dict[str, str]:
     for path, prefix in lora.prefixes.items():
         keys[f"{prefix}.a"] = f"model.{path}.lora_A"
         keys[f"{prefix}.b"] = f"model.{path}.lora_B"
-    return {name: key for name, key in keys.items() if name not in lora.frozen}
+    return without(keys, *lora.frozen)
 
 
 class LanguageModules(_modules.ModuleFactory):

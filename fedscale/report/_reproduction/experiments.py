@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
+from fedscale._mappings import without
 from fedscale._papers import tuned
 from fedscale._papers.declaration import (
     FROZEN_PROMPTS,
@@ -271,7 +272,7 @@ class Experiments:
         row = position[0]
         settings = {**settings, **self._row_settings(item, row, self._tuned)}
         varied = item.varied(position)
-        overrides = {key: value for key, value in self.overrides.items() if key not in varied}
+        overrides = without(self.overrides, *varied)
         # A cell with 0 rounds only clusters the clients, and an override must not make it train.
         if settings.get("rounds") == 0:
             overrides.pop("rounds", None)
@@ -336,7 +337,7 @@ class Experiments:
 
 
 def _run_settings(settings: Settings) -> Settings:
-    return {key: value for key, value in settings.items() if key not in _NOT_SETTINGS}
+    return without(settings, *_NOT_SETTINGS)
 
 
 @lru_cache(maxsize=2048)

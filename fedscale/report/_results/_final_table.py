@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from fedscale._mappings import without
 from fedscale.records import _trials, _user_tables
 from fedscale.records._current import StoredSweep
 from fedscale.records._snapshot import recorded_numbers
@@ -25,7 +26,7 @@ def select(sweep: StoredSweep, where: Mapping[str, Any]) -> pd.DataFrame:
     if "round" in where:
         raise ValueError("where: the final table has one round for each run; remove this filter")
     of_runs = {key: value for key, value in where.items() if key in sweep.runs}
-    of_results = {key: value for key, value in where.items() if key not in of_runs}
+    of_results = without(where, *of_runs)
     runs = sweep.select("runs", of_runs, replaced=True).drop(columns="config")
     runs[REFERENCE] = runs["label"] != ""
     if _trials.COLUMN not in runs:

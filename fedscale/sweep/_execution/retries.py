@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from fedscale._mappings import without
 from fedscale.config import RunConfig
 from fedscale.engine._diagnosis import crashed_nodes
 from fedscale.engine.worker_group import MAX_WORKER_LOSSES
@@ -169,7 +170,7 @@ class Retries:
         node_ids = blamed(result)
         run.errors |= dict.fromkeys(node_ids, result["reason"])
         run.num_placements += 1
-        run.last_failure = {key: value for key, value in result.items() if key != "config"}
+        run.last_failure = without(result, "config")
         previous_exception = run.exception
         run.exception = result["signature"] if result["outcome"] is Outcome.EXCEPTION else ""
         if run.exception:

@@ -14,6 +14,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
+from fedscale._mappings import without
 from fedscale.benchmarks._base import Benchmark
 from fedscale.config import ConfigError, _benchmarks, parse_overrides
 from fedscale.sweep._planning.winners import Winners
@@ -56,13 +57,13 @@ def from_command_line(sweep: _Sweep, overrides: Sequence[str], flags: Mapping[st
     # Each flag is the field of `Request` with the same name, except for these three. They
     # supply the fields `winners`, `labels` and `colors`.
     converted = ("start_from", "label", "color")
-    same_name = {name: value for name, value in flags.items() if name not in converted}
+    same_name = without(flags, *converted)
     fields = same_name | inheritable | _fields_with_defaults(sweep, flags)
     fields |= _tuner_fields(sweep, flags)
 
     # With tuning, an argument such as local.lr=0.001..1 is a range to search and not a value.
     ranges = _parse_ranges(settings) if fields["tune"] else {}
-    fixed = {key: value for key, value in settings.items() if key not in ranges}
+    fixed = without(settings, *ranges)
     return Request(overrides=fixed, ranges=ranges, **fields)
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from fedscale._mappings import without
 from fedscale.config import BASES, ConfigError, RunConfig, scales
 from fedscale.config._benchmarks import names as benchmark_names
 from fedscale.config._matching import matches
@@ -177,7 +178,7 @@ class Winners:
             *self._excluded_component_keys(winner, method, changes, preset_settings, differences),
             *inheritance.ablated_keys(method, tuned_method=winner.settings["method"]),
         }
-        return {key: value for key, value in differences.items() if key not in excluded_keys}
+        return without(differences, *excluded_keys)
 
     def _check_fold(self, winner: Winner, changes: Mapping[str, Any]) -> None:
         """Raise ConfigError if the winner's search has seen the test samples of the run's fold."""

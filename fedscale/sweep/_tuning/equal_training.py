@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from fedscale._mappings import without
 from fedscale.config import ConfigError, RunConfig
 from fedscale.sweep.axes import Space, setting_value
 
@@ -19,7 +20,7 @@ class EqualTrainingSpace(Space):
         tunes_cycle_length = "regime.tau_a" in point and run.regime.cycles
         if not tunes_cycle_length:
             return run
-        others = {key: value for key, value in point.items() if key != "regime.tau_a"}
+        others = without(point, "regime.tau_a")
         budget = run.rounds * setting_value(super().run(others), "regime.tau_a")  # training steps
         length = setting_value(run, "regime.tau_a")
         if length > budget:

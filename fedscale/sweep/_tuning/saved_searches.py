@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from fedscale._mappings import without
 from fedscale.records import files, journal
 from fedscale.records.journal import SearchJournalError
 from fedscale.sweep.suggestions import Point
@@ -78,7 +79,7 @@ def _identity(search: _SavedSearch) -> dict[str, Any]:
     These are all of its settings except "startup", the number of random start-up trials. Several
     saved searches may therefore have the same identity.
     """
-    return {key: value for key, value in search["about"].items() if key != "startup"}
+    return without(search["about"], "startup")
 
 
 def _new_search(settings: dict[str, Any], startup: int) -> _SavedSearch:
