@@ -34,6 +34,7 @@ from fedscale._saved._model_file import inference_config, read_model_file
 from fedscale._saved._rebuilding import LoadedClient, client_number, rebuild_client
 from fedscale._saved._stand_in import worker_without_data
 from fedscale._saved.runs import is_sweep_folder, load_selected_run
+from fedscale._slicing import batch_slices
 from fedscale.config import ConfigError, RunConfig
 from fedscale.config._subsets import message_writer
 from fedscale.data.custom.preprocessing import Preprocessor
@@ -411,7 +412,7 @@ class Model(nn.Module):
         array = self.preprocessor(samples, tokenize)
         if self.scale is not None:  # Training standardized the features.
             array = self.scale(array)
-        batches = [array[start : start + BATCH] for start in range(0, len(array), BATCH)]
+        batches = [array[rows] for rows in batch_slices(len(array), BATCH)]
         outputs = torch.cat([self._logits(batch) for batch in batches])
         if self._target_scale is None:
             return outputs

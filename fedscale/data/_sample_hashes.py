@@ -12,6 +12,7 @@ from functools import lru_cache
 
 import numpy as np
 
+from fedscale._slicing import batch_slices
 from fedscale.data.catalogue import Split
 
 _CHUNK_BYTES = 1 << 19
@@ -41,8 +42,8 @@ def _chunks(split: Split, is_selected: np.ndarray) -> Iterator[np.ndarray]:
     stored = Split(split.images, split.labels, split.domains, rows=split.rows)
     sample_bytes = max(array[:1].nbytes for array in split.images)
     step = max(1, _CHUNK_BYTES // max(1, sample_bytes))
-    for start in range(0, len(split), step):
-        indices = start + np.flatnonzero(is_selected[start : start + step])
+    for rows in batch_slices(len(split), step):
+        indices = rows.start + np.flatnonzero(is_selected[rows])
         for _, samples in stored.groups(indices):
             yield samples
 
@@ -74,9 +75,9 @@ def byte_hashes(samples: np.ndarray) -> np.ndarray:
     """Return a hash of each sample's bytes, for comparisons within one dataset."""
     hashes = np.empty(len(samples), np.uint64)
     step = max(1, _CHUNK_BYTES // samples[:1].nbytes)
-    for start in range(0, len(samples), step):
-        chunk = np.ascontiguousarray(samples[start : start + step])
-        hashes[start : start + step] = _hash_rows(chunk.view(np.uint8))
+    for rows in batch_slices(len(samples), step):
+        chunk = np.ascontiguousarray(samples[rows])
+        hashes[rows] = _hash_rows(chunk.view(np.uint8))
     return hashes
 
 

@@ -8,6 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from fedscale._slicing import batch_slices
+
 CLIP_LIMIT = 10.0
 """Standardized values are clipped to this magnitude, so that one outlier cannot ruin a run."""
 CHANNELS = 32
@@ -141,5 +143,5 @@ def _channel_axis(shape: tuple[int, ...]) -> int | None:
 def _chunks(items: np.ndarray, rows: np.ndarray) -> Iterator[np.ndarray]:
     """Yield the given rows of an array in chunks of bounded size."""
     step = max(1, _CHUNK_BYTES // max(1, items[:1].nbytes))
-    for start in range(0, len(rows), step):
-        yield items[rows[start : start + step]]
+    for batch in batch_slices(len(rows), step):
+        yield items[rows[batch]]

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from fedscale._slicing import batch_slices
 from fedscale.data.custom.mapped import MappedArray
 from fedscale.models.problem import Problem
 
@@ -97,7 +98,7 @@ def _is_reference(value: object) -> bool:
 def _have_equal_bytes(first: np.ndarray, second: np.ndarray) -> bool:
     """Compare two arrays of the same layout, and stop at the first block that differs."""
     num_rows = max(1, _BLOCK_BYTES // first[:1].nbytes)
-    blocks = (slice(start, start + num_rows) for start in range(0, len(first), num_rows))
+    blocks = batch_slices(len(first), num_rows)
     return all(first[block].tobytes() == second[block].tobytes() for block in blocks)
 
 

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from fedscale import seeds
 from fedscale._mappings import without
+from fedscale._slicing import batch_slices
 from fedscale.local._poisson import PoissonSchedule
 from fedscale.models._client_axis import count_clients
 from fedscale.models._fused_sgd import clipping_factors
@@ -120,8 +121,7 @@ class PrivateGradients:
         all_owners = all_owners.to(self.learner.device, non_blocking=True)
         models = Payload(without(state, DRAWS))
         limit = self._copies_per_call(models)
-        for start in range(0, len(all_owners), limit):
-            samples = slice(start, start + limit)
+        for samples in batch_slices(len(all_owners), limit):
             owners = all_owners[samples]
             copies = Payload({name: rows.index_select(0, owners) for name, rows in models.items()})
             if dropout_seeds is not None:

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from fedscale import seeds
+from fedscale._slicing import batch_slices
 from fedscale.compat._member_names import with_earlier_names
 from fedscale.local._batch_loading import CohortData, plan_batches
 from fedscale.local._batched import BatchedTraining, select_clients
@@ -306,6 +307,6 @@ def batches(
     result = []
     for _ in range(epochs):
         order = rows[rng.permutation(len(rows))]
-        for start in range(0, len(order), batch_size):
-            result.append(order[start : start + batch_size])
+        for batch in batch_slices(len(order), batch_size):
+            result.append(order[batch])
     return result[:limit] if limit else result

@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 
 from fedscale import _annotations, machine
+from fedscale._slicing import batch_slices
 from fedscale.data.catalogue import Split
 from fedscale.models._client_axis import count_clients
 from fedscale.models._own_losses import OwnLosses
@@ -193,8 +194,7 @@ def iter_slices(inputs: Tensor | OnDemand) -> Iterator[slice]:
     Inputs that are already stored as a tensor are covered by a single slice.
     """
     batch_size = ON_DEMAND_BATCH if isinstance(inputs, OnDemand) else max(1, len(inputs))
-    for start in range(0, len(inputs), batch_size):
-        yield slice(start, min(start + batch_size, len(inputs)))
+    yield from batch_slices(len(inputs), batch_size)
 
 
 def evaluate(

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedscale._slicing import batch_slices
 from fedscale.models._client_axis import count_clients
 from fedscale.models._fused_sgd import FusedSGD
 from fedscale.models._group_loss import GroupLoss
@@ -21,7 +22,6 @@ from fedscale.models._memory import retry_with_smaller_passes
 from fedscale.models._modules import ModuleFactory
 from fedscale.models._own_losses import OwnLosses
 from fedscale.models._plain import PlainPath
-from fedscale.models._slicing import batch_slices
 from fedscale.models.passes import CLIENTS_PER_PASS, UNLIMITED_AHEAD, score
 from fedscale.payload import Outputs, Payload
 from fedscale.tasks.base import Task

@@ -28,9 +28,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from fedscale._slicing import batch_slices
 from fedscale.models._client_axis import count_clients
 from fedscale.models._own_losses import OwnLosses
-from fedscale.models._slicing import batch_slices
 from fedscale.payload import Payload
 from fedscale.tasks.base import padding_label
 

@@ -27,6 +27,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyarrow import fs
 
+from fedscale._slicing import batch_slices
 from fedscale.records import _checkpoint_files, _placeholders, files
 from fedscale.records._index import ATTEMPT, Copy, RunIndex
 from fedscale.records._retention import Retention
@@ -182,7 +183,7 @@ class Packer:
         if repeated_ids := live_ids & self.packed:
             new_ids |= {copy.run_id for copy in self._read_index().unpacked(repeated_ids)}
         ordered_ids = sorted(new_ids)
-        batches = (set(ordered_ids[first : first + SIZE]) for first in range(0, len(new_ids), SIZE))
+        batches = (set(ordered_ids[rows]) for rows in batch_slices(len(new_ids), SIZE))
         count = sum(self._add_pack(_live_part(listing, batch)) for batch in batches)
         if repeated_ids:
             _discard_replaced(self._read_index(), repeated_ids, self._place)

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from fedscale._slicing import batch_slices
 from fedscale.records.row_tables import DiskTable, MemoryTable, RowTable, SpillFile, pad_rows
 
 Block = dict[str, np.ndarray]
@@ -283,7 +284,7 @@ def split_into_shards(ids: np.ndarray, row_bytes: int) -> list[np.ndarray]:
     `row_bytes` is the size of one client's state.
     """
     size = max(1, SHARD_BYTES // max(1, row_bytes))
-    return [ids[start : start + size] for start in range(0, len(ids), size)]
+    return [ids[rows] for rows in batch_slices(len(ids), size)]
 
 
 class PopulationPayload(Mapping[str, np.ndarray]):

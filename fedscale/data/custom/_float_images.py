@@ -11,6 +11,8 @@ from typing import Any
 
 import numpy as np
 
+from fedscale._slicing import batch_slices
+
 MIN_SIDE = 8
 """Arrays with a shorter side are not taken for images."""
 _CHUNK_SIZE = 256
@@ -72,7 +74,6 @@ def to_pixels(images: np.ndarray, black: Sequence[float], white: Sequence[float]
     low = np.array(black, np.float32)
     to_255 = 255 / np.maximum(np.array(white, np.float32) - low, 1e-12)
     pixels = np.empty((*view.shape[:3], 3), np.uint8)
-    for start in range(0, len(view), _CHUNK_SIZE):
-        chunk = slice(start, start + _CHUNK_SIZE)
+    for chunk in batch_slices(len(view), _CHUNK_SIZE):
         pixels[chunk] = np.rint((view[chunk] - low) * to_255).clip(0, 255)
     return pixels

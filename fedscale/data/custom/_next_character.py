@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from fedscale._slicing import batch_slices
 from fedscale.data.custom.table import BadDataError, Info, RawSplit, join_first, name_key
 from fedscale.data.custom.texts import Texts
 from fedscale.records._warning_kinds import TEST_OVERLAP, tagged
@@ -64,8 +65,8 @@ class _Stream:
             # If `start` lies in the middle of a text, its window belongs to the preceding samples
             # and is left out. The test set thus does not repeat the end of the training text.
             text = self.contexts.get(begin, "") + "".join(self.characters[begin:end])
-            for offset in range(0, len(text), _PIECE_LENGTH):
-                yield text[offset : offset + _PIECE_LENGTH]
+            for piece in batch_slices(len(text), _PIECE_LENGTH):
+                yield text[piece]
 
 
 def are_windows(x: Sequence[Any], y: Sequence[Any]) -> bool:

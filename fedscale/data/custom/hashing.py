@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedscale._slicing import batch_slices
 from fedscale.data.custom.frame import Frame
 from fedscale.data.custom.table import EncodedImages, RawSplit, normalize_name
 from fedscale.data.custom.texts import Texts
@@ -96,8 +97,8 @@ def _chunks(arrays: Sequence[np.ndarray | None]) -> Iterator[bytes | memoryview]
         yield f"{dtype.str}{array.shape}".encode()
         row_bytes = array[:1].size * dtype.itemsize
         rows_per_chunk = max(1, CHUNK // max(1, row_bytes))
-        for start in range(0, len(array), rows_per_chunk):
-            rows = array[start : start + rows_per_chunk]
+        for chunk in batch_slices(len(array), rows_per_chunk):
+            rows = array[chunk]
             yield np.ascontiguousarray(rows, dtype).view(np.uint8).data
 
 

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from fedscale._slicing import batch_slices
 from fedscale.data.custom._packing import FlatInputs
 from fedscale.data.custom.table import LABELS, SAMPLES, TEXT_COLUMNS, BadDataError, name_key
 
@@ -227,8 +228,8 @@ def _sorted_epoch(first_epoch: Epoch, second_epoch: Epoch, batch_size: int, note
             "the DataLoader's sampler selects different samples in every epoch; one fixed draw of "
             f"{len(indices):,} samples ({len(set(indices)):,} distinct) is used in all rounds"
         )
-    starts = range(0, len(indices), batch_size)
-    return Epoch([indices[start : start + batch_size] for start in starts], note)
+    batches = batch_slices(len(indices), batch_size)
+    return Epoch([indices[batch] for batch in batches], note)
 
 
 def collate(loader: Any, batches: list[list[Any]]) -> list[Any]:

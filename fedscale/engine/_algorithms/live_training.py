@@ -20,6 +20,7 @@ from typing import Any
 
 import numpy as np
 
+from fedscale._slicing import batch_slices
 from fedscale.algorithms._runtime import advice
 from fedscale.algorithms._runtime.activity import fetch_numbers
 from fedscale.algorithms._runtime.entries import LOGS, OPTIMIZERS
@@ -118,7 +119,7 @@ class LiveTraining:
         if batched_training.obstacle(self.runner, self.step, has_live_nodes=True):
             return []
         size = batched_training.group_size(self.runner)
-        members = (nodes[first : first + size] for first in range(0, len(nodes), size))
+        members = (nodes[rows] for rows in batch_slices(len(nodes), size))
         return [NodeGroup(self.runner, group, self.live.max_value_bytes) for group in members]
 
     def _finish_batched(self, node: Node, client: Client, num_receivers: int) -> None:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from fedscale._slicing import batch_slices
 from fedscale.algorithms._runtime.models import set_mode
 from fedscale.local.ondemand import OnDemand
 from fedscale.models._modules import ModuleFactory
@@ -59,8 +60,7 @@ class ModuleModel:
         weights = task.targets_per_sample(labels)
 
         def batches() -> Iterator[tuple[slice, slice, Tensor, Tensor]]:
-            for start in range(0, len(labels), self.batch_size):
-                part = slice(start, start + self.batch_size)
+            for part in batch_slices(len(labels), self.batch_size):
                 x = factory.inputs(inputs[part])
                 y = as_targets(labels[part].to(device))
                 logits = factory.logits(factory.call(self.module, x))

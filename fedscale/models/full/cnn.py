@@ -26,10 +26,10 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from fedscale import seeds
+from fedscale._slicing import batch_slices
 from fedscale.models._client_axis import apply_heads
 from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
-from fedscale.models._slicing import batch_slices
 from fedscale.models.full._cnn_sizes import parameter_shapes, pooled_sides
 from fedscale.models.full._convnet import CNNModules
 from fedscale.models.full._plain import ConvNetPath

@@ -28,6 +28,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from fedscale import seeds
+from fedscale._slicing import batch_slices
 from fedscale.compat.decorators import backward_compatible
 from fedscale.models import passes
 from fedscale.models._aliases import alias
@@ -37,7 +38,6 @@ from fedscale.models._group_loss import GroupLoss
 from fedscale.models._inherited import InheritedWeights, entry_names
 from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath
-from fedscale.models._slicing import batch_slices
 from fedscale.models._state import survives_deepcopy
 from fedscale.models.base import _plain_reason
 from fedscale.models.full._closed_form import check_closed_form

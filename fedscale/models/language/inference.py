@@ -15,9 +15,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from fedscale._slicing import batch_slices
 from fedscale.data.custom.table import BadDataError
 from fedscale.data.custom.texts import Texts
-from fedscale.models._slicing import batch_slices
 from fedscale.models.language import library, tokenization
 from fedscale.models.language.chat import ChatFormat
 from fedscale.models.language.full import embed_with_prompts

@@ -27,12 +27,12 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.func import functional_call
 
+from fedscale._slicing import batch_slices
 from fedscale.models._aliases import alias
 from fedscale.models._client_axis import count_clients, stack_outputs, zero_gradients
 from fedscale.models._inherited import InheritedWeights, entry_names
 from fedscale.models._memory import pass_size, retry_with_smaller_passes
 from fedscale.models._own_losses import OwnLosses
-from fedscale.models._slicing import batch_slices
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.unwrapping import check_shapes_match
 from fedscale.models.language import frozen_linear, full, inference, layers, library

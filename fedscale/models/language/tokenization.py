@@ -22,12 +22,12 @@ from zipfile import BadZipFile
 
 import numpy as np
 
+from fedscale._slicing import batch_slices
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom._text_limits import MAX_EXAMPLE_BYTES, check_example_sizes
 from fedscale.data.custom.conversations import as_pair, example_columns
 from fedscale.data.custom.texts import Texts
 from fedscale.data.partitioning import Partition
-from fedscale.models._slicing import batch_slices
 from fedscale.tasks.causal_lm import TOKEN_FLAG
 
 PADDING_ID = -1

@@ -18,6 +18,7 @@ from numbers import Integral, Real
 
 import numpy as np
 
+from fedscale._slicing import batch_slices
 from fedscale.regimes.ssdfl import _heterogeneity as heterogeneity
 from fedscale.regimes.ssdfl._partitions import Partitions, Subgraph
 
@@ -359,8 +360,8 @@ def gram_matrix(gradients: np.ndarray, groups: Sequence[Sequence[int]]) -> np.nd
         groups: disjoint lists of client IDs; the gradients of unlisted clients count as 0.
     """
     gram = np.zeros((len(gradients), len(gradients)))
-    for first in range(0, gradients.shape[1], _CHUNK_COLUMNS):
-        columns = gradients[:, first : first + _CHUNK_COLUMNS].astype(np.float64)
+    for chunk in batch_slices(gradients.shape[1], _CHUNK_COLUMNS):
+        columns = gradients[:, chunk].astype(np.float64)
         centred = np.zeros_like(columns)
         for group in map(list, groups):
             centred[group] = columns[group] - columns[group].mean(axis=0)

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from fedscale._papers.declaration import Heading, Item, Position
+from fedscale._slicing import batch_slices
 from fedscale.report._export.citations import method_title
 from fedscale.report._notes import _footnotes
 from fedscale.report._reproduction import labels
@@ -145,8 +146,7 @@ def split(table: TextTable) -> list[TextTable]:
     table = table.printed()
     num_stubs = len(table.stubs)
     parts = []
-    for first in range(0, len(table.headings), MAX_COLUMNS):
-        columns = slice(first, first + MAX_COLUMNS)
+    for columns in batch_slices(len(table.headings), MAX_COLUMNS):
         rows = [[*row[:num_stubs], *row[num_stubs:][columns]] for row in table.rows]
         parts.append(
             replace(table, headings=table.headings[columns], rows=rows, caption="", notes=())

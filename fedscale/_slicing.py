@@ -1,4 +1,4 @@
-"""Cut a sequence into batches, without importing PyTorch."""
+"""Cut a sequence into batches."""
 
 from __future__ import annotations
 
