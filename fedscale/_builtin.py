@@ -8,15 +8,9 @@ PACKAGE = __name__.partition(".")[0]
 Instance = TypeVar("Instance")
 
 
-def package_of(definition: object) -> str:
-    """Return the top-level package of a class or function, such as "torch"; "" if it has none."""
-    module = definition.__module__ or ""
-    return module.partition(".")[0]
-
-
 def is_builtin_class(kind: type) -> bool:
     """Return whether a class is defined in fedscale."""
-    return package_of(kind) == PACKAGE
+    return kind.__module__.partition(".")[0] == PACKAGE
 
 
 def subclasses(base: type[Instance]) -> Iterator[type[Instance]]:

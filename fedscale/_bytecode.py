@@ -10,7 +10,6 @@ from functools import cache, cached_property, partial
 from types import CodeType, FunctionType, ModuleType
 
 from fedscale._annotations import is_method, signature
-from fedscale._builtin import package_of
 from fedscale._instructions import disassemble, unknown_instruction
 
 
@@ -66,7 +65,7 @@ def _global_names(code: CodeType) -> set[str]:
 
 def is_installed(function: FunctionType) -> bool:
     """Return whether a function belongs to fedscale, Python or an installed package."""
-    if package_of(function) == __package__:
+    if (function.__module__ or "").partition(".")[0] == __package__:
         return True
     return function.__code__.co_filename.startswith(_library_folders())
 

@@ -20,7 +20,7 @@ from itertools import pairwise
 from typing import Any
 
 from fedscale._annotations import own_annotations
-from fedscale._builtin import is_builtin_class, package_of
+from fedscale._builtin import is_builtin_class
 from fedscale._bytecode import code_objects
 from fedscale._instructions import disassemble, unknown_instruction
 from fedscale.compat._member_names import (
@@ -133,7 +133,7 @@ def _is_helper(cls: type, name: str) -> bool:
 def _reads_own_attribute(cls: type, name: str) -> bool:
     """Return whether a custom method, other than `name` itself, contains `self.NAME`."""
     library = ("builtins", "pydantic", PACKAGE)
-    custom = [base for base in cls.__mro__ if package_of(base) not in library]
+    custom = [base for base in cls.__mro__ if base.__module__.partition(".")[0] not in library]
     other_methods = [code for base in custom for code in code_objects(base, skip=name)]
     if any(name in code.co_names and unknown_instruction(code) for code in other_methods):
         return True

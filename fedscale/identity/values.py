@@ -30,7 +30,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import pydantic
 
-from fedscale._builtin import package_of
 from fedscale.compat.locations import stable_name
 from fedscale.compat.members import is_neutral_addition
 from fedscale.identity.modules import is_installed_module
@@ -130,7 +129,7 @@ def describe_value(value: Any) -> Description:
     for described_types, describe in _DESCRIBERS:
         if isinstance(value, described_types):
             return describe(value)
-    if package_of(cls) in STATELESS_PACKAGES or isinstance(value, _LOCKS):
+    if cls.__module__.partition(".")[0] in STATELESS_PACKAGES or isinstance(value, _LOCKS):
         # Only the type is hashed.
         return Description(f"silent {cls.__qualname__}")
     if global_name := _global_name(value):
@@ -280,7 +279,7 @@ def _global_name(value: Any) -> str:
         return "sys.stdin"
     if any(value is getattr(sys, name) for name in _OUTPUT_STREAMS):
         return "sys.stdout"
-    package = package_of(type(value))
+    package = type(value).__module__.partition(".")[0]
     if package == "builtins" or not is_installed_module(_namespace(package)):
         return ""
     # Importing a module changes the count, so the cached table is then rebuilt.

@@ -28,8 +28,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedscale._builtin import package_of
-
 _STATELESS = (
     type(None), type(...), int, float, complex, str, bytes, range, slice, type, enum.Enum,
     ModuleType, BuiltinFunctionType, PurePath, re.Pattern, logging.Logger, weakref.ref,
@@ -99,7 +97,7 @@ def survives_deepcopy(module: nn.Module) -> bool:
         if isinstance(value, Tensor):
             return value.is_leaf and not any(tensor_hooks(value))
         if isinstance(value, FunctionType):
-            return package_of(value) == "torch"
+            return (value.__module__ or "").partition(".")[0] == "torch"
         return contents(value) is not None
 
     return all(map(survives, reachable(module).values()))

@@ -19,7 +19,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedscale._builtin import package_of
 from fedscale._bytecode import referenced_names
 
 LIBRARIES = {"builtins", "fedscale", "pydantic", "timm", "torch", "torchvision", "typing"}
@@ -96,7 +95,7 @@ def _snapshot_classes(classes: Iterable[type]) -> Snapshot:
     """Copy class attributes and the globals that methods use, to detect later changes to them."""
     snapshot: Snapshot = {}
     for cls in classes:
-        if package_of(cls) in LIBRARIES:
+        if cls.__module__.partition(".")[0] in LIBRARIES:
             continue
         for name, value in vars(cls).items():
             # `classmethod` and `staticmethod` keep the function that they wrap in `__func__`.

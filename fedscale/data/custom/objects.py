@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedscale._builtin import package_of
 from fedscale.data.custom import arrays, columns, hub, torch_datasets
 from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
 from fedscale.data.custom._client_data import as_dataset
@@ -59,7 +58,7 @@ def _is_table_or_dataset(value: Any) -> bool:
 
 def _is_table(value: Any) -> bool:
     """Return whether a value is a pandas, Polars or Arrow table, without converting it."""
-    library = package_of(type(value))
+    library = type(value).__module__.partition(".")[0]
     kind = type(value).__name__
     return library in ("pandas", "polars", "pyarrow") and kind in ("DataFrame", "Table")
 
@@ -294,7 +293,7 @@ def to_arrow(value: Any) -> Any:
     if isinstance(value, pa.Table):
         return value
     # The type is recognized by name, so that neither library has to be imported.
-    library_and_class = package_of(type(value)), type(value).__name__
+    library_and_class = type(value).__module__.partition(".")[0], type(value).__name__
     if library_and_class == ("polars", "DataFrame"):
         return value.to_arrow()
     if library_and_class != ("pandas", "DataFrame"):

@@ -20,7 +20,6 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, is_lazy
 
-from fedscale._builtin import package_of
 from fedscale._bytecode import referenced_names
 from fedscale.models._state import contents, reachable, tensor_hooks
 
@@ -147,7 +146,7 @@ def _owned(module: nn.Module) -> set[int]:
 
 def _globals(function: FunctionType) -> dict[str, object]:
     """Return the global variables that a function uses, unless it is fedscale's or PyTorch's."""
-    package = package_of(function)
+    package = (function.__module__ or "").partition(".")[0]
     if package in ("fedscale", "torch"):
         return {}
     names = function.__globals__.keys() & set(referenced_names(function.__code__))

@@ -21,7 +21,6 @@ from types import CodeType, FunctionType
 
 from torch import nn
 
-from fedscale._builtin import package_of
 from fedscale._bytecode import referenced_names
 from fedscale._instructions import disassemble, unknown_instruction
 from fedscale.models._state import reachable
@@ -111,7 +110,7 @@ def _custom_methods(root: nn.Module) -> dict[str, list[tuple[type, FunctionType]
 
 def _is_custom(code: type | FunctionType) -> bool:
     """Return whether a class or function is defined outside `builtins`, fedscale and PyTorch."""
-    package = package_of(code)
+    package = (code.__module__ or "").partition(".")[0]
     return package not in ("builtins", "fedscale", "torch")
 
 

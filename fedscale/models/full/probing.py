@@ -20,7 +20,6 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from fedscale import seeds
-from fedscale._builtin import package_of
 from fedscale.models._client_module import ClientModule
 from fedscale.models._plain import PlainPath
 from fedscale.models._seeding import seed_rng
@@ -112,7 +111,7 @@ class ModelProbe:
         """Warn about the methods that Lightning's trainer would call, but fedscale does not."""
         bases = type(self.network.module).__mro__
         # Lightning's base class has placeholders for its hooks.
-        own = [base for base in bases if package_of(base) not in _LIGHTNING]
+        own = [base for base in bases if base.__module__.partition(".")[0] not in _LIGHTNING]
         ignored = [name for name in _LIGHTNING_HOOKS if any(name in vars(base) for base in own)]
         if ignored:
             loss = "the task's loss" if self.network.loss is None else "its loss()"
