@@ -62,7 +62,7 @@ class ModelProbe:
             learner: the `Stacked` learner.
             cached: the trial batch, which all tests pass to the model. It has a few samples in the
                 form in which workers cache them, before resizing and normalization.
-            x: the same samples after preprocessing. They only give the size of the trial batch.
+            x: the same samples in any form. They only give the size of the trial batch.
             unused_layers: whether to warn about layers that the model's loss does not train.
         """
         self.learner = learner

@@ -21,6 +21,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import MaxNLocator
+from matplotlib.transforms import Transform
 
 from fedscale._papers.declaration import Heading, Item, Position
 from fedscale.report._export.citations import method_title
@@ -103,26 +104,28 @@ def _add_legend(figure: Figure, results: Results, item: Item) -> None:
     )
 
 
-def _mark_published(
-    axes: Axes, results: Results, item: Item, position: Position, x: float | None
-) -> None:
-    """Draw the paper's value for a position, if there is one, as the height of a star at `x`.
-
-    If `x` is None, the value is the star's x coordinate instead, just above the x axis.
-    """
+def _mark_published(axes: Axes, results: Results, item: Item, position: Position, x: float) -> None:
+    """Draw the paper's value for a position, if there is one, as the height of a star."""
     value = published(results.experiments, item, position)
-    if value is None:
-        return
-    if x is None:
-        point = (value, 0.05)
-        transform = axes.get_xaxis_transform()  # y is a share of the panel's height.
-    else:
-        point = (x, value)
-        transform = axes.transData
+    if value is not None:
+        _draw_star(axes, _color(results, item, position[0]), x=x, y=value, transform=axes.transData)
+
+
+def _mark_published_x(axes: Axes, results: Results, item: Item, position: Position) -> None:
+    """Draw the paper's value for a position, if there is one, as a star just above the x axis."""
+    value = published(results.experiments, item, position)
+    if value is not None:
+        # With this transform, y is a share of the panel's height.
+        transform = axes.get_xaxis_transform()
+        _draw_star(axes, _color(results, item, position[0]), x=value, y=0.05, transform=transform)
+
+
+def _draw_star(axes: Axes, color: str, x: float, y: float, transform: Transform) -> None:
     axes.plot(
-        *point,
+        x,
+        y,
         "*",
-        color=_color(results, item, position[0]),
+        color=color,
         markeredgecolor="black",
         markersize=11,
         zorder=4,
@@ -148,8 +151,11 @@ def _draw_curves(axes: Axes, results: Results, item: Item, headings: Sequence[He
                 markersize=3,
             )
             axes.set_xlabel(str(curves[0].index.name))
-        # A run without rounds only forms clusters, whose number is on the x axis.
-        _mark_published(axes, results, item, position, x=cell.config.rounds or None)
+        if cell.config.rounds:
+            _mark_published(axes, results, item, position, x=cell.config.rounds)
+        else:
+            # A run without rounds only forms clusters, whose number is on the x axis.
+            _mark_published_x(axes, results, item, position)
     axes.xaxis.set_major_locator(MaxNLocator(nbins=6, integer=True))
 
 
