@@ -176,4 +176,5 @@ def message_writer(default: Callable[[str], object]) -> Callable[[str], object]:
 
 def printed_by(write: Callable[[str], object]) -> AbstractContextManager[None]:
     """Send a run's notes and warnings to `write`, since commands keep stderr for problems."""
-    return set_temporarily(_output, cache(write))  # Each message is written once.
+    write_once: Callable[[str], object] = cache(write)
+    return set_temporarily(_output, write_once)
