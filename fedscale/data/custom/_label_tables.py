@@ -202,7 +202,8 @@ def _read_label_table(
     label_column, client_column = find_label_and_client(cells.column_names, label, client)
 
     image_column, image_of_row = _find_image_column(cells, label_column, image_by_name)
-    if image_of_row.count(None) >= 0.5 * len(cells):  # At least half of the rows have no image.
+    # The table is unusable if at least half of its rows have no image.
+    if not image_column or image_of_row.count(None) >= 0.5 * len(cells):
         raise BadDataError(
             "no column matches the names of the image files in the label table, whose columns are "
             f"{join_first(cells.column_names, 9)}; add a column with each image's file name"
