@@ -480,16 +480,12 @@ def _is_row_number(column: pa.ChunkedArray) -> bool:
 def _to_floats(name: str, column: pa.ChunkedArray) -> np.ndarray:
     """Convert a column to float64, with dates as days since 1970 and missing values as NaN."""
     import pyarrow as pa
-    import pyarrow.compute as pc
-    import pyarrow.types as kinds
 
-    if kinds.is_temporal(column.type):
+    if pa.types.is_temporal(column.type):
         column = column.cast(pa.timestamp("us"), safe=False).cast(pa.int64()).cast(pa.float64())
-        values = pc.fill_null(column, np.nan).to_numpy() / 86_400e6  # microseconds per day
+        values = column.to_numpy() / 86_400e6  # microseconds per day
     else:
-        if kinds.is_boolean(column.type):
-            column = column.cast(pa.uint8())
-        values = pc.fill_null(column.cast(pa.float64(), safe=False), np.nan).to_numpy()
+        values = column.cast(pa.float64(), safe=False).to_numpy()
     if num_infinite := int((np.abs(values) > np.finfo(np.float32).max).sum()):
         raise BadDataError(
             f"column {name}: {num_infinite:,} values are infinite or too large for float32; "
