@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from fedscale.data.custom.table import BadDataError, join_first, name_key
+from fedscale.data.custom.table import BadDataError, _names_by_key, join_first, name_key
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -17,7 +17,7 @@ def match_columns(value: str, columns: Iterable[str]) -> tuple[list[str], list[s
     The longest match wins, so that a name may contain a plus sign, as in "t+1+t+2".
     """
     names = list(columns)
-    by_key = {name_key(name): name for name in reversed(names)}
+    by_key = _names_by_key(reversed(names))
     pieces = value.split("+") if value else []
     most_pieces = 1 + max((key.count("+") for key in by_key), default=0)
     exact_names = set(names)

@@ -25,6 +25,7 @@ from fedscale.data.custom.table import (
     TOKENS,
     BadDataError,
     RawSplit,
+    _names_by_key,
     _ValidationSet,
     client_keys,
     ignored_note,
@@ -85,7 +86,7 @@ class _NamedArrays:
 
     def __init__(self, by_name: Mapping[str, Any], label: str, client: str) -> None:
         self.by_name = by_name
-        self.name_of_key = {name_key(name): name for name in by_name}
+        self.name_of_key = _names_by_key(by_name)
         # A name that the user gave as `client` or `label` replaces the recognized words for that
         # role. `client_keys` returns no words for `NO_CLIENTS`, which turns client IDs off.
         self.words_by_role = ARRAY_NAMES | {"clients": client_keys(client)}

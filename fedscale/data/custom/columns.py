@@ -44,6 +44,7 @@ from fedscale.data.custom.table import (
     BadDataError,
     EncodedImages,
     RawSplit,
+    _names_by_key,
     _ValidationSet,
     client_keys,
     ignored_note,
@@ -408,7 +409,7 @@ def find_column(names: Iterable[str], known: Iterable[str]) -> str | None:
     "Fine Label" into "fine_label". Return None if nothing matches.
     """
     # In reverse order, the first of several columns with the same key wins.
-    by_key = {name_key(name): name for name in reversed(list(names))}
+    by_key = _names_by_key(reversed(list(names)))
     return next((by_key[name] for name in known if name in by_key), None)
 
 

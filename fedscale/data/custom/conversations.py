@@ -22,7 +22,14 @@ from typing import TYPE_CHECKING, Any
 
 from fedscale.data.custom._text_limits import check_example_sizes
 from fedscale.data.custom.frame import MAX_CATEGORIES, Frame, _is_string, is_prose
-from fedscale.data.custom.table import LABELS, BadDataError, Info, join_first, name_key
+from fedscale.data.custom.table import (
+    LABELS,
+    BadDataError,
+    Info,
+    _names_by_key,
+    join_first,
+    name_key,
+)
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -87,7 +94,7 @@ def find_layout(table: pa.Table, generic: bool = True) -> list[str]:
     `generic` also accepts names that ordinary tables may have, such as input and output.
     """
     # Names are compared by their keys: `name_key` turns "System Prompt" into "system_prompt".
-    name_by_key = {name_key(name): name for name in table.column_names}
+    name_by_key = _names_by_key(table.column_names)
     system_keys = [key for key in SYSTEM_COLUMNS if key in name_by_key]
     system_names = [name_by_key[system_keys[0]]] if system_keys else []
     for key in CHAT_COLUMNS:
@@ -226,7 +233,7 @@ def _is_tabular_data(frame: Frame, layout: list[str], labelled: bool) -> bool:
 
 def _requested_columns(table: pa.Table, requested: str) -> list[str]:
     """Return the columns that `data.text=A+B` names. A single one counts only if it holds chats."""
-    name_by_key = {name_key(name): name for name in table.column_names}
+    name_by_key = _names_by_key(table.column_names)
     if name := name_by_key.get(name_key(requested)):
         return [name] if _holds_messages(table[name]) else []
     keys = [name_key(part) for part in requested.split("+")]
@@ -241,7 +248,7 @@ def _requested_columns(table: pa.Table, requested: str) -> list[str]:
 
 def _check_no_response_is_dropped(frame: Frame, prose_names: Sequence[str]) -> None:
     """Raise BadDataError if reading one column as plain text would ignore a likely response."""
-    name_by_key = {name_key(name): name for name in frame.columns.column_names}
+    name_by_key = _names_by_key(frame.columns.column_names)
     response_name = next((name_by_key[key] for key in RESPONSE_COLUMNS if key in name_by_key), "")
     if not response_name:
         return

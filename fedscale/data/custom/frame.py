@@ -24,7 +24,14 @@ from fedscale.data._process_memory import process_memory
 from fedscale.data.custom import parsing
 from fedscale.data.custom._text_limits import check_example_sizes
 from fedscale.data.custom.labels import similar_names
-from fedscale.data.custom.table import TEXT_COLUMNS, BadDataError, Info, join_first, name_key
+from fedscale.data.custom.table import (
+    TEXT_COLUMNS,
+    BadDataError,
+    Info,
+    _names_by_key,
+    join_first,
+    name_key,
+)
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -225,7 +232,7 @@ class Frame:
             if _is_string(column) and not _is_id(name) and _has_high_cardinality(training_rows):
                 text_names.append(name)
         # A column with one of the usual names in `TEXT_COLUMNS` takes precedence.
-        by_key = {name_key(name): name for name in text_names}
+        by_key = _names_by_key(text_names)
         if match := next((by_key[name] for name in TEXT_COLUMNS if name in by_key), None):
             return match
         if len(text_names) > 1:

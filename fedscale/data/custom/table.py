@@ -212,6 +212,11 @@ def name_key(name: str) -> str:
     return re.sub(r"[\s-]+", "_", normalize_name(name)).lower()
 
 
+def _names_by_key(names: Iterable[str]) -> dict[str, str]:
+    """Return the names by their `name_key`. Of several names with the same key, the last wins."""
+    return {name_key(name): name for name in names}
+
+
 def client_keys(client: str) -> tuple[str, ...]:
     """Return the names that the client column may have, given the value of `data.client`."""
     if client == NO_CLIENTS:
