@@ -51,6 +51,12 @@ def require_columns(key: str, value: str, columns: Iterable[str]) -> list[str]:
     return found
 
 
+def without_columns(table: pa.Table, names: Iterable[str]) -> pa.Table:
+    """Return a table without the named columns, which it need not have."""
+    dropped = set(names)  # `drop_columns` would copy the schema for each of them.
+    return table.select([n for n, name in enumerate(table.column_names) if name not in dropped])
+
+
 class Exclusion:
     """Drops columns from each table of a dataset, before they are parsed or given a role."""
 
@@ -64,8 +70,7 @@ class Exclusion:
             return table
         self._seen |= dict.fromkeys(table.column_names)
         excluded, _ = match_columns(self.value, table.column_names)
-        dropped = set(excluded)  # `drop_columns` would copy the schema for each of them.
-        return table.select([n for n, name in enumerate(table.column_names) if name not in dropped])
+        return without_columns(table, excluded)
 
     def check(self) -> None:
         """Raise a BadDataError for an excluded column that none of the tables had."""

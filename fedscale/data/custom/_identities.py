@@ -14,7 +14,7 @@ import numpy as np
 
 from fedscale.data._overlap import INPUTS, TOLERATED_SHARE
 from fedscale.data._sample_hashes import byte_hashes
-from fedscale.data.custom._chosen_columns import match_columns, require_columns
+from fedscale.data.custom._chosen_columns import match_columns, require_columns, without_columns
 from fedscale.data.custom.frame import Frame, _has_high_cardinality, _is_id, _is_string, is_prose
 from fedscale.data.custom.labels import similar_names
 from fedscale.data.custom.mapped import stored_channels
@@ -85,9 +85,8 @@ def without_inputs(split: RawSplit, names: Sequence[str]) -> RawSplit:
     """Return the split without these input columns."""
     if not isinstance(split.items, Frame):
         return split
-    table = split.items.columns
-    dropped = [name for name in names if name in table.column_names]
-    return replace(split, items=replace(split.items, columns=table.drop_columns(dropped)))
+    table = without_columns(split.items.columns, names)
+    return replace(split, items=replace(split.items, columns=table))
 
 
 def repeating_identities(

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedscale.data.custom._chosen_columns import require_columns
+from fedscale.data.custom._chosen_columns import require_columns, without_columns
 from fedscale.data.custom._fold_column import HELD_OUT, count_folds, read_folds
 from fedscale.data.custom._identities import _columns
 from fedscale.data.custom._split_names import names_both_splits, split_words
@@ -91,8 +91,7 @@ def _select(split: RawSplit, dropped: str, is_selected: np.ndarray) -> RawSplit:
         if isinstance(values, Frame):
             return replace(values, columns=take(values.columns))
         if isinstance(values, pa.Table):
-            kept = [name for name in values.column_names if name != dropped]
-            return values.take(rows).select(kept)
+            return without_columns(values.take(rows), [dropped])
         if isinstance(values, EncodedImages):
             return replace(
                 values,

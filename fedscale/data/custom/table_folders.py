@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from fedscale.data.custom import columns, delimited, parsing, table_files
-from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
+from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion, without_columns
 from fedscale.data.custom._client_level import LEVELS
 from fedscale.data.custom._guess_tables import guess_tables, without_clients
 from fedscale.data.custom._joining import client_ids, extra_columns
@@ -391,8 +391,7 @@ def _drop_extra_columns(shards: Sequence[_Shard]) -> tuple[list[_Shard], list[st
     warning_by_column = extra_columns(tables)
     reduced = []
     for shard in shards:
-        dropped = [name for name in warning_by_column if name in shard.rows.column_names]
-        reduced.append(replace(shard, rows=shard.rows.drop_columns(dropped)))
+        reduced.append(replace(shard, rows=without_columns(shard.rows, warning_by_column)))
     return reduced, list(warning_by_column.values())
 
 
