@@ -61,7 +61,7 @@ LISTED = "file,label,age\n" + "".join(f"{n}.png,{n % 2},{n}\n" for n in range(10
         ({"train.csv": TABLE}, {"test.csv": "a,b,label\n7,1,0\n8,2,1\n"}, "are ignored: b"),
         ({f"{n}.png": "" for n in range(10)} | {"labels.csv": LISTED.replace("age", "user")},
          {"labels.csv": LISTED}, "labels.csv are ignored: age"),
-        (classes(), {"info.csv": "name,label\nfoo,a\nbar,b\n"}, "info.csv is ignored: no column"),
+        (classes(), {"info.csv": "name,label\nfoo,a\nbar,b\n"}, "files are ignored: info.csv"),
     ],
 )  # fmt: skip
 def test_unread_parts_of_a_folder_are_named(files, extra, named):
