@@ -41,7 +41,7 @@ class UpdateTransform(Part):
     """Whether the transform can give different aggregates to receivers that have equal mixing
     weights, so that the engine cannot compute one aggregate for all of them."""
 
-    # What the transform requires of a run, and which clients and rounds it affects
+    # What the transform requires of a run, and which rounds it affects
 
     def _needs_average(self, run: RunSettings) -> str:
         """Return the reason why the transform needs the default aggregation, or "" if it does not.
@@ -58,13 +58,6 @@ class UpdateTransform(Part):
                 f"{self.as_setting}: this setting acts on model updates, but clients send no "
                 "trained parameters; share at least one layer, or remove the setting"
             )
-
-    def _faulty(self, run: RunSettings) -> np.ndarray | None:
-        """Return a mask of the Byzantine clients, or None if the transform defines none.
-
-        The reported losses and scores leave these clients out.
-        """
-        return None
 
     def _is_active(self, round: int) -> bool:
         """Return whether the transform changes samples, labels or updates in `round`."""
@@ -275,15 +268,14 @@ def active_transforms(run: Any, round: int) -> list[UpdateTransform]:
 
 def is_faulty(run: Any, ids: np.ndarray) -> np.ndarray:
     """Return a boolean mask of the Byzantine clients among `ids`; all False without an attack."""
-    masks = (transform._faulty(run) for transform in transforms(run))
-    selected = [mask[ids] for mask in masks if mask is not None]
-    nobody = np.zeros(len(ids), bool)  # the result if there are no masks
-    return np.logical_or.reduce([nobody, *selected])
+    if run.attack is None:
+        return np.zeros(len(ids), bool)
+    return np.asarray(run.attack.faulty(run)[ids], bool)
 
 
 def count_honest(run: Any, clients: range) -> int:
     """Return how many of the client IDs in `clients` belong to honest (non-Byzantine) clients."""
-    if all(transform._faulty(run) is None for transform in transforms(run)):
+    if run.attack is None:
         return len(clients)
     return len(clients) - int(is_faulty(run, np.arange(clients.start, clients.stop)).sum())
 

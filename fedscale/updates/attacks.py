@@ -207,10 +207,6 @@ class Attack(UpdateTransform):
                 "prompts; use attack.on=all to attack all parameters"
             )
 
-    def _faulty(self, run: RunSettings) -> np.ndarray:
-        """Return the mask of the clients that the engine leaves out of losses and scores."""
-        return self.faulty(run)
-
     def _change_labels(
         self, run: RunSettings, labels: torch.Tensor, owners: np.ndarray, classes: int, hooks: Hooks
     ) -> None:
