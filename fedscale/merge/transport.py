@@ -136,8 +136,15 @@ def _alternate(
     # `is_running` has the shape (…, 1, 1). A batch element that stops early keeps its plan and φ.
     is_running = torch.ones_like(input_mass[..., :1], dtype=torch.bool)
     objective_values: list[torch.Tensor] = []
-    if objective:
-        objective_values.append(_objective(plan, cost, phi - origin, final_epsilon, lam, sigma2))
+
+    def record_objective() -> None:
+        """Append the objective of the current plan and prompts, if it is requested."""
+        if objective:
+            objective_values.append(
+                _objective(plan, cost, phi - origin, final_epsilon, lam, sigma2)
+            )
+
+    record_objective()
 
     for step, step_epsilon in enumerate(epsilons):
         plan_before = plan
@@ -145,20 +152,14 @@ def _alternate(
 
         # Update the plan by equation (8).
         plan = torch.where(is_running, input_mass * torch.softmax(-cost / step_epsilon, -2), plan)
-        if objective:
-            objective_values.append(
-                _objective(plan, cost, phi - origin, final_epsilon, lam, sigma2)
-            )
+        record_objective()
 
         # Update φ by equation (9). It is the weighted mean of the inputs and of one more point, the
         # zero vector, with the weight lam. That point lies at `origin` in these coordinates.
         weighted_sum = plan @ inputs + lam * origin
         phi = torch.where(is_running, weighted_sum / (plan.sum(-1, keepdim=True) + lam), phi)
         cost = _cost(phi, inputs, sigma2)
-        if objective:
-            objective_values.append(
-                _objective(plan, cost, phi - origin, final_epsilon, lam, sigma2)
-            )
+        record_objective()
 
         delta[..., step] = _frobenius(plan - plan_before) + _frobenius(phi - phi_before)
         if tolerance > 0:
