@@ -153,23 +153,24 @@ def _distance_field(geometry: Shapes, labels: np.ndarray, rng: np.random.Generat
     """
     count = len(labels)
     coordinates = _coordinates(count, rng)  # (count, 2, 32, 32): each pixel's x and y, warped
-    size = _uniform(rng, count, 7.0, 14.5)  # half of the shape's extent, in pixels
+    per_image = (count, 1, 1)
+    size = _uniform(rng, per_image, 7.0, 14.5)  # half of the shape's extent, in pixels
     # A shape moves by up to 5 pixels, and a large one by less, so that it stays in the image.
-    shift = _uniform(rng, (count, 2), -1, 1) * (16.5 - size)[:, None].clamp(max=5)
-    angle = _uniform(rng, count, -0.4, 0.4)
-    shear = _uniform(rng, count, -0.25, 0.25)
-    aspect = _uniform(rng, count, -0.25, 0.25).exp()
+    shift = _uniform(rng, (count, 2, 1, 1), -1, 1) * (16.5 - size)[:, None].clamp(max=5)
+    angle = _uniform(rng, per_image, -0.4, 0.4)
+    shear = _uniform(rng, per_image, -0.25, 0.25)
+    aspect = _uniform(rng, per_image, -0.25, 0.25).exp()
     # Transform the pixel coordinates to the shape's own: shift, rotate, shear, stretch and scale.
     # In the end, `x` and `y` are (count, 32, 32), and the shape lies between −1 and 1.
-    x, y = (coordinates - shift[:, :, None, None]).unbind(1)
-    cos = angle.cos()[:, None, None]
-    sin = angle.sin()[:, None, None]
+    x, y = (coordinates - shift).unbind(1)
+    cos = angle.cos()
+    sin = angle.sin()
     rotated_x = cos * x + sin * y
     rotated_y = cos * y - sin * x
-    x = (rotated_x + shear[:, None, None] * rotated_y) * aspect[:, None, None]
-    y = rotated_y / aspect[:, None, None]
-    x = x / size[:, None, None]
-    y = y / size[:, None, None]
+    x = (rotated_x + shear * rotated_y) * aspect
+    y = rotated_y / aspect
+    x = x / size
+    y = y / size
 
     field = torch.empty(count, SIDE, SIDE)
     is_contour = torch.from_numpy(labels < CONTOURS)
@@ -185,7 +186,7 @@ def _distance_field(geometry: Shapes, labels: np.ndarray, rng: np.random.Generat
     grid = torch.stack((x[~is_contour], y[~is_contour]), dim=-1) * (2 * _HALF / _CELL)
     drawn = grid_sample(geometry.symbols[glyph], grid, padding_mode="border", align_corners=False)
     field[~is_contour] = drawn[:, 0]
-    return field * size[:, None, None]  # This converts the distances to pixels.
+    return field * size  # This converts the distances to pixels.
 
 
 def _contour(geometry: Shapes, labels: Tensor, x: Tensor, y: Tensor) -> Tensor:
@@ -247,12 +248,8 @@ def texture(count: int, rng: np.random.Generator, *, plain: float) -> Tensor:
     grey = torch.where(_bernoulli(rng, count, 0.4), (4 * grey - 1.5).clamp(0, 1), grey)
     colour = torch.where(_bernoulli(rng, count, 0.35), grey.expand_as(colour), colour)
     # Upsampling a small grid of noise gives a random field; a finer grid gives a rougher one.
-    smooth = interpolate(
-        _normal(rng, (count, 3, 5, 5)), size=(SIDE, SIDE), mode="bilinear", align_corners=True
-    )
-    rough = interpolate(
-        _normal(rng, (count, 3, 12, 12)), size=(SIDE, SIDE), mode="bilinear", align_corners=True
-    )
+    smooth = _upsample(_normal(rng, (count, 3, 5, 5)))
+    rough = _upsample(_normal(rng, (count, 3, 12, 12)))
     # A grating is a sine wave in a random direction. Amplifying and clipping it sharpens the
     # stripes, which then get a random colour.
     coordinates = _pixel_grid()
@@ -302,14 +299,18 @@ def _coordinates(count: int, rng: np.random.Generator) -> Tensor:
     The result has shape (count, 2, 32, 32), with the origin at the image centre.
     """
     bend = _normal(rng, (count, 2, 4, 4)) * _uniform(rng, (count, 1, 1, 1), 0, 1.0)
-    bend = interpolate(bend, size=(SIDE, SIDE), mode="bilinear", align_corners=True)
-    return _pixel_grid() + bend
+    return _pixel_grid() + _upsample(bend)
+
+
+def _upsample(grids: Tensor) -> Tensor:
+    """Interpolate a batch of small grids to the size of the images."""
+    return interpolate(grids, size=(SIDE, SIDE), mode="bilinear", align_corners=True)
 
 
 def _pixel_grid() -> Tensor:
     """Return the x and y coordinates (2, 32, 32) of the pixels, relative to the image centre."""
     axis = torch.arange(SIDE, dtype=torch.float32) - (SIDE - 1) / 2
-    return torch.stack((axis.expand(SIDE, SIDE), axis[:, None].expand(SIDE, SIDE)))
+    return torch.stack(torch.meshgrid(axis, axis, indexing="xy"))
 
 
 def _symbols() -> tuple[Tensor, np.ndarray]:
@@ -358,9 +359,7 @@ def _tensor(array: np.ndarray) -> Tensor:
     return torch.from_numpy(np.ascontiguousarray(array, dtype=np.float32))
 
 
-def _uniform(
-    rng: np.random.Generator, shape: int | tuple[int, ...], low: float, high: float
-) -> Tensor:
+def _uniform(rng: np.random.Generator, shape: tuple[int, ...], low: float, high: float) -> Tensor:
     return torch.from_numpy(rng.random(shape, dtype=np.float32)) * (high - low) + low
 
 

@@ -119,18 +119,14 @@ def compose(
     # entries are relevant. The order 7, 2, 9, … with a count of 2 makes 7 and 2 relevant.
     order = rng.random((count, ATTRIBUTES)).argsort(1)
     relevant_count = rng.integers(1, most + 1, count)
-    is_among_first = np.arange(ATTRIBUTES) < relevant_count[:, None]
-    is_relevant = np.zeros((count, ATTRIBUTES), bool)
-    # This assigns is_relevant[scene, order[scene, i]] = is_among_first[scene, i].
-    np.put_along_axis(is_relevant, order, is_among_first, axis=1)
+    ranks = order.argsort(1)  # each attribute's position in the order
+    is_relevant = ranks < relevant_count[:, None]
 
     # All four objects start as distractors, which have only irrelevant attributes. Each gets the
     # hue with the highest random score in [0, 1). Subtracting 1 rules out the relevant hues.
     hue_scores = rng.random((count, 4, HUES)) - is_relevant[:, None, :HUES]
     hues = hue_scores.argmax(2)  # (count, 4)
-    marks = np.zeros((count, 4, ATTRIBUTES), bool)
-    # This assigns marks[scene, quadrant, hues[scene, quadrant]] = True.
-    np.put_along_axis(marks, hues[..., None], values=True, axis=2)
+    marks = np.eye(ATTRIBUTES, dtype=bool)[hues]  # one-hot, (count, 4, ATTRIBUTES)
     # Inversion and the frame each have a probability of 15 %, unless they are relevant.
     inverted_or_framed = rng.random((count, 4, ATTRIBUTES - HUES)) < 0.15
     marks[..., HUES:] = inverted_or_framed & ~is_relevant[:, None, HUES:]
