@@ -288,14 +288,16 @@ def _print_probe(weights_name: str) -> None:
 
     console = Console()
     try:
-        models = {name: Nano(weights=name).module() for name in ("random", weights_name)}
+        models = {
+            "untrained": Nano(weights="random").module(),
+            "trained": Nano(weights=weights_name).module(),
+        }
         metadata = weights.read_metadata(_weights_file(weights_name))
     except weights.WeightsUnavailableError as error:
         raise click.ClickException(str(error)) from None
     for key, value in sorted(metadata.items()):
         console.print(f"{key}: {value}", highlight=False)
-    named = {"untrained": models["random"], "trained": models[weights_name]}
-    console.print(probe.table(probe.probe("nano", named)))
+    console.print(probe.table(probe.probe("nano", models)))
     console.print(probe.PROTOCOL, highlight=False)
 
 

@@ -83,12 +83,6 @@ def distil(
     teachers, teacher_weights = select_teachers(payload, samples)
     student = cnn.initial([0], seed=seed)
     momentum_buffers = SGD(momentum=MOMENTUM).init(student)
-    generator_options = {
-        "steps": generator_steps,
-        "width": generator_width,
-        "batch": batch,
-        "seed": seed,
-    }
     is_boosted = boost is not None
     all_images: list[Tensor] = []
     # DENSE stores the teacher's logits for each image. Co-Boosting stores the labels instead and
@@ -100,9 +94,12 @@ def distil(
             teachers,
             teacher_weights,
             student,
+            steps=generator_steps,
+            width=generator_width,
+            batch=batch,
+            seed=seed,
             epoch=epoch,
             hard=is_boosted,
-            **generator_options,
         )
         all_images.append(images)
         with torch.no_grad():
