@@ -18,8 +18,9 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import networkx as nx
@@ -165,7 +166,7 @@ def form_clusters(
         cycle=by_cycle,
     )
     candidates = _candidates(partitions, inputs, options)
-    return _select(partitions, inputs, options, candidates)
+    return _select(partitions, options, candidates)
 
 
 def _resolve_options(rule: str, changes: dict[str, str]) -> dict[str, str]:
@@ -209,15 +210,10 @@ def _candidates(
     stops_when_feasible = options["order"] == "cure" and options["accept"] == "first"
     candidates: list[dict[str, Any]] = []
     while True:
-        thresholds = [
-            threshold(
-                inputs,
-                size=len(cluster.devices),
-                devices=num_linked_clients,
-                clusters=len(clusters),
-            )
-            for cluster in clusters
-        ]
+        size_threshold = partial(
+            threshold, inputs, devices=num_linked_clients, clusters=len(clusters)
+        )
+        thresholds = [size_threshold(len(cluster.devices)) for cluster in clusters]
         meets_threshold = [
             _meets_threshold(cluster, min_conductance, scale)
             for cluster, min_conductance in zip(clusters, thresholds, strict=True)
@@ -241,9 +237,7 @@ def _candidates(
             return candidates
         if all(meets_threshold) and stops_when_feasible:
             return candidates
-        clusters = _split_one(
-            partitions, inputs, options, clusters, meets_threshold, num_linked_clients
-        )
+        clusters = _split_one(partitions, options, clusters, meets_threshold, size_threshold)
 
 
 def _conductance_scale(partitions: Partitions) -> float:
@@ -267,15 +261,15 @@ def _meets_threshold(cluster: Subgraph, min_conductance: float, scale: float) ->
 
 def _split_one(
     partitions: Partitions,
-    inputs: ScoreInputs,
     options: dict[str, str],
     clusters: list[Subgraph],
     meets_threshold: list[bool],
-    num_linked_clients: int,
+    size_threshold: Callable[[int], float],
 ) -> list[Subgraph]:
     """Return the next clustering, in which two halves replace one of the `clusters`.
 
-    `meets_threshold` has one flag per cluster, and `num_linked_clients` counts all their clients.
+    `meets_threshold` has one flag per cluster. `size_threshold` returns this clustering's
+    conductance threshold for a cluster of a given size.
     """
     # Sort by conductance. After rounding, values that differ only by floating-point noise are
     # equal, and the smallest client ID decides.
@@ -292,7 +286,7 @@ def _split_one(
         halves = partitions.split(to_split, options["split"])
     else:
         to_split, halves = _split_by_algorithm2(
-            partitions, inputs, options["split"], weakest_first, num_linked_clients
+            partitions, options["split"], weakest_first, size_threshold
         )
     unsplit = [cluster for cluster in clusters if cluster is not to_split]
     return sorted([*unsplit, *halves], key=lambda cluster: cluster.devices[0])
@@ -300,10 +294,9 @@ def _split_one(
 
 def _split_by_algorithm2(
     partitions: Partitions,
-    inputs: ScoreInputs,
     split_rule: str,
     weakest_first: list[Subgraph],
-    num_linked_clients: int,
+    size_threshold: Callable[[int], float],
 ) -> tuple[Subgraph, tuple[Subgraph, Subgraph]]:
     """Return the next cluster to split and its halves, by Algorithm 2 of the SSD-FL paper.
 
@@ -314,9 +307,7 @@ def _split_by_algorithm2(
 
     def reaches_threshold(half: Subgraph) -> bool:
         """Compare only the conductance, without the spectral gap of `_meets_threshold`."""
-        min_conductance = threshold(
-            inputs, size=len(half.devices), devices=num_linked_clients, clusters=len(weakest_first)
-        )
+        min_conductance = size_threshold(len(half.devices))
         return scale * half.phi >= min_conductance - TIE_TOLERANCE
 
     for cluster in weakest_first:
@@ -328,10 +319,7 @@ def _split_by_algorithm2(
 
 
 def _select(
-    partitions: Partitions,
-    inputs: ScoreInputs,
-    options: dict[str, str],
-    candidates: list[dict[str, Any]],
+    partitions: Partitions, options: dict[str, str], candidates: list[dict[str, Any]]
 ) -> Clusters:
     """Choose one of the candidate clusterings, and log any warnings about it."""
     _, isolated = partitions.start()
