@@ -97,7 +97,7 @@ def cuts(A: Matrix, order: np.ndarray) -> np.ndarray:
     n = len(order)
     volume = np.asarray(A.sum(axis=1)).ravel()
     self_loops = A.diagonal()
-    rank = _ranks(order)
+    rank = np.argsort(order)  # the position of each node in `order`
     rows, columns, weights = _entries(A)
     # For each node, sum the weights of its edges to the nodes that precede it in `order`.
     to_earlier = rank[columns] < rank[rows]
@@ -113,21 +113,13 @@ def cuts(A: Matrix, order: np.ndarray) -> np.ndarray:
     return cut_weight / np.minimum(side_volume, volume.sum() - side_volume)
 
 
-def _ranks(order: np.ndarray) -> np.ndarray:
-    """Return the position of each node in `order`."""
-    n = len(order)
-    rank = np.empty(n, dtype=int)
-    rank[order] = np.arange(n)
-    return rank
-
-
 def connected_prefixes(A: Matrix, order: np.ndarray) -> np.ndarray:
     """Return a mask of the graph cuts that leave both sides connected.
 
     Entry k − 1 refers to the cut between the first k nodes of `order` and the remaining nodes.
     """
     n = len(order)
-    rank = _ranks(order)
+    rank = np.argsort(order)  # the position of each node in `order`
     rows, columns, weights = _entries(A)
     is_edge = weights > NOISE * weights.max(initial=0)
     # From here on, the nodes are numbered by their positions in `order`.
