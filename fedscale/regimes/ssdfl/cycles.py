@@ -189,11 +189,8 @@ class Cycles(Regime):
         all_edges = round_edges(run)
         training_steps = self._training_steps(run)
         cycle_length = training_steps + self.tau_r
-        num_clients = run.data.clients
         # With `mix_after="batch"`, this vector of ones limits each client to one mini-batch a step.
-        one_batch_each = SparseVector(
-            num_clients, np.arange(num_clients), np.ones(num_clients, np.int64)
-        )
+        one_batch_each = SparseVector.of(np.ones(run.data.clients, np.int64))
         # The engine has called `groups`, and stored each client's cluster index under "cluster".
         cluster_of = client_stats["cluster"]
         # Training steps use only the links within clusters, and gossip steps use all links.

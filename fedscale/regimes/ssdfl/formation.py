@@ -59,12 +59,10 @@ def survey(clients: Clients) -> Payload:
         "gradient": torch.zeros(num_clients, parameter_count),
         "smoothness": torch.zeros(num_clients, dtype=torch.float64),
     }
-    if not rows_with_data:
-        return Payload(stats) | _pixels(clients)
-
-    estimates = _estimate_at_initial_model(clients, samples_by_client, rows_with_data)
-    for name, value in estimates.items():
-        stats[name][rows_with_data] = value.cpu().to(stats[name].dtype)
+    if rows_with_data:
+        estimates = _estimate_at_initial_model(clients, samples_by_client, rows_with_data)
+        for name, value in estimates.items():
+            stats[name][rows_with_data] = value.cpu().to(stats[name].dtype)
     not_finite = ~stats["smoothness"].isfinite()
     if not_finite.any():
         client = clients.ids[int(not_finite.nonzero()[0])]
@@ -205,8 +203,7 @@ def form_groups(run: RunSettings, client_stats: ClientStats) -> Groups:
     )
     # `formed.members` is the selected clustering. `formed.candidates` is a DataFrame with a row for
     # each number of clusters that was tried, and its column "chosen" marks the selected one.
-    candidates = formed.candidates.to_dict("records")
-    rows = [{str(column): value for column, value in row.items()} for row in candidates]
+    rows: list[dict[Any, Any]] = formed.candidates.to_dict("records")
     return build_groups(run, formed.members, rows, formed.warnings)
 
 
