@@ -331,13 +331,15 @@ class RunConfig(PortableModel):
         """Return a random generator determined by the seed, class of `part`, round and client."""
         return seeds.component_stream(self.seed, type(part).__name__, round, client)
 
+    def _used_fields(self) -> dict[str, Any]:
+        """Return the values of the fields that are not None, in declaration order."""
+        keys = type(self).model_fields
+        return {key: value for key in keys if (value := getattr(self, key)) is not None}
+
     def flat(self) -> dict[str, Leaf]:
         """Return every setting under its dotted key, in declaration order."""
         settings: dict[str, Leaf] = {}
-        for key in type(self).model_fields:
-            value = getattr(self, key)
-            if value is None:
-                continue
+        for key, value in self._used_fields().items():
             if key in BASES:
                 # The result has the component's name, its settings and the hash of its source code.
                 # The inherited method `code` returns that hash, or "" for a built-in component.
@@ -351,8 +353,7 @@ class RunConfig(PortableModel):
         """Return the configuration as JSON, with sorted keys and no spaces."""
         tree = {
             key: component_settings(value, self.code(key)) if isinstance(value, Part) else value
-            for key in type(self).model_fields
-            if (value := getattr(self, key)) is not None
+            for key, value in self._used_fields().items()
         }
         return json.dumps(tree, sort_keys=True, separators=(",", ":"))
 
@@ -407,8 +408,7 @@ class RunConfig(PortableModel):
         """
         # An override that does not apply to this run is an error, unless `spare` is a list. `build`
         # then appends its key to that list instead.
-        fields = ((key, getattr(self, key)) for key in type(self).model_fields)
-        return build({k: value for k, value in fields if value is not None}, overrides, spare)
+        return build(self._used_fields(), overrides, spare)
 
 
 def _compatible_components(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -534,7 +534,7 @@ def build(
     # 3. Build the run again without the ignored overrides, so that it does not store their values.
     # This call gets a throwaway list, because `spare` already has the keys that it would append.
     spare += ignored
-    effective_overrides = {key: overrides[key] for key in overrides if key not in ignored}
+    effective_overrides = without(overrides, *ignored)
     return build(switched_values, effective_overrides, [])
 
 
