@@ -74,7 +74,7 @@ from fedscale.models.base import Backbone, Prompts
 from fedscale.models.lora import LoRA
 from fedscale.part import Part, overrides_hook
 from fedscale.records._run_ids import hash_settings
-from fedscale.records.keys import ALWAYS_CONNECTED, OPTIONAL_SLOTS, selector_key
+from fedscale.records.keys import ALWAYS_CONNECTED, selector_key
 from fedscale.records.keys import LATER as NEUTRAL_VALUES
 from fedscale.regimes.base import Regime
 from fedscale.server_optimizers.base import ServerOptimizer
@@ -462,10 +462,9 @@ def _check_components(run: RunConfig) -> None:
     for part in run.parts:
         call_config_hook(part.check, run)
         # The result columns that a custom component adds must not have the name of a built-in
-        # column or of a field of `RunConfig`. The name of an optional slot, such as "privacy", is
-        # allowed, because only its dotted keys are columns.
+        # column or of a field of `RunConfig`.
         if part.origin and part.columns:
-            check_columns(part, type(run).model_fields.keys() - OPTIONAL_SLOTS)
+            check_columns(part, type(run).model_fields)
 
 
 def _check_supported_options(run: RunConfig) -> None:
