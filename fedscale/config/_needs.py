@@ -7,9 +7,8 @@ A component lists the capabilities that it requires in `needs`, and those that i
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Literal, get_args, get_origin
 
-from fedscale.config.settings import choices
+from fedscale.config.settings import _literal_values, choices
 from fedscale.part import Part, slot_base_class
 from fedscale.records.keys import OPTIONAL_SLOTS, spell_setting
 from fedscale.regimes.asynchronous import Asynchronous
@@ -83,7 +82,7 @@ def _setting_that_offers(part: Part, capability: str) -> str:
     options and, if boolean, both values. Return "" if none works.
     """
     for name, field in type(part).model_fields.items():
-        options = get_args(field.annotation) if get_origin(field.annotation) is Literal else ()
+        options = _literal_values(field.annotation)
         if field.annotation is bool:
             options = (True, False)
         for value in (field.default, *options):

@@ -14,7 +14,7 @@ import sys
 import textwrap
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any, Literal, NamedTuple, get_args, get_origin
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
@@ -22,7 +22,7 @@ from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config.presets import preset
 from fedscale.config.run import RunConfig
-from fedscale.config.settings import documented_choices, inherited_settings
+from fedscale.config.settings import _literal_values, documented_choices, inherited_settings
 from fedscale.config.slots import BASES, DEFAULTS
 from fedscale.methods import METHODS
 from fedscale.models.full.custom import FactoryBackbone
@@ -302,9 +302,7 @@ def _description(kind: type[BaseModel], key: str) -> str:
     """Return a setting's docstring, followed by its allowed values unless it already names them."""
     text = field_help(kind)[key]
     field = kind.model_fields[key]
-    if get_origin(field.annotation) is not Literal:
-        return text
-    values = get_args(field.annotation)
+    values = _literal_values(field.annotation)
     # The docstring need not name the default, which is shown beside the key.
     alternatives = [value for value in values if value != field.default]
     if all(f"`{value}`" in text for value in alternatives):

@@ -145,9 +145,13 @@ def _literal_option(cls: type[Part], name: str, value: Any) -> Any:
 
     Any other value is returned unchanged.
     """
-    annotation = cls.model_fields[name].annotation
-    options = get_args(annotation) if get_origin(annotation) is Literal else ()
+    options = _literal_values(cls.model_fields[name].annotation)
     return next((option for option in options if str(option) == value), value)
+
+
+def _literal_values(annotation: Any) -> tuple[Any, ...]:
+    """Return the values that a `Literal` annotation allows, or () for any other annotation."""
+    return get_args(annotation) if get_origin(annotation) is Literal else ()
 
 
 def _explain_unknown_setting(cls: type[Part], name: str) -> str:
