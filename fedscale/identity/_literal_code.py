@@ -13,10 +13,10 @@ from collections.abc import Iterable, Iterator
 from types import BuiltinFunctionType, FunctionType, ModuleType
 
 from fedscale._bytecode import referenced_names
-from fedscale.identity import modules
 from fedscale.identity._classes import hashed_members
+from fedscale.identity.fingerprint import _walked
 from fedscale.identity.values import Name
-from fedscale.identity.walk import Walk, _Global, _is_importable_from_package
+from fedscale.identity.walk import _Global, _is_importable_from_package
 
 _CODE = type | FunctionType | BuiltinFunctionType | ModuleType | Name
 _METHODS = FunctionType | property | staticmethod | classmethod
@@ -27,18 +27,12 @@ class LiteralCode:
     """The code that a component reaches, together with the `sources` of its modules."""
 
     def __init__(self, component: type, sources: Iterable[bytes]) -> None:
-        self._walk = Walk()
-        self._walk.hash(component)
+        self._walk = _walked(component)
         reached = [node.value for node in self._walk.nodes]
         self._classes = [
             cls for cls in reached if isinstance(cls, type) and not _is_importable_from_package(cls)
         ]
-        self._functions = [
-            function
-            for function in reached
-            if isinstance(function, FunctionType)
-            and not modules.is_installed_module(function.__globals__)
-        ]
+        self._functions = self._walk._user_functions()
         self._statements = [statement for text in sources for statement in ast.parse(text).body]
 
     @property
@@ -60,14 +54,14 @@ class LiteralCode:
         if any(repr(value) not in literals[name] for name, value in variables):
             return False
 
+        changeable = {name for name, _ in variables}
         # These names are used, so no other statement than a declaration may set or change them.
-        used = {name for name, _ in variables} | {value.__name__ for value in definitions}
+        used = changeable | {value.__name__ for value in definitions}
         for function in self._functions:
             used.update(referenced_names(function.__code__))
         for statement in self._statements:
             if getattr(statement, "name", None) in used:
                 used.update(_names_in_headers(statement))
-        changeable = {name for name, _ in variables}
         return all(
             _is_declaration(statement) or not _may_affect(statement, used, changeable)
             for statement in self._statements

@@ -27,7 +27,7 @@ from fedscale.identity._definitions import ModuleSource, SourceText, definitions
 from fedscale.identity._graph import hash_graph, subgraph
 from fedscale.identity._portable_hash import portable_hash
 from fedscale.identity._sources import loaded_from
-from fedscale.identity.fingerprint import LENGTH
+from fedscale.identity.fingerprint import LENGTH, _walked
 from fedscale.identity.walk import Walk, _is_importable_from_package
 from fedscale.part import Part
 from fedscale.records._versions import Architecture, Definition
@@ -61,10 +61,8 @@ class Snapshot:
 
 def take_snapshot(component: type[Part]) -> Snapshot:
     """Read the source of a custom component class, or of the object that it wraps."""
-    walk = Walk()
-    walk.hash(component)
-    functions = [node.value for node in walk.nodes if isinstance(node.value, FunctionType)]
-    functions = [each for each in functions if not modules.is_installed_module(each.__globals__)]
+    walk = _walked(component)
+    functions = walk._user_functions()
     target = vars(component)["source"][0] if "__made__" in vars(component) else component
     name = getattr(target, "__qualname__", "<lambda>")
     snapshot = Snapshot(is_object=name.endswith("<lambda>"))

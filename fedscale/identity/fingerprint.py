@@ -164,7 +164,7 @@ def _record_changed_variables(initial_walk: Walk, final_walk: Walk) -> None:
             original_hashes[final_hash] = original_hashes.get(initial_hash, initial_hash)
 
 
-def _walked(kind: type[Part]) -> Walk:
+def _walked(kind: type) -> Walk:
     """Return a finished walk of a class, whose attributes describe what it has found."""
     walk = Walk()
     walk.hash(kind)

@@ -93,6 +93,15 @@ class Walk:
         self.seen.update(graph_hash.variable_hashes)
         return graph_hash.digest
 
+    def _user_functions(self) -> list[types.FunctionType]:
+        """Return the functions that the walk has reached, except for installed ones."""
+        return [
+            node.value
+            for node in self.nodes
+            if isinstance(node.value, types.FunctionType)
+            and not modules.is_installed_module(node.value.__globals__)
+        ]
+
     def _describe_unhashable(self, node: Node, error: UnhashableValueError) -> Description:
         """Give an object a label that no other object or process has, so that no run is reused."""
         self._record_unhashable(location=node.location, error=error)
