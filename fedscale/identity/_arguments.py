@@ -13,7 +13,7 @@ from dataclasses import replace
 from types import FunctionType, ModuleType
 
 from fedscale.identity._definitions import SourceText, digest
-from fedscale.identity._graph import Node, hash_graph, subgraph
+from fedscale.identity._graph import Node, hash_subgraph
 
 
 def hash_arguments(nodes: Sequence[Node], text: SourceText) -> str:
@@ -24,7 +24,7 @@ def hash_arguments(nodes: Sequence[Node], text: SourceText) -> str:
     def hash_of(child: int | bytes) -> str:
         if isinstance(child, bytes):
             return child.hex()
-        return hash_graph(subgraph(by_name, child)).digest
+        return hash_subgraph(by_name, child)
 
     arguments = {argument for node in named for argument in _arguments(node, nodes, text)}
     return digest([hash_of(0), *{f"{name}={hash_of(child)}" for name, child in arguments}])

@@ -18,7 +18,7 @@ from types import FunctionType
 from typing import NamedTuple
 
 from fedscale.identity import code
-from fedscale.identity._graph import hash_graph, subgraph
+from fedscale.identity._graph import hash_subgraph
 from fedscale.identity.fingerprint import LENGTH
 from fedscale.identity.walk import Walk
 from fedscale.records._versions import Definition
@@ -60,7 +60,7 @@ def definitions(walk: Walk, text: SourceText) -> dict[str, Definition]:
             form = sys.implementation.cache_tag
             parts = _bytecode(name, [walk.nodes[index].value for index in indices])
         if parts:
-            values = [hash_graph(subgraph(walk.nodes, index)).digest for index in indices]
+            values = [hash_subgraph(walk.nodes, index) for index in indices]
             key = f"{text.modules[module].path}:{name}"
             found[key] = Definition(form, digest(parts), digest(values))
     return found

@@ -68,8 +68,8 @@ def hash_graph(nodes: list[Node]) -> GraphHash:
     return GraphHash(_combine_hashes(cyclic_indices, before, after), variable_hashes)
 
 
-def subgraph(nodes: list[Node], root: int) -> list[Node]:
-    """Return the nodes that `nodes[root]` reaches, as a graph with that root."""
+def hash_subgraph(nodes: list[Node], root: int) -> str:
+    """Return the hash of the nodes that `nodes[root]` reaches, as a graph with that root."""
     reached = [root]
     indices = {root: 0}
     copies = []
@@ -81,7 +81,7 @@ def subgraph(nodes: list[Node], root: int) -> list[Node]:
                 reached.append(child)
         renumbered = [indices[child] if isinstance(child, int) else child for child in children]
         copies.append(replace(nodes[index], children=renumbered))
-    return copies
+    return hash_graph(copies).digest
 
 
 def _hash_acyclic_nodes(

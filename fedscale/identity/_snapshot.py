@@ -24,7 +24,7 @@ from fedscale.identity import code, modules
 from fedscale.identity._architecture import without_weights
 from fedscale.identity._arguments import hash_arguments
 from fedscale.identity._definitions import ModuleSource, SourceText, definitions, digest
-from fedscale.identity._graph import hash_graph, subgraph
+from fedscale.identity._graph import hash_subgraph
 from fedscale.identity._portable_hash import portable_hash
 from fedscale.identity._sources import loaded_from
 from fedscale.identity.fingerprint import LENGTH, _walked
@@ -151,7 +151,7 @@ def _definition_hashes(walk: Walk, namespace: _Namespace) -> Iterator[tuple[str,
         if index is None or not isinstance(value, type | FunctionType):
             continue
         if (value.__module__, value.__qualname__) == (namespace["__name__"], name):
-            yield name, hash_graph(subgraph(walk.nodes, index)).digest[:LENGTH]
+            yield name, hash_subgraph(walk.nodes, index)[:LENGTH]
 
 
 def _with_imports(namespaces: Iterable[_Namespace]) -> Iterator[tuple[_Namespace, bytes]]:
