@@ -23,7 +23,6 @@ from fedscale.identity.fingerprint import LENGTH
 from fedscale.identity.walk import Walk
 from fedscale.records._versions import Definition
 
-_DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 _Assignment = ast.Assign | ast.AnnAssign | ast.AugAssign
 _DefinitionNode = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 _LOOPS = (ast.For, ast.AsyncFor, ast.While)
@@ -134,8 +133,9 @@ class SourceText:
 
     def of_all_definitions(self) -> list[str]:
         """Return all classes and functions, and the statements that they read."""
-        keys = self._statements.items()
-        return self._with_reads([key for key, found in keys if isinstance(found[0], _DEFINITIONS)])
+        items = self._statements.items()
+        defined = [key for key, found in items if isinstance(found[0], _DefinitionNode)]
+        return self._with_reads(defined)
 
     def _with_reads(self, pending: list[tuple[str, str]]) -> list[str]:
         texts = []
@@ -161,7 +161,7 @@ class SourceText:
 def _qualified_definitions(node: ast.AST, prefix: str) -> Iterator[tuple[str, _DefinitionNode]]:
     """Yield all classes and functions in `node` with their `__qualname__`."""
     for child in ast.iter_child_nodes(node):
-        if isinstance(child, _DEFINITIONS):
+        if isinstance(child, _DefinitionNode):
             yield prefix + child.name, child
             scope = "." if isinstance(child, ast.ClassDef) else ".<locals>."
             yield from _qualified_definitions(child, prefix + child.name + scope)
@@ -187,7 +187,7 @@ def _module_assignments(node: ast.AST) -> Iterator[_Assignment]:
     for child in ast.iter_child_nodes(node):
         if isinstance(child, _Assignment):
             yield child
-        elif not isinstance(child, (*_DEFINITIONS, *_LOOPS, ast.expr)):
+        elif not isinstance(child, (_DefinitionNode, *_LOOPS, ast.expr)):
             yield from _module_assignments(child)
 
 

@@ -25,6 +25,7 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
+from fedscale._builtin import PACKAGE
 from fedscale._bytecode import referenced_names
 from fedscale.identity._files import hash_file
 from fedscale.identity.code import IMPORTS
@@ -41,7 +42,6 @@ _STDLIB_FOLDERS = tuple(
 )
 _PACKAGE_DIRECTORIES = {"site-packages", "dist-packages"}
 _COMPILED = tuple(EXTENSION_SUFFIXES)
-_PACKAGE = __name__.partition(".")[0]
 
 
 @lru_cache(maxsize=65536)
@@ -51,7 +51,7 @@ def _installed(name: str, file: str) -> bool:
     Either argument may be "" if it is unknown.
     """
     top_name = name.partition(".")[0]
-    if top_name == _PACKAGE:  # A checkout of fedscale may be outside site-packages.
+    if top_name == PACKAGE:  # A checkout of fedscale may be outside site-packages.
         return True
     if not file:  # Python's built-in modules have no file, and neither has a notebook's `__main__`.
         return top_name in sys.stdlib_module_names and top_name != "__main__"
