@@ -40,6 +40,11 @@ from fedscale.sweep.parse import suggest_sweep_command
 
 # Commands import PyTorch, Ray and the plotting libraries only when they run, so `--help` is fast.
 
+_results_argument = click.argument("results", default="results", envvar="FEDSCALE_RESULTS")
+_sweep_option = click.option(
+    "--sweep", "name", default=None, help="Include only the sweep with this name."
+)
+
 
 @click.group(
     help="Simulate and compare centralized, decentralized and one-shot federated learning."
@@ -312,8 +317,8 @@ def doctor_(gpu: bool = False) -> int:
 
 
 @cli.command("report", help="Create tables and figures from the saved runs in RESULTS.")
-@click.argument("results", default="results", envvar="FEDSCALE_RESULTS")
-@click.option("--sweep", "name", default=None, help="Include only the sweep with this name.")
+@_results_argument
+@_sweep_option
 @click.option("--html", is_flag=True, help="Write an interactive report to RESULTS/report.html.")
 @click.option(
     "--format",
@@ -397,8 +402,8 @@ def report(  # noqa: PLR0917 (a released signature)
 
 
 @cli.command("watch", help="Show live progress, best scores and failures of the sweeps in RESULTS.")
-@click.argument("results", default="results", envvar="FEDSCALE_RESULTS")
-@click.option("--sweep", "name", default=None, help="Include only the sweep with this name.")
+@_results_argument
+@_sweep_option
 @click.option(
     "--every", default=5.0, type=click.FloatRange(0.5), help="Refresh interval in seconds."
 )
@@ -413,8 +418,8 @@ def watch_(results: str, name: str | None, every: float, once: bool) -> None:
 
 @cli.command("track", help="Send an experiment tracker what it lacks of the sweeps in RESULTS.")
 @click.argument("tracker", type=click.Choice(["tensorboard", "mlflow", "wandb"]))
-@click.argument("results", default="results", envvar="FEDSCALE_RESULTS")
-@click.option("--sweep", "name", default=None, help="Include only the sweep with this name.")
+@_results_argument
+@_sweep_option
 def track_(tracker: str, results: str, name: str | None) -> int:
     """Implement `fedscale track`; return a failure status if some results were not sent."""
     from fedscale.report.dispatch import find_sweeps
