@@ -159,11 +159,12 @@ def restore_markers(folder: files.Place) -> None:
             CheckpointFiles(folder, run_id, attempt).register()
 
 
-def remove_all(system: fs.FileSystem, folder: str, run_id: str) -> None:
+def remove_all(folder: files.Place, run_id: str) -> None:
     """Delete the checkpoints and markers of all attempts of a run, after asking `_retention`."""
-    for attempt in attempts(system, folder, run_id):
-        _remove(system, CheckpointFiles(folder, run_id, attempt))
-    files.remove_folder(system, f"{folder}/{_MARKERS}/{run_id}")
+    system, path = files.locate(folder)
+    for attempt in attempts(system, path, run_id):
+        _remove(system, CheckpointFiles(path, run_id, attempt))
+    files.remove_folder(system, f"{path}/{_MARKERS}/{run_id}")
 
 
 def _remove(system: fs.FileSystem, checkpoint: CheckpointFiles) -> None:

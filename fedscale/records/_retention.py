@@ -96,7 +96,7 @@ class Retention:
         copies = self._copies(run_id)
         dispensable = self._dispensable(copies)
         if dispensable == copies:
-            _checkpoint_files.remove_all(*files.locate(self.folder), run_id)
+            _checkpoint_files.remove_all(self.folder, run_id)
             return
         for copy in dispensable:
             copy.remove()

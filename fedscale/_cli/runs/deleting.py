@@ -182,4 +182,4 @@ def _remove_checkpoints(chosen: selecting.Chosen) -> None:
         # Only names from the folder's listing become paths, and never an ID from a table.
         stored = _housekeeping.checkpoint_sizes(sweep.folder).keys() & set(runs["run_id"])
         for run_id in counted(stored, "deleting", "checkpoints"):
-            _checkpoint_files.remove_all(*files.locate(sweep.folder), run_id)
+            _checkpoint_files.remove_all(sweep.folder, run_id)
