@@ -175,8 +175,8 @@ class PlainTraining:
         """Apply `correct` to the gradients of `clients`, with their `rows` of its arguments."""
         assert self.correct is not None
         arguments = {name: select_clients(value, rows) for name, value in correction_args.items()}
-        grads = _concatenated([client.grads() for client in clients])
-        params = _concatenated([client.params() for client in clients])
+        grads = _concatenated([batched_gradients(client.parameters) for client in clients])
+        params = _concatenated([batched_parameters(client.parameters) for client in clients])
         corrected = self.correct(grads, params, **arguments)
         for index, client in enumerate(clients):
             for name, parameter in client.parameters.items():
@@ -191,7 +191,7 @@ class _Client:
     """The module and the optimizer of one client.
 
     Each step calls `backward`, which sets the gradients, and then `step`, which applies them. In
-    between, a gradient correction may read `params` and `grads`, and replace the gradients.
+    between, a gradient correction may read `parameters`, and replace their gradients.
 
     Attributes:
         row: the client's row in the arguments of `PlainTraining.run`.
@@ -266,18 +266,6 @@ class _Client:
             by_rate.setdefault(lr, []).append(self.parameters[name])
         return [{"params": params, "lr": lr} for lr, params in by_rate.items()]
 
-    def params(self) -> Payload:
-        """Return views of the trained parameters, with a leading client dimension of size 1."""
-        return Payload({name: value.detach()[None] for name, value in self.parameters.items()})
-
-    def grads(self) -> Payload:
-        """Return the gradients in the same form as `params`; an unused parameter gets zeros."""
-        grads = {
-            name: torch.zeros_like(value) if value.grad is None else value.grad
-            for name, value in self.parameters.items()
-        }
-        return Payload({name: value[None] for name, value in grads.items()})
-
     def _buffers(self) -> dict[str, Tensor]:
         tensors = self.module.tensors()
         return {name: value for name, value in tensors.items() if name.startswith(BUFFERS)}
@@ -312,7 +300,10 @@ class _Client:
         perturbs = overrides_hook(self.update_rule, "perturb")
         buffers_before = _copied(self._buffers()) if perturbs else {}
         mean_loss = compute_gradients()
-        perturbed = self.update_rule.perturb(self.params(), self.grads()) if perturbs else None
+        perturbed = None
+        if perturbs:
+            params = batched_parameters(self.parameters)
+            perturbed = self.update_rule.perturb(params, batched_gradients(self.parameters))
         if perturbed:
             # The second pass starts from the same buffers as the first. Afterwards, the parameters
             # and buffers are restored, so that only its gradients remain.
@@ -364,7 +355,7 @@ class _Client:
         The rule updates all parameters, so the unused ones and their optimizer state are saved
         before the step and restored after it.
         """
-        params = self.params()
+        params = batched_parameters(self.parameters)
         # A parameter's optimizer state is stored under names such as `m.NAME`.
         suffixes = tuple(f".{name}" for name in unused_names)
         unused_tensors = [params[name] for name in unused_names]
@@ -372,12 +363,27 @@ class _Client:
             value for name, value in self.optimizer_state.items() if name.endswith(suffixes)
         ]
         backups = [value.clone() for value in unused_tensors]
-        grads = self.update_rule.decayed(params, self.grads())  # adds the weight decay term
+        # `decayed` adds the weight decay term.
+        grads = self.update_rule.decayed(params, batched_gradients(self.parameters))
         self.update_rule._update_in_place(
             params, grads, self.optimizer_state, self.training.rates, self.step_count
         )
         for value, backup in zip(unused_tensors, backups, strict=True):
             value.copy_(backup)
+
+
+def batched_parameters(parameters: Mapping[str, Tensor]) -> Payload:
+    """Return views of one client's parameters, with a leading client dimension of size 1."""
+    return Payload({name: value.detach()[None] for name, value in parameters.items()})
+
+
+def batched_gradients(parameters: Mapping[str, Tensor]) -> Payload:
+    """Return the gradients in the form of `batched_parameters`; an unused parameter gets zeros."""
+    grads = {}
+    for name, parameter in parameters.items():
+        grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+        grads[name] = grad[None]
+    return Payload(grads)
 
 
 def _copied(tensors: Mapping[str, Tensor]) -> Payload:

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from fedscale._mappings import without
+from fedscale.local._plain import batched_gradients, batched_parameters
 from fedscale.local._write_back import write_back
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer
 from fedscale.part import Clients
@@ -256,11 +257,11 @@ class _ComponentOptimizer(torch.optim.Optimizer):
         rates = {self._names[id(parameter)]: lr for parameter, lr in parameters_and_rates}
         # An `fs.Optimizer` works on a `Payload`, a dict of tensors with one row per client. These
         # are views with a single row, so changing them in place changes the parameters.
-        params = Payload({name: value.detach()[None] for name, value in parameters_by_name.items()})
+        params = batched_parameters(parameters_by_name)
 
         # SAM moves the parameters to `perturbed`, recomputes the gradients there, and moves them
         # back. For other optimizers, `perturb` returns None.
-        perturbed = settings.perturb(params, _gradients(parameters_by_name))
+        perturbed = settings.perturb(params, batched_gradients(parameters_by_name))
         if perturbed is not None:
             if closure is None:
                 raise ValueError(
@@ -284,20 +285,6 @@ class _ComponentOptimizer(torch.optim.Optimizer):
         state["step"] += 1
         moments = Payload(without(state, "step"))
 
-        # A custom `update` may assign new tensors to its dicts instead of changing the tensors in
-        # place. It gets shallow copies of the dicts, from which any new tensors are copied back.
-        new_params = Payload(params)
-        new_moments = Payload(moments)
         # `decayed` adds the weight decay term to the gradients.
-        grads = settings.decayed(params, _gradients(parameters_by_name))
-        settings.update(new_params, grads, new_moments, rates, state["step"])
-        write_back((params, new_params), (moments, new_moments))
-
-
-def _gradients(parameters: Mapping[str, Tensor]) -> Payload:
-    """Return the gradients with a leading axis for the client; unused parameters get zeros."""
-    grads = {}
-    for name, parameter in parameters.items():
-        grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-        grads[name] = grad[None]
-    return Payload(grads)
+        grads = settings.decayed(params, batched_gradients(parameters_by_name))
+        settings._update_in_place(params, grads, moments, rates, state["step"])
