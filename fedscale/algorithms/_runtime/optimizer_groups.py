@@ -14,7 +14,7 @@ from typing import Any
 from torch import nn
 
 from fedscale.algorithms._runtime.backward import trainable_parameters
-from fedscale.algorithms._runtime.optimizers import parameter_groups
+from fedscale.algorithms._runtime.optimizers import parameter_groups, parameters_in
 from fedscale.algorithms._runtime.reuse import ReusedModule
 
 RatesOf = Callable[[Sequence[str]], Mapping[str, float]]
@@ -82,5 +82,5 @@ def _new_groups(
     if parameters is None:
         parameters = () if model is None else model.parameters()
     groups, names = parameter_groups(parameters, model_names, rates_of, keep_frozen=not internal)
-    shapes = [tuple(tensor.shape) for group in groups for tensor in group["params"]]
+    shapes = [tuple(tensor.shape) for tensor in parameters_in(groups)]
     return groups, names, f"{[*names.values()]} {shapes}"

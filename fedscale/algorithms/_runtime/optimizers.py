@@ -93,6 +93,11 @@ def _listed(values: Any) -> list[Any]:
     return list(values.values() if isinstance(values, Mapping) else values)
 
 
+def parameters_in(groups: Iterable[Mapping[str, Any]]) -> list[Tensor]:
+    """Return the tensors of all of an optimizer's parameter groups, in order."""
+    return [parameter for group in groups for parameter in group["params"]]
+
+
 def torch_optimizer(
     groups: list[dict[str, Any]],
     names: Mapping[int, str],
@@ -164,7 +169,7 @@ def _keep_scheduled_rates(optimizer: torch.optim.Optimizer) -> None:
 def _clip(optimizer: Any, settings: Optimizer) -> None:
     """Clip the joint norm of all gradients, if the run sets a limit."""
     if settings.max_grad_norm:
-        parameters = [tensor for group in optimizer.param_groups for tensor in group["params"]]
+        parameters = parameters_in(optimizer.param_groups)
         torch.nn.utils.clip_grad_norm_(parameters, settings.max_grad_norm)
 
 
@@ -174,7 +179,7 @@ class _InternalSGD:
     def __init__(self, groups: list[dict[str, Any]], settings: SGD) -> None:
         self.param_groups = groups
         self._settings = settings
-        self._parameters = [parameter for group in groups for parameter in group["params"]]
+        self._parameters = parameters_in(groups)
         self._buffers: dict[int, Tensor] = {}
         """The momentum of each parameter, by its `id`."""
 

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from fedscale.algorithms._runtime.models import Models
+from fedscale.algorithms._runtime.optimizers import parameters_in
 from fedscale.algorithms._runtime.parties import Client
 from fedscale.models._transfers import to_host
 from fedscale.part import overrides_hook
@@ -280,8 +281,7 @@ def untrained_module_warnings(client: Client, message: np.ndarray | None) -> lis
     optimized = {
         id(parameter)
         for optimizer in activity.optimizers.values()
-        for group in optimizer.param_groups
-        for parameter in group["params"]
+        for parameter in parameters_in(optimizer.param_groups)
     }
     for parameter, version in outside_parameters:
         # An update in place, as in a hand-written step, raises a tensor's version.

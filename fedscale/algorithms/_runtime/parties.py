@@ -44,7 +44,7 @@ from fedscale.algorithms._runtime.loader import FIRST_BLOCK_BYTES, Loader, Sampl
 from fedscale.algorithms._runtime.loss_hook import custom_loss
 from fedscale.algorithms._runtime.models import set_mode
 from fedscale.algorithms._runtime.optimizer_groups import optimizer_groups
-from fedscale.algorithms._runtime.optimizers import torch_optimizer
+from fedscale.algorithms._runtime.optimizers import parameters_in, torch_optimizer
 from fedscale.algorithms._runtime.rates import ORDINARY_WEIGHT, current_rates
 from fedscale.algorithms._runtime.reuse import ReusedModule
 from fedscale.algorithms._runtime.training_loop import (
@@ -645,9 +645,7 @@ class Client(Party):
             if hook and self._environment.has_custom_loss:
                 loss = self._hook_loss(hook)
         optimizer = self._optimizer(parameters, model, is_internal=True)
-        trained_parameters = [
-            tensor for group in optimizer.param_groups for tensor in group["params"]
-        ]
+        trained_parameters = parameters_in(optimizer.param_groups)
         uses_defaults = loss is None and loader is None
         module_to_run = model
         if uses_defaults and (

@@ -14,6 +14,7 @@ import torch
 from fedscale.algorithms._runtime.effort import SCHEDULE, WEIGHT_DECAY
 from fedscale.algorithms._runtime.environment import Environment
 from fedscale.algorithms._runtime.opacus_use import record_step
+from fedscale.algorithms._runtime.optimizers import parameters_in
 from fedscale.algorithms._runtime.parties import Party
 from fedscale.algorithms._runtime.rates import is_earlier_rate
 
@@ -47,10 +48,11 @@ class StepObserver:
         # 1. Count the step and its weights. `count_weights` keeps the largest number so far.
         groups = optimizer.param_groups
         activity.steps += 1
-        stepped = (p for group in groups for p in group["params"] if p.grad is not None)
+        parameters = parameters_in(groups)
+        stepped = (parameter for parameter in parameters if parameter.grad is not None)
         num_stepped = sum(parameter.numel() for parameter in stepped)
         activity.meter.count_weights(num_stepped)
-        record_step(activity, (p for group in groups for p in group["params"]))
+        record_step(activity, parameters)
         # A server's optimizer, or one for a few auxiliary weights, may have its own settings.
         if party._is_in_client_update() and num_stepped > self._context._num_weights / 2:
             self._record_overrides(party, optimizer)
