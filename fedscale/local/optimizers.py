@@ -123,6 +123,11 @@ class Optimizer(Part):
         return steps
 
 
+def _zero_state(params: Tensors, prefix: str) -> Payload:
+    """Return a tensor of zeros for each parameter NAME, under the name `prefix.NAME`."""
+    return Payload({f"{prefix}.{name}": torch.zeros_like(param) for name, param in params.items()})
+
+
 class Adam(Optimizer):
     """Adam with bias correction and ε = 1e-8 (Kingma and Ba 2015)."""
 
@@ -136,9 +141,7 @@ class Adam(Optimizer):
 
     def init(self, params: Tensors, clients: Clients | None = None) -> Payload:
         """Initialize the first and second moments to zero."""
-        first = {f"m.{name}": torch.zeros_like(param) for name, param in params.items()}
-        second = {f"v.{name}": torch.zeros_like(param) for name, param in params.items()}
-        return Payload(first | second)
+        return _zero_state(params, "m") | _zero_state(params, "v")
 
     def update(
         self, params: Tensors, grads: Tensors, moments: Payload, rates: Rates, step: Steps
@@ -220,7 +223,7 @@ class SGD(Optimizer):
         """Initialize the momentum buffers to zero, if momentum is enabled."""
         if not self.momentum:
             return Payload()
-        return Payload({f"b.{name}": torch.zeros_like(param) for name, param in params.items()})
+        return _zero_state(params, "b")
 
     def update(
         self, params: Tensors, grads: Tensors, moments: Payload, rates: Rates, step: Steps
@@ -298,7 +301,7 @@ class Mixed(Optimizer):
         assert clients is not None, "the mixed optimizer is for clients only"
         # Here, ρ is the momentum and μ the proximal coefficient.
         assigned = assign_optimizers(clients.run.seed, clients.ids)
-        moments = Payload({f"b.{name}": torch.zeros_like(param) for name, param in params.items()})
+        moments = _zero_state(params, "b")
         moments["rho"] = torch.tensor([rho for _, _, rho in assigned], dtype=torch.float64)
         moments["mu"] = torch.tensor([mu for _, mu, _ in assigned], dtype=torch.float64)
         return moments | {f"start.{name}": param.clone() for name, param in params.items()}
