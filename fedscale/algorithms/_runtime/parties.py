@@ -35,6 +35,7 @@ import torch
 from torch import Tensor, nn
 
 from fedscale import seeds
+from fedscale._mappings import without
 from fedscale.algorithms._runtime import backward, features, values
 from fedscale.algorithms._runtime.activity import Activity
 from fedscale.algorithms._runtime.effort import LEARNING_RATE, SCHEDULE
@@ -968,8 +969,7 @@ class Client(Party):
             for key, tensor in checked.items()
             if key in received and received[key].equal(tensor.to(received[key]))
         }
-        skipped_keys = unchanged_keys | models.frozen.keys()
-        changed = {key: checked[key] for key in checked.keys() - skipped_keys}
+        changed = without(checked, *unchanged_keys, *models.frozen)
         self.model.load_state_dict(changed, strict=False)
         return self.model
 
