@@ -18,6 +18,7 @@ from matplotlib.ticker import Formatter, FuncFormatter, MaxNLocator, NullLocator
 
 from fedscale.report import _objective, legends, scores
 from fedscale.report.escaping import plot_text
+from fedscale.report.scores import _has_values
 from fedscale.report.tables import extra_metrics, format_value, summary_column
 from fedscale.tasks.measures import ATTACK_SUCCESS_RATE, KNOWN, Measure
 
@@ -168,10 +169,6 @@ def _local_score_panel(score: Measure, completed: pd.DataFrame) -> Panel:
     return Panel(
         column=column, recorded=f"{column}_mean", factor=score.factor, label=label, is_score=True
     )
-
-
-def _has_values(completed: pd.DataFrame, column: str) -> bool:
-    return column in completed and bool(completed[column].notna().any())
 
 
 def x_positions(values: pd.Series) -> dict[Any, float]:

@@ -94,6 +94,11 @@ def columns_of(score: Measure) -> list[str]:
     return [score.name + suffix for suffix in _SUFFIXES]
 
 
+def _has_values(records: pd.DataFrame, column: str) -> bool:
+    """Return whether the results have a column, and it is not null in all rows."""
+    return column in records and bool(records[column].notna().any())
+
+
 def split_name(records: pd.DataFrame) -> str:
     """Name the split that the runs were evaluated on: "test", "validation", or both.
 
@@ -119,6 +124,6 @@ def client_sample_note(rounds: pd.DataFrame) -> str:
     sizes = ", ".join(f"{size:,.0f} of {total:,.0f}" for size, total in sampled.to_numpy()[:3])
     if len(sampled) > 3:
         sizes += ", …"
-    if "attack.name" in rounds and rounds["attack.name"].notna().any():
+    if _has_values(rounds, "attack.name"):
         return f"Per-client metrics cover {sizes} clients: the honest ones among those evaluated."
     return f"Per-client metrics cover a fixed random sample of {sizes} clients (data.eval_clients)."

@@ -205,7 +205,7 @@ def _summarize(
         subset=_subsets.caption(runs),
         experiment=_experiment.phrases(runs, rounds=rounds),
         folds=[*folds.values()],
-        is_search=_trials.COLUMN in runs and bool(runs[_trials.COLUMN].notna().any()),
+        is_search=scores._has_values(runs, _trials.COLUMN),
     )
 
 

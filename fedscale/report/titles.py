@@ -16,11 +16,11 @@ from typing import Any
 
 import pandas as pd
 
-from fedscale._builtin import subclasses
+from fedscale._builtin import is_builtin_class, subclasses
 from fedscale.config import BASES, ConfigError, preset
 from fedscale.records import _current
 from fedscale.records.keys import LATER, selector_key
-from fedscale.report import legends
+from fedscale.report import legends, scores
 from fedscale.report._notes import _privacy, _subsets
 from fedscale.report._notes._experiment import CYCLE_KEY
 from fedscale.report.tables import format_value
@@ -43,7 +43,7 @@ def _has_benchmark_runs(runs: pd.DataFrame) -> bool:
     """Return whether any of the runs was trained on a benchmark."""
     # For a run on a benchmark, the column `overridden` lists the keys of the settings that the user
     # has changed, as in "local.lr rounds". For all other runs, it is null.
-    return "overridden" in runs and bool(runs["overridden"].notna().any())
+    return scores._has_values(runs, "overridden")
 
 
 def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
@@ -147,8 +147,7 @@ def _defaults(slot: str, name: str) -> list[Any]:
     defaults = []
     base = BASES[slot]
     for component_class in (base, *subclasses(base)):
-        is_built_in = component_class.__module__.startswith("fedscale.")
-        if is_built_in and name in component_class.model_fields:
+        if is_builtin_class(component_class) and name in component_class.model_fields:
             defaults.append(component_class.model_fields[name].default)
     return defaults
 
