@@ -24,7 +24,6 @@ from fedscale.compat._unused_overrides import MakeRun, build_leniently
 from fedscale.compat.aliases import resolve_old_name
 from fedscale.compat.decorators import called_by_package, warn_once
 from fedscale.part import ConfigError
-from fedscale.records.keys import SPELLINGS
 
 if TYPE_CHECKING:
     from fedscale.config import RunConfig
@@ -319,11 +318,11 @@ def load(original: Any, *args: Any, **kwargs: Any) -> Any:
     }
 
     # 2. Load the table with the other filters, translated if they may have old names or values.
-    keys_to_translate = {*settings.RENAMED, *settings.OLD_SELECTORS, *SPELLINGS}
+    keys_to_translate = {*settings.RENAMED, *settings.OLD_SELECTORS}
     if derived_filters or where.keys() & keys_to_translate:
         stored_filters = without(where, *derived_filters)
         args = args[:2]  # The new `where` is passed by keyword instead of by position.
-        kwargs = {**kwargs, "where": _translate_filter(stored_filters)}
+        kwargs = {**kwargs, "where": settings.translate_keys(stored_filters)}
     loaded = original(*args, **kwargs)
     table = Records(loaded)
     table.attrs = loaded.attrs
@@ -336,16 +335,6 @@ def load(original: Any, *args: Any, **kwargs: Any) -> Any:
         # The value "none" also selects the rows in which the column is empty.
         table = table[column.isin(wanted) | (column.isna() & ("none" in wanted))]
     return table.reset_index(drop=True) if derived_filters else table
-
-
-def _translate_filter(where: Settings) -> dict[str, Any]:
-    """Return a filter of `load` with the column names and values that the results store."""
-    translated = settings.translate_keys(where)
-    # `SPELLINGS` has the values that are stored under another name, by key. For example,
-    # task.name=regression is stored as "numbers".
-    for key in translated.keys() & SPELLINGS:
-        translated[key] = [SPELLINGS[key].get(name, name) for name in _as_list(translated[key])]
-    return translated
 
 
 def _as_list(value: Any) -> list[Any]:
