@@ -160,12 +160,8 @@ def _needs_separate_clients(workers: Workers, step: Step) -> bool:
 
 
 def _has_aggregate(run: RunConfig, step: Step) -> bool:
-    """Return whether a round has sampled any client, or adds noise even without one."""
-    if len(step.cohort.ids):
-        return True
-    # Transforms are the privacy, compression and attack components. One that adds noise in an empty
-    # round, as differential privacy does, has the flag `_covers_message`.
-    return any(transform._covers_message for transform in transforms(run))
+    """Return whether a round has sampled any client, or adds privacy noise even without one."""
+    return len(step.cohort.ids) > 0 or run.privacy is not None
 
 
 def _peers_may_differ(run: RunConfig) -> bool:

@@ -34,9 +34,6 @@ class UpdateTransform(Part):
     Every stage does nothing by default. Subclasses offer their users simpler hooks on one vector.
     """
 
-    _covers_message: ClassVar[bool] = False
-    """Whether the transform must act on everything that clients send. This holds for differential
-    privacy, which must add its noise even in a round without active clients."""
     _per_receiver: ClassVar[bool] = False
     """Whether the transform can give different aggregates to receivers that have equal mixing
     weights, so that the engine cannot compute one aggregate for all of them."""

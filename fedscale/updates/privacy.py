@@ -66,9 +66,6 @@ class Privacy(UpdateTransform):
 
     slot: ClassVar[str] = "privacy"  # the prefix of the settings, as in `privacy.clip`
     columns: ClassVar[tuple[str, ...]] = ("privacy_epsilon",)  # the columns added to the results
-    # The first flag tells the engine that privacy must act on everything that clients send. The
-    # second says that the tensors may stay on a GPU while it does so.
-    _covers_message: ClassVar[bool] = True
     _supports_gpu: ClassVar[bool] = True
     _is_sample_level: ClassVar[bool] = False
     """Whether local training uses DP-SGD, which protects single samples instead of clients."""

@@ -170,8 +170,8 @@ def check_upload(run: RunSettings, keys: Iterable[Any], tensor_names: list[str])
             run has not started yet.
     """
     for transform in transforms(run):
-        # Some transforms, such as privacy, must act on everything that a client sends.
-        if transform._covers_message and (other_keys := [key for key in keys if key != "model"]):
+        # Privacy must act on everything that a client sends.
+        if transform is run.privacy and (other_keys := [key for key in keys if key != "model"]):
             raise ConfigError(
                 f"{transform.as_setting}: the update's {other_keys[0]!r} would leave the clients "
                 'unprotected; remove the privacy settings, or upload only "model" and record '

@@ -15,7 +15,6 @@ from fedscale.engine.errors import error_context
 from fedscale.engine.rows import StageReport
 from fedscale.records.state import Block
 from fedscale.steps.step import Step
-from fedscale.updates._transform import transforms
 
 RECENT_MESSAGES = 4
 """The number of earlier clients whose messages are searched for a duplicate of a new message."""
@@ -73,14 +72,13 @@ def _refuse_if_cohort_is_secret(runner: AlgorithmRunner) -> None:
 
     The hook sees the IDs of the sampled clients, and could leak them through such a change.
     """
-    for transform in transforms(runner.run):
-        is_privacy = transform._covers_message  # No other transform has this flag.
-        # In central privacy, the server adds the noise to the average of the updates. In local
-        # privacy, each client adds its own, so the transform does not need that average.
-        if is_privacy and transform._needs_average(runner.run):
-            raise runner.hooks.error(
-                "broadcast",
-                "the server changed, which could reveal the sampled clients that "
-                f"{transform.as_setting} keeps secret; leave the server as it is, or set "
-                "privacy.mode=local",
-            )
+    privacy = runner.run.privacy
+    # In central privacy, the server adds the noise to the average of the updates. In local
+    # privacy, each client adds its own, so the mechanism does not need that average.
+    if privacy is not None and privacy._needs_average(runner.run):
+        raise runner.hooks.error(
+            "broadcast",
+            "the server changed, which could reveal the sampled clients that "
+            f"{privacy.as_setting} keeps secret; leave the server as it is, or set "
+            "privacy.mode=local",
+        )

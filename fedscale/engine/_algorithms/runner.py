@@ -108,10 +108,8 @@ class AlgorithmRunner:
         # run has any, each update must pass `check_transforms`.
         self.has_transforms = bool(transforms(run))
         # Under privacy, a client always sends its whole model, because its choice of tensors could
-        # reveal its data. Privacy is the only transform that has the flag `_covers_message`.
-        self.protects_whole_message = any(
-            transform._covers_message for transform in transforms(run)
-        )
+        # reveal its data.
+        self.protects_whole_message = run.privacy is not None
         # This lists the run's aggregation rule, unless it is the weighted mean, and any server
         # optimizer. A custom `aggregate` must call `super().aggregate()` if the list is not empty.
         self.components_needing_super = conflicts.default_aggregation(run)
