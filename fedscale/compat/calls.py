@@ -307,6 +307,7 @@ def run_command(original: Any, command: Any, arguments: Sequence[str] | None = N
 def load(original: Any, *args: Any, **kwargs: Any) -> Any:
     """Call `fedscale.load`, letting filters and the returned table use older column names."""
     from fedscale.compat.frames import Records
+    from fedscale.records._frames import as_list
 
     # `where` maps column names to the accepted values. It is `load`'s third positional argument.
     where = kwargs.get("where") or (args[2] if len(args) > 2 else None) or {}
@@ -331,14 +332,10 @@ def load(original: Any, *args: Any, **kwargs: Any) -> Any:
     # current ones when it is read.
     for key, value in derived_filters.items():
         column = table[key]
-        wanted = _as_list(value)
+        wanted = as_list(value)
         # The value "none" also selects the rows in which the column is empty.
         table = table[column.isin(wanted) | (column.isna() & ("none" in wanted))]
     return table.reset_index(drop=True) if derived_filters else table
-
-
-def _as_list(value: Any) -> list[Any]:
-    return list(value) if isinstance(value, list | tuple | set) else [value]
 
 
 def conductance(original: Any, A: Any, order: Any = "auto", method: str = "auto") -> float:
