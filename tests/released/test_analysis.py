@@ -1,4 +1,4 @@
-"""A program of release 0.11 reuses its stored runs, and its tables keep their rows and columns."""
+"""Programs of earlier releases reuse their stored runs, and their tables keep their values."""
 
 import pandas as pd
 import pytest
@@ -6,9 +6,10 @@ from record_release import analysis_tables
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("version", ["b1f9b944", "d6ddcbca"])
 @pytest.mark.usefixtures("without_ray", "without_figures")
-def test_tables_have_the_recorded_rows_and_columns(unpack_release, monkeypatch, capsys):
-    release = unpack_release("b1f9b944")
+def test_tables_have_the_recorded_rows_and_columns(version, unpack_release, monkeypatch, capsys):
+    release = unpack_release(version)
     if not release.same_ids:
         pytest.skip("the fixtures were recorded with another Python version")
     monkeypatch.chdir(release.folder)

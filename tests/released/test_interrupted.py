@@ -28,6 +28,7 @@ VERSIONS = (
     "d17800a2",
     "a3e8e23f",
     "b1f9b944",
+    "d6ddcbca",
 )
 FOLDER = "results/interrupted"
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore:Field name")
@@ -156,6 +157,7 @@ def recorded_rounding(release, monkeypatch):
         ("d17800a2", "two-objectives"),
         ("a3e8e23f", "private-folds"),
         ("b1f9b944", "search"),
+        ("d6ddcbca", "log-range"),
     ],
     indirect=["release"],
 )
