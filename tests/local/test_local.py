@@ -1,9 +1,10 @@
 """Compare every local update with its paper's algorithm, written as a loop over clients.
 
-The reference has its own model, gradients and averaging. It takes only the initial parameters, the
-partition, the mixing weights and the cohorts from fedscale.
+The reference has its own model, gradients, mixing weights and averaging. It takes only the initial
+parameters, the partition and the cohorts from fedscale.
 """
 
+import networkx as nx
 import numpy as np
 import pytest
 import torch
@@ -27,6 +28,23 @@ SMALL = {
     "precision": "float32",
 }
 LR, STEPS = SMALL["local.lr"], SMALL["local.epochs"]
+
+
+class Tree(fedscale.Graph):
+    def draw(self, clients, rng):
+        return nx.Graph([(0, 1), (1, 2), (1, 3), (3, 4)])
+
+
+METROPOLIS = np.array(
+    [
+        [3 / 4, 1 / 4, 0, 0, 0],
+        [1 / 4, 1 / 4, 1 / 4, 1 / 4, 0],
+        [0, 1 / 4, 3 / 4, 0, 0],
+        [0, 1 / 4, 0, 5 / 12, 1 / 3],
+        [0, 0, 0, 1 / 3, 2 / 3],
+    ]
+)
+"""The mixing weights of `Tree`. An edge has the weight 1 / (1 + the larger degree of its ends)."""
 
 
 class Reference:
@@ -129,7 +147,7 @@ def tracking(r):
     """x ← W (x − η Σ d), d ← W (d + new mean gradient − old one)."""
     x, d = [r.start] * len(r.rows), [torch.zeros_like(r.start)] * len(r.rows)
     local = list(d)
-    for step in r.steps:
+    for _ in r.steps:
         new, tracked = [], []
         for u in range(len(x)):
             y = r.descend(u, x[u], lambda g, p, u=u, d=d: g - local[u] + d[u])
@@ -137,13 +155,13 @@ def tracking(r):
             tracked.append(d[u] + mean - local[u])
             local[u] = mean
             new.append(y)
-        x = [average(new, row) for row in step.weights]
-        d = [average(tracked, row) for row in step.weights]
+        x = [average(new, row) for row in METROPOLIS]
+        d = [average(tracked, row) for row in METROPOLIS]
     return x
 
 
 def test_scaffold_without_a_server_is_gradient_tracking():
-    assert_follows("tracking", tracking, **{"graph.name": "ring"})
+    assert_follows("tracking", tracking, graph=Tree(resample=False))
 
 
 def feddyn(r, alpha=0.3):
@@ -167,17 +185,18 @@ def test_feddyn(share):
 
 def d2(r):
     x, before = [r.start] * len(r.rows), None
-    for step in r.steps:
+    lazy = (np.eye(len(x)) + METROPOLIS) / 2  # D² needs all eigenvalues to exceed −1/3.
+    for _ in r.steps:
         new = [r.descend(u, x[u]) for u in range(len(x))]
         sent = (
             new if before is None else [a + b - c for a, b, c in zip(x, new, before, strict=True)]
         )
-        x, before = [average(sent, row) for row in step.weights], new
+        x, before = [average(sent, row) for row in lazy], new
     return x
 
 
 def test_d2():
-    assert_follows("d2", d2, **{"graph.name": "ring"})
+    assert_follows("d2", d2, graph=Tree(resample=False))
 
 
 def test_ditto_evaluates_personal_models():

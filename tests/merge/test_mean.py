@@ -1,3 +1,5 @@
+"""The weighted mean, as a server accumulates it and as gossip clients mix it."""
+
 import networkx as nx
 import numpy as np
 import pytest
@@ -6,7 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fedscale.graphs import mixing, topology
-from fedscale.payload import mean_merge
+from fedscale.merge.mean import SEQUENTIAL_SUM, Mean
+from fedscale.payload import Payload, mean_merge
+from tests.support import tabular
+from tests.support.tiny_run import finish
 
 
 @given(st.integers(1, 8), st.lists(st.integers(0, 4), max_size=3), st.integers(0, 1000))
@@ -66,3 +71,45 @@ def test_invalid_weights_and_values_are_rejected():
         received[2, 1] = bad
         with pytest.raises(ValueError, match="client 2 is not finite"):
             mean_merge(np.eye(3), received)
+
+
+@pytest.mark.parametrize("exact", [False, True])
+@pytest.mark.parametrize("chunk_size", [3, SEQUENTIAL_SUM, SEQUENTIAL_SUM + 1])
+def test_a_server_adds_every_chunk_of_every_worker(chunk_size, exact):
+    workers, chunks = 2, 3
+    rng = np.random.default_rng(0)
+    models = rng.normal(size=(workers, chunks, chunk_size, 4, 2)).astype(np.float32)
+    weights = rng.random((workers, chunks, chunk_size))
+    weights /= weights.sum()
+
+    sums = [{} for _ in range(workers)]
+    for worker, chunk in np.ndindex(workers, chunks):
+        payload = Payload(w=torch.from_numpy(models[worker, chunk]))
+        Mean._accumulate(sums[worker], payload, weights[worker, chunk], exact)
+
+    expected = np.average(models.reshape(-1, 4, 2), axis=0, weights=weights.ravel())
+    np.testing.assert_allclose(Mean._total(sums)["w"], expected[None], atol=1e-6)
+
+
+def test_the_mean_of_a_large_cohort_is_that_of_two_clients_with_the_same_samples():
+    """With one full-batch step, FedAvg is gradient descent, however the samples are divided."""
+    keys = {"rounds": 1, "local.epochs": 1, "data.partition": "iid", "regime.participation": 1}
+
+    def global_weight(clients):
+        run = tabular.config("fedavg", clients, 1100 // clients, **keys)
+        return finish(tabular.start(run)).payload()["head.weight"][0]
+
+    np.testing.assert_allclose(global_weight(1100), global_weight(2), atol=1e-6)
+
+
+@pytest.mark.parametrize("shape", [(5,), (3, 1024)], ids=["one piece", "three pieces"])
+@pytest.mark.parametrize(
+    "weights",
+    [[[0.2, 0.3, 0.5]], [[0, 0.25, 0.75], [1, 0, 0]]],
+    ids=["one receiver", "unequal degrees"],
+)
+def test_both_ways_of_mixing_give_the_matrix_product(weights, shape):
+    weights, received = torch.tensor(weights, dtype=torch.float64), torch.randn(3, *shape)
+    expected = np.tensordot(weights.numpy(), received.numpy(), 1)
+    np.testing.assert_allclose(Mean._mix("w", weights, received), expected, atol=1e-6)
+    np.testing.assert_allclose(Mean._mix_rows(weights, received), expected, atol=1e-6)

@@ -150,3 +150,10 @@ def test_a_single_client_is_a_legal_run():
 def test_bad_settings_are_refused_before_anything_starts(key, value, message):
     with pytest.raises(ConfigError, match=f"^{message}"):
         stream({key: value})
+
+
+def test_lazy_gossip_halves_the_weights_of_the_neighbours():
+    run = preset("dpsgd", "offline", {"data.clients": 6, "graph.name": "ring", "regime.lazy": True})
+    weights = next(steps.steps(run, {}, 1)).weights
+    np.testing.assert_allclose(np.diagonal(weights), 2 / 3)
+    np.testing.assert_allclose(np.sort(weights), [[0, 0, 0, 1 / 6, 1 / 6, 2 / 3]] * 6)

@@ -228,19 +228,32 @@ def test_links_fail_within_clusters_and_across():
         assert not all(same)
 
 
-@pytest.mark.slow_except("stc")
-@pytest.mark.parametrize("method", ["stc", "cstc"])
-def test_half_of_the_links_fail_while_devices_train_and_none_across(method):
-    run = fs.preset(method, "offline", rounds=60)
-    actual = list(steps.steps(run, {"cluster": np.zeros(10, dtype=int)}, 1))
-    full = run.graph.network(run).number_of_edges()
-    links = {
-        phase: [np.count_nonzero(np.triu(s.weights, 1)) for s in actual if s.phase == phase]
-        for phase in ("intra", "inter")
-    }
-    assert set(links["inter"]) == {full}
-    # 180 instances: the standard deviation of the mean's share is below 0.01.
-    assert np.mean(links["intra"]) / full == pytest.approx(0.5, abs=0.05)
+def links(step):
+    return {(int(u), int(v)) for u, v in np.argwhere(np.triu(step.weights, 1))}
+
+
+@pytest.mark.parametrize(
+    ("method", "link_drop", "share_in_training"),
+    [("stc", 0, 0.5), ("cstc", 0, 0.5), ("ssdfl", 0.3, 0.7)],
+)
+def test_training_uses_a_share_of_the_links_within_clusters_and_none_across(
+    method, link_drop, share_in_training
+):
+    run = fs.preset(method, "offline", {"rounds": 60, "graph.link_drop": link_drop})
+    cluster = np.arange(run.data.clients) % 2
+    all_links = {tuple(sorted(edge)) for edge in run.graph.network(run).edges}
+    within = {(u, v) for u, v in all_links if cluster[u] == cluster[v]}
+    assert within and within != all_links
+
+    planned = list(steps.steps(run, {"cluster": cluster}, 1))
+    in_training = [links(step) for step in planned if step.train]
+    assert set().union(*in_training) == within
+    mean_count = np.mean([len(used) for used in in_training])
+    assert mean_count / len(within) == pytest.approx(share_in_training, abs=0.05)
+
+    in_gossip = [links(step) for step in planned if not step.train]
+    assert set().union(*in_gossip) == all_links
+    assert all(used == all_links for used in in_gossip) == (link_drop == 0)
 
 
 def test_resumed_steps_match_an_uninterrupted_run():

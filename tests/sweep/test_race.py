@@ -135,7 +135,7 @@ def test_the_effective_rate_and_one_minus_momentum_are_log_uniform(tmp_path):
     assert "local.lr" in selections(plan)[0].at_edge
 
 
-@pytest.mark.slow_except("1-0-1.25")
+@pytest.mark.slow_except("1-0-1.25", "-1-0-1.25")
 @pytest.mark.parametrize("steps, factor", [(0, 1.25), (5, 1)])
 @pytest.mark.parametrize("sign", [1, -1])
 def test_the_best_stable_finalist_wins(tmp_path, monkeypatch, steps, factor, sign):
