@@ -169,12 +169,11 @@ def _neighbourhood_of(context: RunContext, step: Step, exchange: Exchange, devic
     # attribute `payload`, so `neighbourhood.payload` is always the state after training.
     clients = context.view(np.asarray(exchange.receivers), after, step)
 
-    # Some custom components are correct only if they see all clients at once. If `chunked` is true,
-    # `call_hook` watches for signs of that, and then makes the run repeat the work with all
-    # clients. `view` has set the flag if these are only some of the worker's clients. It must also
-    # be set for a server, which is a single receiver, and if some clients are not senders.
+    # A hook also sees only some of the clients on a server, which is a single receiver, and if some
+    # clients are not senders.
     on_server = exchange.means is not None
-    clients.chunked |= on_server or len(senders) < context.run.data.clients
+    lacks_senders = len(senders) < context.run.data.clients
+    clients.chunked = clients.chunked or on_server or lacks_senders
 
     received = blocks.views(exchange.received, device, len(senders))
     # `Near` is a subclass of `Clients`. It gets all fields of `clients`, and adds the messages.
@@ -276,9 +275,6 @@ def _combine(neighbourhood: Near, means: Payload) -> Payload:
     if run.local is not None and overrides_hook(run.local, "receive"):
         merged |= call_hook(run.local, "receive", neighbourhood, merged)
     if run.server is not None and step.train:
-        # The server optimizer works on the aggregate alone, so it cannot need all clients at once.
-        # Clearing `chunked` keeps `call_hook` from checking for that.
-        neighbourhood.chunked = False
         merged |= call_hook(run.server, "apply", neighbourhood, neighbourhood.before, merged)
     return merged
 

@@ -99,6 +99,8 @@ def undeclared_parts(part: Part, method: str, clients: Clients) -> list[Part]:
     """
     if not clients.chunked:  # The group already has all of the worker's clients.
         return []
+    if part.slot == "server" and method == "apply":  # This hook reads only the aggregate.
+        return []
     involved = [part, clients.run.optimizer] if method == "train" else [part]
     # `origin` says where a custom component was loaded from, and is None for a built-in one.
     return [
