@@ -17,6 +17,8 @@ from typing import NamedTuple
 
 from fedscale.data.custom._layout import (
     Assignment,
+    Doubt,
+    OuterFolders,
 )
 from fedscale.data.custom._sample_paths import ParsedFile, SamplePath
 from fedscale.data.custom._split_names import whole_split
@@ -163,17 +165,17 @@ def with_doubts(
 
     A guess never has the level `INNER`, which only the user can choose.
     """
-    # The dataset cache keeps two readings of the same files apart.
-    guess = replace(guess, two_readings=reading.two_readings)
     has_outer_clients = reading.client_level == OUTER
     has_uncertain_clients = has_outer_clients and (reading.two_readings or reading.disputed)
     if not has_uncertain_clients:
-        return replace(guess, doubt=_doubtful_classes(training_counts, has_outer_clients))
+        doubt = _doubt_about_classes(training_counts, has_outer_clients)
+        outer_folders = OuterFolders(role_depends_on_run=reading.two_readings)
+        return replace(guess, doubt=doubt, outer_folders=outer_folders)
 
     inner_names = _folder_names(training_counts, 1)
     outer = join_first(_folder_names(training_counts, 0), 4)
     inner = join_first(inner_names, 4)
-    warning = f"the folders {outer} are read as clients, and {inner} as classes"
+    doubt = Doubt(f"the folders {outer} are read as clients, and {inner} as classes")
     error = ""
     # In cat/train/clip_1/, for example, the supposed classes look like recordings of a class.
     if reading.disputed and all(map(_RECORDING.fullmatch, inner_names)):
@@ -182,12 +184,16 @@ def with_doubts(
             "data.client=1 if the outer folders are clients or domains, data.client=2 if the inner "
             "ones are, or data.client=none if the outer ones are classes and there are no clients"
         )
-    # The error is raised later, unless the run asks for natural clients.
-    return replace(guess, doubt=warning, unclear=error)
+    outer_folders = OuterFolders(
+        role_depends_on_run=reading.two_readings, error_without_natural_clients=error
+    )
+    return replace(guess, doubt=doubt, outer_folders=outer_folders)
 
 
-def _doubtful_classes(training_counts: Counter[SamplePath], has_outer_clients: bool) -> str:
-    """Return a warning if most files lie in several folders below their classes, or else ""."""
+def _doubt_about_classes(
+    training_counts: Counter[SamplePath], has_outer_clients: bool
+) -> Doubt | None:
+    """Return a doubt if most files lie in several folders below their classes."""
     # A path's `folders` start with the client in CLIENT/CLASS/ and in clients/CLIENT/CLASS/, so
     # the class comes second. In any other layout, it comes first.
     starts_with_client = has_outer_clients or all(path.in_clients for path in training_counts)
@@ -197,7 +203,7 @@ def _doubtful_classes(training_counts: Counter[SamplePath], has_outer_clients: b
     )
     subfolder_names = _folder_names(training_counts, class_index + 1)
     if 2 * num_deeper_files <= training_counts.total() or len(subfolder_names) < 2:
-        return ""
+        return None
     classes = join_first(_folder_names(training_counts, class_index), 4)
     subfolders = join_first(subfolder_names, 4)
-    return f"the folders {classes} are read as classes, although they contain {subfolders}"
+    return Doubt(f"the folders {classes} are read as classes, although they contain {subfolders}")

@@ -18,6 +18,7 @@ from fedscale.data.custom._layout import (
     CLIENT,
     SPLIT,
     Assignment,
+    Doubt,
     Entry,
     LayoutError,
     literal,
@@ -61,7 +62,7 @@ def guess_tables(files: Sequence[File]) -> Assignment:
         )
     # The files that name no split are the training set.
     entries = [entry._replace(split=entry.split or TRAINS[0]) for entry in entries]
-    guess = Assignment(entries, doubt=_doubtful_tables(entries, has_training_split))
+    guess = Assignment(entries, doubt=_doubt_about_tables(entries, has_training_split))
     clients = {entry.client for entry in entries if entry.split in TRAINS}
     return guess if len(clients) > 1 else without_clients(guess)
 
@@ -100,8 +101,8 @@ def _table_entry(file: File) -> Entry:
     return Entry(file, split, client, label="", pattern="/".join(pattern_parts))
 
 
-def _doubtful_tables(entries: Sequence[Entry], has_training_split: bool) -> str:
-    """Return a warning about the files whose split may have been misread, or "" if there are none.
+def _doubt_about_tables(entries: Sequence[Entry], has_training_split: bool) -> Doubt | None:
+    """Return a doubt that names the files whose split may have been misread, if there are any.
 
     For example, val_thorens.csv is read as validation data, but Val Thorens may be a client.
     `has_training_split` says whether the path of any file names the training split.
@@ -112,7 +113,7 @@ def _doubtful_tables(entries: Sequence[Entry], has_training_split: bool) -> str:
         for entry in entries
         if not _is_split_credible(entry, has_training_split, training_clients)
     ]
-    return join_first(doubtful)
+    return Doubt(join_first(doubtful)) if doubtful else None
 
 
 def _is_split_credible(entry: Entry, has_training_split: bool, training_clients: set[str]) -> bool:

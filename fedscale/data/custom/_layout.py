@@ -62,6 +62,32 @@ class Entry(NamedTuple):
     group: str = ""
 
 
+class Doubt(NamedTuple):
+    """A sign that the guessed roles of the files may be wrong."""
+
+    reason: str
+    """A clause for the warning, such as "the folders A are read as clients, and B as classes"."""
+    is_about_file_names: bool = False
+    """Whether the files' own names seem to state splits, as in cat/test_1.png."""
+
+
+@dataclass(frozen=True)
+class OuterFolders:
+    """How a run treats the folder A of the path A/B/1.png, if A may be a client or a class.
+
+    That depends on whether the run asks for natural clients: those that the dataset itself defines,
+    as opposed to those of a simulated partition.
+    """
+
+    role_depends_on_run: bool = False
+    """Whether A is a client in a run with natural clients, and a class in any other run.
+
+    The dataset is then read and cached separately for the two kinds of run.
+    """
+    error_without_natural_clients: str = ""
+    """The message with which a run without natural clients is refused, or "" to accept that run."""
+
+
 @dataclass(frozen=True)
 class Assignment:
     """The roles of a dataset's files, as stated by `data.layout` or as guessed from their paths."""
@@ -83,28 +109,14 @@ class Assignment:
     """Whether to sort the clients as numbers (2 before 10) if all of their names are numbers."""
     lists: frozenset[str] = frozenset()
     """The paths of files such as train.txt, which only list the samples' splits or labels."""
-
-    # The remaining fields mainly serve a guess that may be wrong. For example, the path A/B/1.png
-    # may mean the class B at the client A, or a subfolder B of the class A. Which is meant can
-    # depend on whether the run asks for natural clients: those that the dataset itself defines, as
-    # opposed to those of a simulated partition.
-    doubt: str = ""
-    """Why the guess may be wrong, as in "the folders A are read as clients, and B as classes"."""
     note: str = ""
-    """The message that tells the user how the files were read.
+    """The message that tells the user how the files were read, including any warning."""
 
-    For a doubtful guess, it has `doubt` and the value of `data.layout` that confirms the guess.
-    """
-    unclear: str = ""
-    """The message of an error, for a guess that is too uncertain for a mere warning.
-
-    The error is raised when a run is configured, unless that run asks for natural clients.
-    """
-    two_readings: bool = False
-    """Whether A is a client in a run with natural clients, and a class in any other run.
-
-    The dataset is then read and cached separately for the two kinds of run.
-    """
+    # Only a guess has the remaining fields.
+    doubt: Doubt | None = None
+    """What the code that made the guess has noticed against it. `review_guess` warns about it."""
+    outer_folders: OuterFolders = OuterFolders()
+    """What a run does if the outer folders may be either clients or classes."""
     client_layouts: tuple[str, ...] = ()
     """Other values of `data.layout` that fit the files and have a {client} field.
 
@@ -149,8 +161,8 @@ class Assignment:
             train.with_notes(self.note),
             layout=self.pattern,
             client_layouts=self.client_layouts,
-            two_readings=self.two_readings,
-            unclear=self.unclear,
+            two_readings=self.outer_folders.role_depends_on_run,
+            unclear=self.outer_folders.error_without_natural_clients,
             client=train.client or self.level,  # A table's client column takes precedence.
             revision=max(train.revision, self.revision),
             files=train.files | self.lists,  # the paths of all files that were read

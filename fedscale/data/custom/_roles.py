@@ -33,6 +33,7 @@ from fedscale.data.custom._layout import (
     LABEL,
     SPLIT,
     Assignment,
+    Doubt,
     Entry,
     Layout,
     LayoutError,
@@ -50,8 +51,6 @@ NO_PATH_LABELS = (
     f"only images, texts and tables take their classes from file names; remove {LABEL} from "
     "data.layout"
 )
-_SPLITS_IN_FILE_NAMES = "the files' names look like splits, but all files are trained on"
-"""The doubt about a guess if the files' own names seem to state splits, as in cat/test_1.png."""
 
 
 def assign_roles(
@@ -117,20 +116,20 @@ def review_guess(guess: Assignment, files: Sequence[File], kind: Kind) -> Assign
     train, _ = guess.splits()
     _refuse_twins(guess, train, files, kind)
 
-    doubts = []
-    if guess.doubt:  # The code that made the guess has reported a doubt of its own.
-        doubts.append(guess.doubt)
-    if doubt := _doubt_about_splits(guess, train, files):
-        doubts.append(doubt)
+    doubts = [doubt for doubt in (guess.doubt, _doubt_about_splits(guess, train, files)) if doubt]
     if not doubts and CLIENT in guess.pattern:
         return guess
 
-    patterns = fitting_layouts(files, kind, in_names=_SPLITS_IN_FILE_NAMES in doubts)
+    names_may_state_splits = any(doubt.is_about_file_names for doubt in doubts)
+    patterns = fitting_layouts(files, kind, in_names=names_may_state_splits)
     other_patterns = [pattern for pattern in patterns if pattern != guess.pattern]
     # If a run later needs clients that the guess has not found, its error suggests these patterns.
     with_clients = tuple(pattern for pattern in other_patterns if CLIENT in pattern)
     guess = replace(guess, client_layouts=with_clients)
-    return _with_warning(guess, doubts, other_patterns) if doubts else guess
+    if not doubts:
+        return guess
+    warned = _with_warning(guess, doubts, other_patterns)
+    return _with_patterns_in_error(warned, other_patterns)
 
 
 def _refuse_twins(
@@ -147,42 +146,42 @@ def _refuse_twins(
     )
 
 
-def _doubt_about_splits(guess: Assignment, train: Sequence[Entry], files: Sequence[File]) -> str:
-    """Return the first sign that some of the training files `train` are test files, or ""."""
+def _doubt_about_splits(
+    guess: Assignment, train: Sequence[Entry], files: Sequence[File]
+) -> Doubt | None:
+    """Return the first sign that some of the training files `train` are test files, if any."""
     if warning := _split_words_warning(train):
-        return warning
+        return Doubt(warning)
     # The rest of a path matters only if the guess trains on several files without finding splits.
     if SPLIT in guess.pattern or len(files) <= 1:
-        return ""
+        return None
     if folders := _folders_like_splits(train):
-        return f"the folders {join_first(folders)} look like splits, but all are trained on"
+        return Doubt(f"the folders {join_first(folders)} look like splits, but all are trained on")
     if _file_names_show_splits(train):
-        return _SPLITS_IN_FILE_NAMES
-    return ""
+        reason = "the files' names look like splits, but all files are trained on"
+        return Doubt(reason, is_about_file_names=True)
+    return None
 
 
 def _with_warning(
-    guess: Assignment, doubts: Sequence[str], other_patterns: Sequence[str]
+    guess: Assignment, doubts: Sequence[Doubt], other_patterns: Sequence[str]
 ) -> Assignment:
     """Add a warning (`note`) that states the doubts about a guess and offers other patterns."""
-    reasons = ", and ".join(doubts)
+    reasons = ", and ".join(doubt.reason for doubt in doubts)
     note = f"{reasons}; {as_settings([guess.pattern])} confirms this"
     if other_patterns:
         note += f", and the files also fit {as_settings(other_patterns)}"
-    return _with_patterns_in_error(replace(guess, note=note), other_patterns)
+    return replace(guess, note=note)
 
 
 def _with_patterns_in_error(guess: Assignment, other_patterns: Sequence[str]) -> Assignment:
-    """Offer the guessed pattern and `other_patterns` in the guess's deferred error, if it has one.
-
-    In north/cat/1.png, the folder north may be a client or a class. If the guess cannot tell,
-    `guess.unclear` holds an error message. That error is raised later, unless the run settles the
-    question by asking for the dataset's own (natural) clients.
-    """
-    if not guess.unclear:
+    """Offer the guessed and the other patterns in the error about the outer folders, if any."""
+    error = guess.outer_folders.error_without_natural_clients
+    if not error:
         return guess
-    patterns = as_settings([guess.pattern, *other_patterns])
-    return replace(guess, unclear=f"{guess.unclear}, or set {patterns}")
+    error += f", or set {as_settings([guess.pattern, *other_patterns])}"
+    outer_folders = replace(guess.outer_folders, error_without_natural_clients=error)
+    return replace(guess, outer_folders=outer_folders)
 
 
 def _split_words_warning(train: Sequence[Entry]) -> str:
