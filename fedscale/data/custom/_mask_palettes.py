@@ -47,11 +47,10 @@ def _resolve_palettes(
     """
     usage = _palette_usage(masks, palettes)
     if _states_colours(encoding, usage):
-        return _apply_palettes(masks, palettes, np.int32), False
+        return _as_colours(masks, palettes), False
 
     if not encoding.classes and _is_white_on_black([masks[n] for n in palettes], usage):
-        bits = _apply_palettes(masks, palettes, bool)
-        return bits, not _indices_equal_bits(usage.colour_of_index)
+        return _as_bits(masks, palettes), not _indices_equal_bits(usage.colour_of_index)
 
     # The pixels remain indices, so each index must have the same colour in all masks.
     if usage.conflicting:
@@ -128,15 +127,21 @@ def _is_white_on_black(masks: Sequence[Mask], usage: _PaletteUsage) -> bool:
     return True
 
 
-def _apply_palettes(masks: list[Mask], palettes: Palettes, dtype: type) -> list[Mask]:
-    """Return the masks with colours in place of their palette indices.
-
-    With the `dtype` bool, black becomes False and white True.
-    """
+def _as_colours(masks: list[Mask], palettes: Palettes) -> list[Mask]:
+    """Return the masks with colours in place of their palette indices."""
     converted = list(masks)
     for position, palette in palettes.items():
-        colours = np.array(palette, dtype)[masks[position].pixels]
+        colours = np.array(palette, np.int32)[masks[position].pixels]
         converted[position] = replace(masks[position], pixels=colours)
+    return converted
+
+
+def _as_bits(masks: list[Mask], palettes: Palettes) -> list[Mask]:
+    """Return the masks with bits, which are True for white, in place of their palette indices."""
+    converted = list(masks)
+    for position, palette in palettes.items():
+        colours = np.array(palette, np.int32)[masks[position].pixels]
+        converted[position] = replace(masks[position], pixels=colours > _BLACK)
     return converted
 
 

@@ -262,9 +262,16 @@ class UserData:
         # cover both splits, with the training rows first.
         samples = items.train if train else items.test
         train_count = len(items.train)
-        # Given a slice instead of indices, `at` takes views of these arrays.
-        rows: Any = slice(train_count) if train else slice(train_count, None)
-        return replace(self._combined().at(rows), images=(samples,), rows=None)
+        rows = slice(train_count) if train else slice(train_count, None)
+        return Split(
+            images=(samples,),
+            labels=self.labels[rows],
+            domains=np.zeros(len(samples), np.int64),
+            clients=None if self.clients is None else self.clients[rows],
+            targets=None if self.targets is None else self.targets[rows],
+            _groups=None if self._groups is None else self._groups[rows],
+            _identities=None if self._identities is None else self._identities[rows],
+        )
 
     def _select_from_both_splits(self, is_selected: np.ndarray) -> Split:
         """Return the training and test samples in the (N,) mask `is_selected` as one split."""

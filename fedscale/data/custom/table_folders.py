@@ -253,7 +253,7 @@ def _read_shards(
             table, file_notes = read(shard)
             # Only a training file must have the column that `client` names.
             columns.check_client(table.column_names, client)
-            training_has_labels = not _no_labels_message(table, label, client)
+            training_has_labels = _has_labels(table, label, client)
         except BadDataError as error:
             raise BadDataError(f"{shard.file.name}: {error}") from None
         accept(shard, table, file_notes)
@@ -262,9 +262,9 @@ def _read_shards(
     for shard in test_shards:
         try:
             table, file_notes = read(shard)
-            if message := _no_labels_message(table, label, client):
-                if training_has_labels:
-                    raise BadDataError(message)
+            if training_has_labels:
+                _require_labels(table, label, client)
+            elif not _has_labels(table, label, client):
                 _check_has_columns(test=table, train=usable[0].rows, client=client)
         except BadDataError as error:
             # The note omits the error's remedy, which follows a semicolon.
@@ -298,14 +298,21 @@ def _with_common_spelling(table: pa.Table, spellings: dict[str, str]) -> pa.Tabl
     return table.rename_columns(names).replace_schema_metadata(table.schema.metadata)
 
 
-def _no_labels_message(table: pa.Table, label: str, client: str) -> str:
-    """Return "" for a table with labels, and an error message for a table of unlabelled texts.
+def _has_labels(table: pa.Table, label: str, client: str) -> bool:
+    """Return True for a table with labels, and False for a table of unlabelled texts.
 
     Raises:
         BadDataError: the table has neither labels nor texts.
     """
-    _, _, message = columns.find_optional_label(table, label, client)
-    return message
+    _, _, no_labels_message = columns.find_optional_label(table, label, client)
+    return not no_labels_message
+
+
+def _require_labels(table: pa.Table, label: str, client: str) -> None:
+    """Raise `BadDataError` if a table has no labels, even if it holds texts."""
+    _, _, no_labels_message = columns.find_optional_label(table, label, client)
+    if no_labels_message:
+        raise BadDataError(no_labels_message)
 
 
 def _check_has_columns(test: pa.Table, train: pa.Table, client: str) -> None:
