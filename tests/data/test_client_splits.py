@@ -5,6 +5,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.config import ConfigError
+from fedscale.data import partitioning
 from fedscale.data.catalogue import Split
 from fedscale.data.partitioning import Partition, hold_out_rows
 from fedscale.data.show import PartitionSummary
@@ -25,7 +26,9 @@ def images(split, rows):
     return next(split.groups(rows))[1]
 
 
-def test_each_client_holds_out_its_share_and_keeps_a_sample():
+@pytest.mark.parametrize("chunk", [4, 1000])
+def test_each_client_holds_out_its_share_and_keeps_a_sample(chunk, monkeypatch):
+    monkeypatch.setattr(partitioning, "_CHUNK", chunk)
     sizes = np.array([0, 1, 2, 3, 10, 100, 0])
     parts = Partition.from_sizes(np.arange(sizes.sum()), sizes)
     for fraction, expected in ((0.25, [0, 0, 1, 1, 3, 25, 0]), (0.99, [0, 0, 1, 2, 9, 99, 0])):

@@ -65,6 +65,24 @@ def test_rows_that_became_shared_are_not_restored(population):
     assert values(saved, "control") == [2] * CLIENTS
 
 
+def test_the_best_round_keeps_its_shards_when_the_checkpoint_is_rewritten(population):
+    population.set("model", 1)
+    best = population.save(is_best=True)
+    population.set("model", 2)
+    latest = population.save()
+    assert latest.shards.rows.keys().isdisjoint(best.shards.rows)
+    assert values(latest, "model") == [2] * CLIENTS
+    assert values(latest.result(), "model") == [1] * CLIENTS
+
+
+@pytest.mark.parametrize("largest", [255, 256, 70_000])
+def test_sample_counts_in_a_shard_keep_their_values(population, largest):
+    counts = np.linspace(0, largest, CLIENTS * 100).astype(np.int64).reshape(CLIENTS, 100)
+    saved = population.save({"labels": counts})
+    assert saved.shards.facts
+    np.testing.assert_array_equal(saved.facts["labels"], counts)
+
+
 def test_recorded_rounds_are_replayed_after_the_workers_lose_their_state():
     run = tabular.start(tabular.config("scaffold"))
     run.advance()

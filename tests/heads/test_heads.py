@@ -11,7 +11,9 @@ from fedscale.data import catalogue
 from fedscale.engine import blocks
 from fedscale.engine.errors import ClientFailedError
 from fedscale.graphs import mixing
+from fedscale.heads.sums import _denoise
 from fedscale.local.fedprox import FedProx
+from fedscale.local.statistics import pack_symmetric, unpack_symmetric
 from tests.engine.test_methods import config, finish, run
 
 GRAM = "sent.stats.gram"
@@ -33,6 +35,27 @@ def test_server_head_matches_pooled_ridge():
     )
     weight = c.head.deploy(clients)["head.weight"][0]
     np.testing.assert_allclose(weight, expected, rtol=1e-3, atol=1e-4)
+
+
+def test_a_client_solves_the_same_head_alone_as_among_all_clients():
+    """λ is large, so the head depends on whether the mean statistics are scaled to their sums."""
+    c = config("afl", **{"head.lam": 100})
+    result = finish(run(c))
+    context = result.pool.workers[0].context
+    payload = fs.Payload(blocks.tensors(result.payload(), "cpu"))
+    together = c.head.eval_parameters(context.view(np.arange(c.data.clients), payload))
+    alone = c.head.eval_parameters(context.view(np.arange(1), payload.at(slice(1))))
+    np.testing.assert_allclose(alone["head.weight"][0], together["head.weight"][0], rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("eigenvalues", "repaired"), [([-2, 1, 5], [2, 2, 5]), ([0.5, 1, 5], [0.5, 1, 5])]
+)
+def test_a_noisy_gram_matrix_has_no_eigenvalue_below_the_noise_level(eigenvalues, repaired):
+    vectors, _ = np.linalg.qr(np.random.default_rng(0).normal(size=(3, 3)))
+    noisy = torch.from_numpy(vectors @ np.diag(eigenvalues) @ vectors.T)
+    gram = _denoise(fs.Payload(gram=pack_symmetric(noisy)))["gram"]
+    np.testing.assert_allclose(unpack_symmetric(gram), vectors @ np.diag(repaired) @ vectors.T)
 
 
 @pytest.mark.slow

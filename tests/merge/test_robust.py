@@ -7,7 +7,7 @@ import torch
 
 import fedscale as fs
 from fedscale.engine.errors import DivergedError
-from fedscale.merge.robust import bucket_means
+from fedscale.merge.robust import _merge_untrained, bucket_means
 from tests.support.tiny_run import finish
 from tests.updates.support import change, local_updates, models, start, train
 from tests.updates.test_compression import Pull
@@ -47,6 +47,22 @@ def test_bucketing_agrees_with_byzfl(updates):
     np.testing.assert_allclose(ours, byzfl.Bucketing(5)(updates), atol=1e-12)
     one_bucket = change(merge__name="median", merge__bucket_size=12)
     np.testing.assert_allclose(one_bucket[0], updates.mean(0), atol=1e-6)
+
+
+def test_gossip_clients_with_the_same_senders_draw_the_same_buckets():
+    keys = {"graph__name": "complete", "merge__name": "median", "merge__bucket_size": 3}
+    # All weights are exactly 1/8, so the rows of the mixing matrix are equal.
+    trained = models(train("dpsgd", clients=8, rounds=1, **keys))
+    assert np.ptp(trained, axis=0).max() < 1e-6
+
+
+def test_buffers_get_the_median_and_other_state_the_weighted_mean():
+    values = torch.tensor([[1.0], [2.0], [9.0]])
+    entries = fs.Payload({"sent.buffers.variance": values, "sent.control": values})
+    # A discarded sender had the remaining weight.
+    merged = _merge_untrained(entries, torch.tensor([0.5, 0.2, 0.1], dtype=torch.float64))
+    assert merged["sent.buffers.variance"].item() == 2
+    assert merged["sent.control"].item() == pytest.approx((0.5 + 0.4 + 0.9) / 0.8)
 
 
 class Broken(fs.Attack):

@@ -17,7 +17,11 @@ from fedscale.engine.pools import InlinePool
 from fedscale.engine.problems import load_problem
 from fedscale.graphs import mixing
 from fedscale.local import optimizers
+from fedscale.regimes.ssdfl import formation
 from fedscale.regimes.ssdfl.cycles import SDFL
+from fedscale.updates.privacy import count_releases
+from tests.support import tabular
+from tests.support.tiny_run import finish
 
 DEVICES, SIZE = 6, 4
 MU = np.array([0.0, 0.3, 0.0, 0.1, 0.0, 0.0])
@@ -215,6 +219,50 @@ def test_steps_of_a_cycle():
     for s in actual:
         np.testing.assert_allclose(s.weights.sum(0), 1)
         np.testing.assert_allclose(s.weights.sum(1), 1)
+
+
+def test_privacy_accounting_counts_only_the_training_steps_of_an_unfinished_cycle():
+    run = config(cycles=2, tau_a=2, tau_r=3, regime=SDFL)
+    counts = [count_releases(run, step) for step in range(1, 11)]
+    assert counts == [1, 2, 2, 2, 2, 3, 4, 4, 4, 4]
+
+
+def test_lazy_mixing_applies_within_clusters_and_across():
+    run = config(cycles=1)
+    facts = {"cluster": np.array([0, 0, 0, 1, 1, 1])}
+    lazy_steps = steps.steps(run.replace({"regime.lazy": True}), facts, 1)
+    for plain, lazy in zip(steps.steps(run, facts, 1), lazy_steps, strict=True):
+        np.testing.assert_allclose(lazy.weights, (np.eye(DEVICES) + plain.weights) / 2)
+
+
+def test_the_constants_of_the_bounds_are_those_of_the_quadratics():
+    """At θ = 0 the gradient is g = −H c, and a step along it changes it at the rate ‖H g‖ / ‖g‖."""
+    run = config(cycles=1, diagnostics=True)
+    session = RoundOrchestrator(run, problem(), problem().dataset, InlinePool(1, "cpu"))
+    constants = formation.bound_constants(run, finish(session).client_stats)
+
+    model = Quadratic()
+    gradients = -torch.einsum("cij,cj->ci", model.H, model.c)
+    changes = torch.einsum("cij,cj->ci", model.H, gradients)
+    norms = gradients.norm(dim=1)
+    assert constants["B"] == pytest.approx(norms.max().item())
+    np.testing.assert_allclose(constants["gamma"], changes.norm(dim=1) / norms, rtol=1e-5)
+
+
+def test_a_training_step_keeps_each_devices_own_batch_statistics():
+    model = torch.nn.Sequential(
+        torch.nn.BatchNorm1d(tabular.FEATURES, momentum=1.0),
+        torch.nn.Linear(tabular.FEATURES, tabular.CLASSES),
+    )
+    keys = {"rounds": 1, "regime.tau_a": 1, "regime.tau_r": 0, "local.epochs": 1}
+    run = tabular.config("sdfl", 4, backbone=model, **keys)
+    payload = finish(tabular.start(run)).payload()
+    (running_means,) = (payload[name] for name in payload if name.endswith("running_mean"))
+
+    train = load_problem(run).dataset.train
+    partition = run.data.rows(train.labels, train.domains, run.seed)
+    own_means = [next(train.groups(rows))[1].mean(axis=0) for rows in partition]
+    np.testing.assert_allclose(running_means, own_means, atol=1e-6)
 
 
 def test_links_fail_within_clusters_and_across():
