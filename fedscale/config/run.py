@@ -67,9 +67,9 @@ from fedscale.heads.base import Head
 from fedscale.identity.portable import PortableModel
 from fedscale.local.base import Local
 from fedscale.local.optimizers import Optimizer
-from fedscale.merge._prompt_advice import how_to_get_prompts
 from fedscale.merge.base import Merge
 from fedscale.metrics._component import Metric
+from fedscale.models._prompt_advice import how_to_get_prompts
 from fedscale.models.base import Backbone, Prompts
 from fedscale.models.lora import LoRA
 from fedscale.part import Part, overrides_hook

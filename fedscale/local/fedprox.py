@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import ClassVar, Literal
 
 from fedscale.local.base import Local
+from fedscale.models._prompt_advice import how_to_get_prompts
 from fedscale.part import Clients, NotNegative, RunSettings
 from fedscale.payload import Payload
 
@@ -32,9 +33,13 @@ class FedProx(Local):
                 "local.name=train with optimizer.name=mixed, whose proximal term lasts across steps"
             )
         if self.on == "prompts" and run.prompts is None:
+            remedy = how_to_get_prompts(run.backbone)
+            # FedOPAL's closed-form head needs the frozen transformer too.
+            if not run.head.from_statistics:
+                remedy += ", or use local.on=all"
             raise ValueError(
-                f"local.on=prompts: the model {run.backbone.display_name} has no prompts for "
-                "FedProx's proximal term to act on; use local.on=all"
+                f"{run.backbone.as_setting}: this model has no prompts, but the method trains "
+                f"prompts with a proximal term (local.on=prompts); {remedy}"
             )
 
     def search_space(self, run: RunSettings) -> dict[str, object]:

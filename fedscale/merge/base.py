@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import ClassVar, Literal
 
-from fedscale.merge._prompt_advice import how_to_get_prompts
+from fedscale.models._prompt_advice import how_to_get_prompts
 from fedscale.part import Near, Part, RunSettings, Step
 from fedscale.payload import Payload
 

@@ -205,7 +205,7 @@ BAD = {
     "a limit below the start": (["pfpt_dec", "merge.limit=2"], "merge.limit=2", "8"),
     "negative ridge": (["fedopal", "head.lam=-1"], "head.lam=-1", "0"),
     "closed form of a CNN": (["afl", "backbone.name=cnn"], "head.name=ridge", "name=nano"),
-    "prompts of a CNN": (["fedopal", "backbone.name=cnn"], "local.on=prompts", "use local.on=all"),
+    "prompts of a CNN": (["fedopal", "backbone.name=cnn"], "backbone.name=cnn", "transformer"),
     "mixtures without a server": (
         ["fedpft", "regime.name=gossip"],
         "head.name=fedpft",
