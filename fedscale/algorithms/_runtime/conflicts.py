@@ -20,7 +20,7 @@ _UNKNOWN_TENSORS = ["model"]
 
 def check_run(algorithm: Any, run: RunSettings) -> None:
     """Raise a ValueError that names a component with which the algorithm cannot run."""
-    _refuse_first(algorithm, _general_conflicts(run))
+    _refuse_first(algorithm, _general_conflicts(algorithm, run))
     # An algorithm's code may use optional features, such as `fs.To` for a separate message to each
     # receiver. This call raises an error if the run does not support one of them.
     features.check_features(algorithm, run)
@@ -48,7 +48,7 @@ def _refuse_first(algorithm: Part, conflicts: Iterable[str]) -> None:
 # component's `as_setting` is the text that selects it, such as "merge.name=mean".
 
 
-def _general_conflicts(run: RunSettings) -> Iterator[str]:
+def _general_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str]:
     """Yield the conflicts with components that no algorithm can work with."""
     head = run.head  # the model's classifier
     if head.from_statistics:  # It is fitted in closed form.
@@ -64,7 +64,8 @@ def _general_conflicts(run: RunSettings) -> Iterator[str]:
     # capabilities. Only centralized training pools the clients' data.
     regime = run.regime
     if "pooled data" in regime.offers:
-        yield f"{regime.as_setting} has no clients; use regime.name=server or gossip"
+        remedy = features.protocol_remedy(algorithm, ("server", "gossip"))
+        yield f"{regime.as_setting} has no clients; {remedy}"
 
 
 def _local_training_conflicts(run: RunSettings) -> Iterator[str]:
@@ -118,12 +119,11 @@ def _aggregate_conflicts(algorithm: Part, run: RunSettings) -> Iterator[str]:
     regime = run.regime
     # `_delivers_updates` says whether the protocol passes new updates to each aggregation.
     if not regime._delivers_updates(run):
-        # FedBuff would be refused without simulated devices.
-        choices = "fedbuff, server, gossip" if run.devices else "server, gossip"
-        yield (
-            f"a custom aggregate() does not work with {regime.as_setting}; use "
-            f"regime.name={choices} or push_sum"
-        )
+        protocols = ["server", "gossip", "push_sum"]
+        if run.devices:  # FedBuff would be refused without simulated devices.
+            protocols.insert(0, "fedbuff")
+        remedy = features.protocol_remedy(algorithm, protocols)
+        yield f"a custom aggregate() does not work with {regime.as_setting}; {remedy}"
     if "training in every round" not in regime.offers:
         yield "a custom aggregate() needs new updates in every round; remove regime.train_rounds"
 

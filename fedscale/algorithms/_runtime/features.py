@@ -8,6 +8,7 @@ depends on how the algorithm's code is written.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from fedscale._annotations import is_method
@@ -44,6 +45,8 @@ _PROTOCOLS = {
     OWN_CLIENT: ("gossip", "push_sum"),
 }
 """The protocols that support each feature."""
+_OFFERED_BY = {"server": ("server", "fedbuff"), "gossip": ("gossip",)}
+"""The protocols to advise for each of these entries of an algorithm's `needs`."""
 
 
 class UnsupportedFeatureError(ValueError):
@@ -74,8 +77,8 @@ def obstacle(run: Any, feature: str) -> str:
     regime = run.regime  # the communication protocol, whose `key` is its name
     protocols = _PROTOCOLS[feature]
     if regime.key not in protocols:
-        choices = " or ".join(protocols)
-        return f"{feature} does not work with {regime.as_setting}; use regime.name={choices}"
+        remedy = protocol_remedy(run.algorithm, protocols)
+        return f"{feature} does not work with {regime.as_setting}; {remedy}"
     if run.privacy:
         return f"the privacy guarantee does not cover {feature}; remove the privacy settings"
     # `run.devices` simulates the clients' speeds, and may drop the slow clients from a round.
@@ -95,6 +98,16 @@ def obstacle(run: Any, feature: str) -> str:
     return ""
 
 
+def protocol_remedy(algorithm: Any, protocols: Sequence[str]) -> str:
+    """Advise those of the `protocols` that also suit the algorithm's `needs` and features."""
+    requirements = [_PROTOCOLS[feature] for feature in _declared_features(algorithm)]
+    requirements += [names for need, names in _OFFERED_BY.items() if need in algorithm.needs]
+    suitable = [name for name in protocols if all(name in names for names in requirements)]
+    *others, last = suitable or protocols
+    choices = f"{', '.join(others)} or {last}" if others else last
+    return f"use regime.name={choices}"
+
+
 def check_features(algorithm: Any, run: Any) -> None:
     """Raise a ValueError if the algorithm declares a feature that the run cannot support."""
     count = declarations.exchanges(algorithm)
@@ -103,7 +116,7 @@ def check_features(algorithm: Any, run: Any) -> None:
             f"{algorithm.as_setting}: exchanges={count!r} is not a number of exchanges per round; "
             "use an integer from 1 to 10000"
         )
-    obstacles = [obstacle(run, feature) for feature in _declared_features(algorithm, count)]
+    obstacles = [obstacle(run, feature) for feature in _declared_features(algorithm)]
     # `offers` is the set of the protocol's capabilities.
     if count > 1 and "training in every round" not in run.regime.offers:
         obstacles.append("exchanges needs training in every round; remove regime.train_rounds")
@@ -112,10 +125,10 @@ def check_features(algorithm: Any, run: Any) -> None:
     refuse(algorithm, {text: text != "" for text in obstacles})
 
 
-def _declared_features(algorithm: Any, num_exchanges: int) -> list[str]:
+def _declared_features(algorithm: Any) -> list[str]:
     """Return the features that can be checked before the run starts."""
     found = []
-    if num_exchanges > 1:
+    if declarations.exchanges(algorithm) != 1:
         found.append(EXCHANGES)
     if algorithm._selects:
         found.append(SELECT)
