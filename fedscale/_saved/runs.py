@@ -122,17 +122,26 @@ def load_selected_run(
 
 
 def _described_runs(runs: pd.DataFrame) -> list[str]:
-    """Return some runs' IDs, each with its method, its seed and any fold or held-out client."""
+    """Return some runs' IDs, each with its method, its seed and what else tells it apart."""
+    from fedscale.report._results._varying import varying_keys  # It imports pandas.
+
+    # The fold and the held-out client have a wording of their own.
+    swept = [key for key in varying_keys(runs) if key not in ("data.fold", "data.test_client")]
     texts = []
     keys = [key for key in ("seed", "data.fold", "data.test_client", "method") if key in runs]
     for _, run in runs.sort_values(keys).head(_LISTED_RUNS).iterrows():
-        facts = [run["method"], f"seed {run['seed']}"]
+        facts = [run["label"] or run["method"], f"seed {run['seed']}"]
+        facts += [f"{key}={_value_text(value)}" for key, value in run[swept].dropna().items()]
         if run.get("data.folds", 0) > 0:
             facts.append(f"fold {int(run['data.fold'])}")
         if isinstance(client := run.get("data.test_client"), str) and client:
             facts.append(f"tested on {client}")
         texts.append(f"{run['run_id']} ({', '.join(facts)})")
     return texts
+
+
+def _value_text(value: object) -> str:
+    return f"{value:g}" if isinstance(value, float) else str(value)
 
 
 def _result_frame(table: pd.DataFrame, record: dict[Any, Any], last_round: int) -> pd.DataFrame:

@@ -32,6 +32,8 @@ from fedscale.part import CORRECTION_PREFIX, ConfigError, Part, declaring_class,
 from fedscale.records.keys import SPELLINGS
 
 Leaf = int | float | str | bool
+_MAX_LISTED_SETTINGS = 8
+"""A longer list of a component's settings would hide the remedy in an error message."""
 
 
 def choices(base: type[Part]) -> dict[str, type[Part]]:
@@ -167,11 +169,11 @@ def _explain_unknown_setting(cls: type[Part], name: str) -> str:
     if not classes_with_it:
         keys = [f"{cls.slot}.{field}" for field in (base.selector, *cls.model_fields)]
         return f"unknown key; {suggest_keys(f'{cls.slot}.{name}', keys)}"
-    return (
-        f"{cls.slot}.{base.selector}={class_name} has no such setting; "
-        f"it has {', '.join(cls.model_fields) or 'no settings'}; "
-        f"{name} belongs to {cls.slot}.{base.selector}={' or '.join(classes_with_it)}"
-    )
+    selector = f"{cls.slot}.{base.selector}"
+    cause = f"{selector}={class_name} has no such setting"
+    if len(cls.model_fields) <= _MAX_LISTED_SETTINGS:
+        cause += f"; it has {', '.join(cls.model_fields) or 'no settings'}"
+    return f"{cause}; {name} belongs to {selector}={' or '.join(classes_with_it)}"
 
 
 def suggest_keys(key: str, known: Sequence[str]) -> str:
