@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 _OPTIONS = {
     ("data.image_size" if field == "side" else f"data.{field}"): field
     for field in loading.ReadOptions._fields
+    if field != "validation"  # This option is unrelated to the setting `data.validation`.
 }
 """Maps each setting that controls how custom data is read to its field in `ReadOptions`.
 
@@ -164,7 +165,12 @@ _output = ContextVar[Callable[[str], object]]("output")
 
 def log_subset(data: Data, dataset: Dataset | None = None) -> None:
     """Log the `subset_note` of `data`, unless it has already been logged."""
-    if note := subset_note(data, dataset):
+    log_note(subset_note(data, dataset))
+
+
+def log_note(note: str) -> None:
+    """Log a note about a run, unless it is empty or has already been logged."""
+    if note:
         write = message_writer(default=_log_once)
         write(note)
 

@@ -24,10 +24,11 @@ import numpy as np
 from fedscale.algorithms._runtime.entries import CLIENT, SERVER
 from fedscale.compat._member_names import with_earlier_names
 from fedscale.config import ConfigError, RunConfig
+from fedscale.config._bundled_model import bundled_model_note
 from fedscale.config._other_pythons import stored_hashes
 from fedscale.config._recording import recording
 from fedscale.config._rerun import rerun_advice
-from fedscale.config._subsets import log_subset, message_writer
+from fedscale.config._subsets import log_note, log_subset, message_writer
 from fedscale.data.catalogue import Dataset
 from fedscale.data.custom.loading import omit_reported
 from fedscale.engine import pools
@@ -180,6 +181,7 @@ def _run(
     sink = Sink() if results is None else Sink(files.absolute_path(results))
     inline_pool = _check_model_and_make_inline_pool(config, problem, gpu_share)
     log_subset(config.data, problem.dataset)  # This reports if only part of the dataset is used.
+    log_note(bundled_model_note(config))
     with _saving(config, sink):
         if inline_pool is not None:  # The run has no Ray workers.
             return _run_inline(config, problem, inline_pool, sink, on_measure)
