@@ -22,7 +22,7 @@ def client_spread(folder: str) -> pd.DataFrame:
             means = statistics.groupby(keys, dropna=False).mean().reset_index()
             means.insert(len(keys), "scope", scope)
             tables.append(means)
-    return pd.concat(tables, ignore_index=True)
+    return pd.concat(tables, ignore_index=True) if tables else pd.DataFrame()
 
 
 if __name__ == "__main__":

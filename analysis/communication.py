@@ -2,7 +2,7 @@
 
 import pandas as pd
 
-from analysis.common import load_completed, main
+from analysis.common import load_completed, main, seed_means
 
 
 def communication(folder: str) -> pd.DataFrame:
@@ -10,7 +10,8 @@ def communication(folder: str) -> pd.DataFrame:
     rounds, keys = load_completed(folder)
     # Accumulate before filtering: rounds without an evaluation also communicate.
     rounds["megabytes"] = rounds.groupby("run_id")["bytes_sent"].cumsum() / 1e6
-    by_round = rounds.dropna(subset="score").groupby([*keys, "round"], dropna=False)
+    by_seed = seed_means(rounds.dropna(subset="score"), [*keys, "round"], ["megabytes", "score"])
+    by_round = by_seed.groupby([*keys, "round"], dropna=False)
     table = by_round.agg(
         megabytes=("megabytes", "mean"), mean=("score", "mean"), std=("score", "std")
     )

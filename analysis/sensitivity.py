@@ -2,15 +2,22 @@
 
 import pandas as pd
 
-from analysis.common import load_completed, main
+from analysis.common import FOLD, load_completed, main, seed_means
+
+NO_PAIRS = (
+    "No two configurations of a method differ in just one setting, so there is nothing to compare. "
+    "Sweep a grid, or see a search's importances with `fedscale report`."
+)
 
 
 def sensitivity(folder: str) -> pd.DataFrame:
     """Measure how much the final score changes with each setting while the others are fixed."""
     final, keys = load_completed(folder, "final")
-    means = final.groupby(keys, dropna=False)["score"].agg(["mean", "std"]).reset_index()
+    by_seed = seed_means(final, keys, ["score"])
+    means = by_seed.groupby(keys, dropna=False)["score"].agg(["mean", "std"]).reset_index()
     rows = []
-    for key in keys[2:]:
+    settings = [key for key in keys if key not in ("metric", "name", FOLD)]
+    for key in settings:
         fixed = [other for other in keys if other != key]
         for values, group in means.groupby(fixed, dropna=False):
             if len(group) > 1:
@@ -24,4 +31,4 @@ def sensitivity(folder: str) -> pd.DataFrame:
 
 
 if __name__ == "__main__":
-    main(sensitivity)
+    main(sensitivity, if_empty=NO_PAIRS)

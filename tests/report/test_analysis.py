@@ -4,11 +4,13 @@ import importlib
 import pkgutil
 import runpy
 import sys
+from itertools import product
 
 import numpy as np
 import pytest
 
 import analysis
+import fedscale as fs
 from analysis.ablation import ablation
 from analysis.client_spread import client_spread
 from analysis.communication import communication
@@ -80,6 +82,56 @@ def test_command_line(analyse, folder, monkeypatch, capsys):
     with pytest.raises(SystemExit, match="2"):
         run(folder / "missing")
     assert capsys.readouterr().err.count("\n") == 1
+
+
+def write_folds(root, missing=None):
+    """Write runs with the accuracy ε + fold / 10 + seed / 100."""
+    for epsilon, fold, seed in product((0.1, 0.5), range(3), (0, 2)):
+        config = records.config(seed, 2, epsilon=epsilon)
+        config["data"] |= {"folds": 3, "fold": fold}
+        if (epsilon, fold, seed) != missing:
+            records.write(root, "s", config, accuracy=epsilon + fold / 10 + seed / 100)
+    return root / "s"
+
+
+@pytest.mark.slow
+def test_folds_are_averaged_within_each_seed(tmp_path):
+    folder = write_folds(tmp_path)
+    std = np.std([0, 0.02], ddof=1)
+    table = ablation(folder)
+    np.testing.assert_allclose(table[["seeds", "mean", "std"]], [[2, 0.61, std], [2, 0.21, std]])
+    np.testing.assert_allclose(sensitivity(folder)[["range", "seed_std"]], [[0.4, std]])
+    np.testing.assert_allclose(communication(folder)["std"], [std, std])
+
+
+@pytest.mark.slow
+def test_folds_stay_apart_if_one_is_missing(tmp_path):
+    folder = write_folds(tmp_path, missing=(0.5, 0, 2))
+    table = ablation(folder).sort_values(["data.fold", "merge.epsilon"])
+    assert table["seeds"].tolist() == [2, 1, 2, 2, 2, 2]
+    assert set(sensitivity(folder)["setting"]) == {"merge.epsilon"}
+
+
+@pytest.mark.slow
+def test_tuned_values_are_no_settings_of_the_grid(tmp_path, without_ray):
+    small = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2, "rounds": 1}
+    grid = {"local.batch_size": (20, 40), "local.lr": fs.Axis(low=1e-4, high=0.1, log=True)}
+    sweep = fs.Sweep("fedavg", grid=grid, tune=2, tune_repeats=3, name="s", overrides=small)
+    sweep.run(results=str(tmp_path))
+    folder = tmp_path / "s"
+    assert fs.load(folder, "runs")["local.lr"].nunique() > 1
+    assert ablation(folder)["seeds"].tolist() == [3, 3]
+    assert sensitivity(folder)["setting"].tolist() == ["local.batch_size"]
+    assert len(communication(folder)) == 2 and len(client_spread(folder)) == 4
+
+
+@pytest.mark.slow
+def test_a_search_has_a_true_reason_for_no_sensitivity(tmp_path, monkeypatch, capsys):
+    for value in (0.1, 0.2):
+        records.write(tmp_path, "s", records.config(epsilon=value, lam=value))
+    monkeypatch.setattr(sys, "argv", ["analysis", str(tmp_path)])
+    runpy.run_path(sensitivity.__code__.co_filename, run_name="__main__")
+    assert "differ in just one setting" in capsys.readouterr().out
 
 
 def test_every_re_export_is_the_original_object():
