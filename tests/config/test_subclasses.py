@@ -9,6 +9,7 @@ import pytest
 import fedscale as fs
 from fedscale.config import help_texts
 from fedscale.config.slots import BASES
+from fedscale.merge.ot import OT
 from tests.config import setting_cases as cases
 from tests.config.test_each_setting import CASES, configure, example_files  # noqa: F401
 
@@ -47,14 +48,37 @@ def test_a_subclass_with_its_own_setting_trains(slot, settings):
 
 
 @pytest.mark.slow
-def test_the_documented_variant_of_the_transport(tmp_path):
+def test_the_documented_variant_equals_the_transport_only_with_its_cost(tmp_path, monkeypatch):
     page = (Path(__file__).parents[2] / "docs/reference/dfrost.md").read_text()
-    (code,) = re.findall(r"```python\n# damped.py\n(.*?)```", page, re.S)
-    (tmp_path / "damped.py").write_text(code)
+    (code,) = re.findall(r"```python\n# cosine.py\n(.*?)```", page, re.S)
+    (command,) = re.findall(r"fedscale sweep dfrost (merge.name=cosine.py.*) --name", page)
+    monkeypatch.chdir(tmp_path)
+    Path("cosine.py").write_text(code)
+    settings = dict(word.split("=") for word in command.split())
+    costs = settings.pop("merge.cost").split(",")
+    variant = configure((("method", "dfrost"), ("rounds", 2))).replace(settings)
+    prompts = {
+        cost: fs.run(variant.replace({"merge.cost": cost})).payload["prompts"] for cost in costs
+    }
+    built_in = fs.run(variant.replace({"merge.name": "ot"})).payload["prompts"]
+    np.testing.assert_allclose(prompts["squared"], built_in, atol=1e-5)
+    assert np.linalg.norm(prompts["cosine"] - built_in) > 0.05 * np.linalg.norm(built_in)
+
+
+@pytest.mark.slow
+def test_a_subclass_of_the_transport_can_call_its_merge():
+    class Damped(OT):
+        step: float = 0.5
+
+        def merge(self, neighbourhood):
+            own = neighbourhood.trained["prompts"]
+            merged = super().merge(neighbourhood)["prompts"]
+            return fs.Payload(prompts=own.lerp(merged, self.step))
+
     config = configure((("method", "dfrost"), ("rounds", 1)))
-    variant = config.replace({"merge.name": f"{tmp_path}/damped.py:Damped"})
     own, half, whole = (
-        fs.run(variant.replace({"merge.step": step})).payload["prompts"] for step in (0, 0.5, 1)
+        fs.run(config.replace({"merge": Damped(step=step)})).payload["prompts"]
+        for step in (0, 0.5, 1)
     )
     np.testing.assert_allclose(whole, fs.run(config).payload["prompts"], atol=1e-6)
     np.testing.assert_allclose(half, (own + whole) / 2, atol=1e-6)
