@@ -79,19 +79,20 @@ def compare(
     column_keys = _items(columns)
     if not row_keys:
         raise ConfigError("rows: the table has no rows; name at least one key, such as method")
-    if mean and mean not in (*row_keys, *column_keys):
+    keys = [*row_keys, *column_keys]
+    if mean and mean not in keys:
         raise ConfigError(f"mean {mean}: the table has no such key; add it to the rows or columns")
     # Unlike the other keys, "client" is applied after loading: it divides each run into clients.
-    is_by_client = sweeps.CLIENT in (*row_keys, *column_keys)
+    is_by_client = sweeps.CLIENT in keys
     if sweeps.CLIENT in wanted_values and not is_by_client:
         raise ConfigError("where client: the table shows whole runs; add client to its columns")
     wanted_clients = wanted_values.pop(sweeps.CLIENT, [])
     with tables.summary_options(last, target, at):  # This validates them.
         options = tables._options.get()
-        loaded = sweeps.load(os.fspath(results), _items(sweep), wanted_values)
+        loaded = sweeps.load(os.fspath(results), _items(sweep), wanted_values, keys, versus)
     folders = {loaded.folder_of(run) for run in loaded.runs}
     diverged = _merged.diverged_keys(folders, [run.settings for run in loaded.runs])
-    row_keys = [*row_keys, *(key for key in diverged if key not in (*row_keys, *column_keys))]
+    row_keys = [*row_keys, *(key for key in diverged if key not in keys)]
     if is_by_client:
         if last > 1 and any(run.is_stored for run in loaded.runs):
             raise ConfigError(

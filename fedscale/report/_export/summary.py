@@ -191,16 +191,23 @@ class Summary:
         pairs = {}
         for place in places:
             other = self.grid.moved(place, self._baseline)
-            if other != place and other in places and datasets(other) == datasets(place):
+            if other not in places or self._measured(other) == self._measured(place):
+                continue
+            if datasets(other) == datasets(place):
                 pairs[place] = other
         return pairs
+
+    def _measured(self, place: Place) -> frozenset[tuple[str, str | None]]:
+        """Identify a cell's values, which a reference shares with its point of the grid."""
+        return frozenset((run.id, run.client) for run in self._runs[place])
 
     @property
     def _num_comparisons(self) -> int:
         """The number of comparisons for which the confidence intervals are corrected."""
         # `--until` may have made more comparisons than the table shows. All of those count, because
         # they decided when the sweep stopped.
-        return max(len(self._pairs), self.grid.sweeps.adaptive_comparisons)
+        distinct = {(self._measured(place), baseline) for place, baseline in self._pairs.items()}
+        return max(len(distinct), self.grid.sweeps.adaptive_comparisons)
 
     @cached_property
     def _compared(self) -> Samples:

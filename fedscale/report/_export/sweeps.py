@@ -28,7 +28,7 @@ from fedscale.records._trials import without_trial_folders
 from fedscale.records.keys import OPTIONAL_SLOTS, selector_key
 from fedscale.records.tuning import Selection
 from fedscale.report import _objective, differences, legends, sequential, tables, tuning
-from fedscale.report._export import citations
+from fedscale.report._export import _references, citations
 from fedscale.report._results import _order, _roles
 from fedscale.report._sweep_names import recorded_sweeps
 from fedscale.report._table import markup
@@ -52,6 +52,8 @@ class Run:
     """Where the values in `selection` were tuned, unless that was in the run's own sweep."""
     is_tuned: bool = False
     """Whether the run has all values of `selection`'s search, and not only some inherited ones."""
+    reference_label: str = ""
+    """If this grid point is the second role of a reference's run: that reference's label."""
 
     @property
     def id(self) -> str:
@@ -183,10 +185,17 @@ class Sweeps:
                 yield markup.plain(f"{benchmark}: {text}" if len(benchmarks) > 1 else text)
 
 
-def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequence[Any]]) -> Sweeps:
+def load(
+    results: files.Place,
+    names: Sequence[str],
+    where: Mapping[str, Sequence[Any]],
+    keys: Sequence[str],
+    versus: str,
+) -> Sweeps:
     """Load the sweeps `names`, and keep the runs that have one of the values in `where` per key.
 
-    Without `names`, all sweeps in `results` are loaded, except the folders of tuning trials.
+    Without `names`, all sweeps in `results` are loaded, except the folders of tuning trials. The
+    table's `keys` and its baseline `versus` decide the roles of a reference that is a grid point.
 
     Raises:
         StoreError: A sweep does not exist.
@@ -205,15 +214,18 @@ def load(results: files.Place, names: Sequence[str], where: Mapping[str, Sequenc
         for name, folder, runs_table in zip(names, folders, runs_tables, strict=True)
         for run in _runs(name, runs_table, folder)
     ]
-    all_runs = runs = _with_one_spelling(runs)
+    runs = _with_one_spelling(runs)
+    stored_runs = [run for run in runs if not run.reference_label]
     for key, wanted in where.items():
         check_key(key, runs)
         runs = _select(runs, key, wanted)
+    runs = _references.in_shown_roles(runs, keys, versus)
     if not any(run.is_completed for run in runs):
         raise ConfigError(f"{', '.join(names)}: no run has completed yet; finish the sweep first")
 
     rounds = _completed_rounds(runs, names, [rounds_table for rounds_table, _ in table_pairs])
     # The legend covers all runs, so that a method keeps its colour when others are left out.
+    all_runs = [*stored_runs, *runs]
     methods = [{"method": run.settings["method"], "label": run.row["label"]} for run in all_runs]
     short_names = legends._short_names(pd.DataFrame([run.settings for run in runs]))
     legend = legends._combined(folders, pd.DataFrame(methods))._replace(parts=short_names)
@@ -293,7 +305,12 @@ def _runs(sweep: str, table: pd.DataFrame, folder: files.Place) -> Iterator[Run]
         yield run
         if run.id in cases:  # This reference is also a point of the grid.
             as_swept = {"method": record["method"], "case": cases[run.id]}
-            yield replace(run, row=record | {"label": ""}, settings=settings | as_swept)
+            yield replace(
+                run,
+                row=record | {"label": ""},
+                settings=settings | as_swept,
+                reference_label=record["label"],
+            )
 
 
 def _run_settings(record: Mapping[Any, Any], display_name: str, sweep: str) -> dict[str, Any]:
