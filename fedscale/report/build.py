@@ -36,7 +36,7 @@ from fedscale.report._search.study import has_several_settings, searched_in
 from fedscale.report._summary import _personalization, _terminal, _worst_case
 from fedscale.report._summary._layout import summary_table, with_remarks
 from fedscale.report._summary._model import SweepSummary
-from fedscale.report._summary._ranking import ranked
+from fedscale.report._summary._ranking import best_first, ranked
 from fedscale.report._table import _fitting, _latex, typesetting
 from fedscale.report._table.model import TextTable
 from fedscale.report.canvas import save
@@ -152,7 +152,7 @@ def _report_scale(
         paths += draw_figure(results, name, partial(search_figure, study, rounds, runs))
     # Runs whose clients have their own test samples get a figure of the clients' scores.
     if len(_personalization.with_local_test(rounds)):
-        draw = partial(_personalization.client_figure, folder, rounds, keys)
+        draw = partial(_personalization.client_figure, folder, rounds, keys, runs)
         paths += draw_figure(results, f"{sweep}_clients", draw)
     if over_rounds and _has_learning_curves(rounds):
         _steps.announce("drawing the learning curves", len(runs))
@@ -254,7 +254,7 @@ def _shortened(summary: SweepSummary, sweep: str) -> tuple[SweepSummary, str]:
     rows = summary.rows
     if len(rows) <= ROWS:
         return summary, ""
-    best = summary.ranking().nlargest(ROWS).index
+    best = best_first(summary)[:ROWS]
     references = rows.index[rows["reference"]]
     note = f"; the best {ROWS} of {len(rows):,} rows (see {sweep}.csv for all)"
     return replace(summary, rows=rows.loc[best.union(references)]), note

@@ -17,6 +17,7 @@ configuration, averaged over seeds, and these columns in this order:
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import pandas as pd
@@ -24,13 +25,14 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from fedscale.records._folds import FOLD
+from fedscale.report._notes import _lost_runs
 from fedscale.report._plots._learning_curves import draw_learning_curves, shade_attack
 from fedscale.report._plots._setting_curve import MARKERS as MARKERS  # a released name
 from fedscale.report._plots._setting_curve import SettingCurve
-from fedscale.report._results import _folds
+from fedscale.report._results import _folds, _reference_places
 from fedscale.report._results._varying import _varies_within
 from fedscale.report._summary._model import SweepSummary
-from fedscale.report._summary._numbers import status_text
+from fedscale.report._summary._ranking import best_first
 from fedscale.report.axes import (
     _LOSS,
     Panel,
@@ -76,8 +78,9 @@ def sweep_curve(
     """Plot the final primary metric (such as accuracy) and a second one against a swept setting.
 
     Lines show mean ± standard deviation over seeds, faint dots show single runs, and baselines are
-    horizontal bands. Every value of another varying key gets a separate line; with too many lines,
-    the figure becomes a scatter plot. Categorical values are not connected.
+    horizontal bands. Along an experimental condition, such as `data.alpha`, a baseline is a point.
+    Every value of another varying key gets a separate line; with too many lines, the figure becomes
+    a scatter plot. Categorical values are not connected.
 
     Args:
         rounds: The per-round results, from `fedscale.load(folder)`.
@@ -99,16 +102,18 @@ def sweep_curve(
     finals = summarize_runs(rounds)  # one row per completed run, with its final metrics
     if finals.empty:
         raise ValueError(_NOTHING_TO_DRAW)
-    folds = _averaged_folds(table, rounds if runs is None else runs)
-    swept_keys = varying_keys(rounds if runs is None else runs)
+    records = rounds if runs is None else runs
+    folds = _averaged_folds(table, records)
+    swept_keys = varying_keys(records)
     swept_keys = [name for name in swept_keys if name != FOLD or not folds]
     other_keys = _line_keys(table, key, swept_keys)
     num_lines = len(table[["name", *other_keys]].drop_duplicates())
     title = describe(finals)  # It names the methods, the data and the number of clients.
     if num_lines > MAX_LINES:
-        return configuration_scatter(table, [key, *other_keys], title, y)
+        return _scatter(table, [key, *other_keys], title, y, records)
 
-    curve = SettingCurve(table, finals, key, other_keys, folds)
+    drawn = _reference_places.placed(table, records, key, other_keys)
+    curve = SettingCurve(drawn, finals, key, other_keys, folds)
     figure, all_axes = canvas(title)  # a figure with two panels
     # `panels` chooses two metrics, usually the primary metric and `beside`. For each, it returns a
     # `Panel` with the metric's column names, its axis label and its factor for display.
@@ -126,7 +131,7 @@ def sweep_curve(
     if folds and not caption:
         caption = "mean over the folds"
     # `finish` adds a legend for the lines of one panel, headed by the caption and the note.
-    note = _not_completed_note(table, [key, *other_keys])
+    note = _lost_runs.note(table, [key, *other_keys])
     return finish(figure, _legend_axes(all_axes, y), caption, note)
 
 
@@ -194,6 +199,13 @@ def configuration_scatter(
         title: The figure's title.
         y: The name of the column that `sweep_curve` plots instead of the primary metric.
     """
+    return _scatter(table, keys, title, y, None)
+
+
+def _scatter(
+    table: pd.DataFrame, keys: Sequence[str], title: str, y: str, runs: pd.DataFrame | None
+) -> Figure:
+    """Draw `configuration_scatter`. Only `runs` tell under which conditions a reference ran."""
     figure, all_axes = canvas(title, shared=False)  # The panels have different x axes.
     summary = SweepSummary.from_frame(table)
     score = summary.task_scores[0]
@@ -205,17 +217,20 @@ def configuration_scatter(
         column = score.name
         factor = score.factor
         best_word = "best"
-    with_results = table[table["runs"] > 0]
     x_keys = [*keys, *keys][:2]  # A single setting is drawn in both panels.
     for axes, key in zip(all_axes, x_keys, strict=True):
+        drawn = table if runs is None else _reference_places.placed(table, runs, key)
+        with_results = drawn[drawn["runs"] > 0]
         x_by_value = x_positions(with_results[key].dropna())
         groups = with_results.groupby(["reference", "name"])
         colors = iter(_colors([name for (_, name), _ in groups]))
         for (reference, name), rows in groups:
-            label = f"{format_value(name)} ({len(rows)} configurations)"
-            # A reference, or a method that lacks this setting, is drawn as a horizontal line.
-            if reference or rows[key].isna().all():
-                best = factor * rows[column].max()
+            is_own = (table["reference"] == reference) & (table["name"] == name)
+            count = (is_own & (table["runs"] > 0)).sum()
+            label = f"{format_value(name)} ({count} configurations)"
+            if rows[key].isna().all():  # A level stands for all values of the setting.
+                best_row = best_first(replace(summary, rows=rows))[0]
+                best = factor * (rows[column].max() if y else rows[column][best_row])
                 axes.axhline(best, color=next(colors), linestyle="--", label=f"{best_word} {label}")
                 continue
             points = rows[rows[key].notna()]
@@ -234,7 +249,7 @@ def configuration_scatter(
         axes.set_ylabel(plot_text(y) or score_label(score, f"on the {summary.split} set"))
         set_x_scale(axes, list(x_by_value.items()))
     caption = "one point per configuration: mean ± standard deviation over seeds"
-    return finish(figure, all_axes[0], caption, _not_completed_note(table, keys))
+    return finish(figure, all_axes[0], caption, _lost_runs.note(table, keys))
 
 
 def rounds_curve(
@@ -264,6 +279,7 @@ def rounds_curve(
     evaluated = completed_rounds(rounds)
     folds = _averaged_folds(table, rounds if runs is None else runs)
     captions = ["averaged over the folds"] if folds else []
+    note = _lost_runs.note(table, keys)
     num_swept = int((~table["reference"]).sum())
     if num_swept > MAX_LINES:
         table = _best_and_references(table)
@@ -287,7 +303,6 @@ def rounds_curve(
         is_nearly_constant = high - low < 1e-4 * high
         if is_nearly_constant:  # The automatic limits would magnify rounding noise.
             axes.set_ylim(0, 1.5 * high)
-    note = _not_completed_note(table, keys)
     return finish(figure, _legend_axes(all_axes, y), "; ".join(captions), note)
 
 
@@ -300,9 +315,8 @@ def _swept_columns(table: pd.DataFrame) -> list[str]:
 def _best_and_references(table: pd.DataFrame) -> pd.DataFrame:
     """Return the best swept rows of a summary table, followed by all its references."""
     is_reference = table["reference"]
-    quality = SweepSummary.from_frame(table).ranking()
-    best = quality[~is_reference].nlargest(MAX_LINES // 2)
-    return table.loc[[*best.index, *table.index[is_reference]]]
+    best = best_first(SweepSummary.from_frame(table[~is_reference]))[: MAX_LINES // 2]
+    return table.loc[[*best, *table.index[is_reference]]]
 
 
 def _rounds_with_metric(rounds: pd.DataFrame, y: str) -> pd.DataFrame:
@@ -328,23 +342,3 @@ def _legend_axes(all_axes: Sequence[Axes], y: str) -> Axes:
     It is the second panel if the first one shows `y`, which some methods may not have recorded.
     """
     return all_axes[1] if y else all_axes[0]
-
-
-def _not_completed_note(table: pd.DataFrame, keys: Sequence[str]) -> str:
-    """Return the legend's note on the runs that did not complete, or "" if all did.
-
-    The note lists up to three configurations, each like "2 diverged (fedavg, local.lr=10)".
-    """
-    entries = []
-    for row in table.to_dict("records"):
-        counts = status_text(row)
-        if not counts:
-            continue
-        # `format_value` returns "" for a setting that the configuration lacks.
-        settings = [f"{key}={format_value(row[key])}" for key in keys if format_value(row[key])]
-        entries.append(f"{counts} ({', '.join([row['name'], *settings])})")
-    if not entries:
-        return ""
-    if len(entries) > 3:
-        entries[3:] = [f"{len(entries) - 3} more"]
-    return f"not completed, not drawn: {'; '.join(entries)}"

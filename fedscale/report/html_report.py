@@ -26,7 +26,8 @@ from fedscale.records.keys import RUNS
 from fedscale.report import _scales, _steps, legends, scores, searches, tuning
 from fedscale.report._effects.api import for_report
 from fedscale.report._html._effects import effects_data
-from fedscale.report._html._means import rows_data
+from fedscale.report._html._means import lost_data, rows_data
+from fedscale.report._html._references import places_data
 from fedscale.report._html._runs import MAX_CLIENT_SCORES as MAX_CLIENT_SCORES  # a released name
 from fedscale.report._html._runs import SECONDS as SECONDS  # a released name
 from fedscale.report._html._runs import Tables, measurements, runs_data, sites_of
@@ -34,7 +35,7 @@ from fedscale.report._html._topologies import MAX_NODES as MAX_NODES  # a releas
 from fedscale.report._html._values import json_value
 from fedscale.report._notes import _privacy, _subsets, _transport
 from fedscale.report._notes._evidence import Evidence
-from fedscale.report._results import _finals, _order
+from fedscale.report._results import _finals, _folds, _order
 from fedscale.report._scales import load
 from fedscale.report._search.study import has_several_settings, searched_in
 from fedscale.report._summary import _worst_case
@@ -46,7 +47,7 @@ from fedscale.report._table.typesetting import for_page
 from fedscale.report.answers import answers_html
 from fedscale.report.build import _shortened
 from fedscale.report.simulated_time import _annotated_table, has_clock
-from fedscale.report.tables import extra_metrics, format_statuses
+from fedscale.report.tables import extra_metrics, format_statuses, varying_keys
 from fedscale.report.titles import describe
 
 TEMPLATE = Path(__file__).with_name("page.html")
@@ -97,22 +98,27 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     tables = _load_tables(place)
     titles = _metric_titles(tables.runs, tables.evaluated)  # {column: display name}
     score = scores.primary_metrics(tables.runs)[0]  # the task's main metric, such as accuracy
-    # The summary has one row per configuration, with its means over seeds.
-    case_order = _order.read(place).get("case", ())
+
+    # Each run shows its real hyperparameters. The tables instead compare methods, so two methods
+    # that were tuned to different learning rates must not look like a sweep over `local.lr`.
+    # `as_grid` therefore resets the tuned settings' columns to their untuned values.
+    grid_rounds = tuning.as_grid(place, tables.rounds)
+    grid_runs = tuning.as_grid(place, tables.runs)
+    keys = _folds.without_fold(varying_keys(grid_runs), grid_runs)
+    declared_order = _order.read(place)
+    order = declared_order.get(keys[0], ()) if keys else ()
     _steps.announce("computing the table", len(tables.runs))
-    summary = tuning._full_summary(place, tables.rounds, tables.runs, order=case_order)
+    # The summary has one row per configuration, with its means over seeds.
+    summary = tuning._full_summary(place, tables.rounds, tables.runs, keys, order)
     metric_names = _objective_first(titles, summary)
     common_settings, varying_settings = _split_settings(tables.runs)
     _steps.announce("collecting the curves", len(tables.runs))
     sites = sites_of(tables.clients, score.name)
     measured = measurements(tables, list(titles), sites)
     run_entries = runs_data(place, tables, measured, sites, score.name, varying_settings)
+    reference_places = places_data(place, summary, grid_runs)
+    run_entries = [entry | reference_places.get(entry["id"], {}) for entry in run_entries]
 
-    # Each run above shows its real hyperparameters. The tables below instead compare methods, so
-    # two methods that were tuned to different learning rates must not look like a sweep over
-    # `local.lr`. `as_grid` therefore resets the tuned settings' columns to their untuned values.
-    grid_rounds = tuning.as_grid(place, tables.rounds)
-    grid_runs = tuning.as_grid(place, tables.runs)
     evidence = tuning._evidence(place, grid_rounds, grid_runs)
     effects = None if name == RUNS else for_report(place, summary, grid_rounds, grid_runs)
     study = searched_in(place, tables.runs)
@@ -134,12 +140,14 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         "about": f"{describe(grid_runs)}. Runs: {_count_runs(tables.runs)}",
         "methods": [legends._printed(legends.name(n)) for n in legends._legend.get().color_order],
         "keys": summary.swept_keys,
+        "order": {key: [*map(json_value, values)] for key, values in declared_order.items()},
         "measures": metric_names,
         "titles": titles,
         "common": common_settings,
         "folds": bool(summary.folds),
         "runs": run_entries,
         "rows": rows_data(summary, tables.runs, measured),
+        "lost": lost_data(summary, tables.runs),
     }
 
 

@@ -107,7 +107,8 @@ def test_plotted_means_follow_the_options_of_the_table(page):
     folder = page.parent / "eps"
     with tables.summary_options(last=2):
         shown = html_report.sweep_data(folder, "eps")
-        table = tables.sweep_table(fs.load(folder)).sort_values("accuracy", ascending=False)
+        table = tables.sweep_table(fs.load(folder))
+    table = table.sort_values(["reference", "accuracy"], ascending=[True, False])
     for statistic, column in {"mean": "accuracy", "std": "accuracy_std"}.items():
         plotted = [row[statistic]["final"]["accuracy_mean"] for row in shown["rows"]]
         assert plotted == pytest.approx(table[column].tolist(), rel=1e-5)

@@ -13,6 +13,7 @@ panels with two lines each. The x axis determines how a panel shows the rows:
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Sequence
 from typing import Literal
 
@@ -24,10 +25,13 @@ from fedscale.config import ConfigError
 from fedscale.report import canvas, tables
 from fedscale.report._export import _curves, _dots, _points, sweeps, values
 from fedscale.report._export._figure_data import FONT_SIZE, ROUND, FigureData, drawn_length, wrapped
-from fedscale.report._export.arrangement import Position
+from fedscale.report._export._titles import capitalize
+from fedscale.report._export.arrangement import Arrangement, Position
 from fedscale.report._export.summary import Summary
 from fedscale.report._export.values import Value
+from fedscale.report._notes import _lost_runs
 from fedscale.report._results import _finals
+from fedscale.report._summary._numbers import status_text
 from fedscale.report._table import markup
 from fedscale.report.lines import COLORS_AND_STYLES
 
@@ -147,9 +151,9 @@ class Plot:
         sentences = list(self.summary.about_runs(final=not self._draws_curves))
         if self.x == ROWS and self.summary.seeds > 1:
             sentences.append("Small dots show the seeds.")
-        if num_incomplete := sum(not run.is_completed for run in self.grid.runs):
-            sentences.append(f"Runs that did not complete are left out ({num_incomplete}).")
         whole = self.grid.without_clients()
+        if lost := _lost_runs.listed(_lost_entries(whole)):
+            sentences.append(f"{capitalize(lost)}.")
         titles_by_caveat = whole.titles_by_note(whole.caveats)
         sentences += [f"{'; '.join(titles)}: {text}" for text, titles in titles_by_caveat.items()]
         return " ".join(sentences)
@@ -203,6 +207,18 @@ class Plot:
             raise ConfigError(f"x {x}: this cannot be the x axis; choose from {', '.join(choices)}")
         if width not in ("", "column", "page"):
             raise ConfigError(f"width={width!r}: unknown; choose column or page")
+
+
+def _lost_entries(grid: Arrangement) -> list[str]:
+    """Return a text such as "2 diverged (FedAvg)" per cell, first for those that are drawn."""
+    drawn: list[str] = []
+    empty: list[str] = []
+    for place, runs in grid.cells.items():
+        statuses = Counter(run.row["status"] for run in runs if not run.is_completed)
+        if statuses:
+            entries = drawn if statuses.total() < len(runs) else empty
+            entries.append(f"{status_text(statuses)} ({grid.title_at(place, grid.keys)})")
+    return drawn + empty
 
 
 def _dots_height(text_lines: int) -> float:

@@ -100,8 +100,9 @@ class SettingCurve:
             mean, std = _mean_and_std(line.rows, panel)
             if line.is_band:
                 shares_label = index > 0 and self.lines[index - 1].values is line.values
-                if shares_label:
+                if shares_label or (line.is_reference and self.x_key.startswith("data.")):
                     label += f", without {self.x_key}"
+                if shares_label:
                     color = GREYS[0] if len(self.lines) == 2 else color
                 _horizontal_band(axes, mean.iloc[0], std.iloc[0], color, label)
                 continue
@@ -122,7 +123,7 @@ class SettingCurve:
                 # results is `panel.recorded` ("accuracy_mean"), whereas its column in the summary
                 # table is `panel.column` ("accuracy").
                 line_runs = records_of(self.finals, line.is_reference, self.line_keys, line.values)
-                line_runs = line_runs.dropna(subset=self.x_key)
+                line_runs = line_runs[line_runs[self.x_key].isin(line.rows[self.x_key])]
                 line_runs = _folds.seed_means(line_runs, [self.x_key], [panel.recorded], self.folds)
                 x = self._x(line_runs, offset)
                 _faint_dots(axes, x, panel.factor * line_runs[panel.recorded], color)

@@ -24,6 +24,7 @@ from fedscale.report._summary._numbers import (
     score_text,
     status_text,
 )
+from fedscale.report._summary._ranking import has_lost_seeds
 from fedscale.report._table.cells import reached_note
 from fedscale.report._table.model import Cell
 from fedscale.report.tables import format_cell, format_value
@@ -137,7 +138,7 @@ def _is_best(summary: SweepSummary) -> list[bool]:
     table = summary.rows
     ranking = summary.ranking()
     # The mean of a row that has lost runs is too favourable, so other rows take precedence.
-    has_all_runs = table["diverged"] + table["failed"] == 0
+    has_all_runs = ~has_lost_seeds(table)
     if table.loc[has_all_runs, "runs"].any():
         ranking = ranking.where(has_all_runs)
     tasks = [table[name].notna() for name in summary.scores]

@@ -20,6 +20,7 @@ from matplotlib.figure import Figure
 from fedscale.records import _baselines, files
 from fedscale.records._current import load
 from fedscale.report import scores
+from fedscale.report._notes import _lost_runs
 from fedscale.report._results import _finals
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report.axes import split_label
@@ -31,6 +32,7 @@ from fedscale.report.tables import (
     run_names,
     setting_keys,
     summarize_runs,
+    sweep_table,
 )
 from fedscale.report.titles import describe
 
@@ -148,7 +150,9 @@ def _client_statistics(
     return pd.DataFrame(values).add_prefix("clients.")
 
 
-def client_figure(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]) -> Figure:
+def client_figure(
+    folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str], runs: pd.DataFrame | None = None
+) -> Figure:
     """Plot the distributions of the clients' scores and of their gains over local-only training.
 
     Without `local_only` runs, the second panel shows the worst tenth of the clients by round.
@@ -188,8 +192,12 @@ def client_figure(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
         right.set(xlabel="round", ylabel=f"{metric.label} of the worst tenth of clients")
     # With early stopping, a run's result is its best round, which later rounds may follow.
     reported = "best" if _finals.is_after_best(plotted).any() else "final"
+    table = sweep_table(rounds, runs=runs, by_fold=False)
+    note = _lost_runs.note(table, SweepSummary.from_frame(table).swept_keys)
     # `finish` adds a legend with this title for the lines of the left panel.
-    return finish(figure, left, title=f"clients of all seeds, after the {reported} round", note="")
+    return finish(
+        figure, left, title=f"clients of all seeds, after the {reported} round", note=note
+    )
 
 
 def _styled_lines(

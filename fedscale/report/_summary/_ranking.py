@@ -1,4 +1,4 @@
-"""Order a sweep's rows for the terminal, LaTeX and HTML, with the best of each group first."""
+"""Order a sweep's rows for its tables and figures, with the best of each group first."""
 
 from __future__ import annotations
 
@@ -16,7 +16,28 @@ def ranked(summary: SweepSummary, ordered_key: str = "") -> SweepSummary:
     if summary.rows.empty:
         return summary
     group_keys = _group_keys(summary.rows, summary.swept_keys, ordered_key)
-    return replace(summary, rows=_best_first(summary, group_keys))
+    return replace(summary, rows=_sorted_within(summary, group_keys))
+
+
+def best_first(summary: SweepSummary) -> pd.Index:
+    """Return the labels of all rows, from the best to the worst. Every view ranks by this order.
+
+    A row with a failed or diverged seed follows the others, because the mean of its remaining
+    seeds is too favourable. Rows without a score come last.
+    """
+    score = summary.ranking()
+    sort_columns = pd.DataFrame(
+        {
+            "is_unscored": score.isna(),
+            "has_lost_seeds": has_lost_seeds(summary.rows),
+            "negated_score": -score,
+        }
+    )
+    return sort_columns.sort_values(list(sort_columns.columns)).index
+
+
+def has_lost_seeds(table: pd.DataFrame) -> pd.Series:
+    return table["diverged"] + table["failed"] > 0
 
 
 def _group_keys(table: pd.DataFrame, keys: Sequence[str], ordered_key: str) -> list[str]:
@@ -45,15 +66,10 @@ def _shared_conditions(swept: pd.DataFrame, keys: Sequence[str]) -> list[str]:
     return []
 
 
-def _best_first(summary: SweepSummary, group_keys: Sequence[str]) -> pd.DataFrame:
-    """Sort by score within each group of rows that agree in `group_keys`.
-
-    References stay last. A row with a failed or diverged seed follows the others of its group,
-    because the mean of its remaining seeds is too favourable.
-    """
+def _sorted_within(summary: SweepSummary, group_keys: Sequence[str]) -> pd.DataFrame:
+    """Sort each group of rows that agree in `group_keys`, and keep the references last."""
     table = summary.rows
     task_scores = table[[*summary.scores]]
-    score = summary.ranking()
     # The groups are numbered in the order in which they first appear.
     group = table.groupby(["reference", *group_keys], dropna=False, sort=False).ngroup()
     # The rows are sorted by these columns, in this order.
@@ -61,10 +77,9 @@ def _best_first(summary: SweepSummary, group_keys: Sequence[str]) -> pd.DataFram
         {
             "reference": table["reference"],
             "group": group,
-            "is_unscored": score.isna(),
+            "is_unscored": summary.ranking().isna(),
             "task": task_scores.notna().to_numpy().argmax(axis=1),  # the index of the row's task
-            "has_lost_seeds": table["diverged"] + table["failed"] > 0,
-            "negated_score": -score,
+            "rank": best_first(summary).get_indexer(table.index),
         }
     )
     return table.loc[sort_columns.sort_values(list(sort_columns.columns)).index]

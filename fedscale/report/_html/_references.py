@@ -1,0 +1,45 @@
+"""Tell the HTML report at which swept values a reference is drawn, and passes a filter."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pandas as pd
+
+from fedscale.records import files
+from fedscale.report._html._values import json_value
+from fedscale.report._results import _reference_places, _roles
+from fedscale.report._summary._model import SweepSummary
+
+
+def places_data(
+    place: files.Place, summary: SweepSummary, runs: pd.DataFrame
+) -> dict[str, dict[str, Any]]:
+    """Return the fields `drawn_at` and `compared_at` of the references' runs, by run ID.
+
+    Each has the values by swept key. It lacks the keys for whose whole axis the reference stands.
+    """
+    _, runs = _roles.in_both_roles(place, runs, runs)
+    fields = {}
+    for row in summary.rows.index[summary.rows["reference"]]:
+        run_ids = [run.run_id for run in summary.cells[row].runs]
+        reference = runs[runs["run_id"].isin(run_ids)]
+        drawn: dict[str, list[Any] | None] = {}
+        compared: dict[str, list[Any] | None] = {}
+        for key in summary.swept_keys:
+            if pd.notna(value := summary.rows[key][row]):  # The reference has a row per value.
+                drawn[key] = compared[key] = [value]
+            else:
+                drawn[key] = _reference_places.drawn_values(reference, runs, key)
+                compared[key] = _reference_places.compared_values(reference, runs, key)
+        places = {"drawn_at": _as_json(drawn), "compared_at": _as_json(compared)}
+        fields |= dict.fromkeys(run_ids, places)
+    return fields
+
+
+def _as_json(values_by_key: dict[str, list[Any] | None]) -> dict[str, list[Any]]:
+    return {
+        key: [*map(json_value, values)]
+        for key, values in values_by_key.items()
+        if values is not None
+    }
