@@ -53,7 +53,7 @@ def test_every_row_has_the_chosen_values_at_the_papers_scale(selection):
     chosen = Calibration.load().choice()
     for cell in first_cells(Experiments(PAPERS["ssdfl"], selection=selection)):
         assert (cell.config.backbone.conv_init, cell.config.local.lr) == chosen
-        assert cell.matches_paper
+        assert cell.has_paper_settings and cell.has_paper_model
 
 
 @pytest.mark.parametrize(

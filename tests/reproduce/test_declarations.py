@@ -78,8 +78,8 @@ def test_every_cell_has_the_stated_settings(name, monkeypatch):
                 assert str(actual[key]) == stated[key], (item.name, position, key)
             for key in varied.keys() - {"measure", "threshold"}:
                 assert actual[key] == varied[key], (item.name, position, key)
-            assert cell.is_full_scale and cell.matches_dataset
-            assert cell.matches_paper == (actual["method"] not in ("dense", "coboosting"))
+            assert cell.has_paper_settings and cell.has_paper_dataset
+            assert cell.has_paper_model == (actual["method"] not in ("dense", "coboosting"))
     # A misspelled key would be ignored.
     assert {*parse(STATED[name]), *experiments.paper.settings} - seen == {"measure"}
 
@@ -167,7 +167,8 @@ def test_the_cpu_scale_tests_the_headline_claim_with_fresh_seeds(name):
     table = experiments.chosen_items[0]
     assert paper.headline_claim in table.claims
     for cell in experiments.claim_cells(table, paper.headline_claim).values():
-        assert cell.matches_dataset and not cell.is_full_scale and cost.forward_flops(cell.config)
+        assert cell.has_paper_dataset and not cell.has_paper_settings
+        assert cost.forward_flops(cell.config)
     rows = {row for item in (table, *paper.items) for row in item.rows}
     for tuning in paper.scales["cpu"].tunings:
         assert {*tuning.rows} <= rows

@@ -61,14 +61,12 @@ class Cell:
 
     That measure counts the cycles of rounds that a run needs to reach the target.
     """
-    is_full_scale: bool
-    """Whether dataset, model and settings are all as declared for the paper's scale."""
-    matches_paper: bool
-    """Whether, in addition, the declared model is the paper's."""
-    matches_dataset: bool
+    has_paper_settings: bool
+    """Whether the scale is "paper", and no override changes the declared configuration."""
+    has_paper_dataset: bool
     """Whether the dataset is the paper's or, at a reduced scale, its substitute."""
-    has_paper_problem: bool
-    """Whether the dataset and the model are the paper's own, whatever the other settings."""
+    has_paper_model: bool
+    """Whether the model is the paper's. Some rows declare another one even at the paper's scale."""
 
     @property
     def quantity(self) -> str:
@@ -206,7 +204,7 @@ class Experiments:
         own setting needs no control, because a failure there is a finding about the paper.
         """
         cells = self.claim_cells(item, claim).values()
-        if not self.paper.prompt_rows or all(cell.is_full_scale for cell in cells):
+        if not self.paper.prompt_rows or all(cell.has_paper_settings for cell in cells):
             return []
         table = self.paper.items[0]
         if item.name != table.name:
@@ -285,20 +283,17 @@ class Experiments:
         declared = config if changes_only_layout else self._config(settings)
         is_as_declared = changes_only_layout or content == declared.content()
         is_own_data = bool(config.data.sha256)  # Only data that the user supplies has a hash.
-        is_full_scale = self.scale == "paper" and is_as_declared
-        matches_dataset = config.data.name in valid_datasets and not is_own_data
-        declares_paper_model = self.scale == "paper" and row not in item.rows_with_another_model
-        has_paper_model = declares_paper_model and config.backbone == declared.backbone
+        is_paper_scale = self.scale == "paper"
+        declares_paper_model = is_paper_scale and row not in item.rows_with_another_model
         return Cell(
             config=config,
             settings=_run_settings({**settings, **overrides}),
             run_ids={seed: run_id_of({**content, "seed": seed}) for seed in self.seeds},
             measure=str(settings["measure"]),
             threshold=float(settings.get("threshold", 0)),
-            is_full_scale=is_full_scale,
-            matches_paper=is_full_scale and declares_paper_model,
-            matches_dataset=matches_dataset,
-            has_paper_problem=matches_dataset and has_paper_model,
+            has_paper_settings=is_paper_scale and is_as_declared,
+            has_paper_dataset=config.data.name in valid_datasets and not is_own_data,
+            has_paper_model=declares_paper_model and config.backbone == declared.backbone,
         )
 
     def _row_settings(self, item: Item, row: str, by_row: Mapping[str, Settings]) -> Settings:

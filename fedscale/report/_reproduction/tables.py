@@ -53,7 +53,8 @@ def sample(results: Results, item: Item, position: Position) -> Sample:
 
 def published(experiments: Experiments, item: Item, position: Position) -> float | None:
     """Return an entry's published value, but only if its runs have the paper's settings."""
-    if not experiments.cell(item, position).matches_paper:
+    cell = experiments.cell(item, position)
+    if not (cell.has_paper_settings and cell.has_paper_model):
         return None
     return item.published.get(position)
 
@@ -221,7 +222,7 @@ def _caveats(experiments: Experiments, item: Item) -> list[str]:
     for position in item.positions:
         cell = experiments.cell(item, position)
         declared = str(paper.cell_settings(item, position)["data.name"])
-        if not cell.matches_dataset:
+        if not cell.has_paper_dataset:
             sentences.append(
                 f"The cells for {paper.datasets.get(declared, declared)} show runs on "
                 f"{cell.config.data.name}, which is no substitute for it, and get no verdict."

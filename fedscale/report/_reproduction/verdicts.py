@@ -186,9 +186,9 @@ def judge(results: Results, item: Item, claim: Claim, tested_leads: int) -> Verd
 
 def _obstacle(results: Results, claim: Claim, cells: Mapping[Position, Cell]) -> str:
     """Return why these experiments cannot test a claim, or ""."""
-    if not all(cell.matches_dataset for cell in cells.values()):
+    if not all(cell.has_paper_dataset for cell in cells.values()):
         return "none: another dataset"
-    if all(cell.is_full_scale for cell in cells.values()):
+    if all(cell.has_paper_settings for cell in cells.values()):
         return ""
     if claim.needs_paper_scale:
         return NEEDS_SCALE
@@ -202,7 +202,7 @@ def _never_reach(results: Results, cells: Sequence[Cell]) -> bool:
 
 def _unreached_pairs(results: Results, claim: Claim, cells: Mapping[Position, Cell]) -> list[Pair]:
     """Return the pairs that tie only because the paper's target is too high for this setting."""
-    if all(cell.is_full_scale for cell in cells.values()):
+    if all(cell.has_paper_settings for cell in cells.values()):
         return []
     return [
         (first, second)
@@ -214,9 +214,9 @@ def _unreached_pairs(results: Results, claim: Claim, cells: Mapping[Position, Ce
 def _scope(scale: str, cells: Sequence[Cell]) -> str:
     if scale != "paper":
         return "at reduced scale"
-    if not all(cell.is_full_scale for cell in cells):
+    if not all(cell.has_paper_settings for cell in cells):
         return "with changed settings"
-    return "" if all(cell.matches_paper for cell in cells) else "with another model"
+    return "" if all(cell.has_paper_model for cell in cells) else "with another model"
 
 
 def _sign(cell: Cell) -> int:
@@ -275,7 +275,7 @@ def _testable_lead(
     item: Item, claim: Claim, cells: Mapping[Position, Cell]
 ) -> PublishedLead | None:
     """Return the published lead, if the runs have the dataset and the model that it is for."""
-    if all(cell.has_paper_problem for cell in cells.values()):
+    if all(cell.has_paper_dataset and cell.has_paper_model for cell in cells.values()):
         return _published_lead(item, claim, cells)
     return None
 
