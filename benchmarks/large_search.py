@@ -7,10 +7,8 @@ with its importances, the tables, the figures and the HTML report. `--planted N`
 importances of N searches with their true values, and with fANOVA's trees at their full depth, which
 takes minutes for each. Exits with 1 if a target is missed.
 
-Before version 0.12, with one file per run and table on a busy 2.0 GHz Xeon, 100 trials took 36 CPU
-seconds. The HTML report grew from 6.2 MB to 10.2 MB with 1,000 trials. In two searches of 400
-trials (`--trials 40 --planted 2`), the limit on the trees' depth changed no importance by more
-than 0.01.
+In two searches of 400 trials (`--trials 40 --planted 2`), the limit on the trees' depth changed no
+importance by more than 0.01.
 """
 
 from __future__ import annotations
@@ -28,6 +26,7 @@ import numpy as np
 import optuna
 from optuna.distributions import FloatDistribution
 
+from fedscale.records import packs
 from fedscale.report import dispatch, html_report, importance
 from fedscale.sweep.search import Study
 
@@ -48,7 +47,7 @@ def scores(point: Sequence[float], rng: np.random.Generator) -> np.ndarray:
 
 
 def store_search(root: Path, trials: int) -> Study:
-    """Store a random search with its runs."""
+    """Store a random search, and pack its runs as a sweep does when it ends."""
     rng = np.random.default_rng(trials)
     about = {"metric": "accuracy_mean", "seeds": [*SEEDS]}
     search = Study(root / "s", SPACE, "max", 0, about, startup=trials)
@@ -59,6 +58,7 @@ def store_search(root: Path, trials: int) -> Study:
         for seed, score in zip(SEEDS, by_seed.tolist(), strict=True):
             grids.write(root, point, seed, score)
         search.tell(number, float(by_seed.mean()))
+    packs.pack(root, "s")
     return search
 
 
