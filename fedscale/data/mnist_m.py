@@ -9,14 +9,16 @@ argument `size` asks for a class-balanced subset, and 0 for all images.
 
 from __future__ import annotations
 
+import pickle
 import warnings
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fedscale import seeds
-from fedscale.data import formats
+from fedscale.data import _legacy_tensors, formats
 from fedscale.data.folders import IMAGE_SUFFIXES, read_image, read_lines, read_subset
 from fedscale.data.formats import Images, RawSplit
 from fedscale.data.partitioning import balanced_subset
@@ -26,13 +28,14 @@ from fedscale.data.partitioning import balanced_subset
 _CROPS = 4
 _TEST_PHOTOGRAPHS = 5
 _SIDE = 28
+_ZIP_SIGNATURE = b"PK\x03\x04"
 _TEST_SHARE = 5  # One photograph in five is reserved for the test set.
 
 
 def read(folder: Path, train: bool, size: int) -> RawSplit:
     """Read MNIST-M from mnist_m_<split>.pt, or from an image folder and its _labels.txt file.
 
-    The .pt file holds uint8 images (N, H, W, 3) and labels (N,), and is loaded with `weights_only`.
+    The .pt file holds uint8 images (N, H, W, 3) and labels (N,), and loading it runs no code.
     The label file has one line "<name>.png <digit>" per image.
 
     Raises:
@@ -55,14 +58,28 @@ def read(folder: Path, train: bool, size: int) -> RawSplit:
     return read_subset(paths, np.array(labels, np.int64), size)
 
 
+def _load(file: Path) -> Any:
+    """Return the content of a file of `torch.save`, in its current or its legacy format."""
+    import torch
+
+    with file.open("rb") as stream:
+        is_legacy = stream.read(len(_ZIP_SIGNATURE)) != _ZIP_SIGNATURE
+    if is_legacy:
+        return _legacy_tensors.load(file)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", UserWarning)  # PyTorch warns about other pickle protocols.
+        return torch.load(file, map_location="cpu", weights_only=True)
+
+
 def _read_tensors(file: Path) -> RawSplit:
     import torch
 
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # PyTorch warns about old pickle protocols.
-        content = torch.load(file, map_location="cpu", weights_only=True)
+    try:
+        content = _load(file)
+    except pickle.UnpicklingError:  # PyTorch's message advises loading the file unsafely.
+        content = None
     pair = content if isinstance(content, tuple | list) and len(content) == 2 else (None, None)
-    if not all(isinstance(part, torch.Tensor) for part in pair):
+    if not all(isinstance(part, torch.Tensor | np.ndarray) for part in pair):
         raise ValueError(
             f"{file.name} is not a pair of tensors; an MNIST-M file must be saved with "
             "torch.save((images, labels), path)"

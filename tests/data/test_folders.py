@@ -3,13 +3,14 @@
 import os
 import pickle
 import shutil
+from functools import partial
 
 import numpy as np
 import pytest
 from PIL import Image
 from torchvision import datasets, transforms
 
-from fedscale.data import folders, layouts, mnist_m, sources
+from fedscale.data import _legacy_tensors, folders, layouts, mnist_m, sources
 from fedscale.data.partitioning import balanced_subset
 from fedscale.data.sources import DataUnavailableError
 from tests.support import tiny_datasets as tiny
@@ -197,12 +198,30 @@ def test_tensor_file_cannot_execute_code(root):
     import torch
 
     tiny.mnist_m_tensors(root / "mnist_m")
-    for save in (lambda file: torch.save(Evil(), file), lambda file: pickle.dump(Evil(), file)):
+    save_legacy = partial(torch.save, _use_new_zipfile_serialization=False)
+    for save in (torch.save, save_legacy, pickle.dump):
         with (root / "mnist_m" / "mnist_m_train.pt").open("wb") as file:
-            save(file)
+            save(Evil(), file)
         with pytest.raises(DataUnavailableError, match="damaged") as caught:
             sources.load("mnist_m", True)
         assert "\n" not in str(caught.value) and not (root / "called").exists()
+        assert "weights_only" not in str(caught.value)
+
+
+def test_legacy_tensors_keep_their_strides_offsets_and_types(tmp_path):
+    import torch
+
+    images = torch.randint(256, (5, 3, 4, 2), dtype=torch.uint8)
+    tensors = [images.permute(0, 2, 3, 1), images[2:, 1], torch.randn(3, 2).T]
+    tensors += [torch.arange(-4, 5, dtype=dtype)[1::2] for dtype in (torch.int16, torch.int64)]
+    path = tmp_path / "tensors.pt"
+    torch.save(tensors, path, _use_new_zipfile_serialization=False)
+    for array, tensor in zip(_legacy_tensors.load(path), tensors, strict=True):
+        np.testing.assert_array_equal(array, tensor.numpy(), strict=True)
+
+    path.write_bytes(path.read_bytes()[:-1])
+    with pytest.raises(EOFError):
+        _legacy_tensors.load(path)
 
 
 @pytest.mark.parametrize(
