@@ -13,10 +13,20 @@ from analysis.reproductions import Summary
 from fedscale._papers import PAPERS, tuned
 from fedscale._papers.declaration import FROZEN_PROMPTS, FROZEN_ROW
 from fedscale.report._reproduction import tables, verdict_tables, verdicts
-from fedscale.report._reproduction.experiments import Experiments
+from fedscale.report._reproduction.experiments import Experiments, _cached_preset
 from fedscale.report._reproduction.results import Results
 from fedscale.report._table.typesetting import markdown
+from tests.models.test_hub import KNOWN, cache, drawn  # noqa: F401
 from tests.reproduce.test_verdicts import TABLE2, invent, judged
+
+
+@pytest.fixture
+def tiny_dinov2(cache):  # noqa: F811
+    """Replace the model of FedOPAL's `cpu` scale, which would be downloaded."""
+    cache("facebook/dinov2-small", KNOWN["dinov2"]["config"], drawn(KNOWN["dinov2"]["shapes"]))
+    _cached_preset.cache_clear()
+    yield
+    _cached_preset.cache_clear()
 
 
 def headline_verdict(results):
@@ -88,7 +98,7 @@ def test_every_rate_needs_a_worse_one_on_both_sides(scores, is_testable, tmp_pat
 
 @pytest.mark.parametrize("scale", ["paper", "cpu", "offline"])
 @pytest.mark.parametrize("name", ["dfrost", "fedopal"])
-def test_neither_a_scale_nor_an_override_lets_frozen_prompts_train(name, scale):
+def test_neither_a_scale_nor_an_override_lets_frozen_prompts_train(name, scale, tiny_dinov2):
     table = PAPERS[name].items[0]
     experiments = Experiments(PAPERS[name], scale, overrides={"local.prompt_lr": 0.1})
     cell = experiments.cell(table, (FROZEN_ROW, *next(iter(table.columns))))
@@ -109,7 +119,7 @@ def test_frozen_prompts_stay_in_place_while_the_head_trains(small_transformers):
     assert rounds["loss"].iloc[-1] < rounds["loss"].iloc[0]
 
 
-def test_a_table_names_the_data_and_model_that_ran():
+def test_a_table_names_the_data_and_model_that_ran(tiny_dinov2):
     results = released_results(Experiments(PAPERS["fedopal"], "cpu"))
     text = markdown(tables.item_table(results, results.experiments.reported_items[0]))
     assert "| CIFAR-10 in place of CIFAR-100, α = 0.01 |" in text
