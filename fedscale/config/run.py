@@ -32,6 +32,7 @@ from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.compat.members import legacy_members
 from fedscale.config._benchmark_changes import overridden_keys
 from fedscale.config._early_stopping import EarlyStopping
+from fedscale.config._exits import exit_as_error
 from fedscale.config._known_keys import known_keys
 from fedscale.config._needs import check_needs
 from fedscale.config._optional_slots import switch_optional_slots, without_unsupported_additions
@@ -537,6 +538,7 @@ def build(
     return build(switched_values, effective_overrides, [])
 
 
+@exit_as_error(ConfigError)
 def _create_run(
     base_values: Mapping[str, Any],
     switched_values: Mapping[str, Any],

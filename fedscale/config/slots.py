@@ -15,6 +15,7 @@ from fedscale._builtin import is_builtin_class
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.config import loading
 from fedscale.config._early_stopping import EarlyStopping
+from fedscale.config._exits import exit_as_error
 from fedscale.config._warm_start import WarmStart
 from fedscale.config.settings import (
     ConfigError,
@@ -311,7 +312,8 @@ def call_config_hook(method: Any, argument: Any) -> Any:
     """
     part = method.__self__
     try:
-        return method(argument)
+        with exit_as_error(ValueError):
+            return method(argument)
     except Exception as error:
         if part.origin is None:  # The component is built in.
             raise

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedscale.config import ConfigError, RunConfig
+from fedscale.config._exits import exit_as_error
 from fedscale.engine import pools
 from fedscale.engine._warm_start import StartingWeights
 from fedscale.engine.errors import ClientFailedError, ComponentError
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
 
 @with_float32_default
+@exit_as_error(ConfigError)
 def check_model(run: RunConfig, problem: Problem) -> Any:
     """Check that the model suits the data, the run's algorithm and the weights of a warm start.
 

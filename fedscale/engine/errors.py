@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from bdb import BdbQuit
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
+from fedscale.config._exits import exit_as_error
 from fedscale.config.user_errors import locate_user_error
 from fedscale.machine import is_out_of_memory
 from fedscale.part import ConfigError
@@ -58,13 +59,23 @@ def error_context(activity: str, clients: Any) -> Iterator[None]:
         ClientFailedError: any other exception was raised.
     """
     try:
-        yield
+        with _failing_on_exit(activity, clients):
+            yield
     except WORKER_ERRORS:
         raise
     except FloatingPointError as error:
         raise DivergedError(str(error)) from error
     except Exception as error:
         raise ClientFailedError(failure_text(activity, clients, error)) from error
+
+
+def _failing_on_exit(activity: str, clients: Any) -> AbstractContextManager[None]:
+    """Return a context in which `sys.exit` raises a ClientFailedError that names the clients."""
+
+    def make_error(text: str) -> ClientFailedError:
+        return ClientFailedError(f"{activity}, {_name_clients(clients)}: {text}")
+
+    return exit_as_error(make_error)
 
 
 def failure_text(activity: str, clients: Any, error: Exception) -> str:

@@ -25,6 +25,7 @@ import numpy as np
 from fedscale.algorithms._runtime.effort import Effort, condition_warnings
 from fedscale.config import RunConfig
 from fedscale.config._early_stopping import Best
+from fedscale.config._exits import exit_as_error
 from fedscale.data import partitioning, show
 from fedscale.data._client_names import MAX_SAVED_NAMES, with_names
 from fedscale.data._client_splits import client_names
@@ -729,7 +730,8 @@ class RoundOrchestrator:
         If workers could not start, the status is left unchanged.
         """
         try:
-            yield
+            with exit_as_error(ClientFailedError):
+                yield
         except WorkerStartError:
             raise
         except DivergedError as error:

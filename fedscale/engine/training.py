@@ -34,7 +34,13 @@ from fedscale.engine._local_result import LocalResult, check_finite, detached
 from fedscale.engine._sending import send_updates
 from fedscale.engine.blocks import Entries
 from fedscale.engine.context import RunContext
-from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError, DivergedError, failure_text
+from fedscale.engine.errors import (
+    WORKER_ERRORS,
+    ClientFailedError,
+    DivergedError,
+    _failing_on_exit,
+    failure_text,
+)
 from fedscale.engine.footprint import statistics_bytes
 from fedscale.engine.hooks import call_hook
 from fedscale.engine.rows import StageReport
@@ -205,7 +211,8 @@ class LocalTrainer:
                 skip_loss = np.full(len(ids), not update.has_loss)
                 check_finite(context.run, step, ids, result.loss, skip_loss, result.changed)
             elif step.train:
-                result = self._train(step, ids, block)
+                with _failing_on_exit(f"round {step.round}", ids):
+                    result = self._train(step, ids, block)
                 self.report.effort.add(result.effort)
             else:  # The clients only communicate in this round.
                 result = LocalResult(changed={}, loss=np.full(len(ids), np.nan, np.float32))

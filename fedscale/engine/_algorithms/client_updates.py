@@ -55,7 +55,7 @@ from fedscale.engine._client_axis import client_row
 from fedscale.engine._local_result import LocalResult
 from fedscale.engine.blocks import Entries
 from fedscale.engine.deployment import model_entries
-from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError, failure_text
+from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError, _failing_on_exit, failure_text
 from fedscale.engine.rows import StageReport
 from fedscale.local._poisson import uses_dp_sgd
 from fedscale.local.clients import MOMENTS
@@ -156,7 +156,8 @@ class ClientUpdates:
     def _naming_clients(self, ids: list[int]) -> Iterator[None]:
         """Add the round and the clients to the message of an error."""
         try:
-            yield
+            with _failing_on_exit(f"round {self.step.round}", ids):
+                yield
         except WORKER_ERRORS:  # These already have a complete message for the user.
             raise
         except Exception as error:
