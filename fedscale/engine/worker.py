@@ -17,13 +17,12 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from threading import Thread
 from typing import Any
 
 import numpy as np
 import torch
 
-from fedscale import machine, metrics
+from fedscale import machine
 from fedscale.algorithms._runtime import backward
 from fedscale.algorithms._runtime.entries import WEIGHTS
 from fedscale.config import RunConfig
@@ -162,10 +161,6 @@ class ClientWorker:
         Returns:
             The device, threads, precision, warnings, data description, and the host's capacity.
         """
-        if clients.start == 0 and run.prompts and run.prompts.count > 0:
-            # The first worker computes the metrics of the prompts. They need SciPy, which is slow
-            # to import, so the import starts in the background now.
-            Thread(target=metrics.preload_scipy).start()
         # `error_context` adds the stage and the clients to the message of any error.
         with error_context("before round 1", clients):
             precision = precision_of(run, self.device)
