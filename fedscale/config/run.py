@@ -33,6 +33,7 @@ from fedscale.compat.members import legacy_members
 from fedscale.config._benchmark_changes import overridden_keys
 from fedscale.config._early_stopping import EarlyStopping
 from fedscale.config._exits import exit_as_error
+from fedscale.config._kept_classifier import with_classifier_corrections
 from fedscale.config._known_keys import known_keys
 from fedscale.config._needs import check_needs
 from fedscale.config._optional_slots import switch_optional_slots, without_unsupported_additions
@@ -426,7 +427,8 @@ def _compatible_components(fields: Mapping[str, Any]) -> dict[str, Any]:
     prompts = parts["prompts"].suited(parts["backbone"])
     # A graph that refers to clients by name looks those names up in the dataset.
     graph = parts["graph"]._for_data(data)
-    return parts | {"task": task, "data": data, "prompts": prompts, "graph": graph}
+    parts |= {"task": task, "data": data, "prompts": prompts, "graph": graph}
+    return parts | {"backbone": with_classifier_corrections(parts)}
 
 
 def _check_case_and_rounds(run: RunConfig) -> None:

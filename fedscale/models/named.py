@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 from pydantic import Field, model_validator
 
 from fedscale._mappings import without
-from fedscale.models import hub, sizes
+from fedscale.models import _class_order, hub, sizes
 from fedscale.models._architecture import classifier_shapes, head_layers
 from fedscale.models._released_heads import head_correction, with_released_head
 from fedscale.models.base import Backbone, Frozen
@@ -113,7 +113,10 @@ class PretrainedVisionBackbone(PretrainedBackbone):
     image_size: Annotated[int, Field(ge=0, le=4096)] = 0
     """Size in pixels to which images are resized; 0 chooses it from the model and the data."""
     keep_classifier: bool = False
-    """Start from the pretrained classifier, which must have the data's classes in their order."""
+    """Start from the pretrained classifier, which must have the data's classes."""
+
+    _classifier_corrections: tuple[str, ...] = ()
+    """The corrections of `keep_classifier` that affect the run, which `RunConfig` sets."""
 
     @property
     def side(self) -> int:
@@ -126,6 +129,11 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
         It is "" for the models that earlier releases read correctly.
         """
+        return ", ".join(filter(None, (self._model_correction, *self._classifier_corrections)))
+
+    @property
+    def _model_correction(self) -> str:
+        """The part of `correction` that depends only on the model and its settings."""
         try:
             description = self.network
         except UnknownModelError:  # Loading the weights reports this.
@@ -137,7 +145,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
     def without_correction(self) -> PretrainedVisionBackbone:
         """Return this backbone as earlier releases read it, which their saved models need."""
-        if not self.correction:
+        if not self._model_correction:
             return self
         description = self.network
         if description.legacy_normalization:
@@ -169,6 +177,47 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         if self.image_size:
             sizes.check_image_size(self.network, self.image_size)
 
+    def check_data(self, run: RunSettings, problem: Problem) -> Any:
+        """Reject a kept classifier that has other classes than the data, then test the model."""
+        stated = self._stated_classes
+        classes = problem.dataset.class_names
+        row_counts = {len(tensor) for tensor in self._classifier(problem.weights).values()}
+        is_misfit = len(stated) != len(classes) or _class_order.is_contradicted(stated, classes)
+        if row_counts == {len(stated)} and is_misfit:
+            raise ValueError(
+                f"{_class_order.both_orders(stated, classes)}; give the data's classes the "
+                "model's names, or remove backbone.keep_classifier"
+            )
+        return super().check_data(run, problem)
+
+    @property
+    def _stated_classes(self) -> tuple[str, ...]:
+        """The names of the kept classifier's rows; () if it is not kept or they are unknown."""
+        if not self.keep_classifier:
+            return ()
+        return _class_order.stated_classes(self.network, self.weights)
+
+    def _classifier(self, weights: Weights) -> Weights:
+        """Return the tensors of the kept classifiers among `weights`."""
+        if not self.keep_classifier:
+            return {}
+        return {name: weights[name] for name in classifier_shapes(self.network) if name in weights}
+
+    def _in_class_order(self, problem: Problem) -> Problem:
+        """Return the problem with the kept classifiers' rows in the order of the data's classes."""
+        rows = _class_order.classifier_rows(self._stated_classes, problem.dataset.class_names)
+        classifier = self._classifier(problem.weights)
+        # `build` refuses a classifier with another number of rows.
+        reordered = {
+            name: tensor[rows] for name, tensor in classifier.items() if len(tensor) == len(rows)
+        }
+        return replace(problem, weights=problem.weights | reordered) if reordered else problem
+
+    def _for_new_model(self, weights: Weights) -> tuple[ModuleBackbone, Weights]:
+        """Leave out a kept classifier, because all new models would otherwise be equal."""
+        backbone = self.model_copy(update={"keep_classifier": False})
+        return backbone, without(weights, *self._classifier(weights))
+
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return a key that separates the loaded weights with and without their classifier."""
         return ("classifier",) if self.keep_classifier else ()
@@ -188,6 +237,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         backbone = self.sized(problem)
         sized_run = run.model_copy(update={"backbone": backbone})
         build_learner = backbone._training_class.learner
+        problem = self._in_class_order(problem)
         try:
             learner = build_learner(backbone, sized_run, problem, precision, device)
         except ValueError as error:
@@ -200,7 +250,20 @@ class PretrainedVisionBackbone(PretrainedBackbone):
             _add_warning(learner, warning)
         if warning := self._random_layer_warning(problem.weights):
             _add_warning(learner, warning)
+        if warning := self._class_name_warning(problem):
+            _add_warning(learner, warning)
         return learner
+
+    def _class_name_warning(self, problem: Problem) -> str:
+        """Return a warning if a kept classifier's classes have other names than the data's."""
+        stated = self._stated_classes
+        classes = problem.dataset.class_names
+        if len(stated) != len(classes) or not _class_order.has_other_names(stated, classes):
+            return ""
+        return (
+            f"{_class_order.both_orders(stated, classes)}, so they are matched by position; to "
+            "match them by name, give the data's classes the model's names"
+        )
 
     def _random_layer_warning(self, weights: Weights) -> str:
         """Return a warning if a frozen layer of the head has no pretrained weights, else ""."""

@@ -16,6 +16,7 @@ from typing import Any
 
 from fedscale._mappings import without
 from fedscale.models import hub
+from fedscale.models._class_order import names_in_config
 from fedscale.models.errors import UnknownModelError
 from fedscale.models.prompted import transformers
 from fedscale.models.specs import HALF, ModelSpec, VisionModelSpec, parse_channels
@@ -62,6 +63,7 @@ def _timm_spec(name: str) -> VisionModelSpec:
         repo=repo,
         file=file,
         fixed=config.fixed_input_size,
+        _classes=names_in_config(config.to_dict()),
     )
 
 
@@ -110,6 +112,7 @@ def _timm_export_spec(name: str, repo: str, config: Mapping[str, Any]) -> Vision
         repo=repo,
         file=hub.WEIGHTS_FILE,
         fixed=defaults.fixed_input_size,
+        _classes=names_in_config(config),
     )
 
 

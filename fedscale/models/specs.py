@@ -40,6 +40,7 @@ class VisionModelSpec:
             for this model; None if they used the right ones.
         legacy_head: whether the model is read as in runs stored without a correction, which lost
             the hidden layers of its head and gave prompt tuning the CLS token for any pooling.
+        _classes: the names of the pretrained classifier's rows, if the model states them.
     """
 
     name: str
@@ -53,6 +54,7 @@ class VisionModelSpec:
     antialias: bool | None = None
     legacy_normalization: tuple[Channels, Channels] | None = None
     legacy_head: bool = False
+    _classes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -148,9 +148,8 @@ class StackedModules(ModuleFactory):
     def _new_random_module(self, backbone: Any) -> nn.Module:
         """Return the model of a backbone component, newly initialized, on the learner's device."""
         learner = self.learner
-        module: nn.Module = backbone.new_module(
-            learner._model_inputs, learner.classes, learner.weights
-        )
+        backbone, weights = backbone._for_new_model(learner.weights)
+        module: nn.Module = backbone.new_module(learner._model_inputs, learner.classes, weights)
         if learner._inherited and learner._factory_shares_parameters:
             module = copy_module(module)  # The user's own layers must not get the saved weights.
         # A user may supply the model as a function, a class or a module. `source` is a tuple with

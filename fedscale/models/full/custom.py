@@ -144,6 +144,10 @@ class ModuleBackbone(Backbone):
             )
         return module
 
+    def _for_new_model(self, weights: Weights) -> tuple[ModuleBackbone, Weights]:
+        """Return the backbone and the weights from which `new_model()` builds further models."""
+        return self, weights
+
     def with_arguments(self, arguments: Mapping[str, Any]) -> ModuleBackbone:
         """Return this backbone with the given arguments of its model replaced.
 
