@@ -184,6 +184,7 @@ class Clients(Protocol):
     rows: Sequence[np.ndarray]
     partition: Any
     max_samples: int
+    _warnings: set[str]
 
     @property
     def _unrestricted(self) -> Clients:

@@ -17,11 +17,13 @@ from typing import Any, NamedTuple
 from fedscale._builtin import is_builtin_class
 from fedscale.algorithms._runtime.declarations import exchanges, referenced_names
 from fedscale.algorithms._runtime.loss_hook import has_custom_loss
+from fedscale.config._kept_classifier import trains_new_models
 from fedscale.config.run import RunConfig
+from fedscale.merge.barycenter import Barycenter
 from fedscale.models._lora_targets import PATTERN_SYNTAX
 from fedscale.models.factories import CallableComponent
 from fedscale.models.full.custom import ModuleBackbone
-from fedscale.models.named import PretrainedBackbone
+from fedscale.models.named import PretrainedBackbone, PretrainedVisionBackbone
 from fedscale.models.prompted.text import Aligned
 from fedscale.part import Part, has_custom_hook, overrides_hook
 from fedscale.records import _warning_kinds
@@ -266,9 +268,30 @@ def _has_metric_function_on_custom_task(run: RunConfig) -> bool:
     return isinstance(run.metric, CallableComponent)  # This class wraps a plain function.
 
 
+def _copies_kept_head(run: RunConfig) -> bool:
+    """Return whether an algorithm creates models of which only a kept classifier is trained."""
+    backbone = run.backbone
+    if not (isinstance(backbone, PretrainedVisionBackbone) and backbone.keep_classifier):
+        return False
+    return backbone.train == "head" and trains_new_models(run.algorithm)
+
+
 # Each entry gives the release, the condition on a planned run, and the cause. A warning names only
 # the first causes that apply, so the privacy bugs of a release come before its other bugs.
 CORRECTIONS = (
+    Correction(
+        "0.13.0",
+        _copies_kept_head,
+        "they trained without cached features, as with fast_paths=false, where new_model() "
+        "returned the kept classifier",
+        required_setting="backbone.keep_classifier",
+    ),
+    Correction(
+        "0.13.0",
+        lambda run: isinstance(run.merge, Barycenter) and run.merge.epsilon,
+        "merge.epsilon is too small for Sinkhorn's algorithm to converge, of which runs now warn",
+        required_setting="merge.epsilon",
+    ),
     Correction(
         "0.12.0",
         _freezes_custom_body,

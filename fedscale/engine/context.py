@@ -361,5 +361,6 @@ class RunContext:
             # `chunked` tells the hooks that they see only a subset of the worker's clients.
             chunked=not (self.dense or is_whole_worker),
             _batch_orders=self._batch_orders,
+            _warnings=self.warnings,
             _fresh_seed=self._privacy_history.fresh_seed,
         )

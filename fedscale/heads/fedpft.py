@@ -12,6 +12,7 @@ from typing import ClassVar
 
 import numpy as np
 
+from fedscale.heads._warnings import collect_warnings
 from fedscale.heads.base import Head
 from fedscale.lazy import torch
 from fedscale.part import Clients, RunSettings, Step
@@ -62,7 +63,10 @@ class FedPFT(Head):
             batches: list[tuple[np.ndarray, np.ndarray]] = [empty_batch, *host_batches]
             features = np.concatenate([h for h, _ in batches])
             labels = np.concatenate([y for _, y in batches])
-            fitted = mixtures.fit(features, labels, classes, seed=clients.run.seed, client=client)
+            with collect_warnings(clients._warnings):
+                fitted = mixtures.fit(
+                    features, labels, classes, seed=clients.run.seed, client=client
+                )
             client_mixtures.append(torch.from_numpy(fitted))
         # A `Payload` is a dict of tensors with one row per client.
         return Payload({MIXTURES: torch.stack(client_mixtures)})

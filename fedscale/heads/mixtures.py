@@ -9,6 +9,7 @@ features. A component's mass is its mixture weight π times the class size n_c.
 
 from __future__ import annotations
 
+import logging
 import warnings
 
 import numpy as np
@@ -18,7 +19,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from fedscale import seeds
+from fedscale.heads._warnings import run_warnings
 from fedscale.local.optimizers import SGD
+
+_log = logging.getLogger(__name__)
 
 COMPONENTS = 10
 CLASS_SIZE_CUTOFF = 10
@@ -90,6 +94,7 @@ def fit(
         )
         # Multithreaded k-means sums in a varying order and can reach different optima.
         with threadpool_limits(1), warnings.catch_warnings(), np.errstate(all="ignore"):
+            # k-means also warns about duplicate samples, which are harmless. EM is checked below.
             warnings.simplefilter("ignore", ConvergenceWarning)
             try:
                 model.fit(class_features)
@@ -98,9 +103,23 @@ def fit(
                     f"the Gaussian mixture of client {client}, class {label} cannot be fitted to "
                     f"features as large as {np.abs(class_features).max():.3g}; {_RESCALE}"
                 ) from error
+        if not model.converged_:
+            _warn_unconverged(model.max_iter)
         mass = len(class_features) * model.weights_
         mixtures[label] = np.column_stack((mass, model.means_, model.covariances_))
     return mixtures
+
+
+def _warn_unconverged(iterations: int) -> None:
+    # The text names no client or class, so that a run shows it once.
+    text = (
+        f"head.name=fedpft: the EM algorithm did not converge in {iterations} iterations for some "
+        "Gaussian mixtures, so their samples may fit the clients' features less well"
+    )
+    if (collected := run_warnings.get()) is not None:
+        collected.add(text)
+    else:
+        _log.warning(text)
 
 
 def sample(sent: NDArray[np.floating], *, seed: int) -> tuple[Tensor, Tensor]:

@@ -109,6 +109,8 @@ class Clients(protocols.Clients):
 
     If clients aggregate after every mini-batch, each call of `fit` takes one batch of that order.
     """
+    _warnings: set[str] = field(default_factory=set, kw_only=True, repr=False)
+    """The warnings of the run, which stores them and prints each one once."""
     _fresh_seed: int | None = field(default=None, kw_only=True, repr=False)
     """The seed of a private run that starts from private weights, and otherwise None."""
 

@@ -8,7 +8,6 @@ solver finds only a local minimum, which can cost more than the index-wise mean;
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Annotated, ClassVar
 
 import numpy as np
@@ -21,6 +20,8 @@ from fedscale.payload import Payload
 
 SINKHORN_STEPS = 100
 """The most Sinkhorn iterations per transport plan."""
+_TOLERATED_MASS = 0.01
+"""The share of one prompt's mass that the plans may misplace without a warning."""
 
 
 # In the docstring, `ot` refers to another aggregation rule, `merge.name=ot`.
@@ -47,8 +48,33 @@ class Barycenter(Merge):
 
         The solver starts from the client's own prompts or, on a server, from the first sender's.
         """
-        solve = partial(barycenter, epsilon=self.epsilon, steps=self.steps)
+
+        def solve(sets: np.ndarray, weights: np.ndarray) -> np.ndarray:
+            prompts = barycenter(sets, weights, self.epsilon, self.steps)
+            if self.epsilon and _misplaces_mass(prompts, sets, weights):
+                neighbourhood._warnings.add(
+                    f"merge.epsilon={self.epsilon:g}: Sinkhorn's algorithm did not converge in "
+                    f"{SINKHORN_STEPS} iterations, so the prompts are not the barycenter; increase "
+                    "merge.epsilon, or set it to 0 for exact transport"
+                )
+            return prompts
+
         return _merge_each_neighbourhood(neighbourhood, solve)
+
+
+def _misplaces_mass(prompts: np.ndarray, sets: np.ndarray, weights: np.ndarray) -> bool:
+    """Return whether the barycenter `prompts` of `sets` comes from plans that are not balanced.
+
+    A balanced plan keeps the mass of every prompt, so the barycenter has the mean of the sets.
+    Moving the whole mass of one of n prompts shifts that mean by about 1/n of their spread.
+    """
+    if not np.isfinite(prompts).all():  # The engine reports that the run has diverged.
+        return False
+    set_means = sets.mean(1)
+    shift = np.linalg.norm(prompts.mean(0) - weights @ set_means)
+    spread = weights @ np.linalg.norm(sets - set_means[:, None], axis=2).mean(1)
+    rounding = 1e-6 * np.linalg.norm(set_means)  # It matters if the prompts of a set are equal.
+    return bool(shift > _TOLERATED_MASS * spread / len(prompts) + rounding)
 
 
 def _merge_each_neighbourhood(
@@ -104,5 +130,5 @@ def barycenter(sets: np.ndarray, weights: np.ndarray, epsilon: float, steps: int
         numItermax=steps,
         numInnerItermax=SINKHORN_STEPS,
         method="sinkhorn_log",  # The default method underflows at a small ε.
-        warn=False,
+        warn=False,  # POT warns about errors from 1e-9 on; see `_misplaces_mass`.
     )
