@@ -12,10 +12,9 @@ from collections.abc import Iterable, Iterator, Sequence
 import numpy as np
 
 from fedscale.data._overlap import TOLERATED_SHARE
+from fedscale.data.custom._label_leaks import leak_warnings
 from fedscale.data.custom.mapped import stored_channels
-from fedscale.data.custom.table import join_first
 from fedscale.data.custom.texts import Texts
-from fedscale.records._warning_kinds import LABEL_LEAK, tagged
 
 MAX_SEARCHED_BYTES = 2**31
 """Largest dataset, in bytes, that is searched for test samples in the training set."""
@@ -58,12 +57,7 @@ def _table_problems(
     train = items[train_rows].astype(np.float64)
     test = items[subsample(testing, max_rows)]
 
-    is_regression = labels.dtype.kind == "f"
-    noun = "label" if is_regression else "class"
-    leaking = np.flatnonzero(_leaks_label(train, labels[train_rows])).tolist()
-    if leaks := [feature_names[index] for index in leaking]:
-        text = f"{join_first(leaks)} alone determines the {noun}; remove it if it copies the label"
-        yield tagged(LABEL_LEAK, text)
+    yield from leak_warnings(train, labels[train_rows], test, feature_names)
 
     mean = train.mean(0)
     std = train.std(0)
@@ -93,34 +87,6 @@ def subsample(mask: np.ndarray, limit: int) -> np.ndarray:
     if len(rows) <= limit:
         return rows
     return np.sort(np.random.default_rng(0).choice(rows, limit, replace=False))
-
-
-def _leaks_label(train: np.ndarray, labels: np.ndarray) -> np.ndarray:
-    """Return a mask of the features that reveal the label (target leakage).
-
-    Such a feature is determined by the class, or is a linear function of the regression target.
-    """
-    if labels.ndim == 2:
-        return np.asarray(np.any([_leaks_label(train, target) for target in labels.T], axis=0))
-    if labels.dtype.kind == "f":
-        # In regression, a leaking feature's correlation, `products / norms`, is 1 up to rounding.
-        centred_features = train - train.mean(0)
-        centred_labels = labels - labels.mean()
-        norms = np.linalg.norm(centred_features, axis=0) * np.linalg.norm(centred_labels)
-        products = np.abs(centred_labels @ centred_features)
-        return np.asarray(products > 0.99999 * np.maximum(norms, 1e-30))
-
-    # Sorted by label, each class is a block of rows that begins where the label changes.
-    order = np.argsort(labels, kind="stable")
-    class_starts = np.flatnonzero(np.diff(labels[order], prepend=-1))
-    if len(labels) < 5 * len(class_starts):  # In tiny classes, features are constant by chance.
-        return np.zeros(train.shape[1], bool)
-    # Each feature's range within each class, (classes, features)
-    low = np.minimum.reduceat(train[order], class_starts)
-    high = np.maximum.reduceat(train[order], class_starts)
-    is_constant_within_classes = (low == high).all(0)
-    differs_between_classes = (low != low[:1]).any(0)
-    return np.asarray(is_constant_within_classes & differs_between_classes)
 
 
 def _has_outlier(train: np.ndarray, mean: np.ndarray, std: np.ndarray) -> np.ndarray:
