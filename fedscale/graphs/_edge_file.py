@@ -14,7 +14,7 @@ them.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -23,8 +23,8 @@ import numpy as np
 from fedscale.data._client_names import NameIndex
 from fedscale.data._text_tables import Line, TextTable, split_header, to_number
 from fedscale.data.custom.table import join_first
-from fedscale.data.settings_files import read_unchanged
-from fedscale.graphs._graph_file import parse_markup, parse_matrix
+from fedscale.data.settings_files import file_hash, read_unchanged
+from fedscale.graphs._graph_file import missing_matrix_entry, parse_markup, parse_matrix
 from fedscale.lazy import nx
 
 _SENDER_WORDS = {
@@ -36,6 +36,7 @@ _RECEIVER_WORDS = {
     "j", "2",
 }  # fmt: skip
 """A title with one of these words names the receiver's column, as "to node" and "node 2" do."""
+_LABEL_ATTRIBUTES = ("label", "name")
 
 
 class NodeNames(NamedTuple):
@@ -50,15 +51,18 @@ _Edges = tuple[np.ndarray, list[str]]
 
 
 @lru_cache(maxsize=4)
-def read_edges(path: str, digest: str, text: str, clients: int, names: NodeNames) -> _Edges:
+def read_edges(
+    path: str, digest: str, text: str, clients: int, names: NodeNames, legacy: bool = False
+) -> _Edges:
     """Return the (sender, receiver) rows of the file `path`, or else of `text`, and warnings.
 
-    `digest` is the SHA-256 that the file must have, and `clients` is the number of clients.
+    `digest` is the SHA-256 that the file must have, and `clients` is the number of clients. With
+    `legacy`, even node labels that repeat name clients, as they did in releases up to 0.12.
     """
     setting = f"graph.file={path}" if path else f"graph.edges={text:.40}"
     try:
         if path:
-            pairs, warnings = _read_file(path, digest, clients, names)
+            pairs, warnings = _read_file(path, digest, clients, names, legacy)
         else:
             pairs, warnings = _by_number_or_name(text, clients, names)
     except ValueError as error:
@@ -66,7 +70,39 @@ def read_edges(path: str, digest: str, text: str, clients: int, names: NodeNames
     return pairs, [f"{setting}: {warning}" for warning in warnings]
 
 
-def _read_file(path: str, digest: str, clients: int, names: NodeNames) -> _Edges:
+@lru_cache(maxsize=4)
+def graph_with_repeated_labels(path: str, digest: str) -> nx.Graph | None:
+    """Return the graph of a GML or GraphML file if its node labels repeat, and otherwise None."""
+    from fedscale.data.custom.delimited import read_text
+
+    if not path or file_hash(path) != digest:
+        return None
+    try:
+        graph = parse_markup(read_text(path)[0])
+    except ValueError:  # `read_edges` reports this.
+        return None
+    return graph if graph and not _are_distinct(_node_labels(graph, _LABEL_ATTRIBUTES)) else None
+
+
+@lru_cache(maxsize=16)
+def was_misread(path: str, digest: str, names: NodeNames) -> bool:
+    """Return whether releases up to 0.12 read other edges, because the file's labels repeat."""
+    graph = graph_with_repeated_labels(path, digest)
+    if graph is None:
+        return False
+    clients = len(names.training) or len(graph)
+    try:
+        released, _ = _edges_of_graph(graph, clients, names, legacy=True)
+    except ValueError:  # Those releases refused the file.
+        return False
+    try:
+        pairs, _ = _edges_of_graph(graph, clients, names, legacy=False)
+    except ValueError:
+        return True
+    return not np.array_equal(np.unique(pairs, axis=0), np.unique(released, axis=0))
+
+
+def _read_file(path: str, digest: str, clients: int, names: NodeNames, legacy: bool) -> _Edges:
     """Read a file as an edge list if that is possible, and otherwise in another graph format."""
     from fedscale.data.custom.delimited import read_text
 
@@ -77,10 +113,14 @@ def _read_file(path: str, digest: str, clients: int, names: NodeNames) -> _Edges
     except ValueError:
         text, _ = read_text(path)
         graph = matrix_graph or parse_markup(text)
-        if not graph:
-            raise
-        return _edges_of_graph(graph, clients, names)
-    if matrix_graph:
+        if graph:
+            return _edges_of_graph(graph, clients, names, legacy)
+        if entry := missing_matrix_entry(lines):
+            raise ValueError(
+                f"the adjacency matrix has {entry}; fill every cell with 0 or 1"
+            ) from None
+        raise
+    if matrix_graph or missing_matrix_entry(lines):
         warnings.append(
             "the file is read as an edge list, although it may be an adjacency matrix; if it is "
             "one, put zeros on its diagonal"
@@ -88,7 +128,7 @@ def _read_file(path: str, digest: str, clients: int, names: NodeNames) -> _Edges
     return pairs, warnings
 
 
-def _edges_of_graph(graph: nx.Graph, clients: int, names: NodeNames) -> _Edges:
+def _edges_of_graph(graph: nx.Graph, clients: int, names: NodeNames, legacy: bool) -> _Edges:
     """Return the edges of a file's graph, in both directions if it is undirected."""
     for *_, weight in graph.edges(data="weight", default=1):
         if to_number(str(weight)) != 1:
@@ -96,10 +136,38 @@ def _edges_of_graph(graph: nx.Graph, clients: int, names: NodeNames) -> _Edges:
                 f"the graph or adjacency matrix has the edge weight {weight!s:.40}; make every "
                 "weight 1, or return your mixing matrix from the draw() of an fs.Graph"
             )
-    labels = {
-        node: str(attributes.get("label", attributes.get("name", node)))
+    labels = _node_labels(graph, _LABEL_ATTRIBUTES)
+    if legacy or _are_distinct(labels):
+        return _edges_by_label(graph, labels, clients, names)
+
+    # Labels that repeat, such as the nodes' groups, identify no client.
+    labels = _node_labels(graph, ["name"])
+    if not _are_distinct(labels):
+        labels = _node_labels(graph, [])
+    note = "the nodes' labels repeat, so their names or IDs identify the clients"
+    try:
+        pairs, warnings = _edges_by_label(graph, labels, clients, names)
+    except ValueError as error:
+        raise ValueError(f"{note}: {error}") from None
+    return pairs, [note, *warnings]
+
+
+def _node_labels(graph: nx.Graph, keys: Sequence[str]) -> dict[Hashable, str]:
+    """Return for each node the first of the attributes `keys` that it has, or else its ID."""
+    return {
+        node: str(next((attributes[key] for key in keys if key in attributes), node))
         for node, attributes in graph.nodes(data=True)
     }
+
+
+def _are_distinct(labels: dict[Hashable, str]) -> bool:
+    return len(set(labels.values())) == len(labels)
+
+
+def _edges_by_label(
+    graph: nx.Graph, labels: dict[Hashable, str], clients: int, names: NodeNames
+) -> _Edges:
+    """Return a graph's edges between the clients that its nodes' `labels` name or number."""
     ends = [*graph.to_directed().edges()]
     index = NameIndex([*names.training, *names.held_out])
     is_numbered = sorted(labels.values()) == sorted(map(str, range(len(graph))))

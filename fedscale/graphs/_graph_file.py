@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
+from itertools import product
 
 import numpy as np
 
@@ -15,6 +16,10 @@ from fedscale.data._text_tables import COMMENT, Line, to_number
 from fedscale.lazy import nx
 
 _GML_START = re.compile(r"\bgraph\s*\[")
+_MISSING = re.compile(r"(?i)|[-–—?x]|nan?|n/a|none|null|#.*")
+"""Matches an empty cell, and what people and programs write in its place."""
+_MIN_NODES = 3
+"""A table with two columns is an edge list."""
 _MAX_EDGE_COLUMNS = 4
 """An edge list may have an index, two clients and a weight."""
 
@@ -50,6 +55,29 @@ def parse_matrix(lines: list[Line]) -> nx.DiGraph | None:
     return _square_at_end(rows, label_columns=0) or _square_at_end(rows, label_columns=1)
 
 
+def missing_matrix_entry(lines: list[Line]) -> str:
+    """Describe the first gap in a table that is otherwise an adjacency matrix, or return ""."""
+    table = [(number, cells) for number, cells in lines if not COMMENT.match(cells[0])]
+    width = max((len(cells) for _, cells in table), default=0)
+    filled_width = max((len(_trimmed(cells)) for _, cells in table), default=0)
+    # The matrix may have a header and a column of labels, and its last column may be all blank.
+    for end, start in product((filled_width, min(width, filled_width + 1)), (0, 1)):
+        size = end - start
+        if size < _MIN_NODES or len(table) not in (size, size + 1):
+            continue
+        entries = (
+            (number, column, cells[column] if column < len(cells) else "")
+            for number, cells in table[-size:]
+            for column in range(start, end)
+        )
+        gaps = [entry for entry in entries if _entry(entry[2]) not in (0, 1)]
+        if gaps and all(_MISSING.fullmatch(cell) for *_, cell in gaps):
+            number, column, cell = gaps[0]
+            content = repr(cell) if cell else "a blank cell"
+            return f"{content} in line {number}, column {column + 1}"
+    return ""
+
+
 def _trimmed(cells: list[str]) -> list[str]:
     """Remove the empty cells that spreadsheets add to the end of a row."""
     while cells and not cells[-1]:
@@ -65,7 +93,7 @@ def _entry(cell: str) -> float | None:
 def _square_at_end(rows: list[list[str]], label_columns: int) -> nx.DiGraph | None:
     """Return the graph of the square of numbers with which `rows` end, if it is a matrix."""
     size = len(rows[-1]) - label_columns
-    if not 3 <= size <= len(rows):  # A table with two columns is an edge list.
+    if not _MIN_NODES <= size <= len(rows):
         return None
     body = rows[-size:]
     numbers = [[_entry(cell) for cell in cells[label_columns:]] for cells in body]

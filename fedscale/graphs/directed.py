@@ -15,7 +15,12 @@ from pydantic import model_validator
 
 from fedscale.data._client_names import possible_names, with_names
 from fedscale.data.settings_files import file_hash, with_file_hash
-from fedscale.graphs._edge_file import NodeNames, read_edges
+from fedscale.graphs._edge_file import (
+    NodeNames,
+    graph_with_repeated_labels,
+    read_edges,
+    was_misread,
+)
 from fedscale.graphs.base import Graph, draw_graph
 from fedscale.graphs.rounds import first_custom_draw, round_edges
 from fedscale.graphs.topology import EdgeList
@@ -129,12 +134,27 @@ class GivenEdges(Directed):
     The default has no names, which suits clients that only have IDs. None means that the names are
     unknown, because the data is not on this machine.
     """
+    _legacy: bool = False
+    """Whether the node labels are read as in the stored runs that have no `correction`."""
 
     @model_validator(mode="before")
     @classmethod
     def _identify_file(cls, values: Any) -> Any:
         """Make the path in `file` absolute, and set `sha256`."""
         return with_file_hash(values, "graph")
+
+    @property
+    def correction(self) -> str:
+        """A label in the run ID if earlier releases took repeated node labels for clients."""
+        names = self._names or NodeNames()
+        is_corrected = not self._legacy and was_misread(self.file, self.sha256, names)
+        return "repeated labels name no clients" if is_corrected else ""
+
+    def without_correction(self) -> GivenEdges:
+        """Return this topology as earlier releases read it, so that their runs still load."""
+        released = self.model_copy()
+        released._legacy = graph_with_repeated_labels(self.file, self.sha256) is not None
+        return released
 
     def _for_data(self, data: Data) -> Graph:
         """Return this topology with the names of the data's clients; `RunConfig` calls this."""
@@ -163,7 +183,8 @@ class GivenEdges(Directed):
 
     def _read(self, clients: int) -> tuple[np.ndarray, list[str]]:
         """Return the edges as (sender, receiver) rows, and the warnings about them."""
-        return read_edges(self.file, self.sha256, self.edges, clients, self._names or NodeNames())
+        names = self._names or NodeNames()
+        return read_edges(self.file, self.sha256, self.edges, clients, names, self._legacy)
 
     @property
     def readable(self) -> bool:

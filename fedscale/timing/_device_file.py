@@ -51,20 +51,36 @@ class DeviceFile(NamedTuple):
 
 
 @lru_cache(maxsize=4)
-def read_device_file(path: str, digest: str) -> DeviceFile:
-    """Read a CSV file of devices whose SHA-256 must equal `digest`."""
+def read_device_file(path: str, digest: str, _legacy: bool = False) -> DeviceFile:
+    """Read a CSV file of devices whose SHA-256 must equal `digest`.
+
+    `_legacy` reads its titles as releases up to 0.12 did.
+    """
     try:
         lines = read_unchanged(path, digest, comments=True)
         table = split_header(lines, may_be_header)  # This finds the header among the first lines.
-        return _parse_table(table)
+        return _parse_table(table, _legacy)
     except ValueError as error:
         raise ValueError(f"devices.file={path}: {error}") from None
 
 
-def _parse_table(table: TextTable) -> DeviceFile:
+@lru_cache(maxsize=16)
+def was_misread(path: str, digest: str) -> bool:
+    """Return whether releases up to 0.12 took a column of the file for another quantity."""
+    try:
+        released = read_device_file(path, digest, _legacy=True)
+    except ValueError:  # Those releases refused the file too, or it is not on this machine.
+        return False
+    try:
+        return read_device_file(path, digest).devices != released.devices
+    except ValueError:
+        return True
+
+
+def _parse_table(table: TextTable, legacy: bool) -> DeviceFile:
     """Convert a table, whose rows are (line number, cells) pairs, to devices."""
     header, rows = _header_and_rows(table)
-    columns, header_notes = find_columns(header)
+    columns, header_notes = find_columns(header, legacy)
     notes = [*table.notes, *header_notes]
     if not rows:
         raise ValueError("the CSV file of devices has only a header; add one row per device")

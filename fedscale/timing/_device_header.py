@@ -36,7 +36,15 @@ _QUALIFIERS = re.compile(
     r"(?i)\b(network|link|device|client|cpu|gpu|mean|average|avg|one way|in|id|name|time|rate|"
     r"speed|bandwidth|bw|latency|delay|compute|probability|fraction)\b"
 )
-"""Matches the words that may accompany a column's name without changing its meaning."""
+"""Matches the words that may accompany a column's name without changing its meaning.
+
+The words in `_NO_RATE` and `_NO_LATENCY` are exceptions for some columns.
+"""
+_RATES = ("speed", "upload", "download", "bandwidth")
+_NO_RATE = re.compile(r"(?i)\b(time|duration|latency|delay|probability|fraction)\b")
+"""Matches the words that make a title such as "upload time" another quantity than a rate."""
+_NO_LATENCY = re.compile(r"(?i)\b(compute|cpu|gpu|probability|fraction)\b")
+"""Matches the words that make a title such as "GPU latency" another quantity than a link's."""
 _SUGGESTED_UNITS = {
     "speed": "GFLOP/s",
     "latency": "s or ms",
@@ -53,9 +61,12 @@ class Column(NamedTuple):
     unit: str
 
 
-def find_columns(header: list[str]) -> tuple[dict[str, Column], list[str]]:
-    """Return the known columns by name, and warnings about ignored columns and unclear units."""
-    columns = _match_titles(header)
+def find_columns(header: list[str], legacy: bool) -> tuple[dict[str, Column], list[str]]:
+    """Return the known columns by name, and warnings about ignored columns and unclear units.
+
+    With `legacy`, a title such as "upload time" names a rate, as it did in releases up to 0.12.
+    """
+    columns = _match_titles(header, legacy)
     # "bandwidth" and "round trip" only stand in for more specific columns that are missing.
     if bandwidth := columns.pop("bandwidth", None):
         columns = {"upload": bandwidth, "download": bandwidth} | columns
@@ -66,9 +77,11 @@ def find_columns(header: list[str]) -> tuple[dict[str, Column], list[str]]:
     required = ("speed", "upload", "download")  # The other fields of a `Device` have defaults.
     if missing := [name for name in required if name not in columns]:
         not_understood = f" (not understood: {unused:.200})" if unused else ""
+        has_durations = any(map(_names_other_quantity, header))
+        advice = ", as GFLOP/s and Mbit/s instead of durations" if has_durations else ""
         raise ValueError(
             f"the column {missing[0]} is missing from the CSV file{not_understood}; its header "
-            "must contain 'speed' and either 'bandwidth' or both 'upload' and 'download'"
+            f"must contain 'speed' and either 'bandwidth' or both 'upload' and 'download'{advice}"
         )
     notes = []
     if unused:
@@ -80,7 +93,7 @@ def find_columns(header: list[str]) -> tuple[dict[str, Column], list[str]]:
     return columns, notes
 
 
-def _match_titles(header: list[str]) -> dict[str, Column]:
+def _match_titles(header: list[str], legacy: bool) -> dict[str, Column]:
     """Return the columns that the header names, by key of `_ALIASES`.
 
     Raises:
@@ -89,6 +102,8 @@ def _match_titles(header: list[str]) -> dict[str, Column]:
     columns: dict[str, Column] = {}
     for position in _reading_order(header):
         title = header[position]
+        if not legacy and _names_other_quantity(title):
+            continue
         found = _parse_title(title)
         if found is None:
             _reject_mistyped_title(title)  # Any other unknown title is ignored.
@@ -129,6 +144,18 @@ def _parse_title(title: str) -> tuple[str, str] | None:
             if unit_factor(name, unit):
                 return name, unit
     return None
+
+
+def _names_other_quantity(title: str) -> bool:
+    """Return whether a title has a known column's name but another meaning, as "upload time" does.
+
+    The unit of a rate settles the meaning, whatever the other words say.
+    """
+    text = _WORD_BOUNDARY.sub(" ", title)
+    column, unit = _parse_title(title) or (_first_word(title), "")
+    if column in _RATES:
+        return not unit and bool(_NO_RATE.search(text))
+    return column in ("latency", "round trip") and bool(_NO_LATENCY.search(text))
 
 
 def _reject_mistyped_title(title: str) -> None:

@@ -19,7 +19,7 @@ from fedscale.data.catalogue import Dataset
 from fedscale.data.custom.table import join_first, normalize_name
 from fedscale.data.settings_files import file_hash, with_file_hash
 from fedscale.part import RunSettings
-from fedscale.timing._device_file import read_device_file
+from fedscale.timing._device_file import read_device_file, was_misread
 from fedscale.timing.devices import Device, Devices
 
 
@@ -39,6 +39,8 @@ class DeviceTable(Devices):
 
     _rows: list[Device] | None = None
     """The devices in the order of the run's clients, once they have been matched."""
+    _legacy: bool = False
+    """Whether the titles are read as in the stored runs that have no `correction`."""
 
     @model_validator(mode="before")
     @classmethod
@@ -46,9 +48,21 @@ class DeviceTable(Devices):
         """Make the path `file` absolute and fill in `sha256`, unless the settings have a hash."""
         return with_file_hash(values, "devices")
 
+    @property
+    def correction(self) -> str:
+        """A label in the run ID if earlier releases took one of the file's durations for a rate."""
+        is_corrected = not self._legacy and was_misread(self.file, self.sha256)
+        return "a duration is no rate" if is_corrected else ""
+
+    def without_correction(self) -> DeviceTable:
+        """Return these devices as earlier releases read them, so that their runs still load."""
+        released = self.model_copy()
+        released._legacy = self._legacy or bool(self.correction)
+        return released
+
     def device(self, client: int, rng: np.random.Generator) -> Device:
         """Return the client's device from the CSV file: its own row, or a randomly sampled row."""
-        rows = self._rows or read_devices(self.file, self.sha256)
+        rows = self._rows or read_devices(self.file, self.sha256, self._legacy)
         if self.assign == "order":
             return rows[client]
         return rows[int(rng.integers(len(rows)))]
@@ -66,7 +80,7 @@ class DeviceTable(Devices):
             )
         if file_hash(self.file) != self.sha256:
             return
-        rows = read_devices(self.file, self.sha256)
+        rows = read_devices(self.file, self.sha256, self._legacy)
         clients = run.data.clients
         if self.assign == "order" and len(rows) < clients:
             raise ValueError(
@@ -96,7 +110,7 @@ class DeviceTable(Devices):
 
     def _warnings(self, run: RunSettings, dataset: Dataset) -> list[str]:
         """Return the warnings about how the file was parsed and how its rows were assigned."""
-        file_notes = read_device_file(self.file, self.sha256).notes
+        file_notes = read_device_file(self.file, self.sha256, self._legacy).notes
         _, match_note = self._match(run, dataset)
         notes = *file_notes, match_note
         return [f"devices.file={self.file}: {note}" for note in notes if note]
@@ -107,10 +121,10 @@ class DeviceTable(Devices):
         Raises:
             ValueError: the file's client IDs neither name nor number the clients.
         """
-        device_file = read_device_file(self.file, self.sha256)
+        device_file = read_device_file(self.file, self.sha256, self._legacy)
         row_ids = device_file.clients  # The list is empty if the file has no client column.
         if self.assign == "sample" or not row_ids:
-            return read_devices(self.file, self.sha256), ""
+            return read_devices(self.file, self.sha256, self._legacy), ""
 
         # Case 1: every client's name is the ID of a row.
         natural_names = _natural_clients(run, dataset)  # Only a natural partition has names.
@@ -125,7 +139,7 @@ class DeviceTable(Devices):
 
         # Case 2: the IDs number the rows. This needs a warning only if the clients have names.
         if _count_from_0_or_1(row_numbers):
-            sorted_devices = read_devices(self.file, self.sha256)
+            sorted_devices = read_devices(self.file, self.sha256, self._legacy)
             if not natural_names:
                 return sorted_devices, ""
             note = (
@@ -161,12 +175,12 @@ def _id_error(path: str, problem: str, remedy: str) -> ValueError:
 
 
 @lru_cache(maxsize=4)
-def read_devices(path: str, digest: str) -> list[Device]:
+def read_devices(path: str, digest: str, _legacy: bool = False) -> list[Device]:
     """Read the clients' simulated devices from a CSV file whose SHA-256 must equal `digest`.
 
     The devices are sorted by the file's `client` column, if it holds integers.
     """
-    device_file = read_device_file(path, digest)
+    device_file = read_device_file(path, digest, _legacy)
     if numbers := _numbers(device_file.clients):
         return [device_file.devices[row] for row in np.argsort(numbers)]
     return device_file.devices

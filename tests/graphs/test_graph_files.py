@@ -1,5 +1,6 @@
 """`graph.file` reads GML, GraphML and adjacency matrices, and edge lists stay edge lists."""
 
+import json
 from pathlib import Path
 
 import networkx as nx
@@ -7,6 +8,7 @@ import numpy as np
 import pytest
 
 import fedscale as fs
+from fedscale.config.recorded import from_json
 from fedscale.data.settings_files import file_hash
 from fedscale.graphs._edge_file import NodeNames, read_edges
 from tests.support.tabular import config
@@ -17,6 +19,7 @@ CITIES = ("oslo", "new york", "rome", "lima", "bern")
 NAMED = nx.relabel_nodes(GRAPH, dict(enumerate(CITIES)))
 MATRIX = nx.to_numpy_array(GRAPH, range(5))
 FRAME = nx.to_pandas_adjacency(GRAPH, dtype=int)
+UNDIRECTED = {"graph.directed": False}
 
 
 @pytest.fixture(autouse=True)
@@ -115,3 +118,40 @@ def test_a_square_edge_list_stays_an_edge_list():
 def test_a_refusal_names_the_cause(text, cause):
     with pytest.raises(ValueError, match=cause):
         read(text, 3)
+
+
+@pytest.mark.parametrize("attribute", ["label", "name"])
+@pytest.mark.parametrize(("graph", "names"), [(GRAPH, ()), (NAMED, CITIES)])
+def test_repeated_labels_name_no_clients(graph, names, attribute):
+    graph = graph.copy()
+    nx.set_node_attributes(graph, {node: row % 2 for row, node in enumerate(graph)}, attribute)
+    nx.write_graphml(graph, "file")
+    edges, (warning,) = read(names=names)
+    assert edges == {*GRAPH.edges} and "labels repeat" in warning
+
+
+@pytest.mark.parametrize(("groups", "was_misread"), [("01010", True), ("00011", False)])
+def test_only_a_misread_graph_gets_a_new_run_id(groups, was_misread):
+    path = nx.path_graph(5)
+    nx.set_node_attributes(path, dict(enumerate(groups)), "label")
+    nx.write_graphml(path, "file")
+    run = config("dpsgd", 5, **{"graph.name": "edge_list", "graph.file": "file"} | UNDIRECTED)
+    stored = json.loads(run.json_text())
+    stored["graph"]["code"] = ""
+    released = from_json(json.dumps(stored))
+    assert (released.run_id != run.run_id) == was_misread
+    assert nx.utils.edges_equal(released.graph.network(released).edges, path.edges) != was_misread
+
+
+@pytest.mark.parametrize(
+    ("text", "place"),
+    [
+        ("0,1,0,1\n1,0,,0\n0,1,0,1\n1,0,1,0", "a blank cell in line 2, column 3"),
+        ("0,1,0\n1,0,1\n0,1,", "a blank cell in line 3, column 3"),
+        (",a,b,c\na,,1,0\nb,1,,1\nc,0,1,", "a blank cell in line 2, column 2"),
+        ("a;b;c\n0;1;0\n1;0;1\n0;#N/A;0", "'#N/A' in line 4, column 2"),
+    ],
+)
+def test_a_gap_in_an_adjacency_matrix_is_named(text, place):
+    with pytest.raises(ValueError, match=f"the adjacency matrix has {place}; fill"):
+        read(text, 4)

@@ -1,5 +1,7 @@
 """Device settings and device files."""
 
+import json
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -169,3 +171,32 @@ def test_lognormal_settings_are_the_median_and_the_spread():
     devices = Fleet(run, np.ones(2000)).devices(np.arange(2000))
     logs = np.log([devices.speed / 4e9, devices.upload / 1.25e6])
     np.testing.assert_allclose([*logs.mean(1), *logs.std(1)], [0, 0, 0.5, 1], atol=0.06)
+
+
+@pytest.mark.parametrize(
+    "title",
+    ["upload_time", "uplink_latency", "Download delay", "up time", "GPU latency (ms)"],
+)
+def test_a_duration_is_no_rate_and_its_runs_get_new_ids(title, tmp_path):
+    run = from_file(tmp_path / "d.csv", f"speed,bandwidth,{title}\n5,100,1\n5,100,1")
+    assert run.devices.device(0, None) == fs.Device(5, 100, 100)
+    assert f"ignored: '{title}'" in run.devices._warnings(run, None)[0]
+    assert run.devices.correction
+
+    stored = json.loads(run.json_text())
+    stored["devices"]["code"] = ""
+    released = from_json(json.dumps(stored))
+    assert released.devices.device(0, None) != fs.Device(5, 100, 100)
+    assert released.run_id != run.run_id == from_json(run.json_text()).run_id
+
+
+@pytest.mark.parametrize("header", ["compute_time,bandwidth", "speed,upload time (s)"])
+def test_a_duration_cannot_replace_a_rate(header, tmp_path):
+    with pytest.raises(fs.ConfigError, match=r"is missing .* instead of durations"):
+        from_file(tmp_path / "d.csv", f"{header}\n1,1\n1,1")
+
+
+@pytest.mark.parametrize("title", ["compute_time", "ping time", "upload latency (ms)", "up rate"])
+def test_files_that_were_read_correctly_keep_their_ids(title, tmp_path):
+    run = from_file(tmp_path / "d.csv", f"speed,bandwidth,{title}\n5,100,1\n5,100,1")
+    assert not run.devices.correction
