@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from fedscale.data.partitioning import Partition
 
 
 def checked_partition(
-    arrays: list[np.ndarray], scheme: str, clients: int, samples: int
+    arrays: list[np.ndarray], scheme: str, clients: int, samples: int, removed_by: Sequence[str]
 ) -> Partition:
     """Return `arrays` as a `Partition`, if they divide some of the `samples` among the `clients`.
+
+    `removed_by` names whatever has taken samples out of the dataset before it was partitioned.
 
     Raises:
         ValueError: they do not. The message starts with `scheme`, the name of the user's class.
@@ -26,6 +30,16 @@ def checked_partition(
             "return one 1-D array of integer sample indices per client"
         )
     parts = Partition.of(arrays)
+    if removed_by and parts.indices.max(initial=-1) >= samples:
+        # Dropping the large indices is no remedy, because the remaining samples are renumbered.
+        remedy = "put each sample's client in a column named client and set data.partition=natural"
+        if all(cause.startswith("data.validation") for cause in removed_by):
+            remedy = f"set data.local_test=0.2 to validate within each client, or {remedy}"
+        raise ValueError(
+            f"{scheme}: split() returned sample indices up to {parts.indices.max()}, but gets only "
+            f"{samples} renumbered samples, because of {' and '.join(removed_by)}; to keep a saved "
+            f"partition, {remedy}"
+        )
     if len(parts.indices) and not 0 <= parts.indices.min() <= parts.indices.max() < samples:
         raise ValueError(
             f"{scheme}: split() returned sample indices outside 0 … "

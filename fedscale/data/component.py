@@ -840,8 +840,27 @@ class Data(Part):
         rng = seeds.component_stream(seed, type(self).__name__, 0, domain)
         custom_split = get_hook(self, "split")
         arrays = [np.asarray(indices) for indices in custom_split(labels, clients, rng)]
-        parts = checked_partition(arrays, self.display_name, clients, samples=len(labels))
+        removed_by = self._removals_before_partitioning()
+        parts = checked_partition(arrays, self.display_name, clients, len(labels), removed_by)
         return partitioning.sort_rows(parts)
+
+    def _removals_before_partitioning(self) -> list[str]:
+        """Name the settings and splits because of which `split` gets only some of the samples."""
+        splits = self.client_splits
+        metadata = self.dataset_metadata
+        draws_validation_set = self._global_validation and not self._uses_validation_files
+        has_other_test_set = splits.test_client or self._fold.folds
+        draws_test_set = metadata and metadata._has_drawn_test_set and not has_other_test_set
+        applies = {
+            f"data.validation={self.validation:g} (which tuning sets)": draws_validation_set,
+            f"data.folds={self.folds}": self._fold.folds,
+            f"data.train_size={self.train_size}": self.train_size,
+            f"data.public={splits.public_size}": splits.public_size,
+            f"data.test_client={splits.test_client}": splits.test_client,
+            f"data.group_by={self.read_options._grouping}": self.read_options._grouping,
+            "the test set that is drawn from data without one": draws_test_set,
+        }
+        return [cause for cause, is_active in applies.items() if is_active]
 
     # 6. Checks against the rest of a run
     #

@@ -77,13 +77,34 @@ def has_sample_and_label_keys(value: Mapping[Any, Any]) -> bool:
 
 def _is_item_list(value: Any) -> bool:
     """Return whether a value is a list of (array, label) pairs, like `list(zip(x, y))`."""
+    if is_pair_list(value):
+        return True
     first = value[0] if isinstance(value, list) and value else None
     if not isinstance(first, tuple) or len(first) != 2:
         return False
     sample, label = first
-    if not hasattr(sample, "shape"):
+    return hasattr(sample, "shape") and _is_single_value(label)
+
+
+def is_pair_list(value: Any) -> bool:
+    """Return whether a list or tuple holds (sample, label) pairs, to judge by its first entry.
+
+    Pairs of two numbers do not count, because they may be the samples themselves.
+    """
+    first = value[0] if isinstance(value, tuple | list) and value else None
+    if not isinstance(first, tuple | list) or len(first) != 2:
         return False
-    return isinstance(label, int | float | str) or getattr(label, "ndim", 1) == 0
+    sample, label = first
+    if isinstance(sample, str):
+        # In (["text", "text"], labels), the first entry is not a pair but two samples.
+        is_zipped = isinstance(value, list) and isinstance(first, tuple)
+        return is_zipped if isinstance(label, str) else _is_single_value(label)
+    is_image = hasattr(sample, "getbands")  # of Pillow
+    return (is_image or _num_rows(sample) > 0) and _is_single_value(label)
+
+
+def _is_single_value(value: Any) -> bool:
+    return isinstance(value, int | float | str) or getattr(value, "ndim", 1) == 0
 
 
 def _are_scalars(values: list[Any]) -> bool:
@@ -105,11 +126,10 @@ def _num_rows(value: Any) -> int:
 
 
 def as_dataset(value: Any) -> Any:
-    """Convert one client's data from a list to a form that `objects.read_clients` can read.
+    """Convert one set of samples from a list to a form that the module `objects` can read.
 
     A list of (sample, label) pairs becomes a dataset, and [samples, labels] becomes a tuple.
     """
-    if not isinstance(value, list):
-        return value
-    # Unlike a list, a `UserList` is recognized as a PyTorch-style dataset.
-    return UserList(value) if _is_item_list(value) else tuple(value)
+    if _is_item_list(value):
+        return UserList(value)  # Unlike a list, it is recognized as a PyTorch-style dataset.
+    return tuple(value) if isinstance(value, list) else value

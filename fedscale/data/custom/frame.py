@@ -379,7 +379,7 @@ def _infer_type(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
     import pyarrow.types as kinds
 
     column = _without_dictionary(column)
-    if kinds.is_decimal(column.type):
+    if kinds.is_decimal(column.type) or kinds.is_float16(column.type):  # Arrow lacks their kernels.
         return column.cast(pa.float64())
     if _is_string(column):
         return parsing.parse_column(name, pc.utf8_trim_whitespace(column))

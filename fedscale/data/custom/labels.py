@@ -302,7 +302,7 @@ def _merge_duplicate_classes(
 
 def _to_integers(labels: np.ndarray) -> np.ndarray:
     """Convert whole floating-point labels to int64, unless some are too large for it."""
-    if np.abs(labels).max(initial=0) >= 2.0**63:
+    if float(np.abs(labels).max(initial=0)) >= 2.0**63:
         raise BadDataError(
             "some labels are too large to be class indices (2^63 or more); set "
             "task.name=regression if they are quantities to predict"

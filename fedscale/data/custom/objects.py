@@ -17,7 +17,7 @@ import numpy as np
 
 from fedscale.data.custom import arrays, columns, hub, torch_datasets
 from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
-from fedscale.data.custom._client_data import as_dataset
+from fedscale.data.custom._client_data import as_dataset, is_pair_list
 from fedscale.data.custom._joining import join_clients
 from fedscale.data.custom._packing import InputArrays
 from fedscale.data.custom._per_client import ClientFinder, Clients
@@ -31,8 +31,9 @@ from fedscale.data.custom.values import pad_tokens
 
 SUPPORTED_OBJECTS = (
     "(samples, labels), (samples, labels, clients), a DataFrame, a Dataset or DataLoader of "
-    "(sample, label) items, a Hugging Face dataset, a list or dictionary with one of these per "
-    "client, or (train, test) or (train, validation, test) of these"
+    "(sample, label) items, a list of such items whose labels are single values, a Hugging Face "
+    "dataset, a list or dictionary with one of these per client, or (train, test) or "
+    "(train, validation, test) of these"
 )
 
 
@@ -157,7 +158,7 @@ def _are_inputs_and_targets(first: Any, second: Any) -> bool:
 
 def _is_split(value: Any) -> bool:
     """Return whether a Python object is a whole dataset split, with both samples and labels."""
-    if _is_array_tuple(value) or hub.is_dataset(value):
+    if _is_array_tuple(value) or is_pair_list(value) or hub.is_dataset(value):
         return True
     return to_arrow(value) is not None or torch_datasets.is_dataset(value)
 
@@ -253,6 +254,7 @@ def _from_splits(*splits: Any, chosen: _Columns) -> tuple[RawSplit, RawSplit | N
 
 def _read_splits(splits: Sequence[Any], chosen: _Columns) -> list[RawSplit]:
     """Read objects that each hold one split, starting with the training set."""
+    splits = [as_dataset(split) if is_pair_list(split) else split for split in splits]
     splits = [torch_datasets.simplify(split) for split in splits]
     if all(map(_is_plain_hub_dataset, splits)):
         pairs = [_from_splits(splits[0], other, chosen=chosen) for other in splits[1:]]
@@ -358,7 +360,14 @@ def to_array(value: Any) -> np.ndarray:
     try:
         array = np.asarray(value)
     except ValueError:  # The rows differ in length.
-        tokens, _note = pad_tokens(value)
+        try:
+            tokens, _note = pad_tokens(value)
+        except BadDataError:
+            raise
+        except ValueError:  # Even a single row is no array.
+            raise BadDataError(
+                f"each sample has parts of different shapes; pass {SUPPORTED_OBJECTS}"
+            ) from None
         return tokens
     is_object_vector = array.dtype.kind == "O" and array.ndim == 1
     if is_object_vector and len(array) and np.ndim(array[0]) == 1:  # Each element is a token list.
