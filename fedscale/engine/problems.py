@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedscale.config import ConfigError, RunConfig
+from fedscale.config._exits import exit_as_error
 from fedscale.data import _client_splits, _saved_format, catalogue, partitioning
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom import loading
@@ -45,6 +46,7 @@ _grey_datasets: dict[tuple[Any, ...], bool] = {}
 """Whether all images of a dataset are grayscale, by the `problem_key` of the run that loaded it."""
 
 
+@exit_as_error(ConfigError)
 def load_problem(
     run: RunConfig,
     saved_weights: tuple[SavedWeights, ...] = (),
@@ -274,6 +276,7 @@ def partition_data(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Parti
     return cached.partition, client_stats
 
 
+@exit_as_error(ConfigError)
 def check_partition(run: RunConfig, dataset: Dataset) -> None:
     """Validate the partition and the clients' label counts before any worker starts.
 
