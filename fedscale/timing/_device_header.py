@@ -125,8 +125,10 @@ def _reading_order(header: list[str]) -> list[int]:
     The first title that is read for a column wins. In the header ["uplink", "upload"], the order
     [1, 0] thus prefers the column's own name to its alias.
     """
-    lacks_own_name = [_first_word(title) not in _ALIASES for title in header]
-    return sorted(range(len(header)), key=lambda position: lacks_own_name[position])
+    first_words = [_first_word(title) for title in header]
+    with_own_name = [position for position, word in enumerate(first_words) if word in _ALIASES]
+    others = [position for position, word in enumerate(first_words) if word not in _ALIASES]
+    return with_own_name + others
 
 
 def _parse_title(title: str) -> tuple[str, str] | None:
