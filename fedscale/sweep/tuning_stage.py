@@ -2,7 +2,7 @@
 
 `tune` is the entry point. `_validate` runs one hyperparameter search per method and grid
 point, `_plan_tests` schedules the best hyperparameters of each search for testing, and `_test`
-trains those runs. A `TuningPlan` holds the searches, and a second `Plan` the test runs.
+trains those runs. Throughout, `plan` holds the searches, and `final` is the plan of the test runs.
 
 A trial tries one combination of hyperparameters, with one run per seed. A `Stage` is a group of
 runs that Ray Tune trains together. `_validate` and `_test` are generators: each yields its stage,
@@ -84,111 +84,109 @@ def tune(
 
 
 def _validate(
-    tuning_plan: TuningPlan, test_plan: Plan, console: Console, stop: StopHandler, stack: ExitStack
+    plan: TuningPlan, final: Plan, console: Console, stop: StopHandler, stack: ExitStack
 ) -> Generator[Stage, None, ValidationRunner]:
     """Yield the stage of the remaining trials, if there are any, and return their runner."""
-    _print_searches(tuning_plan, console)
+    _print_searches(plan, console)
     import_tune()
     # `only_writer` locks the results folder. The lock stays held while this generator is paused.
-    with tuning_plan.only_writer():
+    with plan.only_writer():
         # The ledger manages the saved results; `pack` combines their many small files.
-        tuning_plan.ledger.pack(console)
-        _resume_searches(tuning_plan, console)
-        _print_cost(tuning_plan, console)
-        runner = ValidationRunner(tuning_plan, console, stop, stack)
-        _check_test_data(tuning_plan, test_plan, runner.remaining_samples, stop)
-        total_trials = tuning_plan.samples
+        plan.ledger.pack(console)
+        _resume_searches(plan, console)
+        _print_cost(plan, console)
+        runner = ValidationRunner(plan, console, stop, stack)
+        _check_test_data(plan, final, runner.remaining_samples, stop)
+        total_trials = plan.samples
         if reused_trials := total_trials - runner.remaining_samples:
             console.print(f"{reused_trials} of {total_trials} trials are complete and are reused")
         try:
             # `_stages` yields nothing if no trial remains, or if the user has passed `--no-train`.
             yield from runner._stages()
         finally:
-            tuning_plan.ledger.pack(console)
+            plan.ledger.pack(console)
     return runner
 
 
-def _print_searches(tuning_plan: TuningPlan, console: Console) -> None:
+def _print_searches(plan: TuningPlan, console: Console) -> None:
     """Print the searches, and the datasets and weights that must be downloaded for them."""
     # `every` lists runs that represent a plan's remaining work. The trials are not known yet, so
     # these are the searches' runs with untuned hyperparameters.
-    for line in (*tuning_plan.describe(), *downloads.pending(tuning_plan.every)):
+    for line in (*plan.describe(), *downloads.pending(plan.every)):
         console.print(line, highlight=False)
 
 
-def _print_cost(tuning_plan: TuningPlan, console: Console) -> None:
+def _print_cost(plan: TuningPlan, console: Console) -> None:
     """Print the hours that the unfinished searches and their test runs need, if they are long."""
     work = []
-    for search in tuning_plan.searches:
-        if search.remaining and tuning_plan.request.train:
+    for search in plan.searches:
+        if search.remaining and plan.request.train:
             work.append(Wave(search.space.base, sum(search._waves())))
             work.append(Wave(search.base, len(search.test_seeds)))
     for line in computing.describe(work):
         console.print(line, highlight=False)
 
 
-def _resume_searches(tuning_plan: TuningPlan, console: Console) -> None:
+def _resume_searches(plan: TuningPlan, console: Console) -> None:
     """Add the results of earlier invocations to the plan, unless `--fresh` discards them."""
-    if not tuning_plan.request.fresh:
-        tuning_plan.progress.done = tuning_plan.ledger._completed()  # the IDs of the completed runs
+    if not plan.request.fresh:
+        plan.progress.done = plan.ledger._completed()  # the IDs of the completed runs
         # Another sweep in the results folder may have finished more trials of the same search.
-        copy_searches(tuning_plan, console)
+        copy_searches(plan, console)
     # `recorded` reads the table of saved runs. `restore_search_runs` finds the runs of a search's
     # finished trials in it, and adds their IDs to those of the runs that the sweep covers.
-    saved_runs = tuning_plan.recorded()
-    for search in tuning_plan.searches:
-        tuning_plan.restore_search_runs(search.study, search.runs, saved_runs)
-    race_ids = {run.run_id for race in tuning_plan._races for run in race.race_runs()}
-    tuning_plan.progress.run_ids |= race_ids & set(saved_runs["run_id"])
-    if tuning_plan.request.train:
-        failed_trials.reopen_tuning(tuning_plan, console)
+    saved_runs = plan.recorded()
+    for search in plan.searches:
+        plan.restore_search_runs(search.study, search.runs, saved_runs)
+    race_ids = {run.run_id for race in plan._races for run in race.race_runs()}
+    plan.progress.run_ids |= race_ids & set(saved_runs["run_id"])
+    if plan.request.train:
+        failed_trials.reopen_tuning(plan, console)
 
 
 def _check_test_data(
-    tuning_plan: TuningPlan, test_plan: Plan, remaining_trials: int, stop: StopHandler
+    plan: TuningPlan, final: Plan, remaining_trials: int, stop: StopHandler
 ) -> None:
     """Raise an error for unusable test data now, rather than after hours of trials."""
-    will_train = remaining_trials and tuning_plan.request.train  # False with `--no-train`
+    will_train = remaining_trials and plan.request.train  # False with `--no-train`
     if will_train:
         # The test runs are still untuned here. `load_problems` loads and checks their data.
-        untuned_test_runs = test_plan.every
+        untuned_test_runs = final.every
         load_problems(untuned_test_runs, stop)
 
 
-def _plan_tests(
-    tuning_plan: TuningPlan, test_plan: Plan, console: Console, stop: StopHandler
-) -> bool:
+def _plan_tests(plan: TuningPlan, final: Plan, console: Console, stop: StopHandler) -> bool:
     """Plan the test runs of the finished searches; return whether there are any."""
-    if not _is_finished(tuning_plan, console, stop):
+    if not _is_finished(plan, console, stop):
         return False
-    adopt_winners(tuning_plan, test_plan)
+    adopt_winners(plan, final)
     # `findings` holds lines for the sweep's final summary. These warnings name the settings whose
     # values made no difference to the trials.
-    test_plan.progress.findings += no_effect.warnings(tuning_plan.folder, tuning_plan.run_ids)
-    has_test_runs = bool(test_plan.grid)  # `adopt_winners` has filled this list.
+    final.progress.findings += no_effect.warnings(plan.folder, plan.run_ids)
+    has_test_runs = bool(final.grid)  # `adopt_winners` has filled this list.
     if has_test_runs:
-        seeds = ", ".join(map(str, test_plan.request.seeds))
+        seeds = ", ".join(map(str, final.request.seeds))
         console.print(f"testing the best values with seeds {seeds}")
     return has_test_runs
 
 
-def _is_finished(tuning_plan: TuningPlan, console: Console, stop: StopHandler) -> bool:
+def _is_finished(plan: TuningPlan, console: Console, stop: StopHandler) -> bool:
     """Print the failures of the searches, and return whether any winners can be tested."""
     # `reasons` maps the IDs of failed runs to their errors. It has an error that ended the
     # whole sweep under the key `ABORTED`.
-    for name, reason in tuning_plan.reasons.items():
+    for name, reason in plan.reasons.items():
         console.print(f"{name}: {reason}")
-    if stop.requested or ABORTED in tuning_plan.reasons:
+    if stop.requested or ABORTED in plan.reasons:
         return False
-    unfinished_ids = _unfinished(tuning_plan)
-    if not tuning_plan.request.train:
+    unfinished_ids = _unfinished(plan)
+    if not plan.request.train:
         return not unfinished_ids
-    return any(search.base.run_id not in unfinished_ids for search in tuning_plan.searches)
+    return any(search.base.run_id not in unfinished_ids for search in plan.searches)
 
 
-def _unfinished(tuning_plan: TuningPlan) -> set[str]:
+def _unfinished(plan: TuningPlan) -> set[str]:
     """Return the untuned run's ID of each unfinished search, which its repeats share."""
-    return {search.base.run_id for search in tuning_plan.searches if search.remaining}
+    return {search.base.run_id for search in plan.searches if search.remaining}
 
 
 def adopt_winners(plan: TuningPlan, final: Plan) -> None:
@@ -223,9 +221,8 @@ def adopt_winners(plan: TuningPlan, final: Plan) -> None:
             test_runs[run.run_id] = (run, search.point.label)
         final.progress.findings += _warnings(search, selection)
     if selections:
-        kept = _selection_updates.add(
-            final.folder, selections
-        )  # Reports read the chosen values there.
+        # Reports read the chosen values from the folder of the test runs.
+        kept = _selection_updates.add(final.folder, selections)
         for earlier in kept:
             if final.request.typed:  # The command's table shows this winner too.
                 final.progress.findings += _selection_warnings(earlier)
@@ -274,9 +271,9 @@ def _selection_warnings(selection: tuning.Selection) -> Iterator[str]:
         )
 
 
-def _test_runner(test_plan: Plan, validation_runner: ValidationRunner) -> TuneRunner:
-    """Return the runner of the test runs in `test_plan`, which reuse the workers of the trials."""
-    runner = TuneRunner(test_plan, validation_runner.console, validation_runner.stop)
+def _test_runner(final: Plan, validation_runner: ValidationRunner) -> TuneRunner:
+    """Return the runner of the test runs in `final`, which reuse the workers of the trials."""
+    runner = TuneRunner(final, validation_runner.console, validation_runner.stop)
     # The free memory was measured before the trials. A new measurement would be too low, because
     # the workers that the test runs will reuse already occupy memory.
     runner.free_memory = validation_runner.free_memory
@@ -286,12 +283,12 @@ def _test_runner(test_plan: Plan, validation_runner: ValidationRunner) -> TuneRu
 
 def _test(runner: TuneRunner) -> Stages:
     """Yield the stage of the unfinished test runs, if there are any."""
-    test_plan = runner.plan
-    unfinished.select(test_plan, runner.console)
+    final = runner.plan
+    unfinished.select(final, runner.console)
     try:
         yield from runner._stages()
     finally:
-        test_plan.ledger.pack(runner.console)
+        final.ledger.pack(runner.console)
 
 
 def _proposers(plan: TuningPlan, warn: Callable[[str], None]) -> list[Proposer]:

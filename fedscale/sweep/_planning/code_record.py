@@ -5,8 +5,9 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from typing import NamedTuple
 
 from fedscale.config._recording import custom_components, recording
 from fedscale.identity._snapshot import take_snapshot
@@ -22,20 +23,19 @@ def record(plan: Plan) -> Iterator[None]:
     """Return the context in which a plan trains. No completed run may have been skipped yet."""
     is_grid = not (plan.request.tune or plan.space)
     with recording(
-        plan.folder, plan.every, lambda: plan.run_ids, _experiment(plan), is_grid=is_grid
+        plan.folder, plan.every, lambda: plan.run_ids, _experiment_hash(plan), is_grid=is_grid
     ):
         try:
             yield
         finally:
-            with suppress(
-                files.StoreError
-            ):  # The journals stay valid, and the next command retries.
+            # After an error, the journals stay valid, and the next command retries.
+            with suppress(files.StoreError):
                 _trials.commit_journals(plan.folder)
 
 
 def earlier_run_ids(plan: Plan) -> set[str]:
     """Return the runs that this new plan had when it last ran, including those a search chose."""
-    experiment = _experiment(plan)
+    experiment = _experiment_hash(plan)
     for command in reversed(COMMANDS.read(plan.folder)):
         if command.has_ended and command.experiment == experiment:
             return set(command.run_ids)
@@ -43,17 +43,36 @@ def earlier_run_ids(plan: Plan) -> set[str]:
     return plan.run_ids if is_known_in_advance else set()
 
 
-def _experiment(plan: Plan) -> str:
+class _Experiment(NamedTuple):
+    """What makes two commands the same experiment. Stored hashes depend on the fields' order."""
+
+    run_ids: list[str]
+    ranges: dict[str, list[object]]
+    """The lower bound, upper bound and scale of each axis."""
+    search: list[object]
+    """The number of trials, and what they optimize."""
+    tuner: list[object]
+    """The budget and protocol of `--tune`."""
+    validation_runs: list[object]
+    """How the runs of a tuning trial differ from the test runs."""
+    seeds: Sequence[int]
+    until: float | None
+
+
+def _experiment_hash(plan: Plan) -> str:
     request = plan.request
-    run_ids = sorted(config.run_id for config in plan.every)
     sweep = plan.sweep
     axes = {**sweep.axes, **request.ranges}
-    ranges = {key: [axis.low, axis.high, axis.log] for key, axis in axes.items()}
-    search = [plan.samples, plan.ranking, sweep.metric, sweep.mode]
-    tuner = [request.tune, request._chosen_tuner, request.tune_batch, request.tune_repeats]
-    trials = [sweep.tune_seeds, sorted(map(str, sweep.tune_overrides.items()))]
-    definition = [run_ids, ranges, search, tuner, trials, request.seeds, request.until]
-    return hashlib.sha256(json.dumps(definition).encode()).hexdigest()[:16]
+    experiment = _Experiment(
+        run_ids=sorted(config.run_id for config in plan.every),
+        ranges={key: [axis.low, axis.high, axis.log] for key, axis in axes.items()},
+        search=[plan.samples, plan.ranking, sweep.metric, sweep.mode],
+        tuner=[request.tune, request._chosen_tuner, request.tune_batch, request.tune_repeats],
+        validation_runs=[sweep.tune_seeds, sorted(map(str, sweep.tune_overrides.items()))],
+        seeds=request.seeds,
+        until=request.until,
+    )
+    return hashlib.sha256(json.dumps(experiment).encode()).hexdigest()[:16]
 
 
 def notes(plan: Plan) -> Iterator[str]:
