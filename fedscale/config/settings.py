@@ -24,6 +24,7 @@ from pydantic import ValidationError
 from fedscale import methods
 from fedscale._builtin import is_builtin_class, subclasses
 from fedscale.config import loading
+from fedscale.config._bounds import within_bounds
 from fedscale.config._similarity import key_similarity
 from fedscale.data import _flower
 from fedscale.data.component import Data
@@ -126,7 +127,7 @@ def make_component(kind: type[Part], values: Mapping[str, Any]) -> Any:
         if name not in kind.model_fields:
             raise ConfigError(f"{kind.slot}.{name}={value}: {_explain_unknown_setting(kind, name)}")
     try:
-        settings = {name: _literal_option(kind, name, value) for name, value in values.items()}
+        settings = {name: _as_meant(kind, name, value) for name, value in values.items()}
         component = kind(**settings)
     except ValidationError as error:
         raise ConfigError(format_validation_error(error, f"{kind.slot}.")) from None
@@ -140,6 +141,12 @@ def make_component(kind: type[Part], values: Mapping[str, Any]) -> Any:
         if type(value) is int and not -(2**63) <= value < 2**63:
             raise ConfigError(f"{kind.slot}.{name}={value}: the value must fit in a 64-bit integer")
     return component
+
+
+def _as_meant(cls: type[Part], name: str, value: Any) -> Any:
+    if isinstance(value, float):
+        return within_bounds(value, cls.model_fields[name])
+    return _literal_option(cls, name, value)
 
 
 def _literal_option(cls: type[Part], name: str, value: Any) -> Any:

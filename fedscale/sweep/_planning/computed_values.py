@@ -14,6 +14,8 @@ from fedscale.records import files, reading
 from fedscale.records._rounding import cleaned
 from fedscale.sweep.axes import Axis
 
+_NEGLIGIBLE = 1e-12
+
 
 def as_stored(axes: Mapping[str, Axis], folder: str) -> dict[str, Axis]:
     """Return the `axes` with one spelling of each number: that of the stored runs, if any.
@@ -35,14 +37,29 @@ def _respelled(axis: Axis, stored: Iterable[object]) -> Axis:
     spellings = {cleaned(number): number for number in numbers}
     exact = set(numbers)  # An earlier release may have stored two spellings.
     values = []
+    computed_zero = _computed_zero(axis)
     for value in axis.values:
         number = _fraction(value)
         if number is None or number in exact:
             values.append(value)
             continue
+        if number == computed_zero:
+            values.append(0.0)
+            continue
         spelling = spellings.setdefault(cleaned(number), number)
         values.append(value if spelling == number else type(value)(spelling))
     return replace(axis, values=tuple(values))
+
+
+def _computed_zero(axis: Axis) -> float | None:
+    """Return the rounding error that stands for 0, as 0.3 - 3 * 0.1 does beside 0.1, if any."""
+    numbers = [value for value in axis.values if isinstance(value, float | int) and value]
+    if len(numbers) < 2:
+        return None
+    smallest, next_smallest, *_ = sorted(numbers, key=abs)
+    is_computed = cleaned(smallest) != smallest
+    is_negligible = abs(smallest) < _NEGLIGIBLE * abs(next_smallest)
+    return smallest if is_computed and is_negligible else None
 
 
 def _fraction(value: object) -> float | None:
