@@ -167,7 +167,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
     def check(self, run: RunSettings) -> None:
         """Reject an image size to which the model cannot be adapted, and an unused classifier."""
-        super().check(run)  # The base classes check the settings `weights`, `sha256` and `rank`.
+        super().check(run)  # The base classes check the settings `weights` and `sha256`.
         has_own_head = self.train == "prompts" or run.head.from_statistics
         if self.keep_classifier and (has_own_head or self.weights == "random"):
             raise ValueError(

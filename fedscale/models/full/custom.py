@@ -86,14 +86,11 @@ class ModuleBackbone(Backbone):
         """Return the configuration sections that this model ignores: only `prompts`."""
         return ("prompts",)
 
-    def check(self, run: RunSettings) -> None:
-        """Raise a ValueError if `backbone.rank` is changed without `backbone.train=lora`."""
-        if self.train != "lora" and self.rank != type(self).model_fields["rank"].default:
-            # Methods that freeze the model, such as prompt tuning, cannot switch to LoRA.
-            remedy = "remove it" if self.frozen else "set backbone.train=lora or remove it"
-            raise ValueError(
-                f"backbone.rank={self.rank}: this setting applies only to LoRA; {remedy}"
-            )
+    def ignored_settings(self, run: RunSettings) -> dict[str, str]:
+        """Return `rank` if it is changed without `backbone.train=lora`."""
+        if self.train == "lora" or self.rank == type(self).model_fields["rank"].default:
+            return {}
+        return {"rank": "it applies only to LoRA, with backbone.train=lora"}
 
     def build(self, shape: tuple[int, ...], classes: int, weights: Weights) -> Any:
         """Build the model, initializing new weights from PyTorch's global generator.

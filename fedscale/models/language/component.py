@@ -90,17 +90,14 @@ class Language(HuggingFaceBackbone):
         return self.model.causal or self.train in ("lora", "prompts")
 
     def ignored_settings(self, run: RunSettings) -> dict[str, str]:
-        """Return the settings that have no effect on this run, each mapped to an explanation.
-
-        Only `template`, the chat template setting, is checked. It applies only to causal models
-        trained on instruction data.
-        """
+        """Add `template`, which applies only to causal models trained on instruction data."""
+        ignored = super().ignored_settings(run)
         metadata = run.data.dataset_metadata
         # `example_columns` returns the table columns that hold instruction data or text pairs, and
         # [] for plain text. Without metadata, the dataset is unknown and may be instruction data.
         if self.model.causal and (not metadata or example_columns(metadata.preprocessing)):
-            return {}
-        return {"template": "it applies to causal models on instruction data"}
+            return ignored
+        return ignored | {"template": "it applies to causal models on instruction data"}
 
     def check(self, run: RunSettings) -> None:
         """Reject a task, sequence length, dataset or prompt type that the model cannot use."""

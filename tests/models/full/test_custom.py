@@ -591,7 +591,7 @@ REFUSED = [
     ("timm:resnet81", "timm has no such model; did you mean timm:resnet"),
     ("net.py:Headless backbone.train=head", "no identifiable output layer; .*train=all"),
     ("net.py:Headless merge.head=local", "merge.head=local: net.py:Headless has no identifiable"),
-    ("net.py:wide backbone.rank=2", "backbone.rank=2: this setting applies only to LoRA"),
+    ("net.py:wide backbone.rank=2", "backbone.rank=2: .* applies only to LoRA"),
     ("net.py:wide backbone.train=some", "backbone.train=some: input should be 'all', 'head' or"),
     ("net.py:wide backbone.train=lora backbone.init=per_client", "use backbone.init=shared"),
     (
