@@ -15,7 +15,7 @@ older releases, and its string names the function in `fedscale.compat` that does
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import pairwise
 from typing import Annotated, Any, Literal, NamedTuple
@@ -92,6 +92,7 @@ from fedscale.updates.privacy import Privacy
 METHOD_NAME = r"^[A-Za-z][A-Za-z0-9_]{0,63}$"
 MAX_STEPS = 99_999
 """Maximum steps per run, limited by the five digits in result file names."""
+_MAX_SEED = 2**62
 
 
 # These two decorators serve programs for older releases, in which some members had other names. For
@@ -122,7 +123,7 @@ class RunConfig(PortableModel):
     None. Only a label, which `preset` and `replace` maintain."""
     case: str = ""
     """Name of the sweep case that this run belongs to. Only a label."""
-    seed: Annotated[int, Field(ge=0, le=2**62)] = 0
+    seed: Annotated[int, Field(ge=0, le=_MAX_SEED)] = 0
     """Seed of all random number streams."""
     rounds: Annotated[int, Field(ge=0, le=99_999)] = 40
     """Number of communication rounds, or cycles in SSD-FL, where 0 only forms the clusters."""
@@ -412,6 +413,26 @@ class RunConfig(PortableModel):
         # then appends its key to that list instead.
         return build(self._used_fields(), overrides, spare)
 
+    def _with_seeds(self, run_seeds: Iterable[int]) -> Iterator[RunConfig]:
+        """Yield this run with each seed, as `replace` would, but validate it only once."""
+        validated: RunConfig | None = None
+        content: dict[str, Leaf] = {}
+        # No built-in check depends on the seed, but a custom one may, and so may a graph's draw.
+        depends_on_seed = any(
+            isinstance(part, Graph) or overrides_hook(part, "check") for part in self.own_parts
+        )
+        for seed in run_seeds:
+            is_valid_seed = type(seed) is int and 0 <= seed <= _MAX_SEED
+            if validated is not None and is_valid_seed and not depends_on_seed:
+                run = validated.model_copy(update={"seed": seed})
+                vars(run).pop("ticket", None)  # A worker would take the copy for the original.
+            else:
+                run = validated = self.replace({"seed": seed})
+                content = run.content()
+            # This fills the cached property, for which the other settings need no second reading.
+            vars(run)["run_id"] = run_id_of(content | {"seed": run.seed})
+            yield run
+
 
 def _compatible_components(fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return the components in a run's `fields` by slot, built and adapted to each other."""
@@ -600,6 +621,9 @@ def _group_overrides(overrides: Mapping[str, Any], parts: Mapping[str, Part]) ->
             by_slot.setdefault(slot, {})[name] = _as_typed(type(parts.get(slot)), name, value)
         else:
             top_level[key] = _as_typed(RunConfig, key, value)
+    # A dataset with natural clients would otherwise replace a partition such as data="iid".
+    if isinstance(overrides.get("data"), str | Data) and by_slot["data"]:
+        by_slot["data"].setdefault(Data.selector, type(components["data"]))
     return _GroupedOverrides(top_level, components, by_slot)
 
 

@@ -19,9 +19,10 @@ import math
 import statistics
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from fedscale._mappings import without
 from fedscale.config import RunConfig, preset
 from fedscale.config._custom_methods import preset_source
 from fedscale.placement import sessions
@@ -122,9 +123,7 @@ def expected(plan: Plan, max_parallel: float = math.inf) -> list[str]:
     # --until adds seeds until the results are precise enough, so the number of runs is unknown.
     if runs and plan.request.until is None:
         run_seconds = _saved_durations(plan)
-    if run_seconds and all(
-        _cost_key(run) in run_seconds for run in counted(runs, "estimating time")
-    ):
+    if run_seconds and all(key in run_seconds for key in _cost_keys(runs)):
         return [_format_estimate(plan, pending, run_seconds, FROM_SAVED_RUNS, schedule)]
     return _from_image_timings(plan, pending, schedule)
 
@@ -166,8 +165,7 @@ def _estimate_for_dry_run(
 def _examples(plan: Plan, pending: Sequence[RunConfig]) -> dict[str, RunConfig]:
     """Return one example run for each configuration that has yet to run, by its `_cost_key`."""
     runs = _runs_to_estimate(plan, pending)
-    # `counted` yields the items unchanged, and prints the progress if the iteration takes long.
-    return {_cost_key(config): config for config in counted(runs, "estimating time")}
+    return dict(zip(_cost_keys(runs), runs, strict=True))
 
 
 def _runs_to_estimate(plan: Plan, pending: Sequence[RunConfig]) -> list[RunConfig]:
@@ -184,6 +182,18 @@ def _cost_key(config: RunConfig) -> str:
     """Return a key that is equal for the runs of one configuration, which differ only in seed."""
     # `settings` is the configuration's JSON without the seed and the hashes of custom code.
     return RerunKey.of(config.json_text()).settings
+
+
+def _cost_keys(runs: Sequence[RunConfig]) -> Iterator[str]:
+    """Yield each run's `_cost_key`, which is computed once for consecutive runs of one point."""
+    previous_fields = None
+    key = ""
+    for run in counted(runs, "estimating time"):
+        fields = without(run._used_fields(), "seed")
+        if fields != previous_fields:
+            key = _cost_key(run)
+        previous_fields = fields
+        yield key
 
 
 def _saved_durations(plan: Plan) -> dict[str, float]:
@@ -371,7 +381,7 @@ def _format_estimate(
 
 def _run_counts(plan: Plan, pending: Sequence[RunConfig]) -> Counter[str]:
     """Return how many runs of each configuration remain, by `_cost_key`."""
-    run_counts = Counter(_cost_key(config) for config in counted(pending, "estimating time"))
+    run_counts = Counter(_cost_keys(pending))
     if not plan.space:
         return run_counts
     # The configurations of a search's runs are not known yet. The runs are divided evenly among the

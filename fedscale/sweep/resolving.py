@@ -196,8 +196,8 @@ def _expand(
         config = ignored_keys.build(index)
         if index >= len(points):
             continue
-        for seed in counted(request.seeds, "planning", "seeds"):
-            distinct.add(config.replace({"seed": seed}), point.label)
+        for run in config._with_seeds(counted(request.seeds, "planning", "seeds")):
+            distinct.add(run, point.label)
 
     ignored_keys.check()
     notes = [*ignored_keys.notes(), *_adapted_baseline_notes(sweep, points)]
@@ -249,11 +249,12 @@ def _ignored_case_notes(sweep: SweepSpec, base: RunConfig, explicit: Collection[
     """
     cases = sweep.cases_at(base.scale)  # {case name: {key: value}}
     settings = base.flat()  # {dotted key: value}
-    keys = dict.fromkeys(key for case in cases.values() for key in case if key in settings)
-    defaults = ", ".join(f"{key}={settings[key]}" for key in keys if key not in explicit)
-    if not defaults:
+    keys = dict.fromkeys(key for case in cases.values() for key in case if key not in explicit)
+    if not keys:
         return []
-    return [f"a search ignores the cases ({', '.join(cases)}) and uses {defaults}"]
+    note = f"a search ignores the cases ({', '.join(cases)})"
+    defaults = ", ".join(f"{key}={settings[key]}" for key in keys if key in settings)
+    return [f"{note} and uses {defaults}" if defaults else note]
 
 
 def _single_fold_notes(
