@@ -14,14 +14,13 @@ from __future__ import annotations
 import math
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice, product
 from typing import Any
-
-import networkx as nx
 
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import BASES, LAYOUT_KEYS, ConfigError, RunConfig
@@ -57,8 +56,8 @@ class Axis:
     Examples:
         >>> import fedscale as fs
         >>> learning_rates = fs.Axis(low=1e-4, high=0.1, log=True)
-        >>> fs.Sweep("fedavg", grid={"local.lr": learning_rates}, search=20)
-        <Sweep fedavg-local.lr>
+        >>> fs.Sweep("fedavg", grid={"local.lr": learning_rates}, tune=20)
+        <Sweep fedavg-local.lr-tuned>
     """
 
     values: tuple[Any, ...] = ()
@@ -68,10 +67,11 @@ class Axis:
 
     def __post_init__(self) -> None:
         for name in ("low", "high"):
-            bound = getattr(self, name)
+            given = getattr(self, name)
+            bound = _as_number(given)
             if not math.isfinite(bound):
                 raise ConfigError(
-                    f"{name}={bound}: the bounds of an Axis must be finite numbers; "
+                    f"{name}={given}: the bounds of an Axis must be finite numbers; "
                     "give a search range such as Axis(low=0.001, high=1)"
                 )
             # Whole bounds become integers, because the setting may be an integer.
@@ -86,7 +86,7 @@ class Axis:
         if fields := foreign_axes.convert(values):
             return Axis.of(fields.values) if fields.values else Axis(*fields)
         is_iterable = hasattr(values, "__iter__")
-        is_single = isinstance(values, str | Part | type | nx.Graph) or not is_iterable
+        is_single = isinstance(values, str | Part | type) or _is_graph(values) or not is_iterable
         # Read only enough of a huge or endless iterable for `check` to reject it.
         options = (values,) if is_single else islice(values, MAX_RUNS + 1)
         # `item` converts the scalars of NumPy and PyTorch to Python numbers.
@@ -170,6 +170,22 @@ class Axis:
         if search and self.searched:
             return f"{self.low:g} … {self.high:g}"
         return ", ".join(str(name) for name in self.choices)
+
+
+def _is_graph(value: object) -> bool:
+    """Return whether `value` is a NetworkX graph, without importing that library."""
+    networkx = sys.modules.get("networkx")
+    return networkx is not None and isinstance(value, networkx.Graph)
+
+
+def _as_number(bound: Any) -> float:
+    """Convert a text such as "1e-4", which is how YAML loads that number. NaN means no number."""
+    if isinstance(bound, int):  # A float cannot hold every integer.
+        return bound
+    try:
+        return float(bound)
+    except (TypeError, ValueError):
+        return math.nan
 
 
 def parse_axis(key: str, value: str) -> Axis | None:
@@ -434,7 +450,7 @@ class Space:
     def _example_value(self, method: str, key: str) -> Any:
         axis = self.axes[key]
         if key == "data.clients":
-            return axis.high if axis.searched else max(axis.values, key=int)
+            return axis.high if axis.searched else max(axis.values, key=_as_number)
         default = setting_value(self.bases[method], key)
         if axis.searched and isinstance(default, int | float):
             return axis._clip(default)

@@ -46,6 +46,10 @@ class SweepSpec(Protocol):
     _algorithms: dict[str, Any]
     """The custom methods as the user gave them, by name."""
 
+    @property
+    def _script(self) -> SweepSpec | None:
+        """The sweep as its script defines it, if this one has a command line's changes."""
+
     def _at_scale(self, scale: str) -> SweepSpec:
         """Return the sweep with the `axes` that apply at `scale`."""
 
@@ -72,6 +76,9 @@ class SweepSpec(Protocol):
 
         `scale` names the experiment size preset; the "paper" preset can have its own scenarios.
         """
+
+    def _overrides_at(self, scale: str) -> Mapping[str, Any]:
+        """Return the overrides that apply only at `scale`."""
 
     def points(self, scale: str) -> list[Point]:
         """Return every combination of method and swept settings in the grid."""

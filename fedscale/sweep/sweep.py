@@ -29,6 +29,7 @@ from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import ConfigError, RunConfig, parse_overrides, preset
 from fedscale.config._benchmarks import find as find_benchmark
 from fedscale.config._custom_methods import custom_method
+from fedscale.config._layers import not_replaced
 from fedscale.part import Part
 from fedscale.records import _current, schemas
 from fedscale.records.tuning import read as read_selections
@@ -224,6 +225,7 @@ class Sweep:
         self.report = report
         self._plan: Any = None
         """The `Plan` of the last call of `run`."""
+        self._script: Sweep | None = None
 
     def __repr__(self) -> str:
         return f"<Sweep {self.name}>"
@@ -597,7 +599,9 @@ class Sweep:
             request, overrides=fixed, _typed_axes=tuple(axes), _is_selection=is_selection
         )
 
-        sweep = copy.copy(self._at_scale(request.scale))
+        script = self._at_scale(request.scale)
+        sweep = copy.copy(script)
+        sweep._script = script
         sweep._paper_axes = {}
         sweep.axes = script_axes.combine(sweep.axes, axes)
         if methods is not None:
@@ -683,6 +687,11 @@ class Sweep:
         """
         return self.paper_cases if scale == "paper" and self.paper_cases else self.cases
 
+    def _overrides_at(self, scale: str) -> Mapping[str, Any]:
+        """Return the overrides that apply only at `scale`."""
+        by_scale = {"offline": self.offline, "paper": self.paper, "pretrained": self.pretrained}
+        return by_scale.get(scale, {})
+
     def config(self, request: Request, point: Point, spare: list[str] | None = None) -> RunConfig:
         """Return the run configuration for `point`, a method with one combination of settings.
 
@@ -736,10 +745,14 @@ class Sweep:
         Later sources take priority: the winner of `--from`, the sweep's fixed settings, its
         settings for the chosen `--scale`, the command line (`request`), and the values in `point`.
         """
-        changes: dict[str, Any] = {"workers": request.workers, **self.overrides}
-        by_scale = {"offline": self.offline, "paper": self.paper, "pretrained": self.pretrained}
-        changes |= by_scale.get(request.scale, {})
-        changes |= {**request.overrides, **point.overrides}
+        of_scale = self._overrides_at(request.scale)
+        fixed = {**not_replaced(self.overrides, of_scale), **of_scale}
+        changes = {
+            "workers": request.workers,
+            **not_replaced(fixed, point.overrides),
+            **request.overrides,
+            **point.overrides,
+        }
         if request.winners is None:
             return changes
         return self._settings_of_winner(request.winners, request, point, changes) | changes

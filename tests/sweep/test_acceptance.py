@@ -5,12 +5,13 @@ import os
 
 import numpy as np
 import pytest
-from hypothesis import HealthCheck, example, given, settings
+from hypothesis import HealthCheck, event, example, given, settings
 from hypothesis import strategies as st
 
 import fedscale as fs
 from fedscale.engine.orchestrator import RoundOrchestrator
 from fedscale.sweep import duration, tune_runner
+from fedscale.sweep.plan import Plan
 
 VALUES = {
     "data.name": ["table.csv", "images.npz"],
@@ -122,3 +123,101 @@ def test_a_search_checks_each_listed_value(checks_only):
     fixed = {**FIXED, "data.name": "table.csv", "data.clients": 4, "backbone.name": "mlp"}
     grid = {"backbone.batch_norm": [True, False]}
     assert not is_accepted(fs.Sweep("fedbn", grid=grid, overrides=fixed, search=2).run)
+
+
+KNOWN = {
+    "local.lr": [0.03, 0.3],
+    "local.batch_size": [5, 7],
+    "data.alpha": [0.7, 7.0],
+    "merge.name": ["median", "trimmed_mean"],
+    "merge.fraction": [0.15, 0.3],
+    "optimizer.momentum": [0.25, 0.75],
+    "optimizer.rho": [0.02, 0.2],
+    "graph.name": ["ring", "complete"],
+    "server.name": ["adam", "yogi"],
+    "algorithm.own_key": [1, 2],
+}
+UNKNOWN = {key: [1, 2] for key in ("data.dirichlet_alpha", "local.lrr", "merge.boost", "lr")}
+TYPED = KNOWN | UNKNOWN
+FORMS = ["dotted", "values", "nested", "parameters", "under a name", "whole"]
+PLACES = ["grid", "cases", "references", "offline"]
+ENTRIES = st.tuples(
+    st.sampled_from([*KNOWN] * 3 + [*UNKNOWN]), st.sampled_from(PLACES), st.sampled_from(FORMS)
+)
+
+
+def add_axis(grid, key, form):
+    slot, _, name = key.partition(".")
+    values = TYPED[key]
+    if form == "values":
+        grid[key] = {"values": values}
+    elif not name or form == "dotted" or slot in grid:
+        grid[key] = values
+    elif form == "whole" and name == "name":
+        grid[slot] = values
+    elif form == "parameters":
+        grid[slot] = {"parameters": {name: {"values": values}}}
+    elif form == "under a name" and slot == "merge":
+        grid[slot] = {"trimmed_mean": {name: values}}
+    else:
+        grid[slot] = {name: values}
+
+
+def definition(entries):
+    """Return a sweep's arguments, and each typed value with the name of the runs that it is for."""
+    options = {"grid": {}, "cases": {}, "references": {}, "offline": {}}
+    typed = []
+    for key, place, form in entries:
+        first, second = TYPED[key]
+        written = key.removesuffix(".name") if form == "whole" else key
+        if place == "grid":
+            add_axis(options["grid"], key, form)
+            typed += [(key, first, None), (key, second, None)]
+        elif place == "cases":
+            options["cases"].setdefault("a", {})[written] = first
+            options["cases"].setdefault("b", {})[written] = second
+            typed += [(key, first, "a"), (key, second, "b")]
+        elif place == "references":
+            options["references"].setdefault("r", ("fedprox", {}))[1][written] = second
+            typed.append((key, second, "r"))
+        else:
+            options["offline"][written] = first
+            is_replaced = any(key == other and at != place for other, at, _ in entries)
+            typed += [] if is_replaced else [(key, first, None)]
+    return options, typed
+
+
+@pytest.mark.slow
+@settings(
+    max_examples=10 * int(os.environ.get("FEDSCALE_TEST_EXAMPLES", "15")),
+    deadline=None,
+    suppress_health_check=list(HealthCheck),
+)
+@given(
+    st.lists(st.sampled_from(["fedavg", "fedprox", "dpsgd"]), min_size=1, max_size=2, unique=True),
+    st.lists(ENTRIES, min_size=1, max_size=3, unique_by=lambda entry: entry[:2]),
+)
+@example(["fedavg"], [("data.dirichlet_alpha", "cases", "dotted")])
+@example(["fedavg"], [("merge.fraction", "grid", "under a name")])
+@example(["fedavg"], [("optimizer.rho", "references", "dotted")])
+@example(["fedavg"], [("merge.name", "offline", "dotted"), ("merge.name", "grid", "whole")])
+@example(["fedavg"], [("local.lr", "cases", "dotted"), ("local.lr", "grid", "nested")])
+def test_every_typed_value_reaches_a_run_or_is_refused(methods, entries):
+    options, typed = definition(entries)
+    try:
+        sweep = fs.Sweep(methods, seeds=1, overrides={"data.partition": "dirichlet"}, **options)
+        plan = Plan.make(sweep, sweep._request())
+    except fs.ConfigError:
+        event("refused")
+        return
+    event("planned")
+    assert not any(key in UNKNOWN for key, _, _ in entries)
+    runs = [(run.flat(), label or run.case) for run, label in plan.grid]
+    for key, value, name in typed:
+        receivers = [flat for flat, own_name in runs if name in (None, own_name)]
+        having = [flat[key] for flat in receivers if key in flat]
+        if having:
+            assert value in having
+            assert name is None or set(having) == {value}
+        elif not key.startswith("algorithm."):
+            assert any(key in flat for flat, _ in runs)

@@ -140,11 +140,6 @@ def test_a_dictionary_is_not_mistaken_for_its_keys(grid, message):
         plan_of("fedavg", grid=grid)
 
 
-def test_a_key_of_a_class_that_is_not_imported_gets_a_warning():
-    plan = plan_of("fedavg", cases={"a": {"merge.boost": 0.5}, "b": {"local.epochs": 2}})
-    assert plan.notes[0].startswith("warning: merge.boost is no setting of any run")
-
-
 def test_tuning_replaces_an_invalid_default_by_its_range():
     plan = plan_of("dpsgd", grid={"graph.degree": fs.Axis(low=2, high=3)}, tune=2)
     (search,) = TuningPlan.of(plan).searches

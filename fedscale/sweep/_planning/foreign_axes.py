@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from fedscale.config import ConfigError
 
 _LIBRARIES = ("ray.tune.", "optuna.", "hyperopt.", "scipy.stats.")
+_LIST_KEYS = {"grid_search", "values", "value"}
 
 
 class AxisFields(NamedTuple):
@@ -17,6 +18,18 @@ class AxisFields(NamedTuple):
     low: float = 0.0
     high: float = 0.0
     log: bool = False
+
+
+def is_list(space: Mapping[Any, object]) -> bool:
+    """Return whether a dictionary of Tune or Weights & Biases lists the values of one axis."""
+    keys = space.keys() - {"distribution", "probabilities"}
+    return bool(keys) and keys <= _LIST_KEYS
+
+
+def is_axis(space: Mapping[Any, object]) -> bool:
+    """Return whether a dictionary describes one axis, as a list or as a distribution."""
+    has_bounds = space.keys() >= {"min", "max"}
+    return is_list(space) or has_bounds or "distribution" in space
 
 
 def convert(space: object) -> AxisFields | None:
@@ -46,13 +59,15 @@ def _unsupported(distribution: str) -> ConfigError:
 
 def _from_mapping(space: Mapping[object, Any]) -> AxisFields | None:
     """Read the result of `tune.grid_search`, or a parameter of Weights & Biases."""
+    if not is_axis(space):
+        return None
     keys = space.keys() - {"distribution"}
     if keys in ({"grid_search"}, {"values"}):
-        return AxisFields(tuple(space[keys.pop()]))
+        values = space[keys.pop()]
+        is_single = isinstance(values, str) or not isinstance(values, Iterable)
+        return AxisFields((values,) if is_single else tuple(values))
     if keys == {"value"}:
         return AxisFields((space["value"],))
-    if space.keys().isdisjoint(["distribution", "probabilities"]) and not keys >= {"min", "max"}:
-        return None
     distribution = space.get("distribution", "weighted" if "values" in keys else "uniform")
     if keys != {"min", "max"} or distribution not in (
         "uniform",

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
+from typing import NoReturn
 
 from fedscale._builtin import subclasses
 from fedscale.config import BASES, ConfigError, RunConfig
 from fedscale.config._known_keys import known_keys
 from fedscale.config._similarity import key_similarity
+from fedscale.sweep._planning.script_axes import _example_points
 from fedscale.sweep.request import Point, Request
 from fedscale.sweep.spec import SweepSpec
 
@@ -25,62 +28,79 @@ class IgnoredKeys:
         self._sweep = sweep
         self._request = request
         self._points = points
+        self._configs: list[RunConfig] = []
         self._ignoring = defaultdict[str, dict[int, RunConfig]](dict)
         """For each key, the configurations that ignore it, by the index of their point."""
-        self._foreign_keys: list[str] = []
-        """The keys that may belong to a custom component of another sweep with the same cases."""
+        self._unused_keys: set[str] = set()
+        """The accepted keys that have no effect in any run for which the user has set them."""
 
     def build(self, index: int) -> RunConfig:
         """Return the configuration of the point with this index."""
         keys: list[str] = []
         config = self._sweep.config(self._request, self._points[index], spare=keys)
+        self._configs.append(config)
         for key in keys:
             self._ignoring[key][index] = config
         return config
 
     def check(self) -> None:
         """Raise ConfigError for a key that is misspelled, or that the user has set in vain."""
-        sweep = self._sweep
-        request = self._request
-        must_apply = {*request.overrides, *request._typed_axes}
-        may_apply_nowhere = request._is_selection  # The other methods or cases may use the key.
         for key, configs in sorted(self._ignoring.items()):
-            receivers = self._receivers(key)
-            if not receivers or not receivers <= configs.keys():
+            values = self._values(key)
+            ignoring = {index: configs[index] for index in values if index in configs}
+            if not ignoring:  # The key is one of a method's own defaults.
                 continue
-            is_declared = key in sweep.overrides or key in sweep.axes
-            is_ignored_by_all = len(configs) == len(self._points)
-            is_futile = is_declared and is_ignored_by_all and not may_apply_nowhere
-            if key in must_apply or is_futile or self._is_misspelled(key):
-                self._refuse(key, {index: configs[index] for index in sorted(receivers)})
+            is_unused = len(ignoring) == len(values) or self._loses_axis_value(key, values)
+            is_futile = is_unused and self._must_apply(key, num_receivers=len(values))
+            if is_futile or not self._may_be_ignored(key):
+                self._refuse(key, ignoring)
+            if is_unused:
+                self._unused_keys.add(key)
 
-    def _receivers(self, key: str) -> set[int]:
-        """Return the indices of the points for which the user has set `key`."""
+    def _values(self, key: str) -> dict[int, object]:
+        """Return the value that the user has given `key` at each point, by the point's index."""
         request = replace(self._request, winners=None)
-        return {
-            index
-            for index, point in enumerate(self._points)
-            if key in self._sweep.changes(request, point)
-        }
+        changes = (self._sweep.changes(request, point) for point in self._points)
+        return {index: settings[key] for index, settings in enumerate(changes) if key in settings}
 
-    def _is_misspelled(self, key: str) -> bool:
-        """Return whether a key that all points ignore is not even a setting of some component."""
-        if key in BASES or key in known_keys(RunConfig) or self._request._is_selection:
+    def _loses_axis_value(self, key: str, values: Mapping[int, object]) -> bool:
+        """Return whether no run uses one of the values of an axis.
+
+        Any run accepts a value such as the "none" of `server.name=none,adam`.
+        """
+        if key not in self._sweep.axes or self._request.search != "grid":
             return False
-        # The command may have replaced the custom component to which the key belongs.
-        as_defined = replace(self._request, overrides={})
-        for index in self._receivers(key):
-            ignored: list[str] = []
+        used = {id(value) for index, value in values.items() if index not in self._ignoring[key]}
+        return any(id(value) not in used for value in self._sweep.axes[key].values)
+
+    def _must_apply(self, key: str, num_receivers: int) -> bool:
+        """Return whether `key` is meant for this very sweep, unlike a key of shared cases."""
+        if key in self._request.overrides or key in self._request._typed_axes:
+            return True
+        if self._request._is_selection:  # The script's other methods or cases may use the key.
+            return False
+        is_for_whole_sweep = key in self._sweep.overrides or key in self._sweep.axes
+        return is_for_whole_sweep and num_receivers == len(self._points)
+
+    def _may_be_ignored(self, key: str) -> bool:
+        """Return whether `key` belongs to a component of this sweep, or to another's algorithm."""
+        if any(_declares(run, key) for run in chain(self._configs, self._runs_of_script())):
+            return True
+        is_for_algorithm = key.startswith("algorithm.")
+        return is_for_algorithm and not _is_mistyped_algorithm_key(key, self._configs)
+
+    def _runs_of_script(self) -> Iterator[RunConfig]:
+        """Yield runs with the components that the command line may have replaced or left out."""
+        script = self._sweep._script
+        if script is None:
+            return
+        request = replace(self._request, overrides={})
+        examples = _example_points(script, request.scale)
+        for point in chain(examples, script.reference_points(), self._points):
             with suppress(ConfigError):
-                self._sweep.config(as_defined, self._points[index], spare=ignored)
-                if key not in ignored:
-                    return False
-        if not _resembles_setting(key, self._ignoring[key].values()):
-            self._foreign_keys.append(key)
-            return False
-        return True
+                yield script.config(request, point, spare=[])
 
-    def _refuse(self, key: str, configs: Mapping[int, RunConfig]) -> None:
+    def _refuse(self, key: str, configs: Mapping[int, RunConfig]) -> NoReturn:
         """Raise the error that a single run gets for `key`, which names the nearest keys."""
         by_component = {_component(config, key): index for index, config in configs.items()}
         index = max(by_component.values(), key=lambda index: (_fit(configs[index], key), index))
@@ -90,14 +110,13 @@ class IgnoredKeys:
         # cannot be about another key, and the second also finds conflicts between two overrides.
         configs[index].replace({key: value})
         self._sweep.config(self._request, point)
+        raise ConfigError(f"{key}={value}: no run of this sweep uses this setting; remove it")
 
     def notes(self) -> list[str]:
         """Return a warning for each key that the user has set and that some points ignore."""
-        notes = [
-            f"warning: {key} is no setting of any run in this sweep, and is ignored"
-            for key in self._foreign_keys
-        ]
-        for key in sorted(user_keys(self._sweep, self._request) & self._ignoring.keys()):
+        notes = []
+        keys = user_keys(self._sweep, self._request) | self._unused_keys
+        for key in sorted(keys & self._ignoring.keys()):
             names = dict.fromkeys(_who_ignores(run, key) for run in self._ignoring[key].values())
             notes.append(f"{key} does not apply to {', '.join(names)} and is ignored there")
         return notes
@@ -108,17 +127,23 @@ def user_keys(sweep: SweepSpec, request: Request) -> set[str]:
     return {*request.overrides, *sweep.overrides, *sweep.axes}
 
 
-def _resembles_setting(key: str, runs: Iterable[RunConfig]) -> bool:
-    """Return whether an unknown key seems to be a mistyped setting, and not a custom one."""
+def _declares(run: RunConfig, key: str) -> bool:
+    """Return whether a run has the component or setting `key`, even if that has no effect."""
     slot, _, name = key.partition(".")
-    if any(name in component.model_fields for component in subclasses(BASES[slot])):
-        return False
-    settings = {*known_keys(RunConfig), *(setting for run in runs for setting in run.flat())}
-    # Algorithms often give their own settings the names of others, such as `alpha`.
-    if slot != "algorithm" and any(setting.endswith(f".{name}") for setting in settings):
+    if slot not in BASES:  # Every run has the top-level settings.
         return True
-    siblings = (setting for setting in settings if setting.startswith(f"{slot}."))
-    return any(key_similarity(key, sibling) >= _TYPO_SIMILARITY for sibling in siblings)
+    component = getattr(run, slot)
+    return component is not None and name in ("", component.selector, *type(component).model_fields)
+
+
+def _is_mistyped_algorithm_key(key: str, runs: Iterable[RunConfig]) -> bool:
+    """Return whether no algorithm has the setting `key`, but a run has a similar one."""
+    name = key.removeprefix("algorithm.")
+    if any(name in algorithm.model_fields for algorithm in subclasses(BASES["algorithm"])):
+        return False
+    algorithms = {type(run.algorithm) for run in runs if run.algorithm is not None}
+    names = {"name", *(name for algorithm in algorithms for name in algorithm.model_fields)}
+    return any(key_similarity(key, f"algorithm.{other}") >= _TYPO_SIMILARITY for other in names)
 
 
 def _component(config: RunConfig, key: str) -> type:

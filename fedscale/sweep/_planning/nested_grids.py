@@ -7,15 +7,25 @@ from typing import Any
 
 from fedscale.config import BASES, ConfigError, RunConfig
 from fedscale.config._known_keys import known_keys
-from fedscale.config.settings import find_component_class
+from fedscale.config.overrides import COMMON_KEY_NAMES
+from fedscale.config.run import check_key
+from fedscale.config.settings import find_component_class, suggest_keys
+from fedscale.config.slots import is_switched_off
+from fedscale.records.keys import selector_key
+from fedscale.sweep._planning import foreign_axes
 
 
 def with_dotted_keys(grid: Mapping[str, Any]) -> dict[str, Any]:
     """Turn {"optimizer": {"momentum": [0, 0.9]}} into {"optimizer.momentum": [0, 0.9]}.
 
     Raises:
-        ConfigError: The grid has a setting in both forms.
+        ConfigError: A key is unknown or given in both forms, or a value would be lost.
     """
+    if "parameters" in grid and len(grid) > 1:
+        raise ConfigError(
+            'grid: "parameters" has other keys beside it; of the configuration of a W&B sweep, '
+            'pass only config["parameters"], and give the number of trials as search=20'
+        )
     flat: dict[str, Any] = {}
     for key, values in _parameters(grid).items():
         entries = {key: values}
@@ -27,6 +37,9 @@ def with_dotted_keys(grid: Mapping[str, Any]) -> dict[str, Any]:
                 "remove one of the two"
             )
         flat |= entries
+    for key, values in flat.items():
+        _check_key(key)
+        _check_lists_only_keys(key, values)
     return flat
 
 
@@ -37,17 +50,51 @@ def _parameters(grid: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def _holds_settings(slot: str, values: object) -> bool:
     """Return whether `values` maps settings to axes, rather than listing the slot's components."""
-    if not isinstance(values, Mapping) or values.keys() <= {"grid_search", "values", "value"}:
+    if not isinstance(values, Mapping) or not values or foreign_axes.is_list(values):
         return False
     if slot not in BASES:  # A misspelled slot gets the advice for its dotted keys.
-        return "." not in slot and slot not in known_keys(RunConfig)
+        is_setting = "." in slot or slot in known_keys(RunConfig) or foreign_axes.is_axis(values)
+        return not is_setting
     if all(f"{slot}.{name}" in known_keys(RunConfig) for name in values):
         return True
     # Like any iterable, a dictionary such as {"sgd": "SGD", "adam": "Adam"} lists its keys.
     names = [name for name in values if isinstance(name, str) and name.isidentifier()]
-    try:
-        for name in names:
-            find_component_class(BASES[slot], name)
-    except ConfigError:
+    return not all(_names_component(slot, name) for name in names)
+
+
+def _names_component(slot: str, name: str) -> bool:
+    if is_switched_off(slot, name):
         return True
-    return False
+    try:
+        find_component_class(BASES[slot], name)
+    except ConfigError:
+        return False
+    return True
+
+
+def _check_key(key: str) -> None:
+    """Refuse a key that no run can have, before its axis gives any other cause for a refusal."""
+    if key in BASES:
+        return
+    try:
+        check_key(key)
+    except ConfigError:
+        meant = COMMON_KEY_NAMES.get(key)
+        advice = f"did you mean {meant}?" if meant else suggest_keys(key, known_keys(RunConfig))
+        raise ConfigError(f"{key}: unknown key; {advice}") from None
+
+
+def _check_lists_only_keys(key: str, values: object) -> None:
+    """Refuse a dictionary whose values are settings, because an axis takes only its keys."""
+    if not isinstance(values, Mapping) or foreign_axes.is_axis(values):
+        return
+    slot = key.partition(".")[0]
+    lists_components = slot in BASES and key in (slot, selector_key(slot))
+    for name, value in values.items():
+        is_label = value is None or isinstance(value, str)
+        is_lost = bool(value) if isinstance(value, Mapping) else lists_components and not is_label
+        if is_lost:
+            raise ConfigError(
+                f"{key}={name}: the grid would lose the values under this name; write "
+                f"{{{key!r}: {list(values)}}}, and give each of their settings its own dotted key"
+            )
