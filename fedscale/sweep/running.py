@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
+from fedscale.config._bundled_model import bundled_model_note
 from fedscale.config._subsets import subset_note
 from fedscale.heads._prompt_drift import drift_warnings
 from fedscale.identity.fingerprint import pin_fingerprints
@@ -61,7 +62,7 @@ def run(plan: Plan) -> int:
         # The trial steps of a dry run need the same imports as training.
         with pin_fingerprints(part for config in plan.every for part in config.parts):
             dry_run.describe(plan, console, tuning)
-        for note in _subset_notes(plan):
+        for note in _experiment_notes(plan):
             console.print(note)
         return 0
     if plan.request.download:
@@ -161,7 +162,7 @@ def _declared_values(plan: Plan) -> dict[str, list[object]]:
 
 def _print_notes(plan: Plan, console: Console) -> None:
     """Print the warnings and hints that precede the runs."""
-    notes = [*_subset_notes(plan), *plan.notes, *plan.split_notes, *plan.attempt.notes]
+    notes = [*_experiment_notes(plan), *plan.notes, *plan.split_notes, *plan.attempt.notes]
     if notes:
         console.print("\n".join(notes))  # At once, so that a notebook shows one output.
 
@@ -172,11 +173,11 @@ def _drift_notes(plan: Plan) -> list[str]:
     return [f"warning: {warning}" for warning in sorted(warnings)]
 
 
-def _subset_notes(plan: Plan) -> list[str]:
-    """Return the distinct notes on runs that use only a part of their dataset."""
+def _experiment_notes(plan: Plan) -> list[str]:
+    """Return the distinct notes on runs that use only a part of their dataset, or a toy model."""
     distinct_data = dict.fromkeys(config.data for config in plan.every)
-    notes = dict.fromkeys(subset_note(data) for data in distinct_data)
-    return [note for note in notes if note]
+    notes = [*map(subset_note, distinct_data), *map(bundled_model_note, plan.every)]
+    return [note for note in dict.fromkeys(notes) if note]
 
 
 def _report(plan: Plan, tuning: TuningPlan | None, was_interrupted: bool, console: Console) -> int:
