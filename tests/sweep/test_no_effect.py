@@ -38,6 +38,22 @@ def test_only_settings_without_any_effect_are_named(points, loss, keys):
     assert [text.split()[2] for text in warnings(points, loss)] == keys
 
 
+@pytest.mark.parametrize(
+    ("key", "epsilon", "init", "is_blamed"),
+    [
+        ("merge.cost", 0.01, "shared", True),
+        ("merge.cost", 0.01, "per_client", False),
+        ("merge.cost", None, "shared", False),
+        ("local.mu", 0.01, "shared", False),
+    ],
+)
+def test_shared_prompts_explain_a_transport_setting_without_effect(key, epsilon, init, is_blamed):
+    settings = {key: [1, 2], "merge.epsilon": epsilon, "prompts.init": init}
+    runs = pd.DataFrame({"run_id": ["a", "b"], "method": "dfrost", "seed": 0, **settings})
+    (text,) = find(runs, runs.assign(round=1, loss=0.5))
+    assert ("prompts.init=per_client" in text) == is_blamed
+
+
 class Forgetful(fs.Algorithm):
     mu: float = 0.1
 

@@ -74,9 +74,22 @@ def find(runs: pd.DataFrame, rounds: pd.DataFrame) -> Iterator[str]:
             if values := _tied_values(key, varied, seeds, method_digests):
                 yield (
                     f"warning: {method}: {key} had no effect, because {_list_values(values)} gave "
-                    "identical results in every round; check that the method uses this setting, "
-                    "or try other values"
+                    f"identical results in every round; {_remedy(key, method_runs)}"
                 )
+
+
+def _remedy(key: str, runs: pd.DataFrame) -> str:
+    """Return what to try if the setting `key` has no effect in one method's `runs`."""
+    general = "check that the method uses this setting, or try other values"
+    if not (key.startswith("merge.") and {"merge.epsilon", "prompts.init"} <= {*runs.columns}):
+        return general
+    uses_transport = runs["merge.epsilon"].notna()
+    if not (uses_transport & (runs["prompts.init"] == "shared")).any():
+        return general
+    return (
+        "from shared initial prompts, optimal transport usually only averages by index, whatever "
+        f"its cost, so set prompts.init=per_client; otherwise, {general}"
+    )
 
 
 def _is_built_in(column: str) -> bool:
