@@ -23,7 +23,6 @@ SWEEP = Sweep(
     },
     grid={"merge.name": ("ot", "mean", "barycenter")},
     seeds=6,
-    advice="fedscale sweep dfrost_barycenter_apart",
     report=declare("merge.name"),
 )
 

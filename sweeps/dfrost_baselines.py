@@ -13,7 +13,6 @@ SWEEP = Sweep(
         "extreme": {"data.partition": "extreme"},
     },
     seeds=(0, 1),
-    advice="fedscale sweep dfrost_why",
     report=declare("case", order=("alpha 0.5", "alpha 0.1", "extreme")),
 )
 

@@ -14,7 +14,6 @@ SWEEP = Sweep(
         "merge.epsilon": Axis((0.01, 0.04, 0.06, 0.08, 0.1, 0.2, 0.5), low=1e-3, high=10, log=True)
     },
     references={"index-wise mean": "davg_adam_pt"},
-    advice="fedscale sweep dfrost_lambda, or fedscale sweep dfrost_eps --search optuna",
     report=declare("merge.epsilon", figure="epsilon_curve"),
 )
 

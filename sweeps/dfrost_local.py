@@ -28,7 +28,6 @@ SWEEP = Sweep(
     paper_cases=lengths(25_000, 1, 25, 125, 625),
     offline={"local.epochs": 5, "eval_every": 100},
     paper={"eval_every": 100},
-    advice="fedscale sweep dfrost_local --until decided",
     report=declare("local.steps", function="lead_report", method="dfrost"),
 )
 

@@ -169,11 +169,6 @@ class Sweep:
         # An axis holds the values of one swept setting, or the range in which to search for it.
         self.axes = _axes_of(grid or {})
         self._paper_axes = _axes_of(paper_grid or {})
-        if unknown := sorted(self._paper_axes.keys() - self.axes.keys()):
-            raise ConfigError(
-                f"paper_grid: {unknown[0]} is not a key of grid; add it there with its values "
-                "for the other scales"
-            )
         self.cases = cases or {}
         self.paper_cases = paper_cases or {}
         self.benchmark = benchmark
@@ -652,6 +647,11 @@ class Sweep:
         """
         if scale != "paper" or not self._paper_axes:
             return self
+        if unknown := sorted(self._paper_axes.keys() - self.axes.keys()):
+            raise ConfigError(
+                f"paper_grid: {unknown[0]} is not a key of grid; remove it from paper_grid, or "
+                "add it to grid if you want to sweep it"
+            )
         scaled = copy.copy(self)
         scaled.axes = self.axes | self._paper_axes
         return scaled

@@ -3,6 +3,7 @@
 import importlib.util
 import inspect
 import json
+import re
 import shlex
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 from matplotlib.figure import Figure
 
 from analysis.published import resolve_command
+from fedscale.config import ConfigError
 from fedscale.sweep import Request, Sweep
 from fedscale.sweep._output import summary
 from fedscale.sweep.plan import Plan
@@ -87,13 +89,67 @@ def test_the_report_has_every_point_of_the_grid(path, tmp_path, monkeypatch):
     assert len(table) == len(plan.grid) and set(table["runs"]) == {1}
 
 
-@pytest.mark.slow_except("dfrost_barycenter")
-@pytest.mark.parametrize(
-    "path", [p for p in SCRIPTS if "advice=" in p.read_text()], ids=lambda p: p.stem
-)
-def test_advice_works_outside_a_checkout_and_keeps_the_results_folder(path, tmp_path, monkeypatch):
+def next_command(advice, *words):
+    sweep = Sweep("fedavg", grid={"local.lr": (0.1,)}, name="first", advice=advice)
+    flags = {"scale": "offline", "search": "grid", "num_samples": None, "results": "my results"}
+    sweep, request = sweep._with_arguments(words, seeds=(0,), address="local", **flags)
+    return summary._next_command(Plan.make(sweep, request))
+
+
+def test_advice_keeps_the_results_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    plan = Plan.make(load(path), Request(seeds=(0,), address="local", results="my results"))
-    for command in summary._next_command(plan).split(", or "):
-        assert shlex.split(command)[0] == "fedscale"
-        assert resolve_command(command).request.results == plan.request.results
+    commands = next_command("fedscale sweep fedprox, or fedscale sweep scaffold").split(", or ")
+    folders = [Path(resolve_command(command).request.results).name for command in commands]
+    assert folders == ["my results"] * 2
+
+
+@pytest.mark.parametrize("word", ["data.name=scenes", "local.lr=0.3", "data.alpha=1,2"])
+def test_advice_that_would_drop_the_typed_settings_is_not_printed(word, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert shlex.split(next_command("fedscale sweep fedprox", word))[1] == "report"
+    assert next_command("python plot.py", word) == "python plot.py"
+
+
+def test_no_script_has_advice_that_its_copies_would_inherit():
+    assert not [path.stem for path in SCRIPTS if "advice=" in path.read_text()]
+
+
+def copy_with_other_key(name, key, values, folder):
+    """Load a copy of a script whose first axis is replaced."""
+    source = (SCRIPTS[0].parent / f"{name}.py").read_text()
+    first_axis = r'(?<= grid=\{)"[\w.]+": (Axis\(.*\)(?=\})|\(.*?\))'
+    edited, count = re.subn(first_axis, f'"{key}": {values}', source)
+    assert count == 1
+    (folder / "mine.py").write_text(edited)
+    return load(folder / "mine.py")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "key", "values"),
+    [
+        ("dfrost_eps", "merge.steps", (1, 50)),
+        ("dfrost_eps", "graph.name", ("ring", "complete")),
+        ("dfrost_lambda", "prompts.count", (4, 8)),
+        ("fedopal_mu", "local.prompt_lr", (0.01, 0.1)),
+        ("fedopal_mu", "head.name", ("ridge", "trained")),
+        ("ssdfl_periods", "graph.probability", (0.3, 0.5)),
+        ("ssdfl_periods", "local.steps", (1, 2)),
+    ],
+)
+def test_a_copy_with_another_key_reports_that_key(name, key, values, tmp_path, monkeypatch):
+    monkeypatch.setattr(Figure, "savefig", lambda _, sink, **__: sink.write(b"figure"))
+    sweep = copy_with_other_key(name, key, values, tmp_path)
+    plan = Plan.make(sweep, Request(seeds=(0,), address="local", results=str(tmp_path)))
+    for number, (config, label) in enumerate(plan.grid):
+        keys = json.loads(config.json_text()) | {"rounds": 2}
+        records.write(tmp_path, sweep.name, keys, label=label, accuracy=0.3 + 0.001 * number)
+    sweep.report(str(tmp_path), sweep.name)
+    table = pd.read_csv(tmp_path / "figures" / f"{sweep.name}.csv")
+    assert len(table) == len(plan.grid) and set(values) <= set(table[key])
+
+
+def test_a_leftover_paper_grid_is_refused_at_its_scale(tmp_path):
+    sweep = copy_with_other_key("dfrost_eps", "merge.steps", (1, 50), tmp_path)
+    with pytest.raises(ConfigError, match=r"merge\.epsilon is not a key of grid; remove it"):
+        Plan.make(sweep, Request(scale="paper", address="local"))

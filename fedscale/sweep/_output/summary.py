@@ -36,7 +36,7 @@ def report_results(plan: Plan, console: Console, resume_command: str) -> int:
     elif written:  # The runs have not been packed into the tables' folders.
         console.print(f"results: {folder} (Parquet), {_written.one_line(written)}")
     # A search has already named its next step, the confirmation of its best trial.
-    if _is_from_command_line(plan) and (plan.sweep.advice or not confirmation.advice(plan)):
+    if _is_from_command_line(plan) and (_follow_up(plan) or not confirmation.advice(plan)):
         console.print(f"next:    {qualify_commands(_next_command(plan))}")
     return status
 
@@ -79,7 +79,7 @@ def _transport_notes(plan: Plan, shown_ids: set[str]) -> list[str]:
     if "merge.epsilon" not in runs:
         return []
     possible_causes = dict.fromkeys(
-        ["merge.epsilon", "merge.lam", *plan.sweep.axes, *varying_keys(runs)]
+        ["merge.epsilon", "merge.lam", "merge.name", *plan.sweep.axes, *varying_keys(runs)]
     )
     try:
         _, rounds = runs_and_rounds(plan.folder, [*possible_causes])
@@ -92,11 +92,11 @@ def _transport_notes(plan: Plan, shown_ids: set[str]) -> list[str]:
 def _next_command(plan: Plan) -> str:
     """Return the command to suggest after the sweep, for the same results folder and scale.
 
-    This is the follow-up that the sweep declares as `advice`, or else its report command.
+    This is the sweep's `_follow_up`, or else its report command.
     """
     results = files.display_path(plan.request.results)
     scale = plan.request.scale
-    if not plan.sweep.advice:
+    if not _follow_up(plan):
         return shlex.join(["fedscale", "report", results, "--sweep", plan.sweep.name])
     flags = ""
     if results != "results":
@@ -107,6 +107,16 @@ def _next_command(plan: Plan) -> str:
     # flags are inserted after the sweep's name in each of them.
     command_start = r"fedscale sweep \w+(?= |, or |$)"
     return re.sub(command_start, lambda match: match[0] + flags, plan.sweep.advice)
+
+
+def _follow_up(plan: Plan) -> str:
+    """Return the sweep's `advice`, unless it would train without the command line's settings."""
+    request = plan.request
+    advice = plan.sweep.advice
+    trains = re.search(r"\bfedscale (sweep|run) |\bsweeps/\w+\.py", advice)
+    has_typed_settings = request.overrides or request.ranges or request._typed_axes
+    has_other_experiment = request.benchmark or request.winners or request._is_selection
+    return "" if trains and (has_typed_settings or has_other_experiment) else advice
 
 
 def describe_progress(plan: Plan, noun: str) -> str:
