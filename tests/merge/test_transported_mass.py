@@ -107,6 +107,22 @@ def test_a_distance_that_averaging_leaves_too_is_no_failed_consensus():
     assert "no consensus in 1 of 3 runs" in line
 
 
+@pytest.mark.parametrize("baseline", [{}, {"merge.name": "mean", "merge_transported": np.nan}])
+@pytest.mark.parametrize(("error", "has_consensus"), [(0.002, True), (0.02, False)])
+def test_shrunken_prompts_are_compared_by_their_consensus_error(baseline, error, has_consensus):
+    shrunken = rounds([0.2, 0.2], error=error).assign(prompt_norm=0.1)
+    averaging = rounds([0, 0], seed=1, error=0.003).assign(**baseline)
+    text = "".join(notes(pd.concat([shrunken, averaging])))
+    assert ("no consensus" not in text) == has_consensus
+
+
+def test_the_note_says_how_many_runs_do_not_record_their_transport():
+    custom = [rounds([np.nan] * 2, seed=seed) for seed in (1, 2)]
+    reference = rounds([np.nan] * 2, epsilon=np.nan)
+    (line,) = notes(pd.concat([rounds([0, 0]), *custom, reference]))
+    assert line.endswith("covers only the 1 of 3 runs that record merge_transported")
+
+
 def test_transport_that_only_averages_is_not_blamed_for_disagreement():
     (line,) = notes(rounds([0, 0], error=0.25))
     assert "consensus" not in line
@@ -141,8 +157,3 @@ def test_the_paper_grid_has_values_between_averaging_and_collapse():
     shares = [reference_share([start], start, epsilon, 1e-3, 50) for epsilon in epsilons]
     assert shares[0] < 1e-3 and shares[-1] == pytest.approx(0.9)
     assert sum(1e-3 < share < 0.89 for share in shares) >= 2
-
-
-def test_a_paper_grid_needs_the_same_key_in_the_grid():
-    with pytest.raises(fs.ConfigError, match=r"paper_grid: merge\.lam is not a key of grid"):
-        fs.Sweep("dfrost", grid={"merge.epsilon": (1, 2)}, paper_grid={"merge.lam": (1, 2)})

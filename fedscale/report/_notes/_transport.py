@@ -22,7 +22,7 @@ COLLAPSED_SPREAD = 0.01
 CONSENSUS_DISTANCE = 0.02
 """Clients agree if their prompts lie within this fraction of their norm from their barycenter."""
 AVERAGING_FACTOR = 2
-"""They also agree within this multiple of the median distance of the runs that only averaged."""
+"""They also agree within this multiple of the median distance that averaging leaves."""
 MAX_LISTED = 4
 """The most values of a setting that the note lists one by one."""
 _RESULTS = ("merge_transported", "prompt_spread", "prompt_norm", "prompts_mean", "consensus_error")
@@ -39,21 +39,27 @@ def notes(rounds: pd.DataFrame) -> list[str]:
     transported = rounds.loc[rounds["merge_transported"].notna(), "run_id"].unique()
     results = rounds.filter(["run_id", "round", *_RESULTS])[rounds["run_id"].isin(transported)]
     collapsed: list[str] = []
-    averaged: dict[str, float] = {}
-    distances: dict[str, float] = {}
+    averaged: dict[str, pd.Series] = {}
+    reassigned: dict[str, pd.Series] = {}
     for run_id, run in results.sort_values("round").groupby("run_id", observed=True):
         final = run.iloc[-1]
         if _has_collapsed(final):
             collapsed.append(str(run_id))
         elif _only_averages(run["merge_transported"].dropna()):
-            averaged[str(run_id)] = _relative_distance(final)
+            averaged[str(run_id)] = final
         else:
-            distances[str(run_id)] = _relative_distance(final)
+            reassigned[str(run_id)] = final
 
-    # Even averaging leaves the clients of a sparse graph somewhat apart.
-    usual_distance = statistics.median([*averaged.values()] or [0.0])
-    limit = max(CONSENSUS_DISTANCE, AVERAGING_FACTOR * usual_distance)
-    distances = {name: distance for name, distance in distances.items() if distance > limit}
+    # Even averaging leaves the clients of a sparse graph somewhat apart. These distances are not
+    # divided by the prompts' norm, which `merge.lam` shrinks.
+    baselines = _finals_of_mean(rounds) or [*averaged.values()]
+    usual_distance = statistics.median([*map(_distance, baselines)] or [0.0])
+    distances = {
+        run_id: _relative_distance(final)
+        for run_id, final in reassigned.items()
+        if _relative_distance(final) > CONSENSUS_DISTANCE
+        and _distance(final) > AVERAGING_FACTOR * usual_distance
+    }
 
     settings = _varying_settings(
         rounds.drop_duplicates("run_id").set_index("run_id").loc[transported]
@@ -67,9 +73,33 @@ def notes(rounds: pd.DataFrame) -> list[str]:
         findings.append(
             f"reached no consensus {_where(distances, settings)}, where the clients' prompts "
             f"differ by up to {100 * max(distances.values()):.0f} % (lower local.prompt_lr, or "
-            "compare with merge.name=matched)"
+            "compare with merge.name=matched; see docs/reference/dfrost.md#consensus)"
         )
-    return [f"note: optimal transport {'; it '.join(findings)}"] if findings else []
+    if not findings:
+        return []
+    return [f"note: optimal transport {'; it '.join(findings)}{_unrecorded_remark(rounds)}"]
+
+
+def _unrecorded_remark(rounds: pd.DataFrame) -> str:
+    """Return the end of a note that omits some runs, as it does those of a custom `OT.merge`."""
+    with_transport = rounds[rounds["merge.epsilon"].notna()]
+    is_recorded = with_transport.groupby("run_id", observed=True)["merge_transported"].count() > 0
+    if is_recorded.all():
+        return ""
+    return (
+        f"; this covers only the {is_recorded.sum()} of {len(is_recorded)} runs that record "
+        "merge_transported"
+    )
+
+
+def _finals_of_mean(rounds: pd.DataFrame) -> list[pd.Series]:
+    """Return the last rows of the runs that aggregate prompts by the index-wise mean."""
+    if "merge.name" not in rounds:
+        return []
+    has_mean = (rounds["merge.name"] == "mean") & (rounds["prompts_mean"] > 0)
+    results = rounds.filter(["run_id", "round", *_RESULTS])[has_mean]
+    finals = results.sort_values("round").drop_duplicates("run_id", keep="last")
+    return [final for _, final in finals.dropna(subset="consensus_error").iterrows()]
 
 
 def _has_collapsed(final: pd.Series) -> bool:
@@ -78,10 +108,15 @@ def _has_collapsed(final: pd.Series) -> bool:
     return bool(final["prompts_mean"] > 1 and coincide)
 
 
+def _distance(final: pd.Series) -> float:
+    """Return the root of a run's last consensus error."""
+    return math.sqrt(final["consensus_error"])
+
+
 def _relative_distance(final: pd.Series) -> float:
-    """Return the root of a run's last consensus error, as a fraction of the prompts' norm."""
+    """Return that `_distance` as a fraction of the prompts' norm."""
     norm = float(final["prompt_norm"])
-    return math.sqrt(final["consensus_error"]) / norm if norm else 0.0
+    return _distance(final) / norm if norm else 0.0
 
 
 def _only_averages(shares: pd.Series) -> bool:
