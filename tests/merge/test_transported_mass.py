@@ -120,7 +120,7 @@ def test_the_note_says_how_many_runs_do_not_record_their_transport():
     custom = [rounds([np.nan] * 2, seed=seed) for seed in (1, 2)]
     reference = rounds([np.nan] * 2, epsilon=np.nan)
     (line,) = notes(pd.concat([rounds([0, 0]), *custom, reference]))
-    assert line.endswith("covers only the 1 of 3 runs that record merge_transported")
+    assert line.endswith("in all recorded runs; 2 of 3 runs did not record merge_transported")
 
 
 def test_transport_that_only_averages_is_not_blamed_for_disagreement():

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Collection
+from functools import partial
 
 import pandas as pd
 
@@ -64,20 +65,24 @@ def notes(rounds: pd.DataFrame) -> list[str]:
     settings = _varying_settings(
         rounds.drop_duplicates("run_id").set_index("run_id").loc[transported]
     )
+    unrecorded = _unrecorded_remark(rounds)
+    where = partial(
+        _where, settings=settings, all_runs="all recorded runs" if unrecorded else "all runs"
+    )
     findings = []
     if averaged:
-        findings.append(f"only averaged by index {_where(averaged, settings)}")
+        findings.append(f"only averaged by index {where(averaged)}")
     if collapsed:
-        findings.append(f"collapsed the prompts {_where(collapsed, settings)}")
+        findings.append(f"collapsed the prompts {where(collapsed)}")
     if distances:
         findings.append(
-            f"reached no consensus {_where(distances, settings)}, where the clients' prompts "
+            f"reached no consensus {where(distances)}, where the clients' prompts "
             f"differ by up to {100 * max(distances.values()):.0f} % (lower local.prompt_lr, or "
             "compare with merge.name=matched; see docs/reference/dfrost.md#consensus)"
         )
     if not findings:
         return []
-    return [f"note: optimal transport {'; it '.join(findings)}{_unrecorded_remark(rounds)}"]
+    return [f"note: optimal transport {'; it '.join(findings)}{unrecorded}"]
 
 
 def _unrecorded_remark(rounds: pd.DataFrame) -> str:
@@ -86,10 +91,7 @@ def _unrecorded_remark(rounds: pd.DataFrame) -> str:
     is_recorded = with_transport.groupby("run_id", observed=True)["merge_transported"].count() > 0
     if is_recorded.all():
         return ""
-    return (
-        f"; this covers only the {is_recorded.sum()} of {len(is_recorded)} runs that record "
-        "merge_transported"
-    )
+    return f"; {(~is_recorded).sum()} of {len(is_recorded)} runs did not record merge_transported"
 
 
 def _finals_of_mean(rounds: pd.DataFrame) -> list[pd.Series]:
@@ -133,11 +135,11 @@ def _varying_settings(runs: pd.DataFrame) -> pd.DataFrame:
     return runs[[key for key in keys if runs[key].nunique() > 1]]
 
 
-def _where(run_ids: Collection[str], settings: pd.DataFrame) -> str:
+def _where(run_ids: Collection[str], settings: pd.DataFrame, all_runs: str) -> str:
     """Say at which settings some runs are, as in "at merge.epsilon=0.5 or merge.lam=0.1"."""
     is_found = settings.index.to_series().isin(run_ids)
     if is_found.all():
-        return "in all runs"
+        return f"in {all_runs}"
     count = f"{is_found.sum()} of {len(settings)} runs"
     if settings.columns.empty:
         return f"in {count}"
