@@ -61,7 +61,7 @@ def test_the_documented_variant_equals_the_transport_only_with_its_cost(tmp_path
         cost: fs.run(variant.replace({"merge.cost": cost})).payload["prompts"] for cost in costs
     }
     built_in = fs.run(variant.replace({"merge.name": "ot"})).payload["prompts"]
-    np.testing.assert_allclose(prompts["squared"], built_in, atol=1e-5)
+    np.testing.assert_allclose(prompts["squared"], built_in, atol=1e-6)
     assert np.linalg.norm(prompts["cosine"] - built_in) > 0.05 * np.linalg.norm(built_in)
 
 
