@@ -4,7 +4,9 @@ from setuptools import find_namespace_packages, setup
 
 setup(
     packages=[
-        *find_namespace_packages(include=["fedscale*", "analysis", "analysis.reexports"]),
+        *find_namespace_packages(
+            include=["fedscale*", "analysis", "analysis.*"], exclude=["analysis.manual.results*"]
+        ),
         "fedscale.scripts",
         "fedscale.clusters",
     ],

@@ -7,3 +7,4 @@ from pkgutil import extend_path
 _folders = extend_path(__path__, __name__)
 __path__ = [*(each for each in _folders if not Path(each, "__init__.py").exists()), *__path__]
 __path__.append(str(Path(__file__).with_name("reexports")))  # `analysis.figures` and the like
+__path__.append(str(Path(__file__).with_name("manual")))  # `analysis.published` and the like

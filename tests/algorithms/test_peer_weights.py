@@ -20,7 +20,7 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from analysis import method_table
+from analysis.manual import method_table
 from fedscale.algorithms.fedem import FedEM
 
 CASES = json.loads(method_table.PEER_CASES.read_text(encoding="utf-8"))["cases"]

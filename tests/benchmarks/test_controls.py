@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from analysis import leaderboards
+from analysis.manual import leaderboards
 from fedscale.config import _benchmarks
 from fedscale.sweep import tuning_stage
 from fedscale.sweep._boards import board_table, board_text, control_rows, leaderboard, second_search

@@ -14,7 +14,7 @@ import pytest
 from PIL import Image
 
 import fedscale as fs
-from analysis import leaderboards
+from analysis.manual import leaderboards
 from fedscale.cli import cli
 from fedscale.config import _benchmarks
 from fedscale.data import catalogue

@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from scipy.spatial.distance import cdist
 
-from analysis.published import resolve_command
+from analysis.manual.published import resolve_command
 from fedscale._papers import PAPERS
 from fedscale.merge._matched import MatchedMean, matched_mean
 from fedscale.report._reproduction.experiments import Experiments

@@ -6,7 +6,7 @@ import pytest
 from scipy.special import softmax
 
 import fedscale as fs
-from analysis.published import resolve_command
+from analysis.manual.published import resolve_command
 from fedscale.merge.ot import OT
 from fedscale.report._notes._transport import notes
 from tests.support.tiny_run import KEYS, ONE_DOMAIN, config, finish, orchestrator

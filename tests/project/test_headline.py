@@ -8,7 +8,7 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from analysis import headline
+from analysis.manual import headline
 from fedscale.config import _benchmarks
 from fedscale.data import sources
 

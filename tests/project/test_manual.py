@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from analysis import combinations
+from analysis.manual import combinations
 from fedscale.config import help_texts, preset
 from fedscale.config.settings import documented_choices
 from fedscale.config.slots import BASES
@@ -36,7 +36,7 @@ def test_each_glossary_term_occurs_on_the_page_that_it_links_to(term, page):
 
 def test_links_lead_to_existing_pages_and_headings():
     broken = []
-    readmes = [*ROOT.glob("[a-z]*/README.md"), ROOT / "analysis/results/README.md"]
+    readmes = [*ROOT.glob("[a-z]*/README.md"), *ROOT.glob("analysis/manual/**/README.md")]
     for path in [*ROOT.glob("*.md"), *readmes, *DOCS.rglob("*.md")]:
         for _, name, anchor in LINK.findall(prose(path)):
             target = path.parent / name if name else path

@@ -5,7 +5,7 @@ import re
 import pytest
 from PIL import Image
 
-from analysis.page_figures import CHARTS, DOCS
+from analysis.manual.page_figures import CHARTS, DOCS
 
 CODE_LINK = re.compile(r"\[`([\w.]+)(?<!\.py)`\]\(\.\./\.\./([\w/]+\.py)\)")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import fedscale
-from analysis import reference
+from analysis.manual import reference
 from fedscale.compat._member_names import earlier_names
 from fedscale.methods import METHODS
 

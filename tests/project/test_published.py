@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 import fedscale
-from analysis import headline, leaderboards, published, reproductions
-from analysis.heads import experiment as heads
-from analysis.published import Cell, Summary
+from analysis.manual import headline, leaderboards, published, reproductions
+from analysis.manual.heads import experiment as heads
+from analysis.manual.published import Cell, Summary
 from fedscale.methods import METHODS
 from tests.support import named_datasets, records
 

@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 from matplotlib.figure import Figure
 
-from analysis.published import resolve_command
+from analysis.manual.published import resolve_command
 from fedscale.config import ConfigError
 from fedscale.sweep import Request, Sweep
 from fedscale.sweep._output import summary

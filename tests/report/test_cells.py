@@ -13,7 +13,7 @@ from rich.console import Console
 from scipy import stats
 
 import fedscale as fs
-from analysis.published import resolve_command
+from analysis.manual.published import resolve_command
 from fedscale._papers import PAPERS
 from fedscale.records import _baselines, _inherited, packs, store
 from fedscale.records.tuning import Selection

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 import fedscale as fs
-from analysis import ssdfl_calibration, ssdfl_column
-from analysis.ssdfl_calibration import CANDIDATES, MAX_CYCLES, SEEDS, Calibration
+from analysis.manual import ssdfl_calibration, ssdfl_column
+from analysis.manual.ssdfl_calibration import CANDIDATES, MAX_CYCLES, SEEDS, Calibration
 from fedscale._papers import PAPERS
 from fedscale.engine.problems import load_problem
 from fedscale.report._reproduction.experiments import Experiments

@@ -7,8 +7,8 @@ import pandas as pd
 import pytest
 from scipy import stats
 
-from analysis import _ssdfl_figure, reproductions, ssdfl_column
-from analysis.ssdfl_column import SEEDS, Column
+from analysis.manual import _ssdfl_figure, reproductions, ssdfl_column
+from analysis.manual.ssdfl_column import SEEDS, Column
 from fedscale._papers import PAPERS
 from fedscale._papers.ssdfl import METHODS
 from fedscale.report._reproduction.experiments import Experiments

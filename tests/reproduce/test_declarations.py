@@ -5,7 +5,7 @@ import socket
 import pytest
 
 import fedscale as fs
-from analysis.published import resolve_command
+from analysis.manual.published import resolve_command
 from fedscale._papers import PAPERS
 from fedscale.engine.problems import check_partition
 from fedscale.report._reproduction.experiments import Experiments

@@ -8,8 +8,8 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from analysis.published import resolve_command
-from analysis.reproductions import Summary
+from analysis.manual.published import resolve_command
+from analysis.manual.reproductions import Summary
 from fedscale._papers import PAPERS, tuned
 from fedscale._papers.declaration import FROZEN_PROMPTS, FROZEN_ROW
 from fedscale.report._reproduction import tables, verdict_tables, verdicts

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 import fedscale as fs
-from analysis import _ssdfl_figure, reproduction_tuning, reproductions, ssdfl_column
-from analysis.theory import publish
+from analysis.manual import _ssdfl_figure, reproduction_tuning, reproductions, ssdfl_column
+from analysis.manual.theory import publish
 from fedscale._papers import PAPERS, fedopal, tuned
 from fedscale._papers.declaration import Tuning
 from fedscale._papers.ssdfl import on_cpu

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import fedscale as fs
-from analysis.published import resolve_command
+from analysis.manual.published import resolve_command
 from fedscale.cli import cli
 from fedscale.records import _inherited, store, tuning
 from fedscale.report import _objective

@@ -34,6 +34,7 @@ def test_wheel_contains_sweeps_claims_and_html_template(tmp_path):
     scripts = {f"fedscale/scripts/{path.name}" for path in (ROOT / "sweeps").glob("*.py")}
     scripts |= {"fedscale/clusters/slurm.sh", baselines}
     assert scripts | {"analysis/claims.csv", "fedscale/report/page.html"} <= {*names}
+    assert "analysis/manual/theory/publish.py" in names
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {
         "analysis",
         "fedscale",

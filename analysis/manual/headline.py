@@ -17,8 +17,8 @@ from pathlib import Path
 import click
 
 import fedscale as fs
+from analysis.manual._checkout import ROOT, require_checkout
 
-ROOT = Path(__file__).parents[1]
 README = ROOT / "README.md"
 PAGE = ROOT / "docs/results/leaderboards.md"
 FIGURE = ROOT / "docs/images/headline.png"
@@ -75,4 +75,5 @@ def main(results: Path) -> None:
 
 
 if __name__ == "__main__":
+    require_checkout()
     main()

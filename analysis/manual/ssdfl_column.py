@@ -13,7 +13,7 @@ from dataclasses import replace
 
 import pandas as pd
 
-from analysis._markdown import markdown_table
+from analysis.manual._markdown import markdown_table
 from fedscale._papers.declaration import Position
 from fedscale._papers.ssdfl import METHODS, OURS, THRESHOLDS
 from fedscale.report._reproduction.experiments import Cell

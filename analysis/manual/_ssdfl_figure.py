@@ -9,7 +9,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from analysis.ssdfl_column import BASELINES, HEADING, SEEDS, TARGETS, Column
+from analysis.manual.ssdfl_column import BASELINES, HEADING, SEEDS, TARGETS, Column
 from fedscale._papers.ssdfl import METHODS, OURS
 from fedscale.report._reproduction import figures
 from fedscale.report.canvas import mean_band

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import Any
 
 import fedscale as fs
-from analysis._markdown import markdown_table
+from analysis.manual._checkout import ROOT, require_checkout
+from analysis.manual._markdown import markdown_table
 
-PAGE = Path(__file__).parents[1] / "docs/reference/limits.md"
+PAGE = ROOT / "docs/reference/limits.md"
 BLOCK = re.compile(r"(?<=<!-- combinations -->\n).*?(?=<!-- end -->)", re.S)
 
 METHODS = {
@@ -65,4 +65,5 @@ def render_page() -> str:
 
 
 if __name__ == "__main__":
+    require_checkout()
     PAGE.write_text(render_page(), encoding="utf-8")

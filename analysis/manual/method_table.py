@@ -2,14 +2,14 @@
 
 import json
 import re
-from pathlib import Path
 
+from analysis.manual._checkout import ROOT, require_checkout
 from fedscale.config._method_list import Entry, by_mechanism
 from fedscale.methods import METHODS
 
-PAGE = Path(__file__).parents[1] / "docs/reference/methods.md"
-INDEX = Path(__file__).parents[1] / "fedscale" / "config" / "_method_index.py"
-PEER_CASES = Path(__file__).parents[1] / "tests/algorithms/peer_weights/cases.json"
+PAGE = ROOT / "docs/reference/methods.md"
+INDEX = ROOT / "fedscale" / "config" / "_method_index.py"
+PEER_CASES = ROOT / "tests/algorithms/peer_weights/cases.json"
 INDEX_HEADER = '''"""The rows of `fedscale methods`, which lists them without importing PyTorch.
 
 `python -m analysis.method_table` generates this file, and a test compares it with the methods.
@@ -62,6 +62,7 @@ def render_index() -> str:
 
 
 if __name__ == "__main__":
+    require_checkout()
     INDEX.write_text(render_index(), encoding="utf-8")
     before, rest = PAGE.read_text(encoding="utf-8").split(START)
     PAGE.write_text(f"{before}{START}\n{render()}\n\n{rest[rest.index(END) :]}", encoding="utf-8")

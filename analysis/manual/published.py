@@ -4,9 +4,9 @@
     python -m analysis.published render        # update the pages' tables
     python -m analysis.published plot NAME     # draw a table's scores as docs/images/NAME.png
 
-Each table has a summary, analysis/results/NAME.json (see `Summary`). It is rendered between the
+Each table has a `Summary` in analysis/manual/results/NAME.json. It is rendered between the
 lines `<!-- results: NAME -->` and `<!-- end -->` of a page in docs/results/, or of
-analysis/results/README.md for a side experiment.
+analysis/manual/results/README.md for a side experiment.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from matplotlib.figure import Figure
 from pydantic import BaseModel
 
 import fedscale
+from analysis.manual._checkout import ROOT, require_checkout
 from fedscale.cli import cli
 from fedscale.config import ConfigError, RunConfig
 from fedscale.records import tuning
@@ -47,8 +48,7 @@ from fedscale.sweep.plan import Plan
 from fedscale.sweep.tuning_plan import TuningPlan
 from fedscale.tasks import measures
 
-ROOT = Path(__file__).parents[1]
-SUMMARIES = ROOT / "analysis/results"
+SUMMARIES = ROOT / "analysis/manual/results"
 PAGES = ROOT / "docs/results"
 SIDE_EXPERIMENTS = SUMMARIES / "README.md"
 BLOCK = re.compile(r"(<!-- results: (\w+) -->\n).*?(<!-- end -->)", re.S)
@@ -99,7 +99,7 @@ class Summary(BaseModel, extra="forbid"):
 
 
 def load_summary(name: str) -> Summary:
-    """Read a summary from analysis/results/."""
+    """Read a summary from analysis/manual/results/."""
     return Summary.model_validate_json((SUMMARIES / f"{name}.json").read_bytes())
 
 
@@ -440,4 +440,5 @@ def record(name: str, results: str, hardware: str) -> None:
 
 
 if __name__ == "__main__":
+    require_checkout()
     sys.exit(run_command(main))

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
+from analysis.manual._checkout import ROOT, require_checkout
 from fedscale.benchmarks._base import Benchmark
 from fedscale.config import _benchmarks
 from fedscale.records import _baselines
@@ -25,7 +26,7 @@ from fedscale.report._table.typesetting import TextTable, markdown
 from fedscale.report.canvas import COLORS
 from fedscale.sweep._boards import board_table, board_text
 
-PAGE = Path(__file__).parents[1] / "docs/results/leaderboards.md"
+PAGE = ROOT / "docs/results/leaderboards.md"
 FIGURE = "leaderboards.png"
 BLOCK = re.compile(r"(<!-- leaderboards -->\n).*?(<!-- end -->)", re.S)
 COSTS = {"gradient_steps": ("Gradient steps", 1.0), "bytes_sent": ("Sent (MB)", 1e6)}
@@ -122,4 +123,5 @@ def write(leaderboards: Leaderboards, page: Path = PAGE) -> None:
 
 
 if __name__ == "__main__":
+    require_checkout()
     write(load())

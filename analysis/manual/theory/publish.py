@@ -1,4 +1,4 @@
-"""Measure what analysis/results/theory lacks, and update the manual's tables and figures.
+"""Measure what analysis/manual/results/theory lacks, and update the tables and figures.
 
     python -m analysis.theory.publish
 
@@ -15,9 +15,10 @@ from typing import NamedTuple
 import pandas as pd
 from matplotlib.figure import Figure
 
-from analysis._markdown import markdown_table
-from analysis.published import PAGES, SIDE_EXPERIMENTS, SUMMARIES
-from analysis.theory import bounds, clusters, mixing
+from analysis.manual._checkout import require_checkout
+from analysis.manual._markdown import markdown_table
+from analysis.manual.published import PAGES, SIDE_EXPERIMENTS, SUMMARIES
+from analysis.manual.theory import bounds, clusters, mixing
 
 FOLDER = SUMMARIES / "theory"
 BLOCK = re.compile(r"(<!-- theory: (\w+) -->\n).*?(<!-- end -->)", re.S)
@@ -63,4 +64,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    require_checkout()
     main()

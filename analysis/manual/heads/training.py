@@ -19,7 +19,7 @@ from rich.progress import track
 from torch import Tensor, nn
 from torch.nn import functional
 
-from analysis.heads.features import CLASSES_PER_DOMAIN, Features
+from analysis.manual.heads.features import CLASSES_PER_DOMAIN, Features
 from fedscale.graphs.mixing import metropolis
 
 RATE = 1e-4

@@ -12,7 +12,9 @@ from pathlib import Path
 
 from matplotlib.figure import Figure
 
-DOCS = Path(__file__).parents[1] / "docs"
+from analysis.manual._checkout import ROOT, require_checkout
+
+DOCS = ROOT / "docs"
 
 
 @dataclass(frozen=True)
@@ -58,5 +60,6 @@ CHARTS = (
 )
 
 if __name__ == "__main__":
+    require_checkout()
     for chart in CHARTS:
         chart.save()

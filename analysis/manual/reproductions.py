@@ -4,7 +4,7 @@
     python -m analysis.reproductions record dfrost --scale cpu --hardware "2 Xeon cores"
     python -m analysis.reproductions render
 
-A summary in analysis/results/reproductions/ holds each run's values, but no verdict. Recording adds
+A summary in results/reproductions/ holds each run's values, but no verdict. Recording adds
 to it, so that a table can be completed in pieces and on several machines.
 """
 
@@ -21,8 +21,9 @@ from typing import TypedDict
 import click
 import pandas as pd
 
-from analysis import _ssdfl_figure, reproduction_tuning, ssdfl_column
-from analysis.published import PAGES, SIDE_EXPERIMENTS, SUMMARIES
+from analysis.manual import _ssdfl_figure, reproduction_tuning, ssdfl_column
+from analysis.manual._checkout import require_checkout
+from analysis.manual.published import PAGES, SIDE_EXPERIMENTS, SUMMARIES
 from fedscale._papers import PAPERS, tuned
 from fedscale._papers.declaration import Item, Paper
 from fedscale.config import ConfigError
@@ -324,4 +325,5 @@ def _print_progress(results: Results) -> None:
 
 
 if __name__ == "__main__":
+    require_checkout()
     sys.exit(run_command(main))

@@ -20,8 +20,9 @@ import click
 import pandas as pd
 
 import fedscale as fs
-from analysis._markdown import markdown_table
-from analysis.published import SIDE_EXPERIMENTS, SUMMARIES
+from analysis.manual._checkout import require_checkout
+from analysis.manual._markdown import markdown_table
+from analysis.manual.published import SIDE_EXPERIMENTS, SUMMARIES
 from fedscale._papers.ssdfl import PAPER, UNCALIBRATED
 from fedscale.records import files
 from fedscale.report._reproduction.experiments import Experiments
@@ -193,9 +194,10 @@ def run(results: str, hardware: str) -> None:
 
 @main.command()
 def render() -> None:
-    """Update the table in analysis/results/README.md from the record."""
+    """Update the table in analysis/manual/results/README.md from the record."""
     _update_page()
 
 
 if __name__ == "__main__":
+    require_checkout()
     sys.exit(run_command(main))

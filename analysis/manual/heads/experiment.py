@@ -15,8 +15,9 @@ import click
 import pandas as pd
 import torch
 
-from analysis.heads import features, training
-from analysis.published import SIDE_EXPERIMENTS, SUMMARIES
+from analysis.manual._checkout import require_checkout
+from analysis.manual.heads import features, training
+from analysis.manual.published import SIDE_EXPERIMENTS, SUMMARIES
 from fedscale.engine.devices import keep_freed_memory
 from fedscale.records import files
 from fedscale.report._table.cells import Style, format_column
@@ -98,4 +99,5 @@ def main(folder: Path, results: Path) -> None:
 
 
 if __name__ == "__main__":
+    require_checkout()
     sys.exit(run_command(main))
