@@ -118,7 +118,8 @@ def sweep_table(
         The `attrs["comparisons"]` intervals hold simultaneously with 95 % confidence.
         `merge_seconds` is per round and summed over workers, `bytes_sent` is per client and round,
         and one column per status counts the runs that did not complete. If the sweep has an
-        objective, it is in `objective.value`, and determines the baseline and `difference`.
+        objective, it is in `objective.value`, and determines the baseline and `difference`. A
+        search adds `trial`.
 
     Raises:
         ValueError: A key is unknown, or a completed run was never evaluated.
@@ -177,6 +178,10 @@ def _summarize(
     optional_columns = [*table.filter(["verdict"]), *_target_columns(by_run)]
     if folds:
         optional_columns.append(FOLD)
+    is_search = scores._has_values(runs, _trials.COLUMN)
+    if is_search:
+        table[_trials.COLUMN] = _trial_numbers(by_run, runs).array
+        optional_columns.append(_trials.COLUMN)
     column_order = [
         "name",
         "reference",
@@ -205,8 +210,14 @@ def _summarize(
         subset=_subsets.caption(runs),
         experiment=_experiment.phrases(runs, rounds=rounds),
         folds=[*folds.values()],
-        is_search=scores._has_values(runs, _trials.COLUMN),
+        is_search=is_search,
     )
+
+
+def _trial_numbers(by_run: pd.DataFrame, runs: pd.DataFrame) -> pd.Series:
+    """Return the trial of each row of the summary, which is null if no search has proposed it."""
+    trial_of_run = runs.drop_duplicates("run_id").set_index("run_id")[_trials.COLUMN]
+    return by_run["run_id"].map(trial_of_run).groupby(by_run[_cells.ROW]).min().astype("Int64")
 
 
 def _target_columns(table: pd.DataFrame) -> list[str]:

@@ -149,6 +149,22 @@ def test_no_number_is_broken_or_cut_off(table, width):
     assert "…" not in text and not re.search("± +│|│ +±", text)
 
 
+@pytest.mark.slow_except("80-fedavg")
+@pytest.mark.parametrize("other", ["fedavg", "scaffold"])
+@pytest.mark.parametrize("width", [50, 80])
+def test_every_part_of_a_narrow_table_identifies_its_rows(tmp_path, width, other):
+    for index, method in enumerate(["fedavg", "fedavg", "fedavg", other]):
+        changes = {"local.batch_size": 8 << index // 2, "local.lr": 0.01234 * (1 + index // 2)}
+        changes["optimizer.momentum"] = 0.1234 * (1 + index)
+        write(tmp_path, "s", method, 0, 0.9 - index / 10, rounds=1, changes=changes)
+    parts = printed(summary(tmp_path), width).split("┏")[1:]
+    assert len(parts) > 1
+    assert all(cells(part, 0) == ["1", "2", "3", "4"] for part in parts)
+    (with_scores,) = [part for part in parts if "┃ accuracy" in part]
+    scores = [re.search(r" (\d0\.0) ", line)[1] for line in with_scores.split("\n│")[1:]]
+    assert scores == ["90.0", "80.0", "70.0", "60.0"]
+
+
 @pytest.mark.slow
 def test_a_table_without_a_completed_run_is_printed(tmp_path):
     write(tmp_path, "s", "fedavg", 0, 0.5, status="diverged", rounds=1)

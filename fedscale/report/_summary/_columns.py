@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
+from fedscale.records import _trials
 from fedscale.records._folds import FOLD, FOLDS
 from fedscale.records.schemas import STATUSES
 from fedscale.report import legends, scores
@@ -88,6 +89,14 @@ def value_columns(summary: SweepSummary, *, with_consensus: bool, with_costs: bo
         shown.append(Column(_AGGREGATION, [number_text(row["merge_seconds"]) for row in rows]))
         shown.append(Column(_SENT, [bytes_text(row["bytes_sent"]) for row in rows]))
     return shown
+
+
+def trial_columns(summary: SweepSummary) -> list[Column]:
+    """Return the numbers by which a search's messages and legends name its trials."""
+    if _trials.COLUMN not in summary.rows or not summary.is_search:
+        return []
+    numbers = summary.rows[_trials.COLUMN]
+    return [Column("trial", ["–" if pd.isna(number) else str(number) for number in numbers])]
 
 
 def _tuning_columns(summary: SweepSummary) -> list[Column]:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import pandas as pd
 
-from fedscale.records import _caveats
+from fedscale.records import _caveats, _trials
 from fedscale.report._summary import _columns, _note_columns, _table_caption
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report._table.model import Cell, TextTable
@@ -19,16 +20,20 @@ NARROW = 80
 
 def summary_table(summary: SweepSummary, title: str = "", width: int = 140) -> TextTable:
     """Return the table of a summary, without the secondary columns if `width` is small."""
+    data = with_remarks(summary.rows, summary.stored_remarks)
+    summary = _without_intervals_of_trials(summary)
+    trial_columns = _columns.trial_columns(summary)
     name_cells, footnotes = _note_columns.name_cells(summary.rows, summary.is_effort_measured)
     columns = [
         _columns.Column("method", name_cells),
+        *trial_columns,
         *_columns.value_columns(summary, with_consensus=width >= NARROW, with_costs=width >= WIDE),
     ]
     left_aligned = [0]
     if not_completed := _columns.status_column(summary.rows):
         left_aligned.append(len(columns))
         columns.append(not_completed)
-    num_stubs = 1 + len(summary.swept_keys)
+    num_stubs = 1 + len(trial_columns) + len(summary.swept_keys)
     rows = zip(*(column.cells for column in columns), strict=True)
     num_swept = int((~summary.rows["reference"]).sum())
     return TextTable(
@@ -44,8 +49,16 @@ def summary_table(summary: SweepSummary, title: str = "", width: int = 140) -> T
         rules_after=[num_swept - 1],  # The references follow.
         left_aligned=left_aligned,
         optional=_columns.SECONDARY_HEADINGS,
-        data=with_remarks(summary.rows, summary.stored_remarks),
+        data=data,
     ).literal()
+
+
+def _without_intervals_of_trials(summary: SweepSummary) -> SweepSummary:
+    """A search proposes its trials by their scores on the same seeds, which no interval covers."""
+    if _trials.COLUMN not in summary.rows or not summary.is_search:
+        return summary
+    intervals = summary.rows["difference_ci"].where(summary.rows[_trials.COLUMN].isna())
+    return replace(summary, rows=summary.rows.assign(difference_ci=intervals))
 
 
 def with_remarks(rows: pd.DataFrame, remarks: Sequence[str]) -> pd.DataFrame:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, fields
 
 import pandas as pd
 
+from fedscale.records import _trials
 from fedscale.records._folds import FOLD
 from fedscale.report import _objective
 from fedscale.report._results._folds import Folds
@@ -102,6 +103,8 @@ class SweepSummary:
         others = {"name", "method", "reference", "stored", "verdict"}
         if self.folds:
             others.add(FOLD)
+        if self.is_search:
+            others.add(_trials.COLUMN)
         others |= {*columns(self.task_scores), *self.extra_metrics}
         return [
             name

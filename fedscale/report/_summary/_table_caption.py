@@ -14,6 +14,7 @@ from fedscale.report._summary._columns import (
     shows_local_scores,
 )
 from fedscale.report._summary._model import SweepSummary
+from fedscale.report.differences import MIN_SEEDS
 from fedscale.report.tables import _method_title, format_value
 
 SEQUENTIAL_NOTE = " (corrected for adaptive stopping)"
@@ -116,6 +117,9 @@ def _remarks(summary: SweepSummary) -> list[str]:
     if "verdict" in summary.rows and summary.rows["verdict"].eq("undecided").any():
         outlook = "" if summary.folds else "; more seeds may find a difference"
         notes.append(f"The verdict undecided is no evidence of equality{outlook}.")
+    has_enough_seeds = summary.rows["runs"].max() >= MIN_SEEDS
+    if summary.is_search and has_enough_seeds and summary.rows["difference"].notna().any():
+        notes.append("Trials get no interval, because the search chose them by these scores.")
     if summary.lacks_reference:
         notes.append("Rows with other data or conditions than the reference have no difference.")
     if unpaired := ", ".join(map(_method_title, summary.unpaired)):

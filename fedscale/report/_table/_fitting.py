@@ -41,7 +41,7 @@ class _Sized(NamedTuple):
 
 
 def print_table(console: Console, text_table: TextTable) -> None:
-    """Print a table. Columns that do not fit continue below, after a repetition of the stubs."""
+    """Print a table. Columns that do not fit continue below, beside the rows' names or numbers."""
     table = for_terminal(text_table)
     optional = text_table.optional
     columns = [
@@ -54,11 +54,16 @@ def print_table(console: Console, text_table: TextTable) -> None:
         if str(columns[index].column.header) in optional and _min_width(columns) > console.width:
             del columns[index]
 
+    num_stubs = len(text_table.stubs)
+    if _min_width(columns) > console.width and _repeats_method_of_title(text_table):
+        del columns[0]
+        num_stubs -= 1
+
     # In a file, each paragraph stays on one line, so that it can be searched.
     soft_wrap = not console.is_terminal
     if table.title:
         console.print(table.title, soft_wrap=soft_wrap)
-    for block in _blocks(columns, len(text_table.stubs), console.width):
+    for block in _blocks(columns, num_stubs, console.width):
         console.print(_with_fixed_widths(table, block, console.width))
     for line in findings(text_table):
         console.print(Text(line), soft_wrap=soft_wrap)
@@ -83,6 +88,14 @@ def legends_last(console: Console) -> Iterator[None]:
 
 def _print_legend(console: Console, legend: str) -> None:
     console.print(Text(legend, "table.caption"), soft_wrap=not console.is_terminal)
+
+
+def _repeats_method_of_title(table: TextTable) -> bool:
+    """Return whether all rows have one method without a mark, which the title also names."""
+    if len(table.stubs) < 2 or table.stubs[0] != "method":
+        return False
+    names = {row[0].text + row[0].suffix for row in table.printed().rows}
+    return len(names) == 1 and names.pop() in table.title
 
 
 def _is_empty(column: Column) -> bool:
@@ -110,10 +123,13 @@ def _min_width(columns: Sequence[_Sized]) -> int:
 
 
 def _blocks(columns: list[_Sized], num_stubs: int, width: int) -> list[list[_Sized]]:
-    """Split the columns into blocks that fit, each of which starts with the rows' names."""
-    stubs = columns[:num_stubs]
-    if _min_width(stubs) > width // 2:  # Repeating them all would leave little room for values.
-        stubs = columns[:1]
+    """Split the columns into blocks that fit, each of which starts by identifying the rows."""
+    if _min_width(columns) <= width:
+        return [columns]
+    stubs = _short_identifiers(columns[:num_stubs], width)
+    if not stubs:
+        stubs = [_row_numbers(len([*columns[0].column.cells]), width)]
+        columns = [*stubs, *columns]
     blocks = [list(stubs)]
     for column in columns[len(stubs) :]:
         has_values = len(blocks[-1]) > len(stubs)
@@ -121,6 +137,29 @@ def _blocks(columns: list[_Sized], num_stubs: int, width: int) -> list[list[_Siz
             blocks.append(list(stubs))
         blocks[-1].append(column)
     return blocks
+
+
+def _short_identifiers(stubs: list[_Sized], width: int) -> list[_Sized]:
+    """Return the stubs that every block repeats, or [] if the rows need too many of them."""
+    if len(stubs) == 1 or _min_width(stubs) <= width // 2:
+        return stubs
+    for count in range(1, len(stubs)):
+        leaves_room = count == 1 or _min_width(stubs[:count]) <= width // 2
+        if leaves_room and _are_distinct(stubs[:count]):
+            return stubs[:count]
+    return []
+
+
+def _are_distinct(columns: Sequence[_Sized]) -> bool:
+    rows = [*zip(*(map(str, sized.column.cells) for sized in columns), strict=True)]
+    return len(set(rows)) == len(rows)
+
+
+def _row_numbers(num_rows: int, width: int) -> _Sized:
+    table = Table(Column("#", justify="right"))
+    for number in range(1, num_rows + 1):
+        table.add_row(str(number))
+    return _measure(table.columns[0], width)
 
 
 def _widths(block: Sequence[_Sized], width: int) -> list[int]:
