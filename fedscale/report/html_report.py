@@ -21,7 +21,7 @@ from typing import Any
 
 import pandas as pd
 
-from fedscale.records import _baselines, _current, files, provenance, reading, schemas
+from fedscale.records import _baselines, _current, _trials, files, provenance, reading, schemas
 from fedscale.records.keys import RUNS
 from fedscale.report import _scales, _steps, legends, scores, searches, tuning
 from fedscale.report._effects.api import for_report
@@ -121,13 +121,14 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
 
     evidence = tuning._evidence(place, grid_rounds, grid_runs)
     effects = None if name == RUNS else for_report(place, summary, grid_rounds, grid_runs)
-    study = searched_in(place, tables.runs)
     notes = _transport.notes(tables.rounds[tables.rounds["status"] == "completed"])
     return {
         "name": _scales.titled(name),
+        # A tuned sweep and the folder of its trials show the same searches.
+        "tuned": name.removesuffix(_trials.VALIDATION),
         "effects": for_page(effects.table("Effects of the settings")) if effects else None,
         "effect_charts": effects_data(effects) if effects else None,
-        "scattered": bool(study and has_several_settings(study)),
+        "scattered": _is_scattered(place, tables.runs, summary),
         "score": score.mean,  # the main metric's column, such as "accuracy_mean"
         "comparison": _comparison_table(summary, name, notes),
         "worst_case": _worst_case_table(evidence),
@@ -149,6 +150,13 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         "rows": rows_data(summary, tables.runs, measured),
         "lost": lost_data(summary, tables.runs),
     }
+
+
+def _is_scattered(place: files.Place, runs: pd.DataFrame, summary: SweepSummary) -> bool:
+    """Return whether the rows are trials that differ in several settings, and so form no lines."""
+    if study := searched_in(place, runs):
+        return has_several_settings(study)
+    return _trials.has_searches(place) and len(summary.swept_keys) > 1
 
 
 def _load_tables(place: files.Place) -> Tables:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from html import escape
 from itertools import combinations
 from typing import TYPE_CHECKING, Any
 
-from fedscale.records import files, journal
-from fedscale.report import _scales, scores
-from fedscale.report._search.study import latest, load_study
+from fedscale.records import _trials, files, journal, reading
+from fedscale.report import _scales, _steps, legends, scores
+from fedscale.report._search import tuned
+from fedscale.report._search.study import has_several_settings, latest, load_study
 
 if TYPE_CHECKING:
     import optuna
@@ -21,6 +24,7 @@ MAX_CONTOUR_PARAMETERS = 4
 """Maximum number of hyperparameters whose pairs get a contour plot."""
 _MAX_CONTOUR_TRIALS = 100
 """A contour plot has a cell for each pair of trials, so larger searches get scatter plots."""
+_GREY = "#8a9099"
 _BUTTONS = [["toImage", "zoom2d", "pan2d", "resetScale2d"]]
 """Plotly's default toolbar has a button that uploads the chart."""
 
@@ -43,6 +47,8 @@ def _sections(results: files.Place, names: Sequence[str]) -> str:
         folder = files.join(results, name)
         if journal.read(folder):  # Only a sweep that ran a search has a journal.
             sections += _scales.each(folder, partial(_section_of_scale, folder, name))
+    for name in dict.fromkeys(name.removesuffix(_trials.VALIDATION) for name in names):
+        sections += _tuning_section(results, name)
     return "".join(sections)
 
 
@@ -53,6 +59,32 @@ def _section_of_scale(folder: str, name: str) -> list[str]:
 
 
 def _section(name: str, study: optuna.Study) -> str:
+    title = f"Hyperparameter search: {len(study.trials)} trials"
+    return (
+        f'<section data-search="{escape(name)}" hidden><h2>{title}</h2>{_charts(study)}</section>'
+    )
+
+
+def _tuning_section(results: files.Place, name: str) -> list[str]:
+    """Return the plots of each search of `--tune`, which the page draws once they are opened."""
+    folder = files.join(results, name)
+    trials_folder = files.join(results, name + _trials.VALIDATION)
+    if not _trials.has_searches(trials_folder):
+        return []
+    with legends.use_legend(folder, reading.load(trials_folder, "runs")):
+        studies = [*tuned.titled_studies(results, name)]
+    parts: list[str] = []
+    _steps.announce("plotting the searches", sum(len(study.trials) for _, study in studies))
+    for title, study in studies:
+        parts.append(
+            f"<details{'' if parts else ' open'}><summary>{escape(title)}</summary>"
+            f"<template>{_charts(study)}</template></details>"
+        )
+    heading = "<h2>Tuning: the trials on validation data</h2>"
+    return [f'<section data-tuned="{escape(name)}" hidden>{heading}{"".join(parts)}</section>']
+
+
+def _charts(study: optuna.Study) -> str:
     from plotly.io import to_html
 
     config = {"responsive": True, "displaylogo": False, "modeBarButtons": _BUTTONS}
@@ -60,11 +92,16 @@ def _section(name: str, study: optuna.Study) -> str:
         f"<figure>{to_html(figure, config, include_plotlyjs=False, full_html=False)}</figure>"
         for figure in _figures(study, _as_in_tables(study))
     )
-    title = f"Hyperparameter search: {len(study.trials)} trials"
-    return (
-        f'<section data-search="{escape(name)}" hidden><h2>{title}</h2>'
-        f'<div class="charts">{figures}</div></section>'
-    )
+    return f'<div class="charts">{figures}</div>'
+
+
+def _shown_choices(choices: Sequence[Any]) -> list[Any]:
+    """Return a setting's choices for Plotly, which sorts text by letter and interprets its HTML."""
+    with suppress(TypeError, ValueError):  # The command line's choices are text, even numbers.
+        numbers = [float(choice) for choice in choices if isinstance(choice, str)]
+        if len({*filter(math.isfinite, numbers)}) == len(choices):
+            return [int(number) if number.is_integer() else number for number in numbers]
+    return [escape(each, quote=False) if isinstance(each, str) else each for each in choices]
 
 
 def _as_in_tables(study: optuna.Study) -> optuna.Study:
@@ -73,30 +110,29 @@ def _as_in_tables(study: optuna.Study) -> optuna.Study:
     from optuna.distributions import CategoricalDistribution
     from optuna.trial import TrialState, create_trial
 
-    def literal(value: Any) -> Any:
-        return escape(value, quote=False) if isinstance(value, str) else value
-
     metric = study.user_attrs["metric"]
     is_percent = len(study.directions) == 1 and scores.is_percent(metric)
     factor = 100 if is_percent else 1
     shown = optuna.create_study(directions=study.directions)
-    shown.set_user_attr("label", literal(metric) + (" (%)" if is_percent else ""))
+    shown.set_user_attr("label", escape(metric, quote=False) + (" (%)" if is_percent else ""))
     # Optuna counts from 0, so failed trials, which no plot shows, fill the unused numbers.
     by_number = {trial.user_attrs["trial"]: trial for trial in study.get_trials(deepcopy=False)}
     unused = create_trial(state=TrialState.FAIL)
     for number in range(max(by_number) + 1):
         trial = by_number.get(number, unused)
-        spaces = {
-            key: CategoricalDistribution([*map(literal, space.choices)])
-            for key, space in trial.distributions.items()
-            if isinstance(space, CategoricalDistribution)
-        }
+        params = dict(trial.params)
+        spaces = dict(trial.distributions)
+        for key, space in trial.distributions.items():
+            if isinstance(space, CategoricalDistribution):
+                choices = _shown_choices(space.choices)
+                params[key] = choices[int(space.to_internal_repr(params[key]))]
+                spaces[key] = CategoricalDistribution(choices)
         steps = trial.intermediate_values.items()
         copy = create_trial(
             state=trial.state,
             values=trial.values and [factor * value for value in trial.values],
-            params={key: literal(value) for key, value in trial.params.items()},
-            distributions=trial.distributions | spaces,
+            params=params,
+            distributions=spaces,
             intermediate_values={step: factor * value for step, value in steps},
         )
         shown.add_trial(copy)
@@ -126,13 +162,15 @@ def _figures(study: optuna.Study, shown: optuna.Study) -> list[Figure]:
         partial(draw.plot_optimization_history, shown, target_name=label),
         partial(draw.plot_parallel_coordinate, shown, shared, target_name=label),
     ]
-    if len(study.directions) == 1 and "" in importance._with_signal(study):
+    if not has_several_settings(study):  # Its importance would be 1.
+        plots.insert(1, partial(draw.plot_slice, shown, target_name=label))
+    elif len(study.directions) == 1 and "" in importance._with_signal(study):
         plots.insert(1, partial(importance.draw, study))
         fractions = importance._estimate(done)
         shared = sorted(shared, key=lambda key: -fractions.get(key, 0))
     # Optuna's matrix of all pairs would be too small to read.
     pairs = combinations(shared[:MAX_CONTOUR_PARAMETERS], 2)
-    plot_pair = draw.plot_contour if len(done) <= _MAX_CONTOUR_TRIALS else _plot_rank
+    plot_pair = _plot_contour if len(done) <= _MAX_CONTOUR_TRIALS else _plot_rank
     plots += [partial(plot_pair, shown, [*pair], target_name=label) for pair in pairs]
     if any(trial.intermediate_values for trial in study.get_trials(deepcopy=False)):
         plots.append(partial(draw.plot_intermediate_values, shown))
@@ -152,6 +190,22 @@ def _figures(study: optuna.Study, shown: optuna.Study) -> list[Figure]:
     return figures
 
 
+def _plot_contour(study: optuna.Study, params: list[str], target_name: str) -> Figure:
+    """Plot two settings, with named choices in their declared order instead of by letter."""
+    from optuna.distributions import CategoricalDistribution
+    from optuna.visualization import plot_contour
+
+    figure = plot_contour(study, params, target_name=target_name)
+    spaces = {key: space for trial in study.trials for key, space in trial.distributions.items()}
+    for axis in (figure.layout.xaxis, figure.layout.yaxis):
+        space = spaces.get(axis.title.text)
+        if axis.type == "category" and isinstance(space, CategoricalDistribution):
+            tried = {trial.params.get(axis.title.text) for trial in study.trials if trial.values}
+            names = [str(choice) for choice in space.choices if choice in tried]
+            axis.update(categoryorder="array", categoryarray=names, range=None)
+    return figure
+
+
 def _plot_rank(study: optuna.Study, params: list[str], target_name: str) -> Figure:
     """Plot two settings. Hover texts with all the others would take a quarter of the page."""
     from optuna.visualization import plot_rank
@@ -169,7 +223,7 @@ def _apply_page_style(figure: Figure) -> None:
     figure.update_layout(
         template="none",
         height=410,
-        font_color="#8a9099",
+        font_color=_GREY,
         margin={"l": 60, "r": 20, "t": 100, "b": 50},
         # The title stands below Plotly's toolbar.
         title={"y": 1, "yref": "container", "yanchor": "top", "pad": {"t": 36}},
@@ -177,6 +231,7 @@ def _apply_page_style(figure: Figure) -> None:
         plot_bgcolor="rgba(0,0,0,0)",
     )
     figure.update_traces(colorbar_title_side="right", selector={"type": "contour"})
+    figure.update_annotations(font_color=_GREY)  # the ticks of the parallel coordinates
     for update_axes in (figure.update_xaxes, figure.update_yaxes):
         update_axes(gridcolor="rgba(138,144,153,0.3)", automargin=True)
 

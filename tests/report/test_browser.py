@@ -8,6 +8,7 @@ import threading
 from contextlib import contextmanager
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -16,9 +17,10 @@ import pytest
 
 import fedscale as fs
 from fedscale.cli import cli
+from fedscale.records import store
 from fedscale.sweep.options import run_command
 from tests.report.test_html_report import write_journal
-from tests.support import records
+from tests.support import grids, records
 
 ROOT = Path(__file__).parents[2]
 LABEL = "<b>prox</b> & co"
@@ -198,6 +200,91 @@ def test_every_control_works(report, browser):
         assert tab.locator("[data-search] .js-plotly-plot:visible").count() == 5
         history = tab.locator("[data-search] .js-plotly-plot").first
         assert history.evaluate("(plot) => plot.data[0].x") == [1, 2, 3, *range(5, 12)]
+
+
+@pytest.fixture(scope="module")
+def unstable(tmp_path_factory):
+    """A grid with a reference at one α and a lone best seed, and a sweep with local scores."""
+    root = tmp_path_factory.mktemp("unstable")
+    for alpha, rate, seed in product((0.1, 10.0), (0.1, 1.0), range(3)):
+        is_lost = (alpha, rate) == (10, 1) and seed > 0
+        settings = {"method": "scaffold", "data.alpha": alpha, "local.lr": rate}
+        score = 0.3 + alpha / 50 + rate / 10 + seed**2 / 100
+        status = "diverged" if is_lost else "completed"
+        grids.write(root, settings, seed, score, status=status, loss=1e9 if is_lost else 1.0)
+    for seed in range(3):
+        settings = {"method": "fedavg", "data.alpha": 0.1, "local.lr": 0.5}
+        grids.write(root, settings, seed, 0.2, label="base")
+        run_id = records.write(root, "t", records.config(seed, 2), links=False)
+        clients = [records.client_row(3, k) | {"accuracy_own": k / 4} for k in range(4)]
+        store.write_rows(root, "t", run_id, "clients", clients)
+    return build_report(root)
+
+
+def test_charts_mark_lost_runs_and_keep_a_reference_on_its_data(unstable, browser):
+    def reference_x():
+        return [trace["x"] for trace in traces(tab, 0) if trace["name"].startswith("base")]
+
+    with open_tab(browser, unstable) as tab:
+        note = "not completed, not drawn: 2 diverged (SCAFFOLD, data.alpha=10, local.lr=1)"
+        assert note in tab.locator("#charts figcaption").first.text_content()
+        assert traces(tab, 0)[0]["marker"]["symbol"] == ["circle", "circle-open"]
+        assert reference_x() == [[0.1]]
+        tab.get_by_label("filter local.lr").select_option("0.1")
+        assert reference_x() == [[0.1]] and tab.locator("#charts .warning").count() == 0
+        tab.get_by_label("filter data.alpha").select_option("10")
+        assert reference_x() == []
+        assert tab.locator("#comparison figcaption", has_text="Effects of").count() == 1
+
+
+def test_a_diverged_run_is_listed_last_and_has_its_own_curves(unstable, browser):
+    with open_tab(browser, unstable) as tab:
+        for _ in ("as in the table", "ascending", "descending"):
+            assert table_rows(tab, "#runs")["status"].tolist()[-2:] == ["diverged"] * 2
+            tab.get_by_role("button", name="final test accuracy").click()
+        tab.locator("#runs input").last.click()
+        tab.get_by_label("y axis").select_option("log")
+        (scores,), (losses,) = traces(tab, 0, "#chosen"), traces(tab, 1, "#chosen")
+        assert scores["y"] == pytest.approx([32, 64])
+        assert (losses["x"], losses["y"]) == ([1, 2], [1e9, 1e9])
+        for plot in tab.locator("#chosen .js-plotly-plot").all():
+            assert plot.evaluate("(plot) => plot.layout.yaxis.type") == "log"
+
+
+def test_each_sweep_starts_with_its_own_metric_which_the_clients_box_follows(unstable, browser):
+    with open_tab(browser, unstable) as tab:
+        metric = tab.locator("#controls select").first
+        metric.select_option("loss")
+        tab.locator("#sweeps select").first.select_option(label="t")
+        assert metric.input_value() == "accuracy_mean"
+        box = tab.locator("#charts figure", has_text="of the clients").locator(".js-plotly-plot")
+        assert box.count() == 0
+        metric.select_option("accuracy_own_mean")
+        assert box.evaluate("(plot) => plot.data[0].x") == [0, 25, 50, 75] * 3
+
+
+def test_a_print_from_dark_mode_has_dark_labels_and_names_its_filters(unstable, browser):
+    with open_tab(browser, unstable, scheme="dark") as tab:
+        tab.get_by_label("filter seed").select_option("0")
+        tab.emulate_media(media="print")
+        assert tab.get_by_text("filtered by seed=0").is_visible()
+        label = tab.locator("#charts .ytick text").first
+        assert label.evaluate("(label) => getComputedStyle(label).fill") == "rgb(27, 31, 36)"
+
+
+@pytest.mark.usefixtures("without_ray")
+def test_the_searches_of_a_tuned_sweep_are_drawn_when_opened(browser, tmp_path):
+    settings = {"data.name": "synthetic", "data.synthetic_samples": 100, "data.clients": 2}
+    settings |= {"backbone.name": "linear", "rounds": 1}
+    sweep = fs.Sweep(["fedavg", "fedprox"], name="s", overrides=settings, seeds=1, tune=3)
+    sweep.run(address="local", workers=0, results=str(tmp_path))
+    trials = fs.load(tmp_path / "s-validation", "final", {"method": "fedprox"}).sort_values("trial")
+    with open_tab(browser, build_report(tmp_path)) as tab:
+        search = tab.locator("[data-tuned] details", has_text="FedProx: trial")
+        search.locator("summary").click()
+        history = search.locator(".js-plotly-plot").first.evaluate("(plot) => plot.data[0]")
+        assert history["x"] == [1, 2, 3]
+        assert history["y"] == pytest.approx((100 * trials["accuracy_mean"]).tolist())
 
 
 class SiteHandler(SimpleHTTPRequestHandler):

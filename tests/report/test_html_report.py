@@ -71,6 +71,7 @@ def test_embedded_data_matches_the_results(page):
     assert run["rounds"]["round"] == [2, 4, 6] and run["rounds"]["bytes"] == [8000, 16000, 24000]
     stored = fs.load(page.parent / "eps", where={"run_id": run["id"]})["accuracy_mean"].dropna()
     assert run["metrics"]["accuracy_mean"] == pytest.approx(stored.tolist(), abs=1e-6)
+    assert run["losses"] == [1.0] * 6  # Only every second round is evaluated.
     assert len(run["clients"]) == 4 and eps["common"]["data.partition"] == "extreme"
     assert [run["status"] for run in other["runs"]].count("failed") == 1
 

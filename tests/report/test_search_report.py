@@ -5,12 +5,12 @@ import shlex
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from optuna.distributions import FloatDistribution
+from optuna.distributions import CategoricalDistribution, FloatDistribution
 from scipy import linalg, stats
 
 import fedscale as fs
 from fedscale.cli import cli
-from fedscale.report import build, searches
+from fedscale.report import build, html_report, searches
 from fedscale.report._search import signal
 from fedscale.report._search.figure import search_figure
 from tests.support import grids
@@ -67,6 +67,38 @@ def test_a_search_has_a_panel_per_setting_and_no_penalty_wins(tmp_path):
     assert {path.stem for path in tmp_path.glob("figures/*")} == {"s"}
     assert "best so far" in (tmp_path / "figures/s.svg").read_text()
     assert [plot.data[0].type for plot in searches.figures_of(study)].count("contour") == 3
+
+
+@pytest.mark.slow
+def test_the_table_numbers_the_trials_and_prints_no_intervals_for_them(tmp_path):
+    rng = np.random.default_rng(0)
+    grids.search(tmp_path, SPACE, lambda *_: rng.uniform(0.4, 0.6), 5)
+    means = fs.load(tmp_path / "s", "final").groupby("trial")["accuracy_mean"].mean()
+    page = html_report.sweep_data(tmp_path / "s", "s")
+    table = page["comparison"]
+    columns = dict(zip(table["headers"], zip(*table["rows"], strict=True), strict=True))
+    trials = [int(cell["text"]) for cell in columns["trial"]]
+    assert trials == means.sort_values(ascending=False).index.tolist()
+    assert not any("±" in cell["text"] for cell in columns["difference"])
+    assert page["keys"] == [*SPACE]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("last", ["512", "full"])
+def test_a_contour_plot_orders_numeric_choices_by_size(tmp_path, last):
+    choices = ["8", "32", "128", last]
+    space = {
+        "merge.epsilon": SPACE["merge.epsilon"],
+        "merge.size": CategoricalDistribution(choices),
+    }
+    grids.search(tmp_path, space, lambda point, _: 0.5, 12, (0,))
+    study = fs.load_study(tmp_path / "s")
+    figures = searches._figures(study, searches._as_in_tables(study))
+    (contour,) = [figure for figure in figures if figure.data[0].type == "contour"]
+    if last == "full":
+        assert [*contour.layout.yaxis.categoryarray] == choices
+    else:
+        assert contour.data[0].y[1:-1] == (8, 32, 128, 512)
 
 
 @pytest.mark.slow

@@ -26,6 +26,7 @@ def effects_data(found: SweepEffects) -> dict[str, Any]:
                 "label": f"{prefix}{name}, {changes_text(effect)}",
                 "effect": json_value(found.sign * factor * mean),
                 "interval": json_value(factor * half_width),
+                "is_interaction": len(effect.keys) > 1,
                 "significant": bool(effect.is_significant),
             }
         )

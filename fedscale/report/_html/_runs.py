@@ -85,11 +85,14 @@ def runs_data(
         score_name: the name of the task's main metric, such as "accuracy".
         varying_settings: for each row of `runs`, the settings that not all runs share.
     """
-    runs, _, evaluated, clients = tables
+    runs, rounds, evaluated, clients = tables
     # Each of the following dicts is indexed by run ID.
     finals, costs, curves, local_scores = (columns_by(values, "run_id") for values in measured)
     num_until_best = _finals.until_best(evaluated)["run_id"].value_counts().to_dict()
-    client_scores = _client_scores(clients, score_name)
+    last_evaluation = _last_evaluation(clients)
+    client_scores = _client_scores(last_evaluation, score_name)
+    other_client_scores = _other_client_scores(last_evaluation, [*measured.metrics], score_name)
+    losses = _training_losses(rounds)
     networks = topologies(place, runs, sites)
     cases = _roles.swept_references(place, runs)
 
@@ -122,6 +125,8 @@ def runs_data(
                 # The run's result comes from this many first points of a curve.
                 "reported": num_until_best.get(run_id, 0),
                 "clients": client_scores.get(run_id, []),
+                "other_clients": other_client_scores.get(run_id, {}),
+                "losses": losses.get(run_id, []),
                 "sites": sites.get(run_id, {}),
                 "network": networks.get(run_id),
             }
@@ -167,15 +172,39 @@ def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
     )
 
 
+def _training_losses(rounds: pd.DataFrame) -> dict[str, list[float | None]]:
+    """Return each run's training loss in every round from the first, with None for the gaps."""
+    recorded = rounds.reindex(columns=["run_id", "round", "loss"]).dropna()
+    losses = {}
+    for run_id, rows in recorded.groupby("run_id", observed=True):
+        by_round = np.full(rows["round"].max() + 1, np.nan)
+        by_round[rows["round"]] = rows["loss"]
+        losses[str(run_id)] = [*map(json_value, by_round[1:].tolist())]
+    return losses
+
+
+def _other_client_scores(
+    clients: pd.DataFrame, metrics: Sequence[str], score_name: str
+) -> dict[str, dict[str, list[float]]]:
+    """Return each run's `_client_scores` for the further `metrics` in which its clients differ."""
+    by_run: dict[str, dict[str, list[float]]] = {}
+    # In `clients`, the column "loss" is the test loss, whereas the page plots the training loss.
+    for metric in (name for name in metrics if name not in (f"{score_name}_mean", "loss")):
+        for run_id, values in _client_scores(clients, metric.removesuffix("_mean")).items():
+            if values[0] != values[-1]:
+                by_run.setdefault(run_id, {})[metric] = values
+    return by_run
+
+
 def _client_scores(clients: pd.DataFrame, metric: str) -> dict[str, list[float]]:
-    """Return each run's sorted per-client scores at its last evaluation."""
+    """Return each run's sorted per-client scores, given the rows of its last evaluation."""
     # The metric "precision" has the name of a setting, the floating-point precision. `load` renames
     # such a metric's column, in this case to "precision_metric".
     renamed = f"{metric}_metric"
     column = renamed if renamed in clients else metric
     # `reindex` selects the two columns, and fills a missing one with NaN instead of raising an
     # error. If the metric was not recorded, `dropna` thus leaves no rows.
-    scored = _last_evaluation(clients).reindex(columns=["run_id", column]).dropna()
+    scored = clients.reindex(columns=["run_id", column]).dropna()
     by_run = {}
     for run_id, rows in scored.groupby("run_id"):
         # The ranks are evenly spaced from the worst client to the best.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -69,33 +69,49 @@ def has_several_settings(study: optuna.Study) -> bool:
 
 def of_search(folder: files.Place, search: Mapping[str, Any]) -> optuna.Study:
     """Return the study of one entry of a sweep's journal."""
-    metric = search["about"].get("metric", "score")
-    if reading.is_sweep(folder):
-        trials = consistently(folder, partial(_scored_trials, search, metric))
-    else:
-        trials = _trials.ended_trials(search, None)
-    study = _trials.empty_study(folder, search)
-    study.set_user_attr("metric", metric)
-    study.add_trials(trials)
+    (study,) = of_searches(folder, [search])
     return study
 
 
+def of_searches(folder: files.Place, searches: Sequence[Mapping[str, Any]]) -> list[optuna.Study]:
+    """Return the studies of several searches, whose runs are read from `folder` once."""
+    if reading.is_sweep(folder):
+        trials_by_search = consistently(folder, partial(_scored_trials, searches))
+    else:
+        trials_by_search = [_trials.ended_trials(search, None) for search in searches]
+    studies = []
+    for search, trials in zip(searches, trials_by_search, strict=True):
+        study = _trials.empty_study(folder, search)
+        study.set_user_attr("metric", _metric(search))
+        study.add_trials(trials)
+        studies.append(study)
+    return studies
+
+
+def _metric(search: Mapping[str, Any]) -> str:
+    return str(search["about"].get("metric", "score"))
+
+
 def _scored_trials(
-    search: Mapping[str, Any], metric: str, sweep: StoredSweep
-) -> list[optuna.trial.FrozenTrial]:
+    searches: Sequence[Mapping[str, Any]], sweep: StoredSweep
+) -> list[list[optuna.trial.FrozenTrial]]:
     from optuna.trial import TrialState
 
     runs = sweep.runs.set_index("run_id")
     seeds = runs["seed"].to_dict()
     lost = {*runs.index[runs["status"].isin(["failed", "diverged"])]}
-    finals = _final_table.values(sweep, sweep.runs).reindex(columns=[metric])
-    scores = finals[metric].dropna().to_dict()
-    trials = _trials.ended_trials(search, sweep._stored.runs)
-    for trial in trials:
-        run_ids = trial.user_attrs["run_ids"]
-        by_seed = {seeds[run_id]: scores[run_id] for run_id in run_ids if run_id in scores}
-        trial.set_user_attr("scores", by_seed)
-        if lost.intersection(run_ids):  # Its value may be the sweep's penalty.
-            trial.state = TrialState.FAIL
-            trial.values = None
-    return trials
+    finals = _final_table.values(sweep, sweep.runs)
+    trials_by_search = []
+    for search in searches:
+        metric = _metric(search)
+        scores = finals.reindex(columns=[metric])[metric].dropna().to_dict()
+        trials = _trials.ended_trials(search, sweep._stored.runs)
+        for trial in trials:
+            run_ids = trial.user_attrs["run_ids"]
+            by_seed = {seeds[run_id]: scores[run_id] for run_id in run_ids if run_id in scores}
+            trial.set_user_attr("scores", by_seed)
+            if lost.intersection(run_ids):  # Its value may be the sweep's penalty.
+                trial.state = TrialState.FAIL
+                trial.values = None
+        trials_by_search.append(trials)
+    return trials_by_search
