@@ -17,13 +17,13 @@ from typing import Any, NamedTuple
 from fedscale._builtin import is_builtin_class
 from fedscale.algorithms._runtime.declarations import exchanges, referenced_names
 from fedscale.algorithms._runtime.loss_hook import has_custom_loss
-from fedscale.config._kept_classifier import trains_new_models
+from fedscale.config._kept_classifier import copies_kept_classifier
 from fedscale.config.run import RunConfig
 from fedscale.merge.barycenter import Barycenter
 from fedscale.models._lora_targets import PATTERN_SYNTAX
 from fedscale.models.factories import CallableComponent
 from fedscale.models.full.custom import ModuleBackbone
-from fedscale.models.named import PretrainedBackbone, PretrainedVisionBackbone
+from fedscale.models.named import PretrainedBackbone
 from fedscale.models.prompted.text import Aligned
 from fedscale.part import Part, has_custom_hook, overrides_hook
 from fedscale.records import _warning_kinds
@@ -268,12 +268,11 @@ def _has_metric_function_on_custom_task(run: RunConfig) -> bool:
     return isinstance(run.metric, CallableComponent)  # This class wraps a plain function.
 
 
-def _copies_kept_head(run: RunConfig) -> bool:
-    """Return whether an algorithm creates models of which only a kept classifier is trained."""
-    backbone = run.backbone
-    if not (isinstance(backbone, PretrainedVisionBackbone) and backbone.keep_classifier):
+def _may_copy_kept_classifier(run: RunConfig) -> bool:
+    """Return whether a run that has kept its ID may have trained copies of a kept classifier."""
+    if run.algorithm is None or not copies_kept_classifier(run.backbone, run.algorithm):
         return False
-    return backbone.train == "head" and trains_new_models(run.algorithm)
+    return _has_custom_algorithm(run) or not run.algorithm.correction
 
 
 # Each entry gives the release, the condition on a planned run, and the cause. A warning names only
@@ -281,9 +280,9 @@ def _copies_kept_head(run: RunConfig) -> bool:
 CORRECTIONS = (
     Correction(
         "0.13.0",
-        _copies_kept_head,
-        "they trained without cached features, as with fast_paths=false, where new_model() "
-        "returned the kept classifier",
+        _may_copy_kept_classifier,
+        "they trained models from new_model(), which had the kept classifier except with "
+        "backbone.train=head on the fast paths",
         required_setting="backbone.keep_classifier",
     ),
     Correction(

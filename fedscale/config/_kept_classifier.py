@@ -26,25 +26,30 @@ _MODEL_COUNTS = {"fedem": "components", "ifca": "clusters"}
 """The setting that gives the number of a method's models, of which all but one are new."""
 
 
-def with_classifier_corrections(parts: Mapping[str, Any]) -> Backbone:
-    """Return the backbone among a run's components, with the labels that apply to that run."""
-    backbone: Backbone = parts["backbone"]
-    if not (isinstance(backbone, PretrainedVisionBackbone) and backbone.keep_classifier):
-        return backbone
-    data: Data = parts["data"]
-    if data.sha256 and not data.dataset_metadata:  # The machine that has the data has decided.
-        return backbone
+def with_classifier_corrections(parts: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's components by slot, with the labels that apply to that run."""
+    labelled = dict(parts)
+    backbone = parts["backbone"]
+    algorithm = parts.get("algorithm")
+    # The backbone is a part of the experiment, so its label must not depend on the method.
+    if algorithm is not None and is_builtin_class(type(algorithm)):
+        has_copies = copies_kept_classifier(backbone, algorithm)
+        is_affected = has_copies and not _trains_one_layer(backbone)
+        labelled["algorithm"] = algorithm._with_correction(_NEW_CLASSIFIERS if is_affected else "")
 
-    labels = []
-    warm_start = parts.get("warm_start")
-    has_saved_classifier = warm_start is not None and warm_start.head == "saved"
-    if not has_saved_classifier and (label := _order_label(backbone, data)):
-        labels.append(label)
-    if trains_new_models(parts.get("algorithm")) and not _trains_one_layer(backbone):
-        labels.append(_NEW_CLASSIFIERS)
-    labelled = backbone.model_copy()
-    labelled._classifier_corrections = tuple(labels)
+    data: Data = parts["data"]
+    # If the data is not on this machine, the one that planned the run has decided.
+    if isinstance(backbone, PretrainedVisionBackbone) and _is_available(data):
+        warm_start = parts.get("warm_start")
+        has_saved_classifier = warm_start is not None and warm_start.head == "saved"
+        label = "" if has_saved_classifier else _order_label(backbone, data)
+        labelled["backbone"] = backbone.model_copy()
+        labelled["backbone"]._order_correction = label
     return labelled
+
+
+def _is_available(data: Data) -> bool:
+    return not data.sha256 or data.dataset_metadata is not None
 
 
 def _order_label(backbone: PretrainedVisionBackbone, data: Data) -> str:
@@ -71,9 +76,10 @@ def _trains_one_layer(backbone: PretrainedVisionBackbone) -> bool:
         return False
 
 
-def trains_new_models(algorithm: Algorithm | None) -> bool:
-    """Return whether an algorithm may use the initial weights of `new_model()`."""
-    if algorithm is None:
+def copies_kept_classifier(backbone: Backbone, algorithm: Algorithm | None) -> bool:
+    """Return whether releases up to 0.12 may have trained copies of a kept classifier."""
+    keeps_classifier = isinstance(backbone, PretrainedVisionBackbone) and backbone.keep_classifier
+    if algorithm is None or not keeps_classifier:
         return False
     if not is_builtin_class(type(algorithm)):
         return "new_model" in referenced_names(type(algorithm))

@@ -449,7 +449,7 @@ def _compatible_components(fields: Mapping[str, Any]) -> dict[str, Any]:
     # A graph that refers to clients by name looks those names up in the dataset.
     graph = parts["graph"]._for_data(data)
     parts |= {"task": task, "data": data, "prompts": prompts, "graph": graph}
-    return parts | {"backbone": with_classifier_corrections(parts)}
+    return with_classifier_corrections(parts)
 
 
 def _check_case_and_rounds(run: RunConfig) -> None:

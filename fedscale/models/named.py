@@ -115,8 +115,8 @@ class PretrainedVisionBackbone(PretrainedBackbone):
     keep_classifier: bool = False
     """Start from the pretrained classifier, which must have the data's classes."""
 
-    _classifier_corrections: tuple[str, ...] = ()
-    """The corrections of `keep_classifier` that affect the run, which `RunConfig` sets."""
+    _order_correction: str = ""
+    """A label, which `RunConfig` sets, if a kept classifier has another order than the data."""
 
     @property
     def side(self) -> int:
@@ -129,7 +129,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
 
         It is "" for the models that earlier releases read correctly.
         """
-        return ", ".join(filter(None, (self._model_correction, *self._classifier_corrections)))
+        return ", ".join(filter(None, (self._model_correction, self._order_correction)))
 
     @property
     def _model_correction(self) -> str:

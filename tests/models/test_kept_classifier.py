@@ -3,12 +3,14 @@
 import json
 
 import numpy as np
+import pandas as pd
 import pytest
 import timm
 import torch
 from safetensors.torch import load_file, save_file
 
 import fedscale as fs
+from fedscale.compat.suspect_runs import reuse_warnings
 from fedscale.models._class_order import names_in_config
 
 IMAGES = np.random.default_rng(0).integers(256, size=(6, 16, 16, 3), dtype=np.uint8)
@@ -116,30 +118,35 @@ def test_only_the_first_model_keeps_the_classifier(tmp_path, method, train):
         torch.testing.assert_close(second["pos_embed"], saved["pos_embed"])
 
 
+def test_only_the_affected_runs_get_new_ids(tmp_path):
+    export(tmp_path / "sorted", SORTED)
+    export(tmp_path / "rotated", ROTATED)
+
+    def corrected(config):
+        return [key for key, value in config.flat().items() if str(value).startswith("corrected")]
+
+    rotated = configure(tmp_path / "rotated")
+    assert corrected(rotated) == ["backbone.code"]
+    assert not corrected(rotated.replace({"backbone.keep_classifier": False}))
+    assert not corrected(configure(tmp_path / "sorted"))
+    assert not corrected(configure(tmp_path / "sorted", "heterofl", **{"algorithm.levels": 1}))
+    for method in ("fedem", "fml", "ifca"):
+        config = configure(tmp_path / "sorted", method)
+        assert corrected(config) == ["algorithm.code"]
+        assert not corrected(config.replace({"backbone.keep_classifier": False}))
+        assert not corrected(config.replace({"backbone.train": "head"}))
+    assert not corrected(config.replace({"algorithm.clusters": 1}))
+
+
 class Ensemble(fs.Algorithm):
     def initialize(self, server):
         server.state["other"] = server.new_model().state_dict()
 
 
-def test_only_the_affected_runs_get_new_ids(tmp_path):
-    export(tmp_path / "sorted", SORTED)
-    export(tmp_path / "rotated", ROTATED)
-
-    def is_corrected(folder, method="fedavg", **keys):
-        config = configure(tmp_path / folder, method, **keys)
-        return config.flat()["backbone.code"].startswith("corrected")
-
-    assert is_corrected("rotated")
-    assert not is_corrected("rotated", **{"backbone.keep_classifier": False})
-    assert not is_corrected("sorted")
-    assert all(is_corrected("sorted", method) for method in ("fedem", "ifca", "fml"))
-    assert is_corrected("sorted", algorithm=Ensemble())
-    assert not is_corrected("sorted", "ifca", **{"algorithm.clusters": 1})
-    assert not is_corrected("sorted", "ifca", **{"backbone.train": "head"})
-    assert not is_corrected("sorted", "heterofl", **{"algorithm.levels": 1})
-    # The label follows the run, and is not inherited with the backbone.
-    assert (
-        not configure(tmp_path / "sorted", "ifca")
-        .replace({"algorithm.clusters": 1})
-        .flat()["backbone.code"]
-    )
+def test_a_stored_run_of_a_custom_algorithm_is_reported(tmp_path):
+    export(tmp_path, SORTED)
+    for algorithm, is_reported in ((Ensemble(), True), (fs.Algorithm(), False)):
+        run = configure(tmp_path, algorithm=algorithm)
+        versions = json.dumps({"fedscale-sweeps": "0.12.0"})
+        stored = pd.DataFrame([{"run_id": run.run_id, "versions": versions} | run.flat()])
+        assert ("new_model()" in str(reuse_warnings([run], stored))) == is_reported

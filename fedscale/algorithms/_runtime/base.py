@@ -147,6 +147,21 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
         return ()
 
     @property
+    def correction(self) -> str:
+        """A label for a bug fix that changed this built-in method's results, or ""."""
+        label: str = vars(self).get("_correction", "")
+        return label
+
+    def _with_correction(self, label: str) -> Algorithm:
+        """Return this algorithm with a `correction` that depends on the rest of the run."""
+        if label == vars(self).get("_correction", ""):
+            return self
+        labelled = self.model_copy()
+        # A private attribute of pydantic would enter the hashes of all custom algorithms.
+        vars(labelled)["_correction"] = label
+        return labelled
+
+    @property
     def _has_server_hooks(self) -> bool:
         """Whether the class defines `select`, `broadcast` or `aggregate`."""
         is_overridden = overrides_hook(self, "broadcast") or overrides_hook(self, "aggregate")
