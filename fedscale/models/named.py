@@ -219,8 +219,8 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         return backbone, without(weights, *self._classifier(weights))
 
     def reading_key(self, run: RunSettings) -> tuple[Any, ...]:
-        """Return a key that separates the loaded weights with and without their classifier."""
-        return ("classifier",) if self.keep_classifier else ()
+        """Return a key that separates the loaded weights by their classifier and its order."""
+        return ("classifier", self._stated_classes) if self.keep_classifier else ()
 
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the key under which workers cache the model and its preprocessed images."""
@@ -237,7 +237,6 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         backbone = self.sized(problem)
         sized_run = run.model_copy(update={"backbone": backbone})
         build_learner = backbone._training_class.learner
-        problem = self._in_class_order(problem)
         try:
             learner = build_learner(backbone, sized_run, problem, precision, device)
         except ValueError as error:
