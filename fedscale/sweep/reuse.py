@@ -117,7 +117,8 @@ def _count_reruns(
             continue
         for component in config.own_parts:
             saved_hashes = {version.get(component.slot, "") for version in earlier_versions}
-            if hash_by_slot[component.slot] not in saved_hashes:
+            planned_hash = hash_by_slot[component.slot]
+            if is_code_hash(planned_hash) and planned_hash not in saved_hashes:
                 # A hash in the older format is recognized by its length.
                 has_old_hash = all(len(digest) == SOURCE_HASH_LENGTH for digest in saved_hashes)
                 reruns[_describe_component(component), has_old_hash] += 1

@@ -3,12 +3,15 @@
 import re
 
 import numpy as np
+import pandas as pd
 import pytest
 
 import fedscale as fs
 from fedscale.report._results import _swept_references
+from fedscale.sweep import reuse
 from fedscale.sweep.command import sweep_
 from fedscale.sweep.options import run_command
+from tests.models.test_kept_classifier import ROTATED, configure, export
 
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2, "rounds": 1}
 WORDS = " ".join(f"{key}={value}" for key, value in SMALL.items())
@@ -113,3 +116,13 @@ def test_an_earlier_point_or_a_trial_stays_swept_as_a_reference(without_ray, cac
     fs.Sweep("fedavg", grid=grid, references=references, **options).run()
     swept = fs.load("results/main", "final", {"reference": False})
     assert sorted(swept["local.lr"]) == [0.1, 0.5]
+
+
+@pytest.mark.slow
+def test_a_corrected_model_is_not_called_edited(tmp_path, cache):
+    export(tmp_path, ROTATED)
+    run = configure(tmp_path)
+    label = run.flat()["backbone.code"]
+    assert label.startswith("corrected")
+    before = {"run_id": ["before"], "config": [run.json_text().replace(label, "")]}
+    assert reuse.describe_code_changes([(run, "")], pd.DataFrame(before)) == []
