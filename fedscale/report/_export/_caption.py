@@ -17,7 +17,7 @@ from fedscale.report._export import _clients, _folds, citations
 from fedscale.report._export._titles import STORED
 from fedscale.report._export.arrangement import Arrangement
 from fedscale.report._export.sweeps import Run, inheritance_note
-from fedscale.report._export.values import Value
+from fedscale.report._export.values import Quantity
 from fedscale.report._notes import _experiment, _guarantee, _subsets
 from fedscale.report._results import _finals
 from fedscale.report._summary._layout import with_remarks
@@ -72,7 +72,7 @@ def _stated_values(grid: Arrangement, key: str) -> list[object]:
     return [value for value in values if value] if is_hidden or len(values) == 1 else []
 
 
-def about_samples(grid: Arrangement, quantities: Sequence[Value]) -> Iterator[str]:
+def about_samples(grid: Arrangement, quantities: Sequence[Quantity]) -> Iterator[str]:
     """Yield the sentences that say on which samples the table's `quantities` were evaluated."""
     split = scores.split_name(grid.sweeps.rounds)
     if split == "test" and any(run.settings.get("data.test_client") for run in grid.runs):

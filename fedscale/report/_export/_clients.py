@@ -18,7 +18,7 @@ from fedscale.config import ConfigError
 from fedscale.records import _baselines, _current, store
 from fedscale.report import scores
 from fedscale.report._export.sweeps import CLIENT, Sweeps
-from fedscale.report._export.values import Value, parse
+from fedscale.report._export.values import Quantity, parse
 from fedscale.tasks import measures
 
 MEAN = "mean of clients"
@@ -168,7 +168,7 @@ def _natural_order(name: str) -> tuple[str, str]:
     return re.sub(r"\d+", lambda number: number[0].zfill(20), name), name
 
 
-def adapt(values: Sequence[Value], loaded: Sweeps) -> list[Value]:
+def adapt(values: Sequence[Quantity], loaded: Sweeps) -> list[Quantity]:
     """Return the quantities of a table as it shows them per client.
 
     Raises:
@@ -192,7 +192,7 @@ def adapt(values: Sequence[Value], loaded: Sweeps) -> list[Value]:
     return adapted
 
 
-def _differs_on_own_samples(value: Value, local_column: str, loaded: Sweeps) -> bool:
+def _differs_on_own_samples(value: Quantity, local_column: str, loaded: Sweeps) -> bool:
     """Return whether the sites have test samples of their own, on which they get other values."""
     if not _runs_with(loaded.rounds, "own_weighted"):
         return False
@@ -203,7 +203,7 @@ def _differs_on_own_samples(value: Value, local_column: str, loaded: Sweeps) -> 
     )
 
 
-def _instead_of_pooled(value: Value, local_column: str, loaded: Sweeps) -> Value:
+def _instead_of_pooled(value: Quantity, local_column: str, loaded: Sweeps) -> Quantity:
     """Warn, and return the local version of a test metric other than the score."""
     local_name = local_column.removesuffix("_mean")
     problem = f"value {value.name}: the sites of a shared model have one value, on all test samples"
@@ -223,7 +223,7 @@ def _instead_of_pooled(value: Value, local_column: str, loaded: Sweeps) -> Value
     return replace(parse(local_column, loaded.rounds), name=value.name, best=value.best)
 
 
-def caption(loaded: Sweeps, values: Sequence[Value]) -> Iterator[str]:
+def caption(loaded: Sweeps, values: Sequence[Quantity]) -> Iterator[str]:
     """Yield a caption's sentences on the samples that each client was scored on."""
     rounds = loaded.rounds
     if MEAN in loaded.by_client:

@@ -27,7 +27,7 @@ from fedscale.report._export._figure_data import (
 )
 from fedscale.report._export.arrangement import Arrangement, Position
 from fedscale.report._export.sweeps import Run
-from fedscale.report._export.values import Value
+from fedscale.report._export.values import Quantity
 from fedscale.report._results._folds import of_runs, seed_means
 from fedscale.report._table import markup
 
@@ -89,7 +89,7 @@ def _progress_heading(data: FigureData, x: pd.Series) -> tuple[float, str]:
     return data.summary.heading(running_total, [x.max()])
 
 
-def _client_values(data: FigureData, quantity: Value, client: str) -> pd.Series:
+def _client_values(data: FigureData, quantity: Quantity, client: str) -> pd.Series:
     """Return one client's own value of a quantity for each per-round record."""
     client_rounds = data.grid.sweeps.rounds_of(client, quantity.column)
     return values.by_round(quantity, client_rounds)
@@ -132,7 +132,7 @@ def _draw_curve(
     return curve
 
 
-def _scale_axes(data: FigureData, axes: Axes, quantity: Value, y: pd.Series) -> None:
+def _scale_axes(data: FigureData, axes: Axes, quantity: Quantity, y: pd.Series) -> None:
     """Choose the limits, ticks and scale of a panel of curves with the y coordinates `y`."""
     if quantity.is_score:
         canvas._zoom_if_crowded(axes)  # With many curves, this cuts off the low early scores.

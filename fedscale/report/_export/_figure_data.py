@@ -18,7 +18,7 @@ from fedscale.report._export._samples import Samples
 from fedscale.report._export._titles import STORED
 from fedscale.report._export.arrangement import Position
 from fedscale.report._export.summary import Summary
-from fedscale.report._export.values import Value
+from fedscale.report._export.values import Quantity
 from fedscale.report._table import markup
 from fedscale.report.lines import COLORS_AND_STYLES, _style_indices
 
@@ -32,14 +32,14 @@ MARKERS = "osD^v<>P"
 class Panel(NamedTuple):
     """One panel of a figure, such as the accuracy on MNIST."""
 
-    quantity: Value
+    quantity: Quantity
     condition: Position
 
 
 class FigureData:
     """The lines and panels of a figure whose x axis shows `x`, and the style of each line."""
 
-    def __init__(self, summary: Summary, quantities: Sequence[Value], x: str) -> None:
+    def __init__(self, summary: Summary, quantities: Sequence[Quantity], x: str) -> None:
         self.summary = summary
         self.grid = summary.grid
         self.x = x
@@ -60,7 +60,7 @@ class FigureData:
         self.samples = {quantity: summary.samples(quantity) for quantity in quantities}
         self.panels = self._panels_with_results(quantities)
 
-    def _panels_with_results(self, quantities: Sequence[Value]) -> list[Panel]:
+    def _panels_with_results(self, quantities: Sequence[Quantity]) -> list[Panel]:
         """Return a panel per quantity and condition, leaving out those that would be empty."""
         conditions = dict.fromkeys(map(self._condition_of, self.grid.columns))
         panels = [Panel(quantity, condition) for quantity in quantities for condition in conditions]

@@ -16,7 +16,7 @@ from fedscale.records._folds import FOLD
 from fedscale.report._export import _folds, values
 from fedscale.report._export.arrangement import Arrangement, Position
 from fedscale.report._export.sweeps import Sweeps
-from fedscale.report._export.values import Value
+from fedscale.report._export.values import Quantity
 from fedscale.report._notes import _rising
 from fedscale.report._results import _finals
 from fedscale.report._table.samples import RunValue, Sample, collect
@@ -28,7 +28,7 @@ A `Position` identifies a row or column of the grid by its settings' values, as 
 """
 
 
-def cell_samples(grid: Arrangement, quantity: Value, last: int) -> Samples:
+def cell_samples(grid: Arrangement, quantity: Quantity, last: int) -> Samples:
     """Return each cell's values of a quantity by seed, averaged over the `last` evaluations."""
     samples: Samples = {}
     worst = _worst_client_scores(grid.sweeps, quantity, last)
@@ -64,14 +64,14 @@ def cell_samples(grid: Arrangement, quantity: Value, last: int) -> Samples:
     return _folds.with_client_means(grid, {cell: samples[cell] for cell in grid.cells})
 
 
-def _learning_curves(quantity: Value, rounds: pd.DataFrame) -> dict[str, _rising.Curve]:
+def _learning_curves(quantity: Quantity, rounds: pd.DataFrame) -> dict[str, _rising.Curve]:
     """Return each run's curve of a score, which shows whether it was still rising at the end."""
     if not quantity.is_score or quantity.at:
         return {}
     return _rising.curves(rounds, rounds[quantity.column].astype(float))
 
 
-def _worst_client_scores(sweeps: Sweeps, quantity: Value, last: int) -> dict[Hashable, float]:
+def _worst_client_scores(sweeps: Sweeps, quantity: Quantity, last: int) -> dict[Hashable, float]:
     """Return each run's lowest client score by run ID, which only `--until` needs."""
     worst = quantity.column.removesuffix("_mean") + "_min"
     if not (sweeps.is_adaptive and quantity.is_score and worst in sweeps.rounds):

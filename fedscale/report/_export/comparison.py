@@ -116,7 +116,7 @@ def _shown_quantities(
     loaded: sweeps.Sweeps,
     target: float | Sequence[float] | None,
     at: Sequence[int],
-) -> list[quantities.Value]:
+) -> list[quantities.Quantity]:
     """Return the distinct quantities of the table, given the argument `values` of `compare`."""
     names = _items(requested) or _default_values(loaded)
     requested_names = {name.partition(":")[0] for name in names}  # Without any ":min" or ":max"
@@ -135,7 +135,7 @@ def _shown_quantities(
 
 def _parsed(
     names: Sequence[str], loaded: sweeps.Sweeps, target: float | Sequence[float] | None
-) -> list[quantities.Value]:
+) -> list[quantities.Quantity]:
     parsed = [quantities.parse(name, loaded.rounds, loaded.objectives) for name in names]
     if loaded.by_client:
         parsed = _clients.adapt(parsed, loaded)
@@ -218,7 +218,7 @@ class Comparison:
 
     def _plot(self, panels: str | Sequence[str], x: str, width: str) -> Plot:
         shown = _parsed(_items(panels), self._grid.sweeps, self._summary.target)
-        return Plot(self._summary, shown or self._summary.values[:1], x, width)
+        return Plot(self._summary, shown or self._summary.quantities[:1], x, width)
 
     def save(
         self, name: str = "", *, panels: str | Sequence[str] = (), x: str = "", width: str = ""

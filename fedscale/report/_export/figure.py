@@ -28,7 +28,7 @@ from fedscale.report._export._figure_data import FONT_SIZE, ROUND, FigureData, d
 from fedscale.report._export._titles import capitalize
 from fedscale.report._export.arrangement import Arrangement, Position
 from fedscale.report._export.summary import Summary
-from fedscale.report._export.values import Value
+from fedscale.report._export.values import Quantity
 from fedscale.report._notes import _lost_runs
 from fedscale.report._results import _finals
 from fedscale.report._summary._numbers import status_text
@@ -61,7 +61,9 @@ class Plot:
         width: "column" for one column of a paper's text, "page", or "" to choose automatically.
     """
 
-    def __init__(self, summary: Summary, quantities: Sequence[Value], x: str, width: str) -> None:
+    def __init__(
+        self, summary: Summary, quantities: Sequence[Quantity], x: str, width: str
+    ) -> None:
         self.summary = summary
         self.grid = summary.grid
         self.x = x or self._default_x(quantities)
@@ -158,7 +160,7 @@ class Plot:
         sentences += [f"{'; '.join(titles)}: {text}" for text, titles in titles_by_caveat.items()]
         return " ".join(sentences)
 
-    def _default_x(self, quantities: Sequence[Value]) -> str:
+    def _default_x(self, quantities: Sequence[Quantity]) -> str:
         """Choose the x axis that suits the table."""
         # If the table has a column per client or per held-out client, the clients form the x axis.
         for key in (sweeps.CLIENT, "data.test_client"):
@@ -179,7 +181,7 @@ class Plot:
         swept = {row[index] for row in self.grid.rows} - {None}
         return len(swept) > 2 and all(type(setting) in (int, float) for setting in swept)
 
-    def _suits_curves(self, quantities: Sequence[Value]) -> bool:
+    def _suits_curves(self, quantities: Sequence[Quantity]) -> bool:
         """Return whether learning curves show the quantities better than one point per row does."""
         # A cost, such as time or traffic, is drawn as a curve only if it is a running total.
         if any(

@@ -124,7 +124,7 @@ def export(
         flags["name"], panels=flags["panels"], x=flags["x"], width=_WIDTHS[form]
     )
     print_table(terminal(), comparison._table)
-    for value in comparison._summary.values:
+    for value in comparison._summary.quantities:
         if value.best is None:
             print(
                 f"{value.name}: its direction is unknown, so nothing is bold; write "

@@ -7,9 +7,6 @@ The user asks for one or more quantities, such as the accuracy. `Summary` comput
 every cell of the grid, which gives a `Sample` with one number per seed. The printed table repeats
 the grid's columns once per quantity. `Summary.table` is that printed table, and `frame` and
 `flat_frame` have its numbers.
-
-The option that chooses a quantity is called `value`, so an object of the class `Value` describes a
-quantity, and not a number.
 """
 
 from __future__ import annotations
@@ -33,12 +30,12 @@ from fedscale.report._export._samples import Samples, cell_samples
 from fedscale.report._export._titles import STORED, Aggregate, capitalize
 from fedscale.report._export.arrangement import Arrangement, Place, Position
 from fedscale.report._export.sweeps import CLIENT, Run
-from fedscale.report._export.values import Value
+from fedscale.report._export.values import Quantity
 from fedscale.report._notes import _decisions, _footnotes
 from fedscale.report._results import _finals, _intervals, _problems
 from fedscale.report._summary import _note_columns
 from fedscale.report._table import markup
-from fedscale.report._table.cells import RISING, Style, format_column
+from fedscale.report._table.cells import RISING, Style, format_column, states_seed_count
 from fedscale.report._table.model import Cell, TextTable
 from fedscale.report._table.samples import Sample, paired_differences, with_differences
 
@@ -54,19 +51,19 @@ class _Column(NamedTuple):
         position: the grid's column, such as (0.1,) for α = 0.1.
     """
 
-    quantity: Value
+    quantity: Quantity
     position: Position
 
 
 @dataclass(frozen=True)
 class Summary:
-    """The quantities `values` for each cell of an arrangement; see `fedscale.compare`."""
+    """The values of some quantities in each cell of an arrangement; see `fedscale.compare`."""
 
     # `grid.cells` maps each (row, column) to the runs of one configuration, and `grid.sweeps` holds
     # the loaded results. `grid.row_keys` and `grid.column_keys` name the settings in a `Position`,
     # which identifies a row or column by its values, as in ("fedprox", 0.1).
     grid: Arrangement
-    values: Sequence[Value]  # the quantities, of which the first is compared with the baseline
+    quantities: Sequence[Quantity]  # The first is compared with the baseline.
     last: int = 1  # A run's final value is the mean of this many last evaluations.
     target: float | Sequence[float] | None = None
     versus: str = ""  # the baseline, from which paired differences are given
@@ -96,7 +93,7 @@ class Summary:
             names = _marked(map(grid.titles.of_value, grid.row_keys, row), row_marks.get(row, ""))
             rows.append([*map(Cell, names), *value_cells])
         all_cells = [cell for row in rows for cell in row]
-        remarks = [*self._about_gaps(all_cells)]
+        remarks = [*self._about_gaps()]
         caption = [*self.about_runs(), *self._about_cells(all_cells), *remarks]
         return TextTable(
             stubs=[grid.titles.of_key(key, heading=True) for key in grid.row_keys],
@@ -123,10 +120,10 @@ class Summary:
         return [*dict.fromkeys(row for row, _ in self._runs)]
 
     @cached_property
-    def _samples(self) -> dict[Value, Samples]:
+    def _samples(self) -> dict[Quantity, Samples]:
         """Each quantity's cells, including the means."""
         found = {}
-        for quantity in self.values:
+        for quantity in self.quantities:
             samples = self.samples(quantity)
             found[quantity] = samples | _means.samples(self.grid, self.mean, samples)
         return found
@@ -145,22 +142,22 @@ class Summary:
                 if position in recorded or (recorded and keeps_empty):
                     columns.append(_Column(quantity, position))
         if not columns:
-            names = ", ".join(quantity.name for quantity in self.values)
+            names = ", ".join(quantity.name for quantity in self.quantities)
             raise ConfigError(f"value {names}: these runs did not record it; choose another value")
         return columns
 
-    def samples(self, value: Value) -> Samples:
+    def samples(self, quantity: Quantity) -> Samples:
         """Return each cell's values of a quantity, by seed."""
-        return cell_samples(self.grid, value, self.last)
+        return cell_samples(self.grid, quantity, self.last)
 
-    def heading(self, value: Value, amounts: Sequence[float]) -> tuple[float, str]:
+    def heading(self, quantity: Quantity, amounts: Sequence[float]) -> tuple[float, str]:
         """Return the divisor for a quantity's `amounts`, and a title that names their unit."""
-        divisor, symbol = value.unit(amounts)
+        divisor, symbol = quantity.unit(amounts)
         # `label` returns the user's own label for the quantity, or else the given title.
-        return divisor, self.grid.titles.label(value.name, capitalize(value.title)) + symbol
+        return divisor, self.grid.titles.label(quantity.name, capitalize(quantity.title)) + symbol
 
-    def _value_cells(self, quantity: Value, divisor: float) -> dict[Place, Cell]:
-        samples = self._compared if quantity is self.values[0] else self._samples[quantity]
+    def _value_cells(self, quantity: Quantity, divisor: float) -> dict[Place, Cell]:
+        samples = self._compared if quantity is self.quantities[0] else self._samples[quantity]
         cells: dict[Place, Cell] = {}
         for group in _rivals.groups(self.grid, samples, _rivals.ranked_keys(self.grid)):
             rivals = {place: samples[place] for place in group}
@@ -185,7 +182,7 @@ class Summary:
         def datasets(place: Place) -> set[str]:
             return {_problems.dataset_of(run.settings) for run in self._runs[place]}
 
-        first = self.values[0]
+        first = self.quantities[0]
         shown = {position for quantity, position in self._columns if quantity is first}
         places = {(row, column) for row, column in self._samples[first] if column in shown}
         pairs = {}
@@ -213,11 +210,11 @@ class Summary:
     def _compared(self) -> Samples:
         """The cells of the first quantity, with their differences from the baseline."""
         return with_differences(
-            self._samples[self.values[0]],
+            self._samples[self.quantities[0]],
             self._pairs,
             self._num_comparisons,
             is_adaptive=self.grid.sweeps.is_adaptive,
-            factor=self.values[0].factor,
+            factor=self.quantities[0].factor,
         )
 
     def _interval_caveats(self) -> list[str]:
@@ -226,7 +223,7 @@ class Summary:
         margins = [
             prefix + text
             for prefix, margin in self._margins.items()
-            for text in _intervals.margin_caveats(margin, self.values[0].percent)
+            for text in _intervals.margin_caveats(margin, self.quantities[0].percent)
         ]
         return [*_intervals.tuning_caveats(self._uncovered_searches), *margins]
 
@@ -256,13 +253,13 @@ class Summary:
         """The benchmarks' margins, by a sentence's prefix that names one of several benchmarks."""
         sweeps = self.grid.sweeps
         has_several = len({run.settings["benchmark"] for run in sweeps.runs}) > 1
-        margins = sweeps.margins(self.values[0].column).items()
+        margins = sweeps.margins(self.quantities[0].column).items()
         return {markup.plain(f"{name}: ") if has_several else "": value for name, value in margins}
 
     def _decided(self) -> list[str]:
         """Name the cells whose difference is decided, and the option that may decide the others."""
         grid = self.grid
-        quantity = self.values[0]
+        quantity = self.quantities[0]
         margins = grid.sweeps.margins(quantity.column) if self._pairs else {}
         point = 1.0 if quantity.percent else 0.0
         found = []
@@ -296,7 +293,7 @@ class Summary:
             )
             yield from _intervals.tuning_legend(self._uncovered_searches)
             for prefix, margin in self._margins.items():
-                amount = self.values[0].factor * margin
+                amount = self.quantities[0].factor * margin
                 yield f"{prefix}A difference must clear the margin of {amount:.2g}."
         elif self._has_differences:
             yield f"In parentheses: paired difference from {self._baseline_title}."
@@ -331,7 +328,7 @@ class Summary:
         if experiment := _caption.describe_experiment(self.grid):
             yield f"{experiment}."
         yield _caption.evaluation_note(self.grid, self.last, self.seeds, final)
-        yield from _caption.about_samples(self.grid, self.values)
+        yield from _caption.about_samples(self.grid, self.quantities)
         yield from _caption.about_settings(self.grid)
         yield from _caption.about_stored_results(self.grid)
 
@@ -365,16 +362,19 @@ class Summary:
         elif self._pairs:
             yield _NEEDS_SEEDS
 
-    def _about_gaps(self, cells: Sequence[Cell]) -> Iterator[str]:
+    def _about_gaps(self) -> Iterator[str]:
         """Yield the sentences on missing differences, seeds and rounds."""
         if self._baseline and not self._pairs:
             yield "No difference is given, because no other cell shares the baseline's dataset."
-        suffixes = "".join(cell.suffix for cell in cells)
-        # A cell states its own number of seeds if that is unusual, or if some of its runs have no
-        # value. In the second case, `format_column` also never makes the cell bold.
-        if "(n=" in suffixes:
+        with_values = [
+            sample
+            for samples in self._samples.values()
+            for sample in samples.values()
+            if sample.by_seed
+        ]
+        if any(states_seed_count(sample, self.seeds) for sample in with_values):
             yield "n: the seeds with a value. A cell is not ranked if a finished seed has none."
-        if RISING in suffixes:
+        if any(sample.is_rising for sample in with_values):
             yield f"{RISING} Still rising at the last round."
 
     def frame(self, statistic: str) -> pd.DataFrame:
@@ -433,11 +433,11 @@ class Summary:
 
     def _difference_columns(self) -> dict[str, list[float]]:
         """Return the paired differences and the half-widths of their intervals, by CSV column."""
-        name = f"{self.values[0].name}_difference"
+        name = f"{self.quantities[0].name}_difference"
         columns = {}
         for quantity, position in self._columns:
             places = [(row, position) for row in self._rows]
-            if quantity is not self.values[0] or self._pairs.keys().isdisjoint(places):
+            if quantity is not self.quantities[0] or self._pairs.keys().isdisjoint(places):
                 continue
             intervals = [self._compared.get(place, Sample({})).difference for place in places]
             condition = self._condition(position)
@@ -473,7 +473,7 @@ def _about_bold(grid: Arrangement) -> str:
     return f"The best value of each {' and '.join(groups)} is in bold."
 
 
-def _style(quantity: Value, divisor: float) -> Style:
+def _style(quantity: Quantity, divisor: float) -> Style:
     """Return how a quantity's cells are written."""
     decimals = scores._decimals(quantity.percent, quantity.is_score)
     return Style(

@@ -2,7 +2,7 @@
 
 These are the `values` of `fedscale.compare`. A quantity is a score (a version of the task's primary
 metric, such as `accuracy_mean`), a cost, or any other numeric column of the results. `parse` turns
-the name that a user gave into a `Value`. `final_values` then computes one number per run for a
+the name that a user gave into a `Quantity`. `final_values` then computes one number per run for a
 table, and `by_round` one number per round for a curve.
 """
 
@@ -55,7 +55,7 @@ For example, "min" has the pattern "lowest client {}", in which {} stands for th
 
 
 @dataclass(frozen=True)
-class Value:
+class Quantity:
     """A quantity, such as the accuracy or the bytes sent."""
 
     name: str
@@ -94,7 +94,7 @@ class Value:
         return size, f" ({symbol})"
 
 
-def parse(text: str, rounds: pd.DataFrame, objectives: Sequence[str] = ()) -> Value:
+def parse(text: str, rounds: pd.DataFrame, objectives: Sequence[str] = ()) -> Quantity:
     """Return the quantity "NAME", "NAME:min" or "NAME:max".
 
     `rounds` is the table from `fedscale.load`, with one row per run and round. `objectives` are the
@@ -109,41 +109,43 @@ def parse(text: str, rounds: pd.DataFrame, objectives: Sequence[str] = ()) -> Va
         raise ConfigError(f"value {text}: unknown direction; write {name}:min or {name}:max")
     primary_metrics = scores.primary_metrics(rounds)
     column = _find_column(name, rounds, [metric.name for metric in primary_metrics])
-    value = _describe(name, column, primary_metrics)
+    quantity = _describe(name, column, primary_metrics)
     if column == _privacy.EPSILON:
-        value = replace(value, title=_privacy.with_level(value.title, rounds) or value.title)
+        title = _privacy.with_level(quantity.title, rounds) or quantity.title
+        quantity = replace(quantity, title=title)
     # The user's direction comes first, and then the one that an objective declares.
-    return replace(value, best=direction or _declared_direction(column, objectives) or value.best)
+    best = direction or _declared_direction(column, objectives) or quantity.best
+    return replace(quantity, best=best)
 
 
-def for_targets(value: Value, target: float | Sequence[float] | None) -> list[Value]:
+def for_targets(quantity: Quantity, target: float | Sequence[float] | None) -> list[Quantity]:
     """Return a quantity in `TO_TARGET` once for each target, and any other one unchanged."""
-    if value.column not in TO_TARGET:
-        return [value]
+    if quantity.column not in TO_TARGET:
+        return [quantity]
     variants = []
     for score, suffix in _finals.target_suffixes(target).items():
-        title = value.title.replace("target", f"{score:g}") if suffix else value.title
-        variants.append(replace(value, name=value.name + suffix, title=title, target=score))
-    return variants or [value]
+        title = quantity.title.replace("target", f"{score:g}") if suffix else quantity.title
+        variants.append(replace(quantity, name=quantity.name + suffix, title=title, target=score))
+    return variants or [quantity]
 
 
-def at_round(value: Value, number: int, rounds: pd.DataFrame) -> Value:
+def at_round(quantity: Quantity, number: int, rounds: pd.DataFrame) -> Quantity:
     """Return a quantity as it was in one round; raise ConfigError if no run recorded it then."""
-    recorded = sorted({*rounds.loc[rounds[value.column].notna(), "round"]})
+    recorded = sorted({*rounds.loc[rounds[quantity.column].notna(), "round"]})
     if number not in recorded:
         nearest = sorted(recorded, key=lambda other: abs(other - number))[:3]
         raise ConfigError(
-            f"at={number}: no run recorded {value.name} in this round; choose an evaluated round, "
-            f"such as {', '.join(map(str, sorted(nearest)))}"
+            f"at={number}: no run recorded {quantity.name} in this round; choose an evaluated "
+            f"round, such as {', '.join(map(str, sorted(nearest)))}"
         )
-    title = f"{value.title} at round {number}"
-    return replace(value, name=f"{value.name}@{number}", title=title, at=number)
+    title = f"{quantity.title} at round {number}"
+    return replace(quantity, name=f"{quantity.name}@{number}", title=title, at=number)
 
 
-def _describe(name: str, column: str, primary_metrics: Sequence[measures.Measure]) -> Value:
+def _describe(name: str, column: str, primary_metrics: Sequence[measures.Measure]) -> Quantity:
     """Return the quantity in `column`, with its title and its default direction."""
     plain_title = _objective.metric_title(column).replace("_", " ")
-    plain = Value(
+    plain = Quantity(
         name,
         column,
         plain_title,
@@ -204,7 +206,9 @@ def _recorded(rounds: pd.DataFrame) -> list[str]:
     return [*result_names, *totals, "seconds", *TO_TARGET]
 
 
-def final_values(value: Value, done: pd.DataFrame, runs: pd.DataFrame, last: int) -> pd.Series:
+def final_values(
+    quantity: Quantity, done: pd.DataFrame, runs: pd.DataFrame, last: int
+) -> pd.Series:
     """Return each run's final value, indexed by run ID.
 
     Args:
@@ -213,28 +217,28 @@ def final_values(value: Value, done: pd.DataFrame, runs: pd.DataFrame, last: int
         runs: The runs' records, which hold their run times.
         last: The number of last evaluations over which a metric is averaged. Costs ignore it.
     """
-    column = value.column
+    column = quantity.column
     if column == "seconds":
         return runs.drop_duplicates("run_id").set_index("run_id")["seconds"].astype(float)
     if column in TO_TARGET:
-        if value.target is None:
+        if quantity.target is None:
             raise ConfigError(f"value {column}: there is no target; add --target, such as 80")
-        costs = _finals.costs_to_target(done, value.target)
+        costs = _finals.costs_to_target(done, quantity.target)
         return costs[TO_TARGET[column]].astype(float)
-    if value.at is not None:
-        return value.factor * _finals.values_at(done, column, value.at)
-    return value.factor * _finals.final_values(done, [column], last)[column]
+    if quantity.at is not None:
+        return quantity.factor * _finals.values_at(done, column, quantity.at)
+    return quantity.factor * _finals.final_values(done, [column], last)[column]
 
 
-def by_round(value: Value, done: pd.DataFrame) -> pd.Series:
+def by_round(quantity: Quantity, done: pd.DataFrame) -> pd.Series:
     """Return the value in each row of per-round results, with scores in percent.
 
     Raises:
         ConfigError: The quantity describes a whole run.
     """
-    column = value.column
+    column = quantity.column
     if column == "seconds" or column in TO_TARGET:
         raise ConfigError(
             f"value {column}: a run has one such value, so it has no curve; add --x rows"
         )
-    return value.factor * _finals.by_round(done, column).replace([np.inf, -np.inf], np.nan)
+    return quantity.factor * _finals.by_round(done, column).replace([np.inf, -np.inf], np.nan)

@@ -14,7 +14,7 @@ from fedscale.records._dominance import non_dominated
 from fedscale.records._folds import FOLD
 from fedscale.report import _objective, tables
 from fedscale.report._export import values as quantities
-from fedscale.report._export.values import Value
+from fedscale.report._export.values import Quantity
 from fedscale.report._notes import _privacy
 from fedscale.report._results import _folds, _problems
 
@@ -26,7 +26,7 @@ RUN_IDS = "pareto.run_ids"
 class TradeOff:
     """The configurations of a sweep, compared by two objectives."""
 
-    objectives: Sequence[Value]
+    objectives: Sequence[Quantity]
     keys: Sequence[str]
     """The settings that tell the configurations apart."""
     rows: pd.DataFrame
@@ -44,7 +44,7 @@ class TradeOff:
         """Return the front as `Sweep.pareto_front` describes it."""
         return self.front.drop(columns=[ON_FRONT, RUN_IDS, _problems.DATASET])
 
-    def display(self, objective: Value) -> tuple[float, str]:
+    def display(self, objective: Quantity) -> tuple[float, str]:
         """Return the factor from an objective's stored to its displayed values, and its title."""
         unit, symbol = objective.unit(self.rows[objective.column].tolist())
         return objective.factor / unit, objective.title + symbol

@@ -78,10 +78,15 @@ def _spread_text(sample: Sample, style: Style, number_format: str) -> str:
     return ""
 
 
+def states_seed_count(sample: Sample, usual_seeds: int) -> bool:
+    """Return whether a cell states its number of seeds: if it is unusual, or a run has no value."""
+    return len(sample.by_seed) != usual_seeds or bool(sample.missing)
+
+
 def _suffix(sample: Sample, usual_seeds: int, note: str) -> str:
     """Return the part of a cell that follows its value, as in "↗ (n=2) (+1.3 ± 0.6)"."""
     suffix = RISING if sample.is_rising else ""
-    if len(sample.by_seed) != usual_seeds or sample.missing:
+    if states_seed_count(sample, usual_seeds):
         suffix += f" (n={len(sample.by_seed)})"
     if note:
         suffix += f" ({note})"
