@@ -124,9 +124,9 @@ def _choice_positions(choices: Sequence[float], scores: Sequence[float | None]) 
     A regression tree's best split of the choices is a threshold in this order. With Optuna's
     one-hot encoding, fANOVA would also average over combinations of several choices at once.
     """
-    means = pd.Series(scores, dtype=float).groupby(np.array(choices)).mean()
+    means = pd.Series(np.array(scores, float)).groupby(np.array(choices)).mean()
     ranks = means.rank(method="first")
-    return (ranks.reindex(choices).to_numpy() - 0.5) / len(ranks)
+    return (ranks.reindex([*choices]).to_numpy() - 0.5) / len(ranks)
 
 
 def draw(study: optuna.Study) -> Figure:

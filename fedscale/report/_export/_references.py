@@ -7,12 +7,9 @@ table shows only the reference, unless that would leave a hole in the grid.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from fedscale.config._matching import matches
-
-if TYPE_CHECKING:
-    from fedscale.report._export.sweeps import Run
+from fedscale.report._export._run import Run
 
 
 def in_shown_roles(runs: Sequence[Run], keys: Sequence[str], versus: str) -> list[Run]:

@@ -20,7 +20,7 @@ def places_data(
     Each has the values by swept key. It lacks the keys for whose whole axis the reference stands.
     """
     _, runs = _roles.in_both_roles(place, runs, runs)
-    fields = {}
+    fields: dict[str, dict[str, Any]] = {}
     for row in summary.rows.index[summary.rows["reference"]]:
         run_ids = [run.run_id for run in summary.cells[row].runs]
         reference = runs[runs["run_id"].isin(run_ids)]
