@@ -90,7 +90,12 @@ def _cohort(
     # "sent." marks other uploads and "kept." private state; the rest are the model's parameters.
     trained = Payload({k: v for k, v in payload.items() if not k.startswith(("sent.", "kept."))})
     return SimpleNamespace(
-        run=config, model=learner, payload=payload, trained=trained, client_stats=client_stats
+        run=config,
+        model=learner,
+        payload=payload,
+        trained=trained,
+        client_stats=client_stats,
+        _warnings=set(),
     )
 
 
