@@ -36,9 +36,9 @@ def checked_partition(
         if all(cause.startswith("data.validation") for cause in removed_by):
             remedy = f"set data.local_test=0.2 to validate within each client, or {remedy}"
         raise ValueError(
-            f"{scheme}: split() returned sample indices up to {parts.indices.max()}, but gets only "
-            f"{samples} renumbered samples, because of {' and '.join(removed_by)}; to keep a saved "
-            f"partition, {remedy}"
+            f"{scheme}: split() returned sample indices outside 0 … {samples - 1}; it gets fewer "
+            f"and renumbered samples because of {' and '.join(removed_by)}, so compute the indices "
+            f"from its labels argument or, to keep a saved partition, {remedy}"
         )
     if len(parts.indices) and not 0 <= parts.indices.min() <= parts.indices.max() < samples:
         raise ValueError(

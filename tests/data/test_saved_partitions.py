@@ -26,15 +26,15 @@ def saved(data=((X, Y), (X[:20] + 1, Y[:20])), **keys):
     ("keys", "cause"),
     [
         ({"data.validation": 0.2}, "data.validation=0.2 .* set data.local_test"),
-        ({"data.folds": 5}, "data.folds=5; .* column named client"),
-        ({"data.public": 10}, "data.public=10;"),
-        ({"data.train_size": 50}, "data.train_size=50;"),
+        ({"data.folds": 5}, "data.folds=5, .* column named client"),
+        ({"data.public": 10}, "data.public=10,"),
+        ({"data.train_size": 50}, "data.train_size=50,"),
         ({"data": (X, Y)}, "the test set that is drawn"),
     ],
 )
 def test_the_refusal_names_what_has_removed_samples(keys, cause):
     run = saved(**keys)
-    with pytest.raises(fs.ConfigError, match=f"indices up to 99, .* because of {cause}"):
+    with pytest.raises(fs.ConfigError, match=f"indices outside 0 .* because of {cause}"):
         check_partition(run, run.data.load())
 
 
