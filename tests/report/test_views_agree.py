@@ -1,0 +1,383 @@
+"""The terminal, the figures, the HTML report and the export show the table that SciPy gives.
+
+The sweeps are drawn at random and stored without training. `FEDSCALE_TEST_EXAMPLES=200` tries more.
+"""
+
+import io
+import math
+import os
+import re
+from collections import Counter
+from contextlib import redirect_stdout
+from itertools import product
+from types import SimpleNamespace
+
+import pandas as pd
+import pytest
+from matplotlib.figure import Figure
+from rich.console import Console
+
+import fedscale as fs
+from fedscale.report import build, dispatch, figures, html_report, legends
+from tests.support import expected_tables, planted_sweeps, shown_tables
+from tests.support.planted_sweeps import LABEL, METHODS, NAME, RATE, UNSWEPT_ALPHA
+
+TITLES = {
+    "fedavg": "FedAvg",
+    "fedprox": "FedProx",
+    "scaffold": "SCAFFOLD",
+    "fashion": "Fashion-MNIST subset",
+    "mnist": "MNIST",
+}
+NUM_EXAMPLES = int(os.environ.get("FEDSCALE_TEST_EXAMPLES", "12"))
+RATES = tuple(number / 100 for number in range(1, build.ROWS + 5))
+LARGE = planted_sweeps.Design("grid", ("fedavg",), {RATE: RATES}, None, 2, num_lost=5, seed=1000)
+"""It has more rows than the tables and the learning curves show."""
+PLAIN = planted_sweeps.Design("grid", METHODS, {}, {"method": "fedavg"}, 3, num_lost=0, seed=1001)
+"""Methods without a grid, of which one is declared as the reference."""
+DESIGNS = [*map(planted_sweeps.draw, range(NUM_EXAMPLES)), LARGE, PLAIN]
+pytestmark = pytest.mark.slow_except("grid-4", "grid-1001")
+
+
+@pytest.fixture(scope="module", params=DESIGNS, ids=lambda design: f"{design.kind}-{design.seed}")
+def sweep(request, tmp_path_factory):
+    """Store a sweep and write its report, with the figures kept in place of their images."""
+    design = request.param
+    root = tmp_path_factory.mktemp("results")
+    expected = expected_tables.Table(design, planted_sweeps.store(design, root))
+    drawn = []
+
+    def keep(figure, file, **_):
+        file.write(str(len(drawn)).encode())
+        drawn.append(figure)
+
+    console = Console(file=io.StringIO(), width=400)
+    with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()):
+        patch.setattr(Figure, "savefig", keep)
+        patch.setattr(build, "terminal", lambda: console)
+        dispatch.report_all(str(root))
+    rows, notes = shown_tables.terminal_table(console.file.getvalue())
+    return SimpleNamespace(
+        design=design,
+        root=root,
+        expected=expected,
+        rows=rows,
+        notes=notes,
+        figures={path.stem: drawn[int(path.read_text())] for path in root.glob("figures/*.png")},
+    )
+
+
+def exactly(expected):
+    return pytest.approx(expected, abs=1e-6, nan_ok=True)
+
+
+def as_printed(expected):
+    return pytest.approx(expected, abs=0.0501, nan_ok=True)
+
+
+def is_shown_as(value, shown):
+    """Return whether a setting has this title or these leading digits."""
+    if isinstance(value, str):
+        return " ".join(shown.split()) in (value, TITLES.get(value))
+    return float(shown) == pytest.approx(value, rel=1e-3)
+
+
+def has_settings(settings, shown):
+    return all(is_shown_as(value, shown[key]) for key, value in settings.items())
+
+
+def row_named(expected, name, settings):
+    """Return the one configuration with this name and these settings."""
+    if name == LABEL:
+        return expected.reference
+    (row,) = (
+        row
+        for row in expected.swept
+        if is_shown_as(row.name, name) and has_settings(row.settings, settings)
+    )
+    return row
+
+
+def row_scoring(expected, mean):
+    """Return the one configuration with this mean, which is random and so identifies it."""
+    rows = [row for row in expected.rows if row.mean == exactly(mean)]
+    assert len(rows) == 1, f"{mean} is the mean of no configuration"
+    return rows[0]
+
+
+def printed_order(sweep):
+    return [row_named(sweep.expected, cells["method"].split()[0], cells) for cells in sweep.rows]
+
+
+def in_both_roles(sweep):
+    """Return the rows of a view along a swept key, which repeats a reference in the grid."""
+    has_second_role = sweep.design.has_swept_reference and bool(sweep.design.keys)
+    return sweep.expected.rows + [sweep.expected.reference] * has_second_role
+
+
+def test_the_terminal_has_the_expected_cells(sweep):
+    expected = sweep.expected
+    for row, cells in zip(printed_order(sweep), sweep.rows, strict=True):
+        score = cells.get("accuracy %") or cells["test accuracy %"]
+        assert shown_tables.numbers(score) == as_printed((row.mean, row.std)), row
+        assert int(cells.get("runs") or cells["seeds"]) == row.seeds, row
+        assert cells.get("not completed", "") == ", ".join(row.lost), row
+        difference, half_width = expected.difference(row)
+        if sweep.design.kind == "search":  # A search has chosen its trials by their scores.
+            half_width = math.nan
+        text = cells.get("difference", "")
+        assert shown_tables.numbers(text) == as_printed((difference, half_width)), row
+        assert text.startswith("*") == (abs(difference) > half_width), row
+        if sweep.design.kind == "search" and not row.is_reference:
+            assert cells["trial"] == str(row.trial), row
+
+
+def test_the_terminal_ranks_rows_with_lost_runs_last(sweep):
+    expected = sweep.expected
+    order = printed_order(sweep)
+    if expected.reference:
+        assert order.pop() is expected.reference
+    best = expected.best(build.ROWS)
+    assert sorted(row.rank for row in order) == [row.rank for row in best]
+    assert len({*order}) == len(order)
+    for group in expected.rankings:
+        shown = [row for row in order if row in group]
+        start = order.index(shown[0])
+        assert order[start : start + len(shown)] == shown, "competing rows stand together"
+        assert [row.rank for row in shown] == sorted(row.rank for row in shown)
+
+
+def test_the_csv_file_has_every_row_with_six_digits(sweep):
+    expected = sweep.expected
+    table = pd.read_csv(sweep.root / f"figures/{NAME}.csv").to_dict("records")
+    rows = [row_named(expected, cells["name"], cells) for cells in table]
+    assert len(rows) == len({*rows}) == len(expected.rows)
+    for row, cells in zip(rows, table, strict=True):
+        columns = ("accuracy", "accuracy_std", "difference", "difference_ci")
+        shown = [100 * cells[column] for column in columns]
+        values = [row.mean, row.std, *expected.difference(row)]
+        assert shown == pytest.approx(values, 1e-5, nan_ok=True), row
+
+
+def assert_is_labelled(point, row, keys):
+    """Check that a legend entry names a row's method, if any, and its settings `keys`."""
+    name = re.split("[ ,]", point.label)[0]
+    if name == LABEL:
+        assert row.is_reference, point
+        return
+    assert "=" in name or is_shown_as(row.method, name), (row, point)
+    settings = dict(re.findall(r"(\S+)=([^, ]+)", point.label))
+    assert has_settings({key: row.settings[key] for key in keys}, settings), (row, point)
+
+
+def assert_notes_lost_runs(figure, rows):
+    """Check that a figure's legend lists or counts the rows that have lost runs."""
+    heading = shown_tables.legend_heading(figure)
+    listed = re.findall(r"((?:\d+ (?:diverged|failed)(?:, )?)+) \(", heading)
+    num_unlisted = sum(map(int, re.findall(r"(\d+) more", heading)))
+    lost = [", ".join(row.lost) for row in rows if row.lost]
+    assert len(listed) + num_unlisted == len(lost), heading
+    assert not Counter(listed) - Counter(lost), heading
+
+
+def test_the_figure_draws_each_row_where_it_ran(sweep):
+    design, expected = sweep.design, sweep.expected
+    figure = sweep.figures[NAME]
+    if design.kind == "search":
+        assert_draws_the_trials(figure.axes[0], expected)
+        return
+    axes = figure.axes[0]
+    x_key = next((key for key in design.keys if key in axes.get_xlabel()), "")
+    drawn = []
+    for point in shown_tables.points(axes):
+        row = row_scoring(expected, point.y)
+        drawn.append(row)
+        assert_is_labelled(point, row, [key for key in design.keys if key != x_key])
+        if point.x is None:
+            assert row.is_reference and x_key != design.condition, point
+            if row.settings.get(design.condition, UNSWEPT_ALPHA) != UNSWEPT_ALPHA:
+                assert f"{design.condition}=" in point.label, "a level names its own data"
+            continue
+        assert point.spread == exactly(row.std if row.seeds > 1 else 0), row
+        if x_key:
+            assert is_shown_as(row.settings[x_key], point.x), (row, point)
+    assert {*drawn} == {row for row in expected.rows if row.seeds}
+    if x_key:
+        assert Counter(drawn) == Counter(row for row in in_both_roles(sweep) if row.seeds)
+    assert_notes_lost_runs(figure, in_both_roles(sweep))
+
+
+def assert_draws_the_trials(axes, expected):
+    """Check a search's history, in which only a trial with all its seeds has a score."""
+    lines = {line.get_label(): line.get_xydata() for line in axes.lines}
+    trials = {row.trial: row for row in expected.rows if row.trial}
+    means = {number: row.mean for number, row in trials.items() if not row.lost}
+    assert dict(lines["trial"]) == exactly(means)
+    assert lines["best trial"][0][1] == exactly(max(means.values()))
+    assert {x for x, _ in lines.get("failed or diverged", [])} == trials.keys() - means.keys()
+    is_drawn = expected.reference and not expected.reference.lost
+    levels = [level.y for level in shown_tables.levels(axes)]
+    assert levels == exactly([expected.reference.mean] if is_drawn else [])
+
+
+def test_the_learning_curves_end_at_the_means_of_the_best_rows(sweep):
+    expected = sweep.expected
+    figure = sweep.figures[f"{NAME}_rounds"]
+    is_shortened = len(expected.swept) > figures.MAX_LINES
+    kept = expected.best(figures.MAX_LINES // 2) if is_shortened else expected.swept
+    kept = [*kept, *filter(None, [expected.reference])]
+    ends = shown_tables.curve_ends(figure.axes[0])
+    rows = [row_scoring(expected, end.y) for end in ends]
+    assert Counter(rows) == Counter(row for row in kept if row.seeds)
+    for row, end in zip(rows, ends, strict=True):
+        if number := re.search(r"trial (\d+)", end.label):
+            assert int(number[1]) == row.trial, row
+        else:
+            assert_is_labelled(end, row, sweep.design.keys)
+    if not is_shortened:
+        assert_notes_lost_runs(figure, expected.rows)
+
+
+@pytest.fixture(scope="module")
+def page(sweep):
+    place = str(sweep.root / NAME)
+    with legends.use_legend(place, fs.load(place, "runs", replaced=True)):
+        return html_report.sweep_data(place, NAME)
+
+
+def test_the_page_has_the_terminals_table_and_notes(sweep, page):
+    table = page["comparison"]
+    rows = shown_tables.page_table(table)
+    headings = sweep.rows[0].keys()
+    assert [{key: cells[key] for key in headings} for cells in rows] == sweep.rows
+    assert table["findings"] == sweep.notes[: len(table["findings"])]
+    (legend, *_) = sweep.notes[len(table["findings"]) :]
+    assert legend.startswith(("Mean ±", "One seed")), "the terminal has no further note"
+    assert_qualifies_tuning(sweep, table["caption"], sweep.expected.difference)
+
+
+def assert_qualifies_tuning(sweep, text, difference):
+    """Check that a caption says whether the intervals of a tuned sweep cover the tuning."""
+    has_intervals = any(difference(row)[1] > 0 for row in sweep.expected.rows)
+    is_qualified = has_intervals and sweep.design.kind == "tuned"
+    is_repeated = sweep.design.repeats > 1
+    assert ("omit the variation from tuning" in text) == (is_qualified and not is_repeated)
+    assert ("include the tuning" in text) == (is_qualified and is_repeated)
+
+
+def test_the_pages_charts_have_the_means_in_the_order_of_the_table(sweep, page):
+    expected = sweep.expected
+    order = []
+    for shown in page["rows"]:
+        runs = [page["runs"][position] for position in shown["runs"]]
+        mean = shown.get("mean", runs[0])["final"]["accuracy_mean"]
+        run_ids = {run["id"] for run in runs}
+        (row,) = (row for row in expected.rows if run_ids <= {*row.runs["run_id"]})
+        std = shown.get("std", {}).get("final", {}).get("accuracy_mean") or math.nan
+        assert [100 * mean, 100 * std] == pytest.approx([row.mean, row.std], 1e-3, nan_ok=True)
+        assert shown["seeds"] == row.seeds, row
+        assert len(runs) == row.scores.size, row
+        assert shown["lost"] == ", ".join(row.lost), row
+        order.append(row)
+    assert Counter(order) == Counter(row for row in expected.rows if row.seeds)
+    printed = [row for row in printed_order(sweep) if row.seeds]
+    assert [row for row in order if row in printed] == printed
+    places = [shown["rank"] for shown in page["rows"]]
+    by_place = [row.rank for _, row in sorted(zip(places, order, strict=True))]
+    assert by_place == sorted(by_place)
+
+
+def test_the_page_knows_every_run_and_where_the_reference_ran(sweep, page):
+    expected = sweep.expected
+    planted = pd.concat([row.runs for row in expected.rows])
+    statuses = {run["id"]: run["status"] for run in page["runs"]}
+    assert statuses == dict(zip(planted["run_id"], planted["status"], strict=True))
+    noted = {
+        frozenset(page["runs"][position]["id"] for position in entry["runs"]): entry["text"]
+        for entry in page["lost"]["entries"]
+    }
+    assert {run_ids: text.split(" (")[0] for run_ids, text in noted.items()} == {
+        frozenset(row.runs["run_id"]): ", ".join(row.lost) for row in expected.rows if row.lost
+    }
+    key = sweep.design.condition
+    for run in page["runs"]:
+        if run["reference"] and key:
+            assert run["drawn_at"][key] == [expected.reference.settings[key]]
+
+
+def export(sweep):
+    """Export the sweep against its reference, or else against its first row."""
+    design, expected = sweep.design, sweep.expected
+    baseline = expected.reference or expected.rows[0]
+    has_columns = design.condition and baseline.settings[design.condition] != UNSWEPT_ALPHA
+    columns = [design.condition] if has_columns else []
+    keys = [key for key in design.keys if key not in columns]
+    versus = ",".join([baseline.name, *(str(baseline.settings[key]) for key in keys)])
+    comparison = fs.compare(sweep.root, rows=["method", *keys], columns=columns, versus=versus)
+
+    # The baseline's row of the export has one cell per column.
+    namesakes = [row for row in expected.rows if row.name == baseline.name]
+    (cells,) = (group for group in expected_tables.split(namesakes, keys) if baseline in group)
+    baselines = {
+        row: cell
+        for group in expected_tables.split(expected.rows, columns)
+        for cell, row in product(cells, group)
+        if cell in group and row is not cell
+    }
+    return comparison, baselines
+
+
+def exported_cells(comparison):
+    """Yield the settings, the text and the statistics of each cell of an export."""
+    lines = comparison.to_markdown().splitlines()
+    texts = [line.split("|")[1:-1] for line in lines if line.startswith("| ")][1:]
+    frames = [comparison.to_frame(statistic) for statistic in ("mean", "std", "seeds")]
+    index, columns = frames[0].index.to_frame(), frames[0].columns.to_frame()
+    for i, j in product(range(len(index)), range(len(columns))):
+        settings = {**index.iloc[i], **columns.iloc[j]}
+        text = texts[i][index.shape[1] + j].strip()
+        if text != "–":
+            yield settings, text, [frame.iat[i, j] for frame in frames]
+
+
+def test_the_export_has_the_tables_cells_intervals_and_caveats(sweep):
+    design, expected = sweep.design, sweep.expected
+    comparison, baselines = export(sweep)
+    if expected.reference:
+        assert baselines == expected.baselines, "the export makes the table's comparisons"
+    lines = comparison.to_markdown().splitlines()
+    printed = dict(zip(printed_order(sweep), sweep.rows, strict=True))
+
+    def difference(row):
+        if row not in baselines:
+            return math.nan, math.nan
+        common_seeds = row.scores.index.intersection(baselines[row].scores.index)
+        if len(common_seeds) < expected_tables.MIN_SEEDS and design.kind != "folds":
+            return math.nan, math.nan  # An export gives no difference without an interval.
+        return expected_tables.difference(row, baselines[row], len(baselines))
+
+    shown = []
+    bold = set()
+    for settings, text, (mean, std, seeds) in exported_cells(comparison):
+        if design.has_swept_reference and has_settings(design.reference, settings):
+            row = expected.reference  # This is its second role, as a point of the grid.
+        else:
+            row = row_named(expected, settings["method"], settings)
+        shown.append(row)
+        assert [mean, std] == exactly([row.mean, row.std]), row
+        if row.seeds:
+            assert seeds == row.seeds, row
+            assert f"(n={row.seeds})" in text or not row.lost, row
+        else:
+            assert text.split()[0] in " ".join(row.lost), row
+        in_parentheses = "".join(re.findall(r"\(([+−].*?)\)", text))
+        assert shown_tables.numbers(in_parentheses) == as_printed(difference(row)), (row, text)
+        if row in printed:
+            caveats = shown_tables.footnotes(printed[row]["method"], sweep.notes)
+            assert shown_tables.footnotes(text, lines) == caveats, row
+        if text.startswith("**"):
+            bold.add(row)
+
+    assert Counter(shown) == Counter(in_both_roles(sweep))
+    assert not any(row.lost for row in bold)
+    assert_qualifies_tuning(sweep, comparison.to_markdown(), difference)
