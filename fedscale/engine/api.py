@@ -16,7 +16,6 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
-from threading import Thread
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -40,7 +39,9 @@ from fedscale.identity import fingerprint
 from fedscale.lazy import with_float32_default
 from fedscale.payload import ClientStats
 from fedscale.placement import capacity, sessions
+from fedscale.placement._deaths import take_last_output
 from fedscale.placement._node_check import enter_folder
+from fedscale.placement._stacks import ActorProcess, this_process
 from fedscale.placement._unattended import NO_TERMINAL, OutputCapture
 from fedscale.records import checkpoint, files, packs
 from fedscale.records.state import PopulationPayload
@@ -172,8 +173,11 @@ def _run(
     config: RunConfig, address: str, gpu_share: float, results: str | None, on_measure: _OnMeasure
 ) -> Run:
     """Load and check the data and the model, then train in this process or on Ray."""
-    # Import Ray or torch while the data loads.
-    Thread(target=sessions.import_ray if config.uses_ray else pools.import_worker).start()
+    # These functions import Ray and PyTorch faster than the code that first needs them would.
+    if config.uses_ray:
+        sessions.import_ray()
+    else:
+        pools.import_worker()
     problem = load_problem(config)
     check_partition(config, problem.dataset)
     # A `Sink` says where results are written. Its `root` is the results folder, or "" to keep them
@@ -260,6 +264,7 @@ def _run_on_ray(
     problem_ref = ray.put(problem.sent(capacity.max_node_count(address)))
     # `problem.labels` is the dataset without its inputs, which suffices to partition it.
     session: Any = actor.remote(config, (problem_ref,), problem.labels, pool, sink)
+    process = session.process.remote()
 
     def call(method: str) -> Any:
         """Call a method of the actor, unwrap its errors, and print its output in this process."""
@@ -273,7 +278,12 @@ def _run_on_ray(
                 raise error.cause from None
             raise
         except ray.exceptions.RayError as error:  # The orchestrator's process died.
-            raise pools.WorkerLostError(pools.summarize_ray_error(error)) from None
+            last_output = ""
+            with suppress(ray.exceptions.RayError):  # It may have died while it started.
+                (last_output,) = take_last_output([ray.get(process)])
+            print(last_output, end="", flush=True)
+            cause = pools.summarize_ray_error(error, last_output)
+            raise pools.WorkerLostError(f"the run's process died with {cause}") from None
         finally:
             # After Ctrl-C the actor is still training, so a request for its output would block.
             if sys.exc_info()[0] is not KeyboardInterrupt:
@@ -340,11 +350,16 @@ class _Session:
         (self.problem,) = problem
         self.dataset = dataset
         self.pool = pool
-        if isinstance(pool, pools.RayPool):  # This is an actor, which may run on another node.
+        is_actor = isinstance(pool, pools.RayPool)
+        if is_actor:  # It may run on another node.
             enter_folder(pool._folder)
         self.sink = sink
-        self.capture = OutputCapture()
+        self.capture = OutputCapture(this_process().output_file if is_actor else "")
         self.taken_warnings: set[str] = set()
+
+    def process(self) -> ActorProcess:
+        """Return the process of this Ray actor."""
+        return this_process()
 
     def captured(self, method: str) -> Any:
         """Call a method of this Ray actor and capture what it prints."""

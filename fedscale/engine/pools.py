@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from fedscale.config import RunConfig
+from fedscale.config._exits import exit_as_error
 from fedscale.engine._diagnosis import attach, blaming_this_node, diagnose
 from fedscale.engine._shared_arrays import fetch_arrays
 from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError
 from fedscale.lazy import quick_imports
-from fedscale.machine import describe_out_of_memory
 from fedscale.models.problem import Problem
 from fedscale.placement import output
+from fedscale.placement._deaths import describe_death, take_last_output
 from fedscale.placement._gpus import UnusableGpuError, require_device
 from fedscale.placement._node_check import enter_folder, working_folder
 from fedscale.placement._stacks import ActorProcess, this_process
@@ -38,7 +40,7 @@ Method = str | Callable[..., Any]
 def _dispatch(worker: ClientWorker, method: Method, args: tuple[Any, ...]) -> Any:
     # Setup checks the model with float32 tolerances, and must not inherit the last run's precision.
     scope = nullcontext() if method == "setup" else worker.precision_scope()
-    with scope:
+    with scope, exit_as_error(ClientFailedError):
         if isinstance(method, str):
             return getattr(worker, method)(*args)
         return method(worker, *args)
@@ -137,7 +139,7 @@ class ClientWorkerActor:
         output.ignore_write_errors()
         worker_class = import_worker()
         self.worker = worker_class(threads, device)
-        self.capture = OutputCapture()
+        self.capture = OutputCapture(this_process().output_file)
 
     def ready(self) -> ActorProcess:
         """Return the actor's process once it has started, or raise UnusableGpuError."""
@@ -244,26 +246,49 @@ class RayPool(_WatchedPool):
             if isinstance(cause, WORKER_ERRORS):
                 raise cause from error  # `error` holds the worker's traceback.
             if isinstance(cause, _loss_errors()):
-                raise WorkerLostError(summarize_ray_error(cause)) from None
-            failure = ClientFailedError(f"a worker failed: {summarize_ray_error(cause)}")
+                raise self._explain_loss(cause) from None
+            failure = ClientFailedError(f"a worker failed: {_quote(cause)}")
             raise attach(failure, diagnose(cause)) from error
         except _loss_errors() as error:
-            raise WorkerLostError(summarize_ray_error(error)) from None
+            raise self._explain_loss(error) from None
         self._on_progress()
         return result
 
+    def _explain_loss(self, error: BaseException) -> WorkerLostError:
+        """Print the dead workers' last output, and return an error that names the cause."""
+        answers = [worker.ready.remote() for worker in self.workers]
+        _, last_outputs = self._collect(answers)
+        print(self._label(last_outputs), end="", file=sys.stderr, flush=True)
+        return WorkerLostError(summarize_ray_error(error, "\n".join(last_outputs.values())))
+
     def output(self) -> str:
-        """Return what the workers have printed since the last call, omitting lost workers."""
+        """Return what the workers, including lost ones, have printed since the last call."""
+        outputs, last_outputs = self._collect([worker.output.remote() for worker in self.workers])
+        return self._label(outputs | last_outputs)
+
+    def _collect(self, answers: list[Any]) -> tuple[dict[int, Any], dict[int, str]]:
+        """Return the living workers' `answers` and the dead ones' last output, by their index."""
         import ray
 
-        answers = [worker.output.remote() for worker in self.workers]
         ray.wait(answers, num_returns=len(answers), timeout=OUTPUT_TIMEOUT_S)
-        texts = []
+        results = {}
+        dead = {}
         for index, answer in enumerate(answers):
-            with suppress(ray.exceptions.RayError):
-                prefix = f"[worker {index}] " if len(answers) > 1 else ""
-                texts += [f"{prefix}{line}\n" for line in ray.get(answer, timeout=0).splitlines()]
-        return "".join(texts)
+            try:
+                results[index] = ray.get(answer, timeout=0)
+            except ray.exceptions.RayError as error:
+                if isinstance(error, _loss_errors()) and index in self._processes:
+                    dead[index] = self._processes[index]
+        last_outputs = take_last_output(list(dead.values()))
+        return results, dict(zip(dead, last_outputs, strict=True))
+
+    def _label(self, outputs: dict[int, str]) -> str:
+        """Join the workers' outputs, with the worker's index on each line if there are several."""
+        lines = []
+        for index, text in sorted(outputs.items()):
+            prefix = f"[worker {index}] " if len(self.workers) > 1 else ""
+            lines += [f"{prefix}{line}\n" for line in text.splitlines()]
+        return "".join(lines)
 
     def replace(self) -> list[int]:
         """Replace the lost workers and return their indices.
@@ -318,10 +343,13 @@ def _loss_errors() -> tuple[type[BaseException], ...]:
     )
 
 
-def summarize_ray_error(error: BaseException) -> str:
-    """Summarize a Ray error in one line, including the process's exit reason if it is known."""
-    if out_of_memory := describe_out_of_memory(str(error)):
-        return out_of_memory
+def summarize_ray_error(error: BaseException, _last_output: str = "") -> str:
+    """Say in one line why a process died, given Ray's error and what it printed last."""
+    return describe_death(str(error), _last_output) or _quote(error)
+
+
+def _quote(error: BaseException) -> str:
+    """Return an error's type and first line, and the exit reason of a process if it has one."""
     lines = str(error).strip().splitlines() or [""]
     summary = f"{type(error).__name__}: {lines[0][:_MAX_QUOTED_CHARACTERS]}"
     for line in lines:

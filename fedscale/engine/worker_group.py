@@ -52,7 +52,7 @@ class WorkerGroup:
                 return work()
             except WorkerLostError as error:
                 self._count_loss(error)
-                log.warning("%s; resuming from the last checkpoint", error)
+                log.warning("resuming from the last checkpoint; a worker died with %s", error)
                 self._replace_lost()
                 work = again or work
 
@@ -78,8 +78,7 @@ class WorkerGroup:
         self.losses += 1
         if self.losses > MAX_WORKER_LOSSES:
             final_error = WorkerLostError(
-                f"worker processes died {self.losses} times in a row, most recently with {error}; "
-                "check the nodes' memory and Ray logs, then rerun"
+                f"worker processes died {self.losses} times in a row, most recently with {error}"
             )
             node_ids = crashed_nodes(self._deaths)
             raise attach(final_error, Diagnosis(node_ids, "worker processes died")) from None

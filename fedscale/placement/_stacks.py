@@ -15,6 +15,7 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+from fedscale.identity.modules import is_users_file
 from fedscale.placement import ray_internals
 
 SIGNAL = signal.SIGURG
@@ -24,11 +25,12 @@ ANSWER_S = 2.0
 
 
 class ActorProcess(NamedTuple):
-    """A process that writes its stack to `stack_file` on request."""
+    """A process that writes its stack to `stack_file` on request, and prints to `output_file`."""
 
     node_id: str
     pid: int
     stack_file: str
+    output_file: str = ""
 
 
 class StackFrame(NamedTuple):
@@ -47,12 +49,15 @@ def this_process() -> ActorProcess:
     """Make this Ray actor answer `read_stacks`, and return how to reach it."""
     import ray
 
-    path = ray_internals._log_folder() / f"fedscale-stack-{os.getpid()}.txt"
+    folder = ray_internals._log_folder()
+    path = folder / f"fedscale-stack-{os.getpid()}.txt"
+    output_path = folder / f"fedscale-output-{os.getpid()}.txt"
     with suppress(OSError):  # A full disk must not stop training.
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
         # Reading the frames of other threads while they run could crash the process.
         faulthandler.register(SIGNAL, descriptor, all_threads=False)
-    return ActorProcess(ray.get_runtime_context().get_node_id(), os.getpid(), str(path))
+    node_id = ray.get_runtime_context().get_node_id()
+    return ActorProcess(node_id, os.getpid(), str(path), str(output_path))
 
 
 def read_stacks(processes: list[ActorProcess]) -> dict[ActorProcess, list[StackFrame]]:
@@ -62,12 +67,24 @@ def read_stacks(processes: list[ActorProcess]) -> dict[ActorProcess, list[StackF
             os.truncate(process.stack_file, 0)
             os.kill(process.pid, SIGNAL)
     time.sleep(ANSWER_S)
-    return {process: _parse(Path(process.stack_file)) for process in processes}
+    return {process: _read_stack(Path(process.stack_file)) for process in processes}
 
 
-def _parse(path: Path) -> list[StackFrame]:
+def _read_stack(path: Path) -> list[StackFrame]:
     try:
-        text = path.read_text(errors="replace")
+        return parse_stack(path.read_text(errors="replace"))
     except OSError:
         return []
+
+
+def parse_stack(text: str) -> list[StackFrame]:
+    """Return the calls in a stack that `faulthandler` has written, innermost call first."""
     return [StackFrame(*call) for call in re.findall(r'File "(.*)", line (\S+) in (.*)', text)]
+
+
+def describe_location(frames: list[StackFrame]) -> str:
+    """Name the innermost call, and the user's code that has led to it."""
+    if not frames:
+        return "in a process that does not answer"
+    users_frame = next((frame for frame in frames if is_users_file(frame.file)), frames[0])
+    return f"at {users_frame}" if users_frame == frames[0] else f"at {users_frame} ({frames[0]})"

@@ -41,9 +41,14 @@ def no_breakpoints() -> Iterator[None]:
 
 
 class OutputCapture:
-    """Collects what a process writes to stdout and stderr, including compiled libraries."""
+    """Collects what a process writes to stdout and stderr, including compiled libraries.
 
-    def __init__(self) -> None:
+    Args:
+        path: A file that keeps the output if the process dies. By default, it has no name.
+    """
+
+    def __init__(self, path: str = "") -> None:
+        self._path = path
         self.file: IO[bytes] | None = None
 
     @contextmanager
@@ -52,7 +57,7 @@ class OutputCapture:
         with ExitStack() as stack, no_breakpoints():
             _flush()
             with suppress(OSError):  # A full disk must not stop training.
-                self.file = self.file or tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
+                self.file = self.file or self._open()
                 # Redirect stdout and stderr to the file. The callbacks run in reverse order on
                 # exit, so each descriptor is restored before its duplicate is closed.
                 for descriptor in (1, 2):
@@ -62,12 +67,21 @@ class OutputCapture:
             stack.callback(_flush)
             yield
 
+    def _open(self) -> IO[bytes]:
+        if not self._path:
+            return tempfile.TemporaryFile(buffering=0)
+        descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
+        return open(descriptor, "r+b", buffering=0)
+
     def take(self) -> str:
         """Return the output captured since the last call. Call it outside `active`."""
         file = self.file
         self.file = None
         if file is None:
             return ""
+        if self._path:
+            with suppress(OSError):
+                os.unlink(self._path)
         with file:
             # `truncate` reads the file, and omits its middle if it is very long.
             return truncate(file).decode(errors="replace")

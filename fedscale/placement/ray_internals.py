@@ -23,11 +23,16 @@ from typing import Any
 
 _REGISTRATION_S = 5.0
 """How long to poll for a new local node before leaving the wait to Ray."""
-_REDUNDANT_MESSAGES = ("infeasible resource requests", "Raylet is terminated")
+_REDUNDANT_MESSAGES = (
+    "infeasible resource requests",
+    "Raylet is terminated",
+    "A worker died or was killed",
+    "killed due to memory pressure",
+)
 """Parts of Ray's messages that are not shown.
 
 Every request is infeasible for a cluster without workers, although `capacity.admit` has checked
-that it will fit. The second message dumps the log of a node whose loss is reported anyway.
+that it will fit. The other messages are about lost nodes and processes, which fedscale reports.
 """
 
 
@@ -121,6 +126,30 @@ def brief_cluster_messages() -> Iterator[None]:
                     print_messages(data, ignore_prefix)
 
             undo.enter_context(_override(worker, "print_to_stdstream", print_briefly))
+        yield
+
+
+@contextmanager
+def _memory_kills_as_deaths() -> Iterator[None]:
+    """Make Ray Tune treat a process that Ray's memory monitor has killed like any other dead one.
+
+    Tune ends its whole experiment on any error of a call besides RayActorError and RayTaskError,
+    and the monitor's kill arrives as OutOfMemoryError.
+    """
+    with ExitStack() as undo:
+        with _fallback("a shortage of memory ends the sweep"):
+            from ray.air.execution._internal.actor_manager import RayActorManager
+            from ray.exceptions import RayActorError, RayError, RayTaskError
+
+            task_failed = RayActorManager._actor_task_failed
+
+            def as_death(manager: Any, tracked_actor_task: Any, exception: Exception) -> None:
+                is_known = isinstance(exception, RayActorError | RayTaskError)
+                if isinstance(exception, RayError) and not is_known:
+                    exception = RayActorError(error_msg=str(exception))
+                task_failed(manager, tracked_actor_task, exception)
+
+            undo.enter_context(_override(RayActorManager, "_actor_task_failed", as_death))
         yield
 
 

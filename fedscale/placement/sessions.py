@@ -199,7 +199,7 @@ def session(address: str) -> Iterator[None]:
     breakpoint_hook = os.environ.get("PYTHONBREAKPOINT", "")
     with local.environment_variable("PYTHONBREAKPOINT", breakpoint_hook):
         connection = local.session(**options) if address == "local" else _connect(address, options)
-        with connection:
+        with connection, ray_internals.brief_cluster_messages():
             yield
 
 
@@ -217,8 +217,7 @@ def _connect(address: str, options: dict[str, Any]) -> Iterator[None]:
             "check that it is running with the same Ray and Python versions as this process"
         ) from None
     try:
-        with ray_internals.brief_cluster_messages():
-            yield
+        yield
     finally:
         ray.shutdown()
 

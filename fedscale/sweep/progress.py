@@ -28,7 +28,7 @@ from rich.progress import (
 
 from fedscale.config import RunConfig
 from fedscale.config._rerun import rerun_advice
-from fedscale.machine import describe_out_of_memory
+from fedscale.placement._deaths import describe_death
 from fedscale.placement._unattended import NO_TERMINAL
 from fedscale.placement.output import in_notebook
 from fedscale.report import scores
@@ -256,16 +256,16 @@ class Display:
         self.console.print(f"{self._title()}: failed: {reason}", highlight=False)
 
 
-def _last_error(trial: Any) -> str:
-    """Return the last error of a failed Tune trial, as one line."""
+def _last_error(trial: Any, last_output: str = "") -> str:
+    """Return the last error of a failed Tune trial as one line, given what it printed last."""
     try:
         errors = Path(trial.error_file).read_text(errors="replace")
     except (OSError, TypeError):  # no error file
         return "the trial's process died"
     # Tune appends every failure to the file, under a line that starts with "Failure # ".
     last_failure = errors.rpartition("Failure # ")[2]
-    if out_of_memory := describe_out_of_memory(last_failure):
-        return out_of_memory
+    if cause := describe_death(last_failure, last_output):
+        return cause
     lines = last_failure.strip().splitlines()[1:]  # skip the failure's number and timestamp
     if not lines:
         return "the trial's process died"

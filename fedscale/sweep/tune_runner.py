@@ -23,7 +23,6 @@ import warnings
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from functools import partial
-from threading import Thread
 from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
@@ -184,9 +183,7 @@ class TuneRunner:
 
         A problem is the loaded dataset and pretrained weights that a run needs.
         """
-        # Importing Ray Tune is slow, so a thread does it while the data is loaded.
-        importing = Thread(target=import_tune)
-        importing.start()
+        import_tune()
         # The trials of a search are not known yet. `plan.every` therefore lists examples from the
         # search space, besides the unfinished grid runs.
         representative_runs = self.plan.every
@@ -194,8 +191,6 @@ class TuneRunner:
         budget = admission.estimate_memory(self.plan, problems, self.console)
         admission.print_machine_notes(self.plan.address, self.console)
         admission.warn_of_small_disk(self.plan, self.remaining_samples, self.console)
-        importing.join()
-        import_tune()  # If the import failed in the thread, this call raises the error again.
         return problems, budget
 
     def _session(self) -> AbstractContextManager[None]:

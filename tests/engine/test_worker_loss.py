@@ -1,10 +1,14 @@
 """Losing a Ray worker at any stage of a round does not change the results."""
 
+import signal
+import sys
+
 import pandas as pd
 import pytest
 
 import fedscale as fs
 from fedscale.engine import worker_group
+from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
 from fedscale.engine.pools import RayPool, WorkerLostError
 from fedscale.engine.problems import load_problem
@@ -117,3 +121,26 @@ def test_repeated_losses_fail_the_run_with_the_cause(monkeypatch, tmp_path, repl
         run.advance()
     row = reading.load(tmp_path / "tiny", "runs").iloc[0]
     assert row["status"] == "failed" and "it died" in row["reason"]
+
+
+def exits(worker):
+    sys.exit("the labels are wrong")
+
+
+def is_terminated(worker):
+    print("last words")
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # A local session blocks it.
+    signal.raise_signal(signal.SIGTERM)
+
+
+@pytest.mark.slow
+def test_sys_exit_keeps_a_worker_alive_but_sigterm_does_not(pool, capsys):
+    pool.wait()
+    with pytest.raises(ClientFailedError, match=r"^test_worker_loss.py:\d+: SystemExit: the label"):
+        pool.get(pool.call(1, exits))
+    assert pool.replace() == []
+
+    with pytest.raises(WorkerLostError, match="SIGTERM"):
+        pool.get(pool.call(1, is_terminated))
+    assert "[worker 1] last words\n" in capsys.readouterr().err
+    assert pool.replace() == [1]

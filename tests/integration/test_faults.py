@@ -6,6 +6,7 @@ import os
 import re
 import runpy
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,13 +14,14 @@ import time
 from contextlib import redirect_stdout, suppress
 from functools import cache
 from glob import glob
+from pathlib import Path
 
 import pandas as pd
 import psutil
 import pytest
 
 import fedscale
-from fedscale.machine import cpu_count
+from fedscale.machine import cpu_count, total_memory
 from fedscale.records.files import StoreError
 from tests.support.inline_tune import inline_tune
 from tests.support.tiny_run import untimed
@@ -30,17 +32,36 @@ ROUNDS = 16
 TRIAL_TITLES = ("ray::ResourceTrainable", "ray::Trial")
 """The title of a trial's process during a round and between two rounds."""
 SCRIPT = f"""
+import ctypes
 import os
+import resource
+import sys
 import time
 
 import fedscale as fs
 
 
+def wait_to_be_killed(marker):
+    if os.path.exists(marker):
+        with open(marker, "w") as file:
+            file.write(str(os.getpid()))
+        time.sleep(300)
+
+
 class Controlled(fs.Local):
+    def __setstate__(self, state):
+        super().__setstate__(state)
+        # A Ray process receives the second run when it is reset, or when it starts.
+        if self.lr == 0.02 and sys.argv[0] != "study.py":
+            wait_to_be_killed("receiving")
+
     def train(self, me):
         # The tests steer training with marker files, which do not change the run ID.
         if os.path.exists("crash") and self.lr == 0.01:
-            os._exit(1)
+            print("calling the solver")
+            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+            ctypes.string_at(0)
+        wait_to_be_killed("training")
         if os.path.exists("slow"):
             time.sleep(0.5)
         return super().train(me)
@@ -61,6 +82,28 @@ fs.Sweep(
 """
 
 
+class FakeMemory:
+    """A file that a command reads as /proc/meminfo, so that no memory is really used up."""
+
+    def __init__(self, path):
+        self.path = path
+        self.total_kb = total_memory() // 1024 - 1  # Ray would prefer an equal limit of a cgroup.
+        self.path.touch()
+        self.set_available(0.9)
+        mount = f'mount --bind {shlex.quote(str(path))} /proc/meminfo && exec "$@"'
+        self.launcher = ["unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh"]
+        if not shutil.which("unshare") or subprocess.run([*self.launcher, "true"]).returncode:
+            pytest.skip("needs a mount namespace")
+
+    def set_available(self, share):
+        lines = Path("/proc/meminfo").read_text().splitlines()
+        values = {name: int(value) for name, value, *_ in map(str.split, lines)}
+        values["MemTotal:"] = self.total_kb
+        values["MemFree:"] = values["MemAvailable:"] = int(share * self.total_kb)
+        with self.path.open("r+") as file:  # Readers must never find it empty.
+            file.write("".join(f"{name} {value:15} kB\n" for name, value in values.items()))
+
+
 class SweepProcess:
     """Runs the script above in a folder, each time in a new process group."""
 
@@ -75,12 +118,12 @@ class SweepProcess:
         if marker:
             (self.folder / marker).touch()
 
-    def start(self, *flags, marker="slow"):
+    def start(self, *flags, marker="slow", launcher=()):
         self.set_marker(marker)
         # Like a background job in CI, the sweep has no stdin and inherits an ignored SIGINT.
         background = ["sh", "-c", 'trap "" INT; exec "$@"', "sh"]
         self.process = subprocess.Popen(
-            [*background, sys.executable, "study.py", "--address", "local", *flags],
+            [*launcher, *background, sys.executable, "study.py", "--address", "local", *flags],
             cwd=self.folder,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
@@ -129,6 +172,20 @@ class SweepProcess:
 
     def descendants(self):
         return psutil.Process(self.process.pid).children(recursive=True)
+
+    def run_out_of_memory(self, memory, marker, again=False):
+        """Make Ray's memory monitor kill the process that waits at a marker; return its title."""
+        path = self.folder / marker
+        self.wait_until(path.read_text)
+        victim = psutil.Process(int(path.read_text()))
+        title = " ".join(victim.cmdline())
+        path.unlink()
+        if again:
+            path.touch()
+        memory.set_available(0.01)
+        victim.wait(timeout=60)
+        memory.set_available(0.9)
+        return title
 
     def assert_results_equal(self, other):
         for table in ("runs", "rounds", "clients"):
@@ -222,12 +279,23 @@ def test_run_whose_workers_always_die_fails_without_stopping_the_sweep(sweep, un
     failed = runs.loc[0.01]
     assert re.match(r"WorkerLost.*\b6 ", failed["reason"])
     assert f"{failed['run_id']}: failed: {failed['reason']}" in stdout
+    assert re.search(r"Segmentation fault\) at study.py:\d+ in train", failed["reason"])
+    assert "memory" not in stdout and "(raylet)" not in stdout
+    log = (sweep.results / "_logs" / f"{failed['run_id']}.log").read_text()
+    # The first attempt trains in the trial's own process, and the others in workers.
+    assert log.count("calling the solver\n") == log.count("Fatal Python error") == 7
+    assert re.search(r'study.py", line \d+ in train', log) and "Unhandled error" not in log
     sweep.run_inline()
     sweep.assert_results_equal(undisturbed)
 
 
-def test_trial_completes_after_its_process_is_killed_twice(sweep, undisturbed):
-    sweep.start()
+def test_sweep_completes_after_kills_by_signals_and_by_the_memory_monitor(sweep, undisturbed):
+    memory = FakeMemory(sweep.folder / "meminfo")
+    sweep.start(launcher=memory.launcher)
+    sweep.wait_for_more_rounds()
+    (sweep.folder / "training").touch()
+    assert "train" in sweep.run_out_of_memory(memory, "training")
+    (sweep.folder / "receiving").touch()
     for _ in range(2):
         sweep.wait_for_more_rounds(2)
         killed = 0
@@ -238,5 +306,9 @@ def test_trial_completes_after_its_process_is_killed_twice(sweep, undisturbed):
                     killed += 1
         assert killed
     (sweep.folder / "slow").unlink()
-    sweep.finish(0)
+    assert "reset" in sweep.run_out_of_memory(memory, "receiving", again=True)
+    assert "reset" not in sweep.run_out_of_memory(memory, "receiving")  # This process is new.
+    stdout = sweep.finish(0)
+    assert stdout.count("is restarted; its process died with: out of memory") == 1
+    assert "(raylet)" not in stdout
     sweep.assert_results_equal(undisturbed)

@@ -429,3 +429,44 @@ def test_a_lost_trial_withholds_only_its_own_methods_winner(tmp_path, monkeypatc
     assert sweep.runs["method"].tolist() == ["fedavg"]
     sweep.run(results=str(tmp_path))
     assert sweep.runs["status"].tolist() == ["completed"] * 2
+
+
+OUT_OF_MEMORY = "its process died with: out of memory (15.20 of 16.00 GB were in use)"
+
+
+def test_a_run_that_lacks_memory_beside_others_gets_the_machine_once(cluster):
+    grid = cluster("a", num_runs=3)
+    queue = grid.relay.retries
+    killed = {"outcome": Outcome.CRASH, "nodes": ["a"], "blamed": ["a"], "fatal": None}
+    killed["reason"] = OUT_OF_MEMORY
+    assert [queue.start(trial_id).run_id for trial_id in ("greedy", "modest")] == [0, 1]
+    for trial_id in ("greedy", "modest"):
+        assert queue.observe(trial_id, killed) and queue.start("blocked") is None
+        queue.finish(trial_id, None)
+
+    assert queue.start("greedy alone").run_id == 0 and queue.start("blocked") is None
+    assert not queue.observe("greedy alone", killed | {"done": False})
+    queue.finish("greedy alone", None)
+    assert queue.start("modest alone").run_id == 1 and queue.start("blocked") is None
+    grid.end("modest alone", "a", SimpleNamespace(run_id=1), Outcome.RESULT)
+
+    assert queue.start("last").run_id == 2
+    assert not queue.observe("last", killed)  # It has had the machine from the start.
+    assert grid.scores == {0: None, 1: 1.0}
+
+
+@pytest.mark.parametrize(
+    ("node", "cause", "pauses"),
+    [("", OUT_OF_MEMORY, [2, 4, 8, 16, 32]), ("a", OUT_OF_MEMORY, [0] * 5), ("", "lost", [0] * 5)],
+)
+def test_restarts_pause_only_if_memory_is_too_short_to_start(cluster, clock, node, cause, pauses):
+    queue = cluster("a", num_runs=2).relay.retries
+    queue.start("trial")
+    for pause in pauses:
+        assert queue.lose("trial", node, cause)
+        queue.finish("trial", None)
+        died_at = clock.now
+        while (run := queue.start("trial")) is None:
+            clock.sleep(1)
+        assert (run.run_id, clock.now - died_at) == (0, pause)
+    assert not queue.lose("trial", node, cause)

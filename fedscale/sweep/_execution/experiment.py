@@ -25,7 +25,8 @@ from ray import tune
 from ray.tune.search import Searcher
 
 from fedscale.config import RunConfig
-from fedscale.placement import capacity, output
+from fedscale.placement import capacity, output, ray_internals
+from fedscale.placement._deaths import take_last_output
 from fedscale.placement._node_check import node_check
 from fedscale.placement._unattended import NO_TERMINAL
 from fedscale.records import _activity, _logs, files, store
@@ -144,7 +145,7 @@ class _Relay(Searcher):
     def _begin(self, stage: Stage) -> None:
         self.stage = stage
         self.nodes.fits = stage.fits
-        self.retries = Retries(stage.dispatcher, self.nodes)
+        self.retries = Retries(stage.dispatcher, self.nodes, is_local=stage.address == "local")
         self.watchdog = Watchdog(self.nodes, stage.max_silence, stage.context.title)
         num_nodes = capacity.max_node_count(stage.address)
         self._problems = SearchedProblems(stage.context.problems, num_nodes)
@@ -236,16 +237,39 @@ class _Relay(Searcher):
     def handles_death(self, trial: TuneTrial) -> bool:
         """Return whether the trial's run will be repeated, or has been reported as failed."""
         self.nodes.refresh()
-        node_id, hang = self.watchdog.note_death(trial.trial_id)
+        processes, hang = self.watchdog.note_death(trial.trial_id)
+        # The trial's own process comes first. Its workers have ended with it.
+        own_output, *worker_outputs = take_last_output(processes) or [""]
+        self._log(trial, "".join([*worker_outputs, own_output]))
         if hang:
             self._fail(trial, hang.outcome, hang.node_ids, hang.reason, hang.log)
-        elif not self.retries.lose(trial.trial_id, node_id):
-            node_ids = self.retries.crashed_nodes(trial.trial_id)
-            if not node_ids:
-                return False
-            reason = f"its process died in every attempt, most recently with: {_last_error(trial)}"
+            return True
+        cause = _last_error(trial, own_output)
+        node_id = processes[0].node_id if processes else ""
+        if self.retries.lose(trial.trial_id, node_id, cause):
+            self._note_restart(trial, cause)
+            return True
+        node_ids = self.retries.crashed_nodes(trial.trial_id)
+        if node_ids:
+            reason = f"its process died in every attempt, most recently with: {cause}"
             self._fail(trial, Outcome.CRASH, node_ids, reason)
-        return True
+        return bool(node_ids)
+
+    def _note_restart(self, trial: TuneTrial, cause: str) -> None:
+        """Say why a run is restarted: in its log, and once for each kind of cause."""
+        (run,) = trial.config["runs"]
+        line = f"{self.stage.context.title(run)} is restarted; its process died with: {cause}"
+        self._log(trial, f"{line}\n")
+        kind = cause.partition(" (")[0]  # The details differ from one death to the next.
+        self.retries.errors.show(kind, line)
+
+    def _log(self, trial: TuneTrial, text: str) -> None:
+        """Append any text to the log of a trial's run, unless the store fails."""
+        context = self.stage.context
+        (run,) = trial.config["runs"]
+        if text:
+            with suppress(files.StoreError):
+                _logs.append(files.join(context.root, context.sweep), run.run_id, text)
 
     def _fail(
         self,
@@ -258,8 +282,8 @@ class _Relay(Searcher):
         """Store and report the failure of an attempt whose process can no longer do so."""
         context = self.stage.context
         (run,) = trial.config["runs"]
+        self._log(trial, f"{log}{reason}\n")
         with suppress(files.StoreError):  # The attempt may have stored nothing yet.
-            _logs.append(files.join(context.root, context.sweep), run.run_id, f"{log}{reason}\n")
             store.set_status(context.root, context.sweep, run.run_id, "failed", reason)
         result = _result_of_dead_trial(context, run, outcome, node_ids, reason)
         result["rounds_done"] -= trial.last_result.get("reached", 0)
@@ -336,6 +360,7 @@ def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
         stop.graceful(),  # A signal lets Tune shut its trials down instead of raising at once.
         # Tune may queue enough trials to fill the cluster; by default, it queues only one.
         backlog.pending_trials(first.parallel_trials),
+        ray_internals._memory_kills_as_deaths(),
         # Nothing reads Tune's own files, and only this process writes them.
         tempfile.TemporaryDirectory(prefix="fedscale-tune-") as scratch,
     ):

@@ -13,6 +13,7 @@ from fedscale._mappings import without
 from fedscale.config import RunConfig
 from fedscale.engine._diagnosis import crashed_nodes
 from fedscale.engine.worker_group import MAX_WORKER_LOSSES
+from fedscale.machine import _OUT_OF_MEMORY
 from fedscale.sweep._execution import outage
 from fedscale.sweep._execution.dispatcher import Dispatcher
 from fedscale.sweep._execution.known_errors import KnownErrors
@@ -25,6 +26,8 @@ OTHER_NODES_S = 300.0
 """Seconds for which a run that has failed only where none has trained waits for other nodes."""
 URGENT_STORAGE_RETRIES = 2
 """After more storage errors, a run waits behind the new runs, so that it cannot block them."""
+MEMORY_PAUSE_S = 2.0
+"""The pause after memory has not sufficed to start a process. It doubles with each death."""
 
 
 @dataclass
@@ -45,6 +48,9 @@ class _OpenRun:
     last_failure: Mapping[str, Any] | None = None
     """The result of that attempt."""
     has_lost_process: bool = False
+    has_overlapped: bool = False
+    """Whether one of its attempts has run at the same time as another run."""
+    runs_alone: bool = False
     deaths: list[str] = field(default_factory=list)
     """The node of each process that it has lost since it last saved results; "" if unknown."""
     storage_errors: list[str] = field(default_factory=list)
@@ -59,9 +65,13 @@ def blamed(result: Mapping[str, Any]) -> Sequence[str]:
 
 
 class Retries:
-    """Gives each attempt a Tune trial and the nodes to avoid, and decides which ones to repeat."""
+    """Gives each attempt a Tune trial and the nodes to avoid, and decides which ones to repeat.
 
-    def __init__(self, dispatcher: Dispatcher, nodes: Nodes) -> None:
+    `is_local` says that all runs share the memory of one machine.
+    """
+
+    def __init__(self, dispatcher: Dispatcher, nodes: Nodes, is_local: bool = False) -> None:
+        self._is_local = is_local
         self.dispatcher = dispatcher
         self.nodes = nodes
         self.stop_reason = ""
@@ -70,9 +80,12 @@ class Retries:
         self._started: dict[str, _OpenRun] = {}
         self._urgent = deque[_OpenRun]()
         self._deferred = deque[_OpenRun]()
+        self._paused_until = -math.inf
 
     def start(self, trial_id: str) -> RunConfig | None:
         """Assign a repeated or a new run to a Tune trial, like `Dispatcher.start`."""
+        if self._waits_for_memory():
+            return None
         if not self._urgent and (config := self.dispatcher.start(trial_id)) is not None:
             run = _OpenRun(config, trial_id)
         elif queue := self._urgent or self._deferred:
@@ -83,7 +96,17 @@ class Retries:
         else:
             return None
         self._started[trial_id] = run
+        if self._is_local and len(self._started) > 1:
+            for started in self._started.values():
+                started.has_overlapped = True
         return run.config
+
+    def _waits_for_memory(self) -> bool:
+        """Return whether no trial may start, during a pause or because a run needs the machine."""
+        if time.monotonic() < self._paused_until:
+            return True
+        has_lone_run = any(run.runs_alone for run in (*self._started.values(), *self._urgent))
+        return has_lone_run and bool(self._started)
 
     def place(self, trial_id: str) -> list[str]:
         """Choose the nodes that a trial avoids."""
@@ -178,6 +201,11 @@ class Retries:
         self.nodes.note_failure(node_ids, run.config.run_id, result["reason"])
         if run.num_placements >= MAX_PLACEMENTS or self._has_bug(run):
             return False
+        lacks_memory = result["outcome"] is Outcome.CRASH and _OUT_OF_MEMORY in result["reason"]
+        if lacks_memory and run.has_overlapped and not run.runs_alone:
+            # Ray's memory monitor also kills the runs beside the one that fills the memory.
+            run.runs_alone = True
+            return True
         may_succeed = self._has_other_nodes(run) or result["outcome"] is Outcome.SHORTAGE
         return may_succeed or self._wait_for_other_nodes(run)
 
@@ -188,13 +216,18 @@ class Retries:
             self.nodes.exclude(node_id, reason)
         return True
 
-    def lose(self, trial_id: str, node_id: str) -> bool:
+    def lose(self, trial_id: str, node_id: str, cause: str = "") -> bool:
         """Note a process's death on a node ("" if unknown); return whether to retry."""
         run = self._started[trial_id]
         run.has_lost_process = True
         run.last_failure = None
         run.deaths.append(node_id)
         run.will_retry = len(run.deaths) <= MAX_WORKER_LOSSES
+        # The node is unknown if the process died before it trained. Without a pause, a shortage of
+        # a few seconds would then use up the run's attempts.
+        if run.will_retry and self._is_local and not node_id and _OUT_OF_MEMORY in cause:
+            pause = MEMORY_PAUSE_S * 2 ** (len(run.deaths) - 1)
+            self._paused_until = time.monotonic() + pause
         return run.will_retry
 
     def crashed_nodes(self, trial_id: str) -> Sequence[str]:

@@ -16,10 +16,9 @@ from typing import Any, NamedTuple
 import ray
 
 from fedscale.config import RunConfig
-from fedscale.identity.modules import is_users_file
 from fedscale.placement._heartbeat import Beat, Heartbeat, kill_trial, take_progress
 from fedscale.placement._node_check import on_node
-from fedscale.placement._stacks import ActorProcess, StackFrame, read_stacks
+from fedscale.placement._stacks import ActorProcess, StackFrame, describe_location, read_stacks
 from fedscale.sweep._execution.backlog import REFRESH_S
 from fedscale.sweep._execution.nodes import Nodes
 from fedscale.sweep._execution.outcomes import Outcome
@@ -155,12 +154,12 @@ class Watchdog:
                 self._slowest_start = max(self._slowest_start, watched.longest_silence)
             watched.has_result = True
 
-    def note_death(self, trial_id: str) -> tuple[str, Hang | None]:
-        """Return the node on which a trial's process died while it trained, or "", and any hang."""
+    def note_death(self, trial_id: str) -> tuple[list[ActorProcess], Hang | None]:
+        """Return the processes of a trial that died while it trained, or else [], and any hang."""
         watched = self._watched[trial_id]
         beat = watched.heartbeat.read()
         watched.heartbeat.end()
-        return beat.processes[0].node_id if beat else "", watched.hang
+        return beat.processes if beat else [], watched.hang
 
     def remove(self, trial_id: str) -> None:
         """Forget a trial that has ended."""
@@ -226,7 +225,7 @@ class Watchdog:
         busy = _busy(stacks)
         node_ids = list(dict.fromkeys(process.node_id for process in busy))
         wait = _awaited(stacks)
-        place = f"waiting for {wait}" if wait else _location(next(iter(busy.values())))
+        place = f"waiting for {wait}" if wait else describe_location(next(iter(busy.values())))
         text = f"no progress for {watched.silence:.0f} s, {place}"
         was_waiting, watched.is_waiting = watched.is_waiting, bool(wait)
         may_wait = watched.silence < max(MIN_WAIT_S, WAIT_FACTOR * self._limit)
@@ -274,11 +273,3 @@ def _busy(stacks: Stacks) -> Stacks:
 def _awaited(stacks: Stacks) -> str:
     frames = [frame for stack in stacks.values() for frame in stack]
     return next((wait for wait, places in _WAITS.items() if _is_in(frames, places)), "")
-
-
-def _location(frames: list[StackFrame]) -> str:
-    """Name the innermost call, and the user's code that has led to it."""
-    if not frames:
-        return "in a process that does not answer"
-    users_frame = next((frame for frame in frames if is_users_file(frame.file)), frames[0])
-    return f"at {users_frame}" if users_frame == frames[0] else f"at {users_frame} ({frames[0]})"
