@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
@@ -256,6 +257,8 @@ class RayPool(_WatchedPool):
 
     def _explain_loss(self, error: BaseException) -> WorkerLostError:
         """Print the dead workers' last output, and return an error that names the cause."""
+        # The pending calls fail too, and Ray would print each of their errors.
+        os.environ["RAY_IGNORE_UNHANDLED_ERRORS"] = "1"
         answers = [worker.ready.remote() for worker in self.workers]
         _, last_outputs = self._collect(answers)
         print(self._label(last_outputs), end="", file=sys.stderr, flush=True)

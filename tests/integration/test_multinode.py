@@ -22,6 +22,9 @@ import fedscale
 from fedscale.config import ConfigError
 from fedscale.engine import pools
 from fedscale.placement import capacity, local, sessions
+from fedscale.placement._deaths import take_last_output
+from fedscale.placement._stacks import this_process
+from fedscale.placement._unattended import OutputCapture
 from fedscale.placement.capacity import Machine
 from tests.algorithms.examples import Noisy, Picky, network
 from tests.support import tabular
@@ -215,6 +218,29 @@ def test_memory_reservations_limit_the_runs_on_each_node(cluster):
 def test_unplaceable_workers_time_out(cluster, stub):
     with pytest.raises(RuntimeError, match=r"workers \(each 1 CPUs, 0.5 GPUs\) did not start"):
         pools.RayPool(5, 1, 0.5, timeout_s=2).wait()
+
+
+@pytest.mark.slow
+def test_the_last_output_of_a_dead_process_comes_from_its_node(cluster):
+    import ray
+
+    @ray.remote(num_cpus=3)  # The head has too few CPUs.
+    class Mortal:
+        def process(self):
+            return this_process()
+
+        def die(self):
+            with OutputCapture(this_process().output_file).active():
+                print("last words")
+                os._exit(1)
+
+    actor = Mortal.remote()
+    process = ray.get(actor.process.remote())
+    assert process.node_id != ray.get_runtime_context().get_node_id()
+    with pytest.raises(ray.exceptions.RayActorError):
+        ray.get(actor.die.remote())
+    on_lost_node = process._replace(node_id="ab" * 28)
+    assert take_last_output([process, on_lost_node]) == ["last words\n", ""]
 
 
 @pytest.mark.slow
