@@ -37,8 +37,6 @@ _CAPABILITY_ATTRIBUTES = (75, 76)
 _NO_CUDA_DEVICE = (34, 100)
 """The results of `cuInit` with the toolkit's stub library, and without a visible GPU."""
 
-_OUT_OF_MEMORY = "out of memory"
-"""The first words of `describe_out_of_memory`."""
 OUT_OF_MEMORY_ADVICE = (
     "close other programs, start fewer runs at once (cpus_per_worker=2 halves their number), or "
     "lower local.batch_size, data.clients or the model's size"
@@ -144,7 +142,7 @@ def describe_out_of_memory(text: str) -> str:
             detail += f" at {limit / 1e9:.1f} GB"
     else:
         return ""
-    return f"{_OUT_OF_MEMORY} ({detail}); {OUT_OF_MEMORY_ADVICE}"
+    return f"out of memory ({detail}); {OUT_OF_MEMORY_ADVICE}"
 
 
 def _cgroup_folders(controller: str) -> Iterator[Path]:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 
 from fedscale.machine import describe_out_of_memory
+from fedscale.placement import ray_internals
 from fedscale.placement._node_check import on_node
 from fedscale.placement._stacks import ActorProcess, describe_location, parse_stack
 from fedscale.records._logs import truncate
@@ -71,3 +72,13 @@ def describe_death(ray_message: str, output: str = "") -> str:
     if _LOST_CONNECTION in ray_message:
         return "an exit without an error; check whether it was killed, or has called os._exit"
     return ""
+
+
+def blames_memory(reason: str) -> bool:
+    """Return whether a message quotes `describe_death` on a process that lacked memory."""
+    return "out of memory (" in reason
+
+
+def surviving_memory_kills() -> AbstractContextManager[None]:
+    """Return a context in which a kill by Ray's memory monitor ends only one Tune trial."""
+    return ray_internals._memory_kills_as_deaths()

@@ -38,6 +38,7 @@ def test_memory_is_blamed_only_with_evidence(ray_message, words, monkeypatch):
     monkeypatch.setattr(machine, "INITIAL_OOM_KILLS", float("inf"))
     cause = _deaths.describe_death(ray_message, "round 1\n")
     assert words in cause and ("memory" in cause) == (ray_message == RAY_ERROR)
+    assert _deaths.blames_memory(cause) == (ray_message == RAY_ERROR)
 
 
 def test_a_named_capture_keeps_only_what_was_not_taken(tmp_path, capfd):

@@ -7,11 +7,13 @@ import numpy as np
 from fedscale.algorithms._runtime.entries import CLIENT
 from fedscale.algorithms._runtime.values import EMPTY
 from fedscale.config import RunConfig
+from fedscale.config._exits import exit_as_error
 from fedscale.engine import blocks
 from fedscale.engine._algorithms import batched_training
 from fedscale.engine._algorithms.batched_loss import NeedsPlainLoopError
 from fedscale.engine._algorithms.live_gossip import is_plain_gossip
 from fedscale.engine._preflight import set_up_temporary_worker
+from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.problems import Problem
 from fedscale.lazy import with_float32_default
 from fedscale.local._poisson import uses_dp_sgd
@@ -27,6 +29,7 @@ def describe_training_path(run: RunConfig, problem: Problem) -> str:
 
 
 @with_float32_default
+@exit_as_error(ClientFailedError)
 def _obstacle_in_trial(run: RunConfig, problem: Problem) -> str:
     """Build the model on the CPU and try one step on the batched loop; return why that fails."""
     worker = set_up_temporary_worker(run, problem)

@@ -25,8 +25,8 @@ from ray import tune
 from ray.tune.search import Searcher
 
 from fedscale.config import RunConfig
-from fedscale.placement import capacity, output, ray_internals
-from fedscale.placement._deaths import take_last_output
+from fedscale.placement import capacity, output
+from fedscale.placement._deaths import surviving_memory_kills, take_last_output
 from fedscale.placement._node_check import node_check
 from fedscale.placement._unattended import NO_TERMINAL
 from fedscale.records import _activity, _logs, files, store
@@ -360,7 +360,7 @@ def _run_experiment(relay: _Relay, stop: StopHandler) -> None:
         stop.graceful(),  # A signal lets Tune shut its trials down instead of raising at once.
         # Tune may queue enough trials to fill the cluster; by default, it queues only one.
         backlog.pending_trials(first.parallel_trials),
-        ray_internals._memory_kills_as_deaths(),
+        surviving_memory_kills(),
         # Nothing reads Tune's own files, and only this process writes them.
         tempfile.TemporaryDirectory(prefix="fedscale-tune-") as scratch,
     ):

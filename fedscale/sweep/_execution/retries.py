@@ -13,7 +13,7 @@ from fedscale._mappings import without
 from fedscale.config import RunConfig
 from fedscale.engine._diagnosis import crashed_nodes
 from fedscale.engine.worker_group import MAX_WORKER_LOSSES
-from fedscale.machine import _OUT_OF_MEMORY
+from fedscale.placement._deaths import blames_memory
 from fedscale.sweep._execution import outage
 from fedscale.sweep._execution.dispatcher import Dispatcher
 from fedscale.sweep._execution.known_errors import KnownErrors
@@ -201,7 +201,7 @@ class Retries:
         self.nodes.note_failure(node_ids, run.config.run_id, result["reason"])
         if run.num_placements >= MAX_PLACEMENTS or self._has_bug(run):
             return False
-        lacks_memory = result["outcome"] is Outcome.CRASH and _OUT_OF_MEMORY in result["reason"]
+        lacks_memory = result["outcome"] is Outcome.CRASH and blames_memory(result["reason"])
         if lacks_memory and run.has_overlapped and not run.runs_alone:
             # Ray's memory monitor also kills the runs beside the one that fills the memory.
             run.runs_alone = True
@@ -225,7 +225,7 @@ class Retries:
         run.will_retry = len(run.deaths) <= MAX_WORKER_LOSSES
         # The node is unknown if the process died before it trained. Without a pause, a shortage of
         # a few seconds would then use up the run's attempts.
-        if run.will_retry and self._is_local and not node_id and _OUT_OF_MEMORY in cause:
+        if run.will_retry and self._is_local and not node_id and blames_memory(cause):
             pause = MEMORY_PAUSE_S * 2 ** (len(run.deaths) - 1)
             self._paused_until = time.monotonic() + pause
         return run.will_retry
