@@ -350,11 +350,12 @@ class _Session:
         (self.problem,) = problem
         self.dataset = dataset
         self.pool = pool
-        is_actor = isinstance(pool, pools.RayPool)
-        if is_actor:  # It may run on another node.
+        output_file = ""
+        if isinstance(pool, pools.RayPool):  # This is an actor, which may run on another node.
             enter_folder(pool._folder)
+            output_file = this_process().output_file
         self.sink = sink
-        self.capture = OutputCapture(this_process().output_file if is_actor else "")
+        self.capture = OutputCapture(output_file)
         self.taken_warnings: set[str] = set()
 
     def process(self) -> ActorProcess:
