@@ -1,4 +1,4 @@
-"""Hyperparameter importance by Optuna's fANOVA, as text and as a figure.
+"""Hyperparameter importance by functional ANOVA (fANOVA), as text and as a figure.
 
 An importance is the fraction of the metric's variance across trials that a hyperparameter explains.
 Each hyperparameter is weighted as the search samples it, so a logarithmic range gives every decade
@@ -7,24 +7,17 @@ the same weight. Method-specific hyperparameters are assessed on that method's t
 
 from __future__ import annotations
 
-import warnings
+import math
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import optuna
-import pandas as pd
-from optuna.distributions import (
-    BaseDistribution,
-    CategoricalDistribution,
-    FloatDistribution,
-    IntDistribution,
-)
-from optuna.trial import create_trial
+from optuna.distributions import BaseDistribution
 
 from fedscale.report._notes._experiment import counted
-from fedscale.report._search import signal
+from fedscale.report._search import main_effects, signal
 from fedscale.report.differences import ERROR, MIN_SEEDS
 
 if TYPE_CHECKING:
@@ -33,13 +26,10 @@ if TYPE_CHECKING:
 _NO_SIGNAL = "the differences between the trials could be noise"
 MIN_TRIALS = 4
 """Minimum number of completed trials for estimating importances."""
-_MAX_TRIALS_OF_FULL_TREES = 100
-_LIMITED_DEPTH = 7
-"""fANOVA's time is quadratic in the leaves of its trees, so larger searches limit their depth."""
 
 
 def evaluator() -> optuna.importance.FanovaImportanceEvaluator:
-    """Return a seeded fANOVA evaluator. Optuna's default evaluator varies between versions."""
+    """Return Optuna's own fANOVA evaluator, seeded. Its results differ from `importances`."""
     return optuna.importance.FanovaImportanceEvaluator(seed=0)
 
 
@@ -60,6 +50,7 @@ class _Trials(NamedTuple):
 
     @classmethod
     def of(cls, trials: Sequence[optuna.trial.FrozenTrial]) -> _Trials:
+        trials = [trial for trial in trials if math.isfinite(trial.value or 0)]
         settings = tuple(
             tuple((key, trial.distributions[key], value) for key, value in trial.params.items())
             for trial in trials
@@ -70,63 +61,16 @@ class _Trials(NamedTuple):
 @lru_cache(maxsize=64)
 def _fanova(trials: _Trials) -> dict[str, float]:
     """Return the importances once for the summary, the figure and the HTML report."""
-    positions = _positions(trials)
-    unit_ranges: dict[str, BaseDistribution] = dict.fromkeys(positions, FloatDistribution(0, 1))
-    study = optuna.create_study()
-    for index, value in enumerate(trials.values):
-        params = {key: float(column[index]) for key, column in positions.items()}
-        study.add_trial(create_trial(params=params, distributions=unit_ranges, value=value))
-    if len(trials.values) > _MAX_TRIALS_OF_FULL_TREES:
-        fanova = optuna.importance.FanovaImportanceEvaluator(seed=0, max_depth=_LIMITED_DEPTH)
-    else:
-        fanova = evaluator()
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # Optuna warns about constant hyperparameters.
-        return dict(optuna.importance.get_param_importances(study, evaluator=fanova))
-
-
-def _positions(trials: _Trials) -> dict[str, np.ndarray]:
-    """Map each hyperparameter that all trials share to [0, 1], where random draws are uniform.
-
-    fANOVA averages uniformly over the ranges that it is given, even if they are logarithmic.
-    """
-    values_by_range: dict[tuple[str, BaseDistribution], list[Any]] = {}
+    values_by_range: dict[tuple[str, BaseDistribution], list[object]] = {}
     for settings in trials.settings:
         for key, distribution, value in settings:
             values_by_range.setdefault((key, distribution), []).append(value)
-    positions = {}
-    for (key, distribution), values in values_by_range.items():
-        if len(values) < len(trials.values):
-            continue
-        if isinstance(distribution, CategoricalDistribution):
-            choices = [*map(distribution.to_internal_repr, values)]
-            positions[key] = _choice_positions(choices, trials.values)
-        elif isinstance(distribution, FloatDistribution | IntDistribution):
-            positions[key] = _range_positions(values, distribution)
-    return positions
-
-
-def _range_positions(
-    values: Sequence[float], distribution: FloatDistribution | IntDistribution
-) -> np.ndarray:
-    if distribution.single():
-        return np.zeros(len(values))
-    margin = (distribution.step or 0) / 2  # Optuna draws from this wider range, and then rounds.
-    ends = np.array([distribution.low - margin, distribution.high + margin])
-    if distribution.log:
-        return np.interp(np.log(values), np.log(ends), [0, 1])
-    return np.interp(values, ends, [0, 1])
-
-
-def _choice_positions(choices: Sequence[float], scores: Sequence[float | None]) -> np.ndarray:
-    """Give the choices equal parts of [0, 1], in the order of their mean scores.
-
-    A regression tree's best split of the choices is a threshold in this order. With Optuna's
-    one-hot encoding, fANOVA would also average over combinations of several choices at once.
-    """
-    means = pd.Series(np.array(scores, float)).groupby(np.array(choices)).mean()
-    ranks = means.rank(method="first")
-    return (ranks.reindex([*choices]).to_numpy() - 0.5) / len(ranks)
+    shared = {
+        key: main_effects.features(values, distribution)
+        for (key, distribution), values in values_by_range.items()
+        if len(values) == len(trials.values)
+    }
+    return main_effects.shares(shared, np.array(trials.values, float))
 
 
 def draw(study: optuna.Study) -> Figure:

@@ -6,6 +6,7 @@ import pytest
 from optuna.distributions import CategoricalDistribution, FloatDistribution, IntDistribution
 
 from fedscale.report import importance
+from fedscale.sweep.search import optuna_study, startup_trials
 
 EFFECT_OF_CHOICE = dict(zip("abcdefgh", [0, 0, 0, -1, 0, 0, 0, 0.2], strict=True))
 # Each axis has its range, and the term that a value adds to the score.
@@ -18,18 +19,18 @@ AXES = {
 }
 
 
-def planted_search(shares, num_trials=100):
-    """Return a random search in which each axis has the given share of the scores' variance."""
+def planted_search(shares, num_trials=100, guided=False):
+    """Return a search in which each axis has the given share of the variance of random trials."""
     space = {key: AXES[key][0] for key in shares}
-    sampler = optuna.create_study(sampler=optuna.samplers.RandomSampler(seed=0))
-    points = [sampler.ask(space).params for _ in range(num_trials)]
-    scores = np.zeros(num_trials)
-    for key, share in shares.items():
-        terms = np.array([AXES[key][1](point[key]) for point in points], float)
-        scores += np.sqrt(share) * terms / terms.std()
-    study = optuna.create_study()
-    for point, score in zip(points, scores.tolist(), strict=True):
-        study.add_trial(optuna.trial.create_trial(params=point, distributions=space, value=score))
+    study = optuna.create_study(sampler=optuna.samplers.RandomSampler(seed=0))
+    points = [study.ask(space).params for _ in range(3 * num_trials)]
+    deviations = {key: np.std([AXES[key][1](point[key]) for point in points]) for key in shares}
+    if guided:
+        study = optuna_study("max", 0, "", 1, startup_trials(num_trials))
+    for _ in range(num_trials):
+        trial = study.ask(space)
+        terms = {key: AXES[key][1](value) / deviations[key] for key, value in trial.params.items()}
+        study.tell(trial, float(sum(np.sqrt(shares[key]) * terms[key] for key in shares)))
     return study
 
 
@@ -44,6 +45,7 @@ def test_a_logarithmic_range_is_weighted_by_decade():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("guided", [False, True])
 @pytest.mark.parametrize(
     "shares",
     [
@@ -52,8 +54,8 @@ def test_a_logarithmic_range_is_weighted_by_decade():
         {"choice": 0.5, "log": 0.3, "log integer": 0.2},
     ],
 )
-def test_importances_of_100_trials_are_near_the_planted_shares(shares):
-    assert estimated(planted_search(shares)) == pytest.approx(shares, abs=0.15)
+def test_importances_of_100_trials_are_near_the_planted_shares(shares, guided):
+    assert estimated(planted_search(shares, guided=guided)) == pytest.approx(shares, abs=0.15)
 
 
 def test_a_fixed_setting_explains_nothing_and_one_that_some_trials_lack_is_left_out():

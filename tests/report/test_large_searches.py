@@ -5,6 +5,7 @@ import optuna
 import pytest
 
 from fedscale.report import importance, searches
+from fedscale.report._search import main_effects
 
 SPACE = dict.fromkeys("abc", optuna.distributions.FloatDistribution(0, 1))
 
@@ -20,18 +21,18 @@ def search():
 
 
 @pytest.mark.slow
-def test_the_summary_and_the_page_share_one_estimate_with_small_trees(monkeypatch):
-    depths = []
-    original = optuna.importance.FanovaImportanceEvaluator
+def test_the_summary_and_the_page_share_one_estimate(monkeypatch):
+    sizes = []
+    original = main_effects.shares
 
-    def recorded(**options):
-        depths.append(options["max_depth"])
-        return original(**options)
+    def recorded(settings, scores):
+        sizes.append(len(scores))
+        return original(settings, scores)
 
-    monkeypatch.setattr(optuna.importance, "FanovaImportanceEvaluator", recorded)
+    monkeypatch.setattr(main_effects, "shares", recorded)
     _, line = importance.format_importances(search(), "score")
     figures = searches.figures_of(search())
-    assert depths == [7]
+    assert sizes == [150]
     assert "contour" not in {trace.type for figure in figures for trace in figure.data}
     assert len(figures) == 6
     bars = dict(zip(figures[1].data[0].y, figures[1].data[0].x, strict=True))
