@@ -77,6 +77,18 @@ def test_older_folders_tell_by_a_hole_in_the_grid_or_by_a_declared_name(tmp_path
     assert fs.effects(tmp_path / "named")["effect"].tolist() == pytest.approx([0.2])
 
 
+@pytest.mark.filterwarnings("error::UserWarning")
+def test_an_older_folder_of_cases_doubts_its_reference_only_beside_a_gap(tmp_path):
+    grids.write(tmp_path, {EPS: 0.1, LAM: 1}, 0, 0.3, label="default")
+    grids.write(tmp_path, {EPS: 0.1, LAM: 2, "case": "small"}, 0, 0.4)
+    grids.write(tmp_path, {EPS: 0.2, LAM: 1, "case": "large"}, 0, 0.5)
+    assert len(fs.load(tmp_path / "s", "final", {"reference": False})) == 2
+
+    grids.write(tmp_path, {EPS: 0.2, LAM: 2, "case": "large"}, 0, 0.6)
+    with pytest.warns(UserWarning, match="may also be a point of the grid"):
+        fs.load(tmp_path / "s", "final", {"reference": False})
+
+
 def test_a_logged_value_named_reference_is_announced(tmp_path):
     grids.write(tmp_path, {}, 0, 0.3, reference=0.25)
     with pytest.warns(UserWarning, match="from the column reference_metric"):

@@ -5,7 +5,7 @@ Such a run is stored once, with the reference's label.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pandas as pd
@@ -46,6 +46,8 @@ def _candidates(folder: files.Place) -> dict[str, bool]:
     keys = setting_columns(runs)
     found: dict[Any, bool] = {}
     for method, references in runs[~is_swept].groupby("method"):
+        if _has_every_case(runs[is_swept], method, keys):
+            continue
         swept = runs[is_swept & (runs["method"] == method)]
         known = {key: [*swept[key].unique(), *named_values.get(key, [])] for key in keys}
         is_new = pd.DataFrame({key: ~references[key].isin(known[key]) for key in keys})
@@ -56,6 +58,16 @@ def _candidates(folder: files.Place) -> dict[str, bool]:
         is_certain = ~is_new.any(axis=1) & is_plain_grid
         found |= is_certain.set_axis(references["run_id"])[is_possible.to_numpy()].to_dict()
     return found
+
+
+def _has_every_case(swept: pd.DataFrame, method: object, keys: Sequence[str]) -> bool:
+    """Return whether a method's cases leave no gap in the grid that a reference could fill."""
+    if not _has_cases(swept):
+        return False
+    configurations = swept.drop_duplicates(["method", "case", *keys])
+    counts = configurations.groupby(["method", "case"]).size().unstack(fill_value=0)
+    own_counts = counts[counts.index == method].to_numpy()
+    return own_counts.size > 0 and bool(own_counts.min() == counts.to_numpy().max())
 
 
 def as_swept(records: pd.DataFrame, cases: Mapping[str, str]) -> pd.DataFrame:
