@@ -94,13 +94,26 @@ def test_a_table_names_what_is_decided_and_the_seeds_for_the_rest(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("adviser", ["comparison", "effects"])
+def test_a_sweep_advises_one_set_of_seeds(tmp_path, adviser):
+    for epsilon, lam in product((1, 2), (1, 2)):
+        write(tmp_path, {EPS: epsilon, LAM: lam}, 0.8 + epsilon / 50, noise=0.01)
+    if adviser == "effects":  # Every row is then decided.
+        write(tmp_path, {EPS: 9}, 0.1, label="mean")
+    data = html_report.sweep_data(tmp_path / "s", "s")
+    texts = {table: " ".join(data[table]["findings"]) for table in ("comparison", "effects")}
+    assert "Undecided" in texts["effects"]
+    assert [table for table, text in texts.items() if "--seeds" in text] == [adviser]
+
+
+@pytest.mark.slow
 def test_one_seed_asks_for_three_and_the_page_has_the_transports_note(tmp_path):
     prompts = {"merge_transported": 0.5, "prompt_norm": 1.0, "prompts_mean": 4.0, "error": 0.0}
     for epsilon, lam in product((1, 2), (1, 2)):
         settings = {EPS: epsilon, LAM: lam}
         write(tmp_path, settings, lam / 5, seeds=[0], prompt_spread=2.0 - lam, **prompts)
     data = html_report.sweep_data(tmp_path / "s", "s")
-    assert data["effects"]["findings"][-1].endswith("Rerun with --seeds 0-2.")
+    assert "Rerun with --seeds 0-2 " in " ".join(data["comparison"]["findings"])
     note = "Note: optimal transport collapsed the prompts at merge.lam=2."
     assert data["comparison"]["findings"][-1] == note
 

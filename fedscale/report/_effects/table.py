@@ -15,6 +15,7 @@ from fedscale.report._effects.contrasts import Effect
 from fedscale.report._effects.grids import CompleteGrid, value_text
 from fedscale.report._notes import _decisions, _footnotes
 from fedscale.report._results import _intervals
+from fedscale.report._summary import _table_caption
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report._summary._note_columns import NOTE
 from fedscale.report._summary._numbers import score_text
@@ -163,7 +164,9 @@ class SweepEffects:
             "Under 1 point": [entry for entry in found if entry.is_small],
         }
         lines = [f"{verdict}: {_decisions.names(own)}." for verdict, own in groups.items() if own]
-        can_add_seeds = "verdict" not in self.summary.rows
+        # A sweep has one set of seeds, so the advice below its comparison table stands alone.
+        has_advice = _table_caption.advises_seeds(self.summary)
+        can_add_seeds = not has_advice and "verdict" not in self.summary.rows
         return lines + _decisions.undecided(found, can_add_seeds=can_add_seeds, with_until=False)
 
 

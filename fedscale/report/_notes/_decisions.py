@@ -14,6 +14,7 @@ from fedscale.report._table.samples import Sample, paired_differences
 from fedscale.report.sequential import MAX_SEEDS
 
 _MAX_LETTERS = 80
+_MORE_SEEDS = "Rerun with --seeds"
 
 
 class Difference(NamedTuple):
@@ -81,6 +82,12 @@ def undecided(found: Sequence[Difference], *, can_add_seeds: bool, with_until: b
     return sentences
 
 
+def advises_seeds(found: Sequence[Difference]) -> bool:
+    """Return whether `undecided` names a value of `--seeds`, if seeds can be added."""
+    complete = [entry for entry in found if entry.is_open and not entry.lacks_values]
+    return bool(complete) and _remedy(complete, with_until=False).startswith(_MORE_SEEDS)
+
+
 def one_line(sentences: Sequence[str]) -> list[str]:
     return [" ".join(sentences)] if sentences else []
 
@@ -103,14 +110,14 @@ def _remedy(remaining: Sequence[Difference], with_until: bool) -> str:
     needed = [number for entry in remaining if (number := _seeds_needed(entry))]
     if needed:
         until = " or --until decided" if with_until else ""
-        return f"Rerun with --seeds {_seed_list(cells, max(needed))}{until}."
+        return f"{_MORE_SEEDS} {_seed_list(cells, max(needed))}{until}."
     if any(cell.folds for cell in cells):
         return "The differences vary too much between the folds."
     with_interval = [entry for entry in remaining if entry.cell.difference.half_width > 0]
     if not with_interval:
         return "All seeds give the same difference, so there is no interval."
     number = max(map(_seeds_to_halve, with_interval))
-    return f"Rerun with --seeds {_seed_list(cells, number)} to halve the intervals."
+    return f"{_MORE_SEEDS} {_seed_list(cells, number)} to halve the intervals."
 
 
 def _seeds_to_halve(entry: Difference) -> int:

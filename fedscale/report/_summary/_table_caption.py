@@ -82,6 +82,24 @@ def problems(summary: SweepSummary) -> list[str]:
 
 def _decided(summary: SweepSummary) -> list[str]:
     """Name the rows whose difference is decided, and the option that may decide the others."""
+    found = _differences(summary)
+    return [
+        *_decisions.decided(found, _method_title(summary.baseline), ("Better", "Worse")),
+        *_decisions.undecided(found, can_add_seeds=_can_add_seeds(summary), with_until=True),
+    ]
+
+
+def advises_seeds(summary: SweepSummary) -> bool:
+    """Return whether the table's problems name the seeds with which to repeat the sweep."""
+    return _can_add_seeds(summary) and _decisions.advises_seeds(_differences(summary))
+
+
+def _can_add_seeds(summary: SweepSummary) -> bool:
+    # `--until` has added seeds already, and stored baselines have no further ones.
+    return "verdict" not in summary.rows and "stored" not in summary.rows
+
+
+def _differences(summary: SweepSummary) -> list[_decisions.Difference]:
     if not summary.cells or summary.is_search:
         return []
     rows = summary.rows
@@ -98,12 +116,7 @@ def _decided(summary: SweepSummary) -> list[str]:
         point = 0.01 if _ranked_measure(summary, row).percent else 0.0
         name = " ".join(parts)
         found.append(_decisions.Difference(name, cell, summary.comparisons, summary.margin, point))
-    # `--until` has added seeds already, and stored baselines have no further ones.
-    can_add_seeds = "verdict" not in rows and "stored" not in rows
-    return [
-        *_decisions.decided(found, _method_title(summary.baseline), ("Better", "Worse")),
-        *_decisions.undecided(found, can_add_seeds=can_add_seeds, with_until=True),
-    ]
+    return found
 
 
 def _remarks(summary: SweepSummary) -> list[str]:
