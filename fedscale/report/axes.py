@@ -214,7 +214,7 @@ def _set_numeric_scale(axes: Axes, x: list[float]) -> None:
     axis_length = gaps.sum()
     has_tick_per_value = len(x) <= _MAX_TICKS
     is_crowded = has_tick_per_value and len(x) > 2 and gaps.min() < CLOSE * axis_length
-    if is_wide(pd.Series(positive)) or is_crowded:
+    if is_wide(pd.Series(positive, dtype=float)) or is_crowded:
         if min(x) > 0:
             # The axis has the length log(max / min), so this factor extends each end by 4 % of it.
             margin = (max(x) / min(x)) ** 0.04

@@ -53,3 +53,12 @@ def test_the_page_and_the_export_have_the_order_and_the_note_of_the_table(folder
     assert f"{page['lost']['heading']}: {'; '.join(texts)}".lower() == NOTE.lower()
     caption = fs.compare(folder, rows="local.lr")._plot((), "", "").caption()
     assert "Not completed, not drawn: 2 diverged (" in caption and "; 3 failed (" in caption
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("completed", "lost"), [(False, True), (0.0, 1.0)])
+def test_a_figure_is_drawn_if_only_the_value_zero_has_a_result(tmp_path, completed, lost):
+    grids.write(tmp_path, {"merge.x": completed}, 0, 0.5)
+    grids.write(tmp_path, {"merge.x": lost}, 0, 0.5, status="failed")
+    title, _ = legend_of(figures.sweep_curve(fs.load(tmp_path / "s"), "merge.x"))
+    assert "1 failed" in title
