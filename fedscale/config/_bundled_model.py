@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from fedscale.config.presets import scales
 from fedscale.config.run import RunConfig
+from fedscale.methods import METHODS
 from fedscale.models.base import Nano, Skills
 
 
@@ -13,7 +15,13 @@ def bundled_model_note(run: RunConfig) -> str:
     has_custom_data = bool(run.data.sha256)
     if not (has_bundled_weights and has_custom_data):
         return ""
+    remedy = "set backbone.name=hf:facebook/dinov2-small"
+    if run.scale == "offline" and run.method in METHODS and "pretrained" in scales(run.method):
+        remedy = (
+            "use --scale pretrained, which sets backbone.name=hf:facebook/dinov2-small and "
+            "hyperparameters for it"
+        )
     return (
         f"{backbone.as_setting}: your images go through a toy transformer that was pretrained on "
-        "synthetic images; for a real pretrained ViT, set backbone.name=hf:facebook/dinov2-small"
+        f"synthetic images; for a real pretrained ViT, {remedy}"
     )

@@ -31,6 +31,10 @@ def test_only_a_bundled_model_on_custom_data_gets_a_note(images, method, setting
     assert bool(bundled_model_note(fs.preset(method, **images | settings))) == has_note
 
 
+def test_the_note_advises_the_scale_of_the_guide(images):
+    assert "use --scale pretrained" in bundled_model_note(fs.preset("fedopal", **images))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["run", "run --dry-run", "sweep --seeds 0-1", "sweep --seeds 0 --dry-run"]
