@@ -19,7 +19,7 @@ from fedscale.placement import output
 from fedscale.placement._deaths import describe_death, take_last_output
 from fedscale.placement._gpus import UnusableGpuError, require_device
 from fedscale.placement._node_check import enter_folder, working_folder
-from fedscale.placement._stacks import ActorProcess, this_process
+from fedscale.placement._stacks import ActorProcess, output_file, this_process
 from fedscale.placement._unattended import OutputCapture
 
 if TYPE_CHECKING:
@@ -140,7 +140,7 @@ class ClientWorkerActor:
         output.ignore_write_errors()
         worker_class = import_worker()
         self.worker = worker_class(threads, device)
-        self.capture = OutputCapture(this_process().output_file)
+        self.capture = OutputCapture(output_file())
 
     def ready(self) -> ActorProcess:
         """Return the actor's process once it has started, or raise UnusableGpuError."""

@@ -9,6 +9,7 @@ import faulthandler
 import os
 import re
 import signal
+import sys
 import time
 from contextlib import suppress
 from functools import cache
@@ -58,6 +59,13 @@ def this_process() -> ActorProcess:
         faulthandler.register(SIGNAL, descriptor, all_threads=False)
     node_id = ray.get_runtime_context().get_node_id()
     return ActorProcess(node_id, os.getpid(), str(path), str(output_path))
+
+
+def output_file() -> str:
+    """Return the file from which others take this actor's output if it dies; "" without Ray."""
+    ray = sys.modules.get("ray")
+    # `this_process` would start Ray.
+    return this_process().output_file if ray is not None and ray.is_initialized() else ""
 
 
 def read_stacks(processes: list[ActorProcess]) -> dict[ActorProcess, list[StackFrame]]:

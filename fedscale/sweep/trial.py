@@ -36,7 +36,7 @@ from fedscale.placement import capacity, output
 from fedscale.placement._gpus import UnusableGpuError
 from fedscale.placement._heartbeat import Heartbeat
 from fedscale.placement._node_check import NodeCheck
-from fedscale.placement._stacks import this_process
+from fedscale.placement._stacks import output_file
 from fedscale.placement._unattended import OutputCapture
 from fedscale.records import _logs, files
 from fedscale.sweep._execution import outage
@@ -125,13 +125,6 @@ def _node_ids(with_workers: bool) -> list[str]:
     return list(dict.fromkeys(filter(None, node_ids)))
 
 
-def _output_file() -> str:
-    """Return the file from which the driver takes this actor's output if it dies."""
-    import ray
-
-    return this_process().output_file if ray.is_initialized() else ""
-
-
 class Trial(tune.Trainable):
     """A Ray Tune trainable that runs one configuration with each of its seeds in turn."""
 
@@ -161,8 +154,7 @@ class Trial(tune.Trainable):
         """The layout of the workers in `pool`, which decides whether a run can reuse them."""
         self.failed = False
         """Whether a run has failed on the current workers."""
-        # This collects what the process prints, for the run's log.
-        self.capture = OutputCapture(_output_file())
+        self.capture = OutputCapture(output_file())  # what this process prints, for the run's log
         self._begin_trial(config)
 
     def reset(self, *args: Any, **kwargs: Any) -> Any:

@@ -2,11 +2,12 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from fedscale import machine
-from fedscale.placement import _deaths
+from fedscale.placement import _deaths, _stacks
 from fedscale.placement._unattended import OutputCapture
 from tests.placement.test_machine import RAY_ERROR
 
@@ -51,3 +52,8 @@ def test_a_named_capture_keeps_only_what_was_not_taken(tmp_path, capfd):
         print("second")
     assert _deaths._take_file(path) == "second\n" and _deaths._take_file(path) == ""
     capture.take()
+
+
+def test_asking_for_the_output_file_does_not_start_ray(monkeypatch):
+    monkeypatch.setitem(sys.modules, "ray", SimpleNamespace(is_initialized=lambda: False))
+    assert _stacks.output_file() == ""
