@@ -110,9 +110,8 @@ def printed_order(sweep):
 
 
 def in_both_roles(sweep):
-    """Return the rows of a view along a swept key, which repeats a reference in the grid."""
-    has_second_role = sweep.design.has_swept_reference and bool(sweep.design.keys)
-    return sweep.expected.rows + [sweep.expected.reference] * has_second_role
+    """Return the rows of a view of the whole grid, which repeats a reference in the grid."""
+    return sweep.expected.rows + [sweep.expected.reference] * sweep.design.has_swept_reference
 
 
 def test_the_terminal_has_the_expected_cells(sweep):
@@ -201,9 +200,7 @@ def test_the_figure_draws_each_row_where_it_ran(sweep):
         assert point.spread == exactly(row.std if row.seeds > 1 else 0), row
         if x_key:
             assert is_shown_as(row.settings[x_key], point.x), (row, point)
-    assert {*drawn} == {row for row in expected.rows if row.seeds}
-    if x_key:
-        assert Counter(drawn) == Counter(row for row in in_both_roles(sweep) if row.seeds)
+    assert Counter(drawn) == Counter(row for row in in_both_roles(sweep) if row.seeds)
     assert_notes_lost_runs(figure, in_both_roles(sweep))
 
 
@@ -378,6 +375,6 @@ def test_the_export_has_the_tables_cells_intervals_and_caveats(sweep):
         if text.startswith("**"):
             bold.add(row)
 
-    assert Counter(shown) == Counter(in_both_roles(sweep))
+    assert Counter(shown) == Counter(in_both_roles(sweep) if design.keys else expected.rows)
     assert not any(row.lost for row in bold)
     assert_qualifies_tuning(sweep, comparison.to_markdown(), difference)
