@@ -4,11 +4,7 @@ Command: python benchmarks/large_search.py [--trials 100] [--results FOLDER] [--
 
 A search has five settings and three seeds, and its scores are made up. The time covers the summary
 with its importances, the tables, the figures and the HTML report. `--planted N` also compares the
-importances of N searches with their true values, and with fANOVA's trees at their full depth, which
-takes minutes for each. Exits with 1 if a target is missed.
-
-In two searches of 400 trials (`--trials 40 --planted 2`), the limit on the trees' depth changed no
-importance by more than 0.01.
+importances of N searches with their true values. Exits with 1 if a target is missed.
 """
 
 from __future__ import annotations
@@ -85,11 +81,9 @@ def compare_planted(trials: int, seed: int) -> None:
         value = float(scores(point, rng).mean())
         study.add_trial(optuna.trial.create_trial(params=params, distributions=SPACE, value=value))
     _, _, reported = next(importance.importances(study))
-    full_depth = optuna.importance.get_param_importances(study, evaluator=importance.evaluator())
-    for name, fractions in (("reported", reported), ("full depth", full_depth)):
-        values = np.array([fractions[key] for key in KEYS])
-        error = np.abs(values - VARIANCES / VARIANCES.sum()).max()
-        print(f"seed {seed}, {name}: {values.round(3)}, largest error {error:.3f}", flush=True)
+    values = np.array([reported[key] for key in KEYS])
+    error = np.abs(values - VARIANCES / VARIANCES.sum()).max()
+    print(f"seed {seed}: {values.round(3)}, largest error {error:.3f}", flush=True)
 
 
 @click.command(help=__doc__)
