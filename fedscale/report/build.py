@@ -43,7 +43,6 @@ from fedscale.report.canvas import save
 from fedscale.report.escaping import csv_text
 from fedscale.report.figures import rounds_curve, sweep_curve
 from fedscale.report.layout import _from_rich
-from fedscale.report.tables import varying_keys
 from fedscale.report.titles import describe
 
 if TYPE_CHECKING:
@@ -107,7 +106,7 @@ def _report_scale(
     rounds, runs = tuning.load_for_report(results, sweep)
     requested_keys = [key] if isinstance(key, str) else list(key)
     known_keys = [name for name in requested_keys if name in runs.columns]
-    keys = _folds.without_fold(known_keys or varying_keys(runs), runs)
+    keys = _folds.without_fold(known_keys or _roles.swept_keys(folder, runs), runs)
 
     # The printed rows are ranked by score, but the values of `ordered_key` keep the given `order`.
     ordered_key = keys[0] if keys and len(order) else ""

@@ -35,7 +35,7 @@ from fedscale.report._html._topologies import MAX_NODES as MAX_NODES  # a releas
 from fedscale.report._html._values import json_value
 from fedscale.report._notes import _privacy, _subsets, _transport
 from fedscale.report._notes._evidence import Evidence
-from fedscale.report._results import _finals, _folds, _order
+from fedscale.report._results import _finals, _folds, _order, _roles
 from fedscale.report._scales import load
 from fedscale.report._search.study import has_several_settings, searched_in
 from fedscale.report._summary import _worst_case
@@ -47,7 +47,7 @@ from fedscale.report._table.typesetting import for_page
 from fedscale.report.answers import answers_html
 from fedscale.report.build import _shortened
 from fedscale.report.simulated_time import _annotated_table, has_clock
-from fedscale.report.tables import extra_metrics, format_statuses, varying_keys
+from fedscale.report.tables import extra_metrics, format_statuses
 from fedscale.report.titles import describe
 
 TEMPLATE = Path(__file__).with_name("page.html")
@@ -104,7 +104,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     # `as_grid` therefore resets the tuned settings' columns to their untuned values.
     grid_rounds = tuning.as_grid(place, tables.rounds)
     grid_runs = tuning.as_grid(place, tables.runs)
-    keys = _folds.without_fold(varying_keys(grid_runs), grid_runs)
+    keys = _folds.without_fold(_roles.swept_keys(place, grid_runs), grid_runs)
     declared_order = _order.read(place)
     order = declared_order.get(keys[0], ()) if keys else ()
     _steps.announce("computing the table", len(tables.runs))
@@ -124,11 +124,11 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     notes = _transport.notes(tables.rounds[tables.rounds["status"] == "completed"])
     return {
         "name": _scales.titled(name),
-        # A tuned sweep and the folder of its trials show the same searches.
-        "tuned": name.removesuffix(_trials.VALIDATION),
         "effects": for_page(effects.table("Effects of the settings")) if effects else None,
         "effect_charts": effects_data(effects) if effects else None,
         "scattered": _is_scattered(place, tables.runs, summary),
+        # A tuned sweep and the folder of its trials show the same searches.
+        "tuned": name.removesuffix(_trials.VALIDATION),
         "score": score.mean,  # the main metric's column, such as "accuracy_mean"
         "comparison": _comparison_table(summary, name, notes),
         "worst_case": _worst_case_table(evidence),

@@ -7,7 +7,7 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale.report import figures, html_report
+from fedscale.report import build, figures, html_report
 from fedscale.report._results import _swept_references
 from fedscale.report._table import typesetting
 from tests.support import grids
@@ -76,6 +76,16 @@ def test_rows_of_cases_show_a_swept_reference_under_its_case(tmp_path):
     write(tmp_path, "fedavg", {"local.epochs": 2, "case": "long"})
     declare(tmp_path, "short")
     assert exported(tmp_path, rows="case")["case"].tolist() == ["long", "short"]
+
+
+@pytest.mark.slow
+def test_a_grid_of_two_values_keeps_its_key_if_one_is_the_reference(tmp_path):
+    write(tmp_path, "fedavg", {"local.epochs": 1}, label="plain")
+    write(tmp_path, "fedavg", {"local.epochs": 2}, shift=0.1)
+    declare(tmp_path)
+    assert str(tmp_path / "figures/s.png") in build.report(tmp_path, "s", over_rounds=False)
+    assert pd.read_csv(tmp_path / "figures/s.csv")["local.epochs"][0] == 2
+    assert html_report.sweep_data(tmp_path / "s", "s")["keys"] == ["local.epochs"]
 
 
 def drawn_reference(root, key):

@@ -12,7 +12,7 @@ import pandas as pd
 
 from fedscale.records import _current, _trials, files
 from fedscale.report._results import _order, _swept_references
-from fedscale.report._results._varying import _has_cases, setting_columns
+from fedscale.report._results._varying import _has_cases, setting_columns, varying_keys
 
 
 def swept_references(folder: files.Place, records: pd.DataFrame) -> Mapping[str, str]:
@@ -79,6 +79,12 @@ def as_swept(records: pd.DataFrame, cases: Mapping[str, str]) -> pd.DataFrame:
     if any(cases.values()):
         records["case"] = case.fillna(records.get("case", ""))
     return records
+
+
+def swept_keys(folder: files.Place, runs: pd.DataFrame) -> list[str]:
+    """Return the settings that vary, also if a reference is one of a grid's only two values."""
+    _, with_grid_points = in_both_roles(folder, runs, runs)
+    return [key for key in varying_keys(with_grid_points) if key in runs]
 
 
 def in_both_roles(
