@@ -821,6 +821,7 @@ RENAMED_NAMES: dict[str, str] = {
     "regimes.ssdfl.formation:numbers": "regimes.ssdfl.formation:bound_constants",
     "report._export.arrangement:capitalize": "report._export._titles:capitalize",
     "report._export.cells:Sample": "report._table.samples:Sample",
+    "report._export.sweeps:Run": "report._export._run:Run",
     "report._export.values:Value": "report._export.values:Quantity",
     "report.axes:count_along": "report.axes:set_integer_axis",
     "report.axes:places": "report.axes:x_positions",
