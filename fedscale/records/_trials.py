@@ -124,24 +124,25 @@ def without_trial_folders(root: files.Place, names: Sequence[str]) -> list[str]:
 
 def has_searches(folder: files.Place) -> bool:
     """Return whether a sweep's folder has journals of `--tune`."""
-    return bool(_tuning_places(folder))
+    return bool(tuning_places(folder))
 
 
 def commit_journals(folder: files.Place) -> None:
     """Protect the logs of a sweep's searches from being overwritten by another copy's logs."""
-    for place in [folder, *_tuning_places(folder)]:
+    for place in [folder, *tuning_places(folder)]:
         _revisions.commit(place, journal.NAME)
         _revisions.commit(place, RACE_LOG)
 
 
-def _tuning_places(folder: files.Place) -> list[str]:
+def tuning_places(folder: files.Place) -> list[str]:
+    """Return the folders with the journals of `--tune`."""
     tuning_folder = files.join(folder, "_searches")
     return [files.join(tuning_folder, name) for name in files._subfolders(tuning_folder)]
 
 
 def _searches(folder: files.Place) -> Iterator[_Settings]:
     """Yield the sweep's own searches, and those of `--tune`, which have a subfolder each."""
-    for place in [folder, *_tuning_places(folder)]:
+    for place in [folder, *tuning_places(folder)]:
         with suppress(journal.SearchJournalError, ValueError):  # The results stay readable.
             for search in journal.read(place):
                 race = json.loads(_revisions.read(place, RACE_LOG) or "{}")

@@ -20,9 +20,7 @@ def titled_studies(results: files.Place, sweep: str) -> Iterator[tuple[str, optu
     Before any search has ended, these are the searches that have begun.
     """
     folder = files.join(results, sweep + _trials.VALIDATION)
-    searches = [
-        search for place in _trials._tuning_places(folder) for search in journal.read(place)
-    ]
+    searches = [search for place in _trials.tuning_places(folder) for search in journal.read(place)]
     if not searches:
         return
     studies = of_searches(folder, searches)
