@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any
 
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.algorithms._runtime.declarations import PROTOCOLS, protocol
 from fedscale.data.base import Dirichlet, Extreme, LabelsPerClient

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Protocol
 import numpy as np
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
-from fedscale._annotations import own_annotations
+from fedscale._introspection.signatures import own_annotations
 from fedscale.compat._member_names import lookup_name
 from fedscale.compat.members import legacy_members
 from fedscale.payload import ClientStats, Payload

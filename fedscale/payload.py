@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedscale._mappings import select_prefix
+from fedscale._containers.mappings import select_prefix
 from fedscale.lazy import torch
 
 SENT = "sent."

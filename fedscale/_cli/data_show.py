@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from fedscale._mappings import select_prefix
+from fedscale._containers.mappings import select_prefix
 from fedscale.config import ConfigError, parse_overrides
 from fedscale.config.settings import apply_overrides
 from fedscale.config.slots import requested_task

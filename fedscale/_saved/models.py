@@ -29,12 +29,12 @@ import torch
 from safetensors.numpy import save
 from torch import Tensor, nn
 
+from fedscale._containers.slicing import batch_slices
 from fedscale._saved._final_models import can_read_alone, model_reader
 from fedscale._saved._model_file import inference_config, read_model_file
 from fedscale._saved._rebuilding import LoadedClient, client_number, rebuild_client
 from fedscale._saved._stand_in import worker_without_data
 from fedscale._saved.runs import is_sweep_folder, load_selected_run
-from fedscale._slicing import batch_slices
 from fedscale.config import ConfigError, RunConfig
 from fedscale.config._subsets import message_writer
 from fedscale.data.custom.preprocessing import Preprocessor

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.algorithms._runtime.declarations import exchanges, referenced_names
 from fedscale.algorithms._runtime.loss_hook import has_custom_loss
 from fedscale.config._kept_classifier import copies_kept_classifier

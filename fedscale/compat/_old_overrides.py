@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.compat import settings
 
 if TYPE_CHECKING:

@@ -21,8 +21,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedscale._annotations import own_annotations
-from fedscale._bytecode import referenced_names
+from fedscale._introspection.bytecode import referenced_names
+from fedscale._introspection.signatures import own_annotations
 from fedscale.config.run import RunConfig
 from fedscale.identity import modules
 from fedscale.identity._sources import loaded_from

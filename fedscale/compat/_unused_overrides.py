@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.compat import settings
 from fedscale.compat.decorators import warn_once
 from fedscale.part import ConfigError

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.compat import clusters, settings
 from fedscale.compat._old_overrides import is_legacy_key, renaming_notes, translate_overrides
 from fedscale.compat._unused_overrides import MakeRun, build_leniently

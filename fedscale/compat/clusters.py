@@ -24,7 +24,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.part import ConfigError, Part
 
 _REMOVED_SETTINGS = ("rule", "accept")

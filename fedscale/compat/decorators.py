@@ -14,7 +14,7 @@ from operator import attrgetter
 from types import FrameType
 from typing import Any, TypeVar
 
-from fedscale._builtin import PACKAGE
+from fedscale._introspection.classes import PACKAGE
 
 _LIBRARY_PACKAGES = (PACKAGE, "analysis", "pandas", "importlib", "pydantic")
 """Packages whose stack frames are skipped so that a warning points at the user's line."""

@@ -19,10 +19,10 @@ import sys
 from itertools import pairwise
 from typing import Any
 
-from fedscale._annotations import own_annotations
-from fedscale._builtin import is_builtin_class
-from fedscale._bytecode import code_objects
-from fedscale._instructions import disassemble, unknown_instruction
+from fedscale._introspection.bytecode import code_objects
+from fedscale._introspection.classes import is_builtin_class
+from fedscale._introspection.instructions import disassemble, unknown_instruction
+from fedscale._introspection.signatures import own_annotations
 from fedscale.compat._member_names import (
     UNRESERVED,
     RenamedMember,

@@ -28,7 +28,7 @@ from contextlib import suppress
 from itertools import combinations, product
 from typing import Any, NamedTuple
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.compat._source_hash import source_hash
 from fedscale.compat.suspect_runs import reuse_warnings
 from fedscale.config.run import RunConfig, run_id_of

@@ -22,7 +22,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.compat import clusters, settings
 from fedscale.compat._old_columns import translate_columns
 from fedscale.compat.calls import upgrade_configuration

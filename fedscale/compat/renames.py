@@ -5,6 +5,13 @@ custom components unchanged; see `locations`.
 """
 
 RENAMED_MODULES = {
+    "_annotations": "_introspection.signatures",
+    "_builtin": "_introspection.classes",
+    "_bytecode": "_introspection.bytecode",
+    "_context": "_containers.context",
+    "_instructions": "_introspection.instructions",
+    "_mappings": "_containers.mappings",
+    "_slicing": "_containers.slicing",
     "algorithms._activity": "algorithms._runtime.activity",
     "algorithms._addressing": "algorithms._runtime.addressing",
     "algorithms._advice": "algorithms._runtime.advice",

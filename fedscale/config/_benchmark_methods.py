@@ -6,7 +6,7 @@ import difflib
 import re
 import warnings
 
-from fedscale._builtin import is_builtin_class, subclasses
+from fedscale._introspection.classes import is_builtin_class, subclasses
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.benchmarks._base import Benchmark
 from fedscale.methods import METHODS

@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Mapping
 from typing import Any
 
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.algorithms._runtime.declarations import referenced_names
 from fedscale.data.base import Data

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.config.slots import BASES, _is_plain_object
 from fedscale.data import _flower
 from fedscale.part import Part

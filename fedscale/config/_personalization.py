@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.part import Part, has_custom_hook
 
 

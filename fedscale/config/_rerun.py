@@ -15,7 +15,7 @@ from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.config import _benchmarks, loading
 from fedscale.config._custom_methods import preset_source
 from fedscale.config.presets import preset, scales

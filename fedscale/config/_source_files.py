@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Mapping
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.identity._snapshot import Snapshot
 from fedscale.records import _commands, _invocation, files
 from fedscale.records._commands import Source

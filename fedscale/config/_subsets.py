@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, NamedTuple
 
-from fedscale._context import set_temporarily
+from fedscale._containers.context import set_temporarily
 from fedscale.data._sizes import ADJUSTED_SIZE, size_warnings
 from fedscale.data.base import Data
 from fedscale.data.catalogue import CATALOGUE, Dataset, Domain

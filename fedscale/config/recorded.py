@@ -16,7 +16,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.compat.decorators import backward_compatible
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError, choices, format_validation_error, make_component

@@ -24,7 +24,7 @@ import numpy as np
 from pydantic import ConfigDict, Field, SkipValidation, ValidationError, model_validator
 
 from fedscale import seeds
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.algorithms._runtime import features
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.benchmarks._base import NAME as SCALE_NAME

@@ -22,7 +22,7 @@ from typing import Any, Literal, get_args, get_origin
 from pydantic import ValidationError
 
 from fedscale import methods
-from fedscale._builtin import is_builtin_class, subclasses
+from fedscale._introspection.classes import is_builtin_class, subclasses
 from fedscale.config import loading
 from fedscale.config._bounds import within_bounds
 from fedscale.config._similarity import key_similarity

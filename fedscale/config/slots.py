@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.config import loading
 from fedscale.config._early_stopping import EarlyStopping

@@ -12,7 +12,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.data.catalogue import Split
 
 _CHUNK_BYTES = 1 << 19

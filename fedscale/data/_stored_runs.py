@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
-from fedscale._context import set_temporarily
+from fedscale._containers.context import set_temporarily
 
 is_restoring = ContextVar("is_restoring", default=False)
 

@@ -22,8 +22,8 @@ import numpy as np
 from pydantic import BeforeValidator, Field, model_validator
 
 from fedscale import seeds
-from fedscale._annotations import own_annotations
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
+from fedscale._introspection.signatures import own_annotations
 from fedscale.data import (
     _groups,
     _sample_checks,

@@ -6,7 +6,7 @@ That dict holds copies of the stored arrays, so such edits have to be found and 
 
 from __future__ import annotations
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.engine import blocks
 from fedscale.engine.errors import DenseLayoutError
 from fedscale.local.clients import MOMENTS, Clients

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.data.custom.mapped import MappedArray
 from fedscale.models.problem import Problem
 

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.engine.context import RunContext
 from fedscale.metrics._by_site import SiteOutputs
 from fedscale.metrics._isolation import copied_variables

@@ -18,7 +18,7 @@ from collections.abc import Callable
 import numpy as np
 import torch
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.engine import blocks, hooks
 from fedscale.engine._exchange import (
     Exchange,

@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.engine import blocks, scheduling
 from fedscale.engine.context import RunContext
 from fedscale.engine.errors import ComponentError, DenseLayoutError

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 
 from fedscale import metrics
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.algorithms._runtime.effort import Effort
 from fedscale.engine.traffic import Traffic
 from fedscale.graphs import mixing

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
-from fedscale._context import set_temporarily
+from fedscale._containers.context import set_temporarily
 
 run_warnings: ContextVar[set[str] | None] = ContextVar("run_warnings", default=None)
 """The warnings of the run whose head is being solved, or None outside a run."""

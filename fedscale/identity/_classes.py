@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any
 
-from fedscale._annotations import own_annotations
+from fedscale._introspection.signatures import own_annotations
 from fedscale.compat.members import CustomField
 
 _UNHASHED = {

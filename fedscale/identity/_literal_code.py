@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from types import BuiltinFunctionType, FunctionType, ModuleType
 
-from fedscale._bytecode import referenced_names
+from fedscale._introspection.bytecode import referenced_names
 from fedscale.identity._classes import hashed_members
 from fedscale.identity.fingerprint import _walked
 from fedscale.identity.values import Name

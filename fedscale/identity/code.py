@@ -22,8 +22,8 @@ from itertools import pairwise, takewhile
 from types import CodeType
 from typing import Any, NamedTuple
 
-from fedscale._bytecode import referenced_names
-from fedscale._instructions import disassemble, unknown_instruction
+from fedscale._introspection.bytecode import referenced_names
+from fedscale._introspection.instructions import disassemble, unknown_instruction
 
 NO_OPS = {"CACHE", "EXTENDED_ARG", "NOP", "NOT_TAKEN", "PRECALL", "PUSH_NULL", "RESUME"}
 """Instructions without an effect. Whether they appear can depend on line breaks."""

@@ -25,8 +25,8 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
-from fedscale._builtin import PACKAGE
-from fedscale._bytecode import referenced_names
+from fedscale._introspection.bytecode import referenced_names
+from fedscale._introspection.classes import PACKAGE
 from fedscale.identity._files import hash_file
 from fedscale.identity.code import IMPORTS
 

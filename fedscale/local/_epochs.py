@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale._bytecode import reachable_functions, referenced_names
+from fedscale._introspection.bytecode import reachable_functions, referenced_names
 from fedscale.part import declaring_class
 
 _TINY_BATCH = 4

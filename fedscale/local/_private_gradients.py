@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 
 from fedscale import seeds
-from fedscale._mappings import without
-from fedscale._slicing import batch_slices
+from fedscale._containers.mappings import without
+from fedscale._containers.slicing import batch_slices
 from fedscale.local._poisson import PoissonSchedule
 from fedscale.models._client_axis import count_clients
 from fedscale.models._fused_sgd import clipping_factors

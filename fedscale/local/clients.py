@@ -18,7 +18,7 @@ from torch import Tensor
 
 from fedscale import part as protocols
 from fedscale import seeds
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.compat._member_names import with_earlier_names
 from fedscale.data.partitioning import Partition
 from fedscale.local import cohort, personal

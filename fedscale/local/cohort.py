@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from fedscale import seeds
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.compat._member_names import with_earlier_names
 from fedscale.local._batch_loading import CohortData, plan_batches
 from fedscale.local._batched import BatchedTraining, select_clients

@@ -18,8 +18,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale import _annotations, machine
-from fedscale._slicing import batch_slices
+from fedscale import machine
+from fedscale._containers.slicing import batch_slices
+from fedscale._introspection import signatures
 from fedscale.data.catalogue import Split
 from fedscale.models._client_axis import count_clients
 from fedscale.models._own_losses import OwnLosses
@@ -209,7 +210,7 @@ def evaluate(
 
     Inputs that are too large to cache are preprocessed and evaluated one batch at a time.
     """
-    if _own_losses and "_own_losses" not in _annotations.signature(learner.evaluate).parameters:
+    if _own_losses and "_own_losses" not in signatures.signature(learner.evaluate).parameters:
         _own_losses = None  # A custom learner reports only its mean loss.
     # `keep`, if given, is a (clients, samples, outputs) tensor that receives the logits.
     if isinstance(inputs, Tensor):

@@ -17,7 +17,7 @@ from typing import Annotated, ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.lazy import torch
 from fedscale.merge.base import Merge
 from fedscale.part import Clients, Count, Near, Positive, RunSettings

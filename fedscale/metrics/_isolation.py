@@ -15,8 +15,8 @@ from functools import partial
 from types import FunctionType, ModuleType
 from typing import NamedTuple
 
-from fedscale import _bytecode
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection import bytecode
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.models.factories import CallableComponent
 from fedscale.part import Part
 
@@ -81,16 +81,16 @@ def _variables(part: Part) -> Iterator[_Variable]:
     members += part.source if isinstance(part, CallableComponent) else ()
     functions = [
         function
-        for function in _bytecode.reachable_functions(members, classes)
+        for function in bytecode.reachable_functions(members, classes)
         if not function.__globals__.get("__name__", "").startswith(_STATELESS_PACKAGES)
     ]
 
     owners: list[object] = [vars(part), part.__pydantic_private__, *classes]
     names: set[str] = set()
     for function in functions:
-        names.update(_bytecode.referenced_names(function.__code__))
+        names.update(bytecode.referenced_names(function.__code__))
         owners += [function.__globals__, vars(function)]
-        for _, value in _bytecode.outside_variables(function):
+        for _, value in bytecode.outside_variables(function):
             if isinstance(value, ModuleType | type) and not _is_installed(value):
                 owners.append(value if isinstance(value, type) else vars(value))
         yield from (_Variable(cell, "cell_contents") for cell in function.__closure__ or ())

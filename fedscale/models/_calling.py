@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from fedscale import _annotations
+from fedscale._introspection import signatures
 from fedscale.models.full.errors import UnsupportedModelError
 
 PREDICTION_NAMES = ("logits", "out")
@@ -33,7 +33,7 @@ class _Signature(NamedTuple):
 
 @lru_cache(maxsize=256)
 def _signature(forward: Any) -> _Signature:
-    parameters = list(_annotations.signature(forward).parameters.values())[1:]
+    parameters = list(signatures.signature(forward).parameters.values())[1:]
     variadic_kinds = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
     named = [parameter for parameter in parameters if parameter.kind not in variadic_kinds]
     return _Signature(

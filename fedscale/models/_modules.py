@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.models._calling import call_model
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.payload import BUFFERS, PROMPT_COUNTS

@@ -24,7 +24,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.models import passes
 from fedscale.models._client_axis import count_clients, stack_outputs, zero_gradients
 from fedscale.models._client_module import ClientModule

@@ -11,7 +11,7 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
-from fedscale._mappings import select_prefix
+from fedscale._containers.mappings import select_prefix
 from fedscale.models.prompted.transformers import from_transformers
 
 State = dict[str, Tensor]

@@ -20,7 +20,7 @@ from typing import Annotated, Any, ClassVar, Literal, Union, get_args, get_origi
 
 from pydantic import Field, PlainSerializer, TypeAdapter, ValidationError, WrapValidator
 
-from fedscale import _annotations
+from fedscale._introspection import signatures
 from fedscale.compat._member_names import EARLIER_NAMES, UNRESERVED
 from fedscale.part import Part
 
@@ -184,7 +184,7 @@ def _signature(factory: Callable[..., Any]) -> inspect.Signature:
     try:
         return inspect.signature(factory, eval_str=True)
     except (NameError, AttributeError, TypeError, SyntaxError):  # unresolvable annotations
-        return _annotations.signature(factory)
+        return signatures.signature(factory)
 
 
 def _forwarded_parameters(factory: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:

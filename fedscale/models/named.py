@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.models import _class_order, hub, sizes
 from fedscale.models._architecture import classifier_shapes, head_layers
 from fedscale.models._released_heads import head_correction, with_released_head

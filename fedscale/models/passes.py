@@ -28,7 +28,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.models._client_axis import count_clients
 from fedscale.models._own_losses import OwnLosses
 from fedscale.payload import Payload

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache, partial
 from typing import Any
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.models import hub
 from fedscale.models._class_order import names_in_config
 from fedscale.models.errors import UnknownModelError

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.records import _revisions, _warning_kinds, files
 from fedscale.records._nested import leaves
 from fedscale.records.keys import fill_added_settings

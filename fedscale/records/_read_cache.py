@@ -8,7 +8,7 @@ from contextvars import ContextVar
 
 import pyarrow as pa
 
-from fedscale._context import set_temporarily
+from fedscale._containers.context import set_temporarily
 from fedscale.records.listing import RunFile
 
 _Key = tuple[RunFile, tuple[str, ...]]

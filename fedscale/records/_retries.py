@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
-from fedscale._context import set_temporarily
+from fedscale._containers.context import set_temporarily
 
 Policy = Callable[[Exception, int], bool]
 """Takes a request's error and its number of failures so far, and returns whether to repeat it."""

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -29,7 +29,7 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load, save
 
-from fedscale._mappings import select_prefix
+from fedscale._containers.mappings import select_prefix
 from fedscale.records import (
     _checkpoint_files,
     _safetensors,

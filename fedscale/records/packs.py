@@ -27,7 +27,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.records import _checkpoint_files, _placeholders, files
 from fedscale.records._index import ATTEMPT, Copy, RunIndex
 from fedscale.records._retention import Retention

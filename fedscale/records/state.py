@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.records.row_tables import DiskTable, MemoryTable, RowTable, SpillFile, pad_rows
 
 Block = dict[str, np.ndarray]

@@ -11,7 +11,7 @@ from typing import ClassVar
 
 import numpy as np
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.part import Count, RunSettings, Step
 from fedscale.payload import ClientStats
 from fedscale.regimes.ssdfl.cycles import SSDFL

@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar
 
 import pandas as pd
 
-from fedscale._context import set_temporarily
+from fedscale._containers.context import set_temporarily
 from fedscale.records import _baselines, _current, files
 
 Output = TypeVar("Output")

@@ -28,7 +28,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.legend import Legend
 
-from fedscale._context import set_temporarily
+from fedscale._containers.context import set_temporarily
 from fedscale.records import files
 from fedscale.report import legends
 

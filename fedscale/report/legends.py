@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import pandas as pd
 from matplotlib.colors import is_color_like
 
-from fedscale._context import set_temporarily
+from fedscale._containers.context import set_temporarily
 from fedscale.config import ConfigError
 from fedscale.records import _baselines, _revisions, files
 from fedscale.report._export import citations

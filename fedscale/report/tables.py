@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 
-from fedscale._context import set_temporarily
+from fedscale._containers.context import set_temporarily
 from fedscale.config import ConfigError
 from fedscale.records import _trials
 from fedscale.records._folds import FOLD

@@ -16,7 +16,7 @@ from typing import Any
 
 import pandas as pd
 
-from fedscale._builtin import is_builtin_class, subclasses
+from fedscale._introspection.classes import is_builtin_class, subclasses
 from fedscale.config import BASES, ConfigError, preset
 from fedscale.records import _current
 from fedscale.records.keys import LATER, selector_key

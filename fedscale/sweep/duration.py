@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.config import RunConfig, preset
 from fedscale.config._custom_methods import preset_source
 from fedscale.placement import sessions

@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.config import ConfigError, RunConfig
 from fedscale.records._folds import FOLD, FOLDS
 from fedscale.sweep._counting import counted

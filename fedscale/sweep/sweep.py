@@ -23,7 +23,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.benchmarks._base import Benchmark
 from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import ConfigError, RunConfig, parse_overrides, preset

@@ -16,7 +16,7 @@ from typing import Annotated, ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.lazy import torch
 from fedscale.part import Clients, Near, NotNegative, Positive, RunSettings
 from fedscale.payload import Payload

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.part import Part, RunSettings
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from fedscale import _instructions
+from fedscale._introspection import instructions
 from fedscale.algorithms._runtime import declarations
 from fedscale.algorithms._runtime.side_effects import possible_side_effect
 from fedscale.algorithms._runtime.unread_settings import unread_settings
@@ -83,7 +83,7 @@ def test_annotations_may_have_names_that_only_a_type_checker_imports():
 def test_every_instruction_of_this_python_is_known():
     internal = ("INSTRUMENTED", "RESERVED", "ENTER_EXECUTOR", "INTERPRETER_EXIT", "EXIT_INIT_CHECK")
     names = {name for name, opcode in dis.opmap.items() if opcode < 256}
-    others = {name for name in names - _instructions.KNOWN if not name.startswith(internal)}
+    others = {name for name in names - instructions.KNOWN if not name.startswith(internal)}
     assert all("BORROW" in name or name.count("_FAST") == 2 for name in others), others
 
 
@@ -97,7 +97,7 @@ def test_a_module_that_is_loaded_together_with_a_variable_is_hashed():
 def is_unknown(request, monkeypatch):
     """Whether `-x` compiles to an instruction that fedscale does not know."""
     if request.param:
-        monkeypatch.setattr(_instructions, "KNOWN", _instructions.KNOWN - {"UNARY_NEGATIVE"})
+        monkeypatch.setattr(instructions, "KNOWN", instructions.KNOWN - {"UNARY_NEGATIVE"})
     return request.param
 
 

@@ -19,13 +19,8 @@ ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "fedscale"
 LAYERS = [
     {
-        "annotations",
-        "builtin",
-        "bytecode",
-        "context",
-        "instructions",
-        "mappings",
-        "slicing",
+        "containers",
+        "introspection",
         "component_types",
         "part",
         "payload",
@@ -58,13 +53,13 @@ COMPAT_LEAVES = {
 }
 SHARED = {
     *COMPAT_LEAVES,
-    "fedscale._annotations",
-    "fedscale._builtin",
-    "fedscale._bytecode",
-    "fedscale._context",
-    "fedscale._instructions",
-    "fedscale._mappings",
-    "fedscale._slicing",
+    "fedscale._containers.context",
+    "fedscale._containers.mappings",
+    "fedscale._containers.slicing",
+    "fedscale._introspection.bytecode",
+    "fedscale._introspection.classes",
+    "fedscale._introspection.instructions",
+    "fedscale._introspection.signatures",
     "fedscale._version",
     "fedscale.install",
     "fedscale.records.keys",

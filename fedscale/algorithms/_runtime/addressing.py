@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 
 RECEIVERS = "<receivers>"
 """The item of a stored update that has, for each `To` item, the IDs of its receivers."""

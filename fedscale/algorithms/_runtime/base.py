@@ -13,7 +13,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from fedscale import algorithms
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.algorithms._runtime import checks, conflicts, declarations, sampling
 from fedscale.algorithms._runtime.attribute_watcher import STATE_ADVICE
 from fedscale.algorithms._runtime.loss_hook import custom_loss, training_loss

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from fedscale import _annotations
+from fedscale._introspection import signatures
 from fedscale.algorithms._runtime import declarations
 from fedscale.algorithms._runtime.declarations import LATER_HOOKS, PROTOCOLS, own_classes
 from fedscale.part import ConfigError, Part
@@ -75,9 +75,9 @@ def _is_helper(kind: type, name: str, methods: Mapping[str, Any]) -> bool:
 
 def _check_signature(name: str, method: Callable[..., Any], base: type[Part], where: str) -> None:
     """Reject a hook that cannot be called with the arguments that it has in `base`."""
-    expected = list(_annotations.signature(getattr(base, name)).parameters)
+    expected = list(signatures.signature(getattr(base, name)).parameters)
     try:
-        _annotations.signature(method).bind(*expected)
+        signatures.signature(method).bind(*expected)
     except TypeError:
         raise ConfigError(
             f"{where} has the wrong arguments; define it as {name}({', '.join(expected)})"
@@ -118,7 +118,7 @@ def _check_select_or_metrics(kind: type, name: str, method: Callable[..., Any], 
     # The class calls the method itself, so it is a helper.
     if name in declarations.referenced_names(kind):
         return
-    arguments = tuple(_annotations.signature(method).parameters)[1:]  # without `self`
+    arguments = tuple(signatures.signature(method).parameters)[1:]  # without `self`
     # One of the two items is ("select", ("server", "candidates")).
     for hook, expected in LATER_HOOKS.items():
         # The method `choose(self, server, candidates)` has the right arguments but a wrong name.

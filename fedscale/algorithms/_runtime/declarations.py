@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from pydantic import BaseModel
 
-from fedscale import _annotations, _bytecode
-from fedscale._builtin import is_builtin_class
-from fedscale._instructions import disassemble, unknown_instruction
+from fedscale._introspection import bytecode, signatures
+from fedscale._introspection.classes import is_builtin_class
+from fedscale._introspection.instructions import disassemble, unknown_instruction
 from fedscale.compat._member_names import bind
 from fedscale.compat.decorators import package_of
 
@@ -91,7 +91,7 @@ class AlgorithmClass(ModelMetaclass):
         cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **kwargs: Any
     ) -> type:
         # pydantic ignores deferred annotations once `_ClassBody` has added any of its own.
-        if deferred := _annotations.deferred_annotations(namespace):
+        if deferred := signatures.deferred_annotations(namespace):
             annotations = namespace.get("__annotations__", {}) | deferred
             in_order = {key: annotations[key] for key in namespace if key in annotations}
             namespace["__annotations__"] = in_order | annotations
@@ -150,8 +150,8 @@ def referenced_names(algorithm_class: type, skip: str = "") -> frozenset[str]:
     """
     namespaces = [vars(cls) for cls in own_classes(algorithm_class)]
     members = [member for names in namespaces for name, member in names.items() if name != skip]
-    codes = [function.__code__ for function in _bytecode.reachable_functions(members, classes=())]
-    return frozenset(name for code in codes for name in _bytecode.referenced_names(code))
+    codes = [function.__code__ for function in bytecode.reachable_functions(members, classes=())]
+    return frozenset(name for code in codes for name in bytecode.referenced_names(code))
 
 
 @_cached
@@ -159,7 +159,7 @@ def attributes_read(algorithm_class: type) -> frozenset[str]:
     """Return expressions such as "server.client" that occur in an algorithm's methods."""
     expressions: set[str] = set()
     # `code_objects` finds the compiled code of a class's methods.
-    codes = (code for cls in own_classes(algorithm_class) for code in _bytecode.code_objects(cls))
+    codes = (code for cls in own_classes(algorithm_class) for code in bytecode.code_objects(cls))
     for code in codes:
         if unknown_instruction(code):  # It may look up any name on any variable.
             variables = (*code.co_varnames, *code.co_freevars)
@@ -179,7 +179,7 @@ def has_hook(algorithm_class: type, name: str) -> bool:
     method = next(definitions, None)  # The first definition overrides the others.
     if not inspect.isfunction(method):
         return False
-    arguments = tuple(_annotations.signature(method).parameters)[1:]  # without `self`
+    arguments = tuple(signatures.signature(method).parameters)[1:]  # without `self`
     expected = LATER_HOOKS[name]
     if arguments == expected:
         return True

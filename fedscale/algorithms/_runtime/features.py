@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from fedscale._annotations import is_method
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection.classes import is_builtin_class
+from fedscale._introspection.signatures import is_method
 from fedscale.algorithms._runtime import declarations
 from fedscale.part import ConfigError
 from fedscale.updates.checks import refuse

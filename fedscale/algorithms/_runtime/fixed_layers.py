@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules import module as torch_modules
 
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.algorithms._runtime.loader import Samples
 from fedscale.local._batch_loading import load_rows
 

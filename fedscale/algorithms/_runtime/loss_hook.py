@@ -11,8 +11,8 @@ import inspect
 import re
 from types import FunctionType
 
-from fedscale import _annotations
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection import signatures
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.algorithms._runtime.declarations import (
     LOSS_HOOK,
     _cached,
@@ -67,7 +67,7 @@ def training_loss(algorithm_class: type) -> FunctionType | None:
 
 def _has_loss_arguments(method: FunctionType) -> bool:
     """Return whether a method takes `(client, outputs, y)`, possibly under other names."""
-    signature = _annotations.signature(method)
+    signature = signatures.signature(method)
     try:
         bound = signature.bind("self", "client", "outputs", "y").arguments
     except TypeError:

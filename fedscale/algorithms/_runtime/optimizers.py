@@ -16,7 +16,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.local._plain import batched_gradients, batched_parameters
 from fedscale.local._write_back import write_back
 from fedscale.local.optimizers import SGD, Adam, AdamW, Optimizer

@@ -35,7 +35,7 @@ import torch
 from torch import Tensor, nn
 
 from fedscale import seeds
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.algorithms._runtime import backward, features, values
 from fedscale.algorithms._runtime.activity import Activity
 from fedscale.algorithms._runtime.effort import LEARNING_RATE, SCHEDULE

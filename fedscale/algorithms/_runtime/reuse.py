@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from fedscale._builtin import is_builtin_class
+from fedscale._introspection.classes import is_builtin_class
 from fedscale.algorithms._runtime.models import Models
 from fedscale.models._modules import FrozenParameter
 

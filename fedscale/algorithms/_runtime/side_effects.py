@@ -17,8 +17,8 @@ from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 import torch
 from torch import nn
 
-from fedscale import _bytecode
-from fedscale._instructions import disassemble, unknown_instruction
+from fedscale._introspection import bytecode
+from fedscale._introspection.instructions import disassemble, unknown_instruction
 from fedscale.algorithms._runtime.declarations import own_classes
 
 # The global generators of these libraries are watched while the loss runs.
@@ -37,12 +37,12 @@ _STATEMENTS = {
 @lru_cache(64)
 def possible_side_effect(loss: FunctionType, algorithm_class: type) -> str:
     """Return what a loss may do besides computing its result, such as "uses print", or ""."""
-    for function in _bytecode.reachable_functions([loss], own_classes(algorithm_class)):
-        for name, value in _bytecode.outside_variables(function):
+    for function in bytecode.reachable_functions([loss], own_classes(algorithm_class)):
+        for name, value in bytecode.outside_variables(function):
             if not _is_constant(value):
                 return f"uses the variable {name}, which may hold state"
         code = function.__code__
-        for name in _bytecode.referenced_names(code):
+        for name in bytecode.referenced_names(code):
             if _is_stateful_attribute(algorithm_class, name):
                 return f"uses the attribute {name}, which may hold state"
         if effect := next(_effects_in(code, set(code.co_freevars)), ""):
@@ -89,7 +89,7 @@ def _is_constant(value: object) -> bool:
     if isinstance(value, nn.Module):
         return type(value).__module__ == nn.CrossEntropyLoss.__module__  # PyTorch's own losses
     if isinstance(value, FunctionType):  # A user's function is inspected in its turn.
-        return _is_library(value.__module__) or not _bytecode.is_installed(value)
+        return _is_library(value.__module__) or not bytecode.is_installed(value)
     if isinstance(value, type | BuiltinFunctionType):
         return _is_library(value.__module__)
     return isinstance(value, _CONSTANTS)

@@ -10,8 +10,8 @@ from itertools import pairwise
 from types import CodeType
 from typing import Any
 
-from fedscale._bytecode import code_objects
-from fedscale._instructions import disassemble, unknown_instruction
+from fedscale._introspection.bytecode import code_objects
+from fedscale._introspection.instructions import disassemble, unknown_instruction
 from fedscale.algorithms._runtime.attribute_watcher import INTERNAL
 from fedscale.algorithms._runtime.declarations import own_classes
 from fedscale.part import Part

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 
 MIN_SIDE = 8
 """Arrays with a shorter side are not taken for images."""

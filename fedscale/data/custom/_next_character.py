@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.data.custom.table import BadDataError, Info, RawSplit, join_first, name_key
 from fedscale.data.custom.texts import Texts
 from fedscale.records._warning_kinds import TEST_OVERLAP, tagged

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.data.custom.frame import Frame
 from fedscale.data.custom.table import EncodedImages, RawSplit, normalize_name
 from fedscale.data.custom.texts import Texts

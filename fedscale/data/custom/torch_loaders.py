@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.data.custom._packing import FlatInputs
 from fedscale.data.custom.table import LABELS, SAMPLES, TEXT_COLUMNS, BadDataError, name_key
 

@@ -20,7 +20,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.algorithms._runtime import advice
 from fedscale.algorithms._runtime.activity import fetch_numbers
 from fedscale.algorithms._runtime.entries import LOGS, OPTIMIZERS

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.algorithms._runtime.models import set_mode
 from fedscale.local.ondemand import OnDemand
 from fedscale.models._modules import ModuleFactory

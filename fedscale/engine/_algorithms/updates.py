@@ -28,7 +28,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.algorithms._runtime import features
 from fedscale.algorithms._runtime.addressing import RECEIVERS, To
 from fedscale.algorithms._runtime.parties import Client

@@ -20,7 +20,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, is_lazy
 
-from fedscale._bytecode import referenced_names
+from fedscale._introspection.bytecode import referenced_names
 from fedscale.models._state import contents, reachable, tensor_hooks
 
 

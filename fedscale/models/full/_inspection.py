@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from fedscale._annotations import is_method
+from fedscale._introspection.signatures import is_method
 from fedscale.models._calling import arguments_for, select_prediction
 from fedscale.models._plain import has_global_hooks
 from fedscale.models._state import tensor_hooks

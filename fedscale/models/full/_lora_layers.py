@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.models._modules import FrozenParameter
 from fedscale.models.full._paths import layer_path
 from fedscale.models.full.adapters import Adapter

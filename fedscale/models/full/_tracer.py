@@ -21,8 +21,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from fedscale._bytecode import referenced_names
-from fedscale._instructions import disassemble, unknown_instruction
+from fedscale._introspection.bytecode import referenced_names
+from fedscale._introspection.instructions import disassemble, unknown_instruction
 from fedscale.models._state import contents
 from fedscale.models.full import _operations as known
 from fedscale.models.full._stand_ins import (

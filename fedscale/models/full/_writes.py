@@ -21,8 +21,8 @@ from types import CodeType, FunctionType
 
 from torch import nn
 
-from fedscale._bytecode import referenced_names
-from fedscale._instructions import disassemble, unknown_instruction
+from fedscale._introspection.bytecode import referenced_names
+from fedscale._introspection.instructions import disassemble, unknown_instruction
 from fedscale.models._state import reachable
 
 _ENTRY_POINTS = "__call__", "forward", "loss", "train"

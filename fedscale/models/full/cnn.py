@@ -26,7 +26,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from fedscale import seeds
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.models._client_axis import apply_heads
 from fedscale.models._memory import pass_size
 from fedscale.models._plain import PlainPath

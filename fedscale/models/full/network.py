@@ -38,7 +38,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from fedscale import seeds
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.models._aliases import alias
 from fedscale.models._calling import (
     arguments_for,

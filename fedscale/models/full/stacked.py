@@ -28,7 +28,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from fedscale import seeds
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.compat.decorators import backward_compatible
 from fedscale.models import passes
 from fedscale.models._aliases import alias

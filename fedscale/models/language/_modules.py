@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.models import _modules  # the helpers for all kinds of model, not this file
 from fedscale.models.full._lora_layers import add_factors, apply_factors
 from fedscale.models.language import frozen_linear, full, layers, library

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.data.custom.table import BadDataError
 from fedscale.data.custom.texts import Texts
 from fedscale.models.language import library, tokenization

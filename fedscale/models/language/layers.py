@@ -21,7 +21,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from fedscale._context import set_temporarily
+from fedscale._containers.context import set_temporarily
 from fedscale.models.full.adapters import Adapter
 from fedscale.models.language.frozen_linear import product
 from fedscale.models.lora import LoRA, _check_rank

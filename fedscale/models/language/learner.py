@@ -27,7 +27,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.func import functional_call
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.models._aliases import alias
 from fedscale.models._client_axis import count_clients, stack_outputs, zero_gradients
 from fedscale.models._inherited import InheritedWeights, entry_names

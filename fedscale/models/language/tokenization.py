@@ -22,7 +22,7 @@ from zipfile import BadZipFile
 
 import numpy as np
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom._text_limits import MAX_EXAMPLE_BYTES, check_example_sizes
 from fedscale.data.custom.conversations import as_pair, example_columns

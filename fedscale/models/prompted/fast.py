@@ -20,7 +20,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.models.passes import parallel_map
 from fedscale.models.prompted.bundled import BundledViT
 from fedscale.models.prompted.frozen import Tape

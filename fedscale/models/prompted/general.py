@@ -25,7 +25,7 @@ from timm.models.vision_transformer import VisionTransformer
 from timm.models.vision_transformer_relpos import VisionTransformerRelPos
 from torch import Tensor, nn
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.models.passes import parallel_map
 from fedscale.models.prompted.fast import DTYPES, preprocess_images
 from fedscale.models.specs import BackboneSpec

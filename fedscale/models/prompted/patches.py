@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from fedscale import seeds
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.part import Clients
 
 _BATCH_SIZE = 128

@@ -22,7 +22,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from fedscale import seeds
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.models.learner import Learner
 from fedscale.models.passes import parallel_map
 from fedscale.models.problem import Problem

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from fedscale._mappings import select_prefix
+from fedscale._containers.mappings import select_prefix
 from fedscale.lazy import torch
 from fedscale.models import hub
 from fedscale.models.errors import UnknownModelError

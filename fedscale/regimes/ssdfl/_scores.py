@@ -18,7 +18,7 @@ from numbers import Integral, Real
 
 import numpy as np
 
-from fedscale._slicing import batch_slices
+from fedscale._containers.slicing import batch_slices
 from fedscale.regimes.ssdfl import _heterogeneity as heterogeneity
 from fedscale.regimes.ssdfl._partitions import Partitions, Subgraph
 

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale._papers import tuned
 from fedscale._papers.declaration import (
     FROZEN_PROMPTS,

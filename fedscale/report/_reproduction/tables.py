@@ -11,8 +11,8 @@ import statistics
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from fedscale._containers.slicing import batch_slices
 from fedscale._papers.declaration import Heading, Item, Position
-from fedscale._slicing import batch_slices
 from fedscale.report._export.citations import method_title
 from fedscale.report._notes import _footnotes
 from fedscale.report._reproduction import labels

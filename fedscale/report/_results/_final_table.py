@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.records import _trials, _user_tables
 from fedscale.records._current import StoredSweep
 from fedscale.records._snapshot import recorded_numbers

@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.table import Column, Table
 from rich.text import Text
 
-from fedscale._context import set_temporarily
+from fedscale._containers.context import set_temporarily
 from fedscale.report._table.markup import to_text
 from fedscale.report._table.model import TextTable
 from fedscale.report._table.typesetting import findings, for_terminal

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.config import RunConfig
 from fedscale.engine._diagnosis import crashed_nodes
 from fedscale.engine.worker_group import MAX_WORKER_LOSSES

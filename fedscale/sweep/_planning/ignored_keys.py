@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import NoReturn
 
-from fedscale._builtin import subclasses
+from fedscale._introspection.classes import subclasses
 from fedscale.config import BASES, ConfigError, RunConfig
 from fedscale.config._known_keys import known_keys
 from fedscale.config._similarity import key_similarity

@@ -14,7 +14,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.benchmarks._base import Benchmark
 from fedscale.config import ConfigError, _benchmarks, parse_overrides
 from fedscale.sweep._planning.winners import Winners

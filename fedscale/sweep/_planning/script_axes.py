@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.config import BASES, ConfigError
 from fedscale.records._folds import FOLD
 from fedscale.records.keys import selector_key

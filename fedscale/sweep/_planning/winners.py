@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.config import BASES, ConfigError, RunConfig, scales
 from fedscale.config._benchmarks import names as benchmark_names
 from fedscale.config._matching import matches

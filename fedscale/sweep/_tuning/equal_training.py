@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.config import ConfigError, RunConfig
 from fedscale.sweep.axes import Space, setting_value
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from fedscale._mappings import without
+from fedscale._containers.mappings import without
 from fedscale.records import files, journal
 from fedscale.records.journal import SearchJournalError
 from fedscale.sweep.suggestions import Point

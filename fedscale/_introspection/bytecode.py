@@ -9,8 +9,8 @@ from contextlib import suppress
 from functools import cache, cached_property, partial
 from types import CodeType, FunctionType, ModuleType
 
-from fedscale._annotations import is_method, signature
-from fedscale._instructions import disassemble, unknown_instruction
+from fedscale._introspection.instructions import disassemble, unknown_instruction
+from fedscale._introspection.signatures import is_method, signature
 
 
 def referenced_names(code: CodeType) -> Iterator[str]:

@@ -1,0 +1,1 @@
+"""Helpers for Python's containers: mappings, sequences and context variables."""

@@ -1,0 +1,1 @@
+"""Inspect classes, signatures and bytecode alike in every supported Python version."""
