@@ -281,6 +281,8 @@ def resolve_old_name(module: str, name: str) -> Any:
     old_path = f"{module}.{name}"
     if name == "__all__" and _is_alias(module):  # `from module import *` asks for this name.
         return _public_names(module)
+    if name == "__all__" and (retired := _retired_from(module)):
+        return [*(each for each in vars(_import(module)) if not each.startswith("_")), *retired]
     not_found = f"module '{PACKAGE}.{module}' has no attribute {name!r}"
     if name.startswith("__"):  # Python looks up optional attributes, such as `__path__`.
         raise AttributeError(not_found)
@@ -387,6 +389,15 @@ def _replacements(module: str) -> list[str]:
 def _moved_from(module: str) -> list[str]:
     """Return the old names of the definitions that were renamed in a module or have left it."""
     return [old_name for old_module, old_name in successors() if old_module == module]
+
+
+def _retired_from(module: str) -> list[str]:
+    """Return the names of the functions that have left a module for `compat.retired`."""
+    return [
+        old_name
+        for (old_module, old_name), (new_module, _) in successors().items()
+        if old_module == module and new_module.startswith("compat.retired.")
+    ]
 
 
 def _is_in_rename_tables(module: str) -> bool:

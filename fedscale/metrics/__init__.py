@@ -23,12 +23,6 @@ _STATE_PREFIXES = (SENT, KEPT)
 names are trainable parameters."""
 
 
-def preload_scipy() -> None:
-    """Preload the SciPy modules that the prompt metrics need, which takes half a second."""
-    import scipy.optimize
-    import scipy.spatial.distance  # noqa: F401
-
-
 def _match_atoms(atoms: np.ndarray, prompts: np.ndarray) -> np.ndarray:
     """Match the support points (`atoms`) of a Wasserstein barycenter to one client's soft prompts.
 
@@ -72,17 +66,6 @@ def consensus_error(prompts: Any, start: int = 0) -> float:
         previous_matching = matching
     matched = _matched_prompts(prompt_sets, matching)
     return float(np.square(matched - atoms).sum(axis=2).mean())
-
-
-def count_receivers(weights: np.ndarray) -> np.ndarray:
-    """Return, for each client, the number of other clients that it sends its model to.
-
-    Args:
-        weights: the mixing matrix, in which row i holds the aggregation weights of client i.
-    """
-    # Column j is nonzero for the clients that use the model of client j, which may include j.
-    uses_own_model = np.diagonal(weights) != 0
-    return np.count_nonzero(weights, axis=0) - uses_own_model
 
 
 def confidence_half_width(values: np.ndarray, total: int) -> float:

@@ -26,22 +26,6 @@ def score_on_local_labels(scores: np.ndarray, tested: np.ndarray, owned: np.ndar
     return np.divide(weighted, total, out=np.full(len(total), np.nan), where=total > 0)
 
 
-# Only programs of earlier releases call this function.
-def count_local_samples(
-    sample_clients: np.ndarray, clients: np.ndarray, weights: np.ndarray | None
-) -> np.ndarray:
-    """Return the number of each natural client's own test samples, or the sum of their `weights`.
-
-    Args:
-        sample_clients: (samples,), the natural ID of each test sample's client; −1 if unknown.
-        clients: (clients,), the natural ID of each client; −1 if unknown, which gives 0.
-        weights: (samples,), the weight of each test sample, or None to count the samples.
-    """
-    # IDs are shifted by 1, because `bincount` rejects the −1 of an unknown client.
-    totals = np.bincount(sample_clients + 1, weights, minlength=clients.max(initial=0) + 2)
-    return np.where(clients >= 0, totals[clients + 1], 0)
-
-
 def local_rows(sample_clients: np.ndarray, clients: np.ndarray) -> list[np.ndarray]:
     """Return the positions of each client's test samples. A natural ID of −1 matches nothing."""
     rows = np.flatnonzero(np.isin(sample_clients, clients[clients >= 0]))

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import json
 import warnings
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedscale.compat.decorators import backward_compatible
-from fedscale.records import _reruns, _revisions, _user_tables, _versions, reading
-from fedscale.records._lineages import Lineages
+from fedscale.records import _reruns, _revisions, _user_tables, reading
 from fedscale.records.files import Place
 
 if TYPE_CHECKING:
@@ -58,25 +57,6 @@ def prefer_code(folder: Place, configs: Iterable[str]) -> None:
     # The current versions move to the end of the list, which marks them as the most recent.
     earlier = [version for version in saved if version not in versions]
     _revisions.write(folder, PREFERRED, json.dumps(earlier + sorted(versions)).encode())
-
-
-def drop_superseded(runs: pd.DataFrame, preferred: Collection[str] = ()) -> pd.DataFrame:
-    """Remove outdated runs from the `runs` table when a configuration was run more than once.
-
-    If a custom component's code changed, only the runs with the newest code are kept, even if they
-    cover fewer seeds. Among runs that differ only in how often or on how many samples they were
-    evaluated, a completed one is kept: the one that a sweep asked for last, or else the latest.
-
-    Args:
-        runs: The `runs` table.
-        preferred: The versions that `prefer_code` saved, with the newest last.
-    """
-    order = list(preferred)
-    by_row = _versions.of_runs(runs)
-    lineages = Lineages(_versions.with_unrecorded([], runs, by_row, order))
-    by_id = dict(zip(runs["run_id"], by_row, strict=True))
-    verdict = _reruns.judge(runs, by_id, lineages, order, trials={}, tuned_keys={})
-    return runs[runs["run_id"].isin(verdict.kept)]
 
 
 class RerunKey(NamedTuple):

@@ -17,10 +17,9 @@ from __future__ import annotations
 
 import hashlib
 import re
-import threading
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -30,6 +29,7 @@ from pyarrow import fs
 from fedscale._containers.slicing import batch_slices
 from fedscale.records import _checkpoint_files, _placeholders, files
 from fedscale.records._index import ATTEMPT, Copy, RunIndex
+from fedscale.records._pack_lock import exclusive
 from fedscale.records._retention import Retention
 from fedscale.records.files import Place
 from fedscale.records.listing import (
@@ -68,17 +68,9 @@ Rows = dict[str, list[pa.Table]]
 _HASH_DIGITS = 16
 _APPENDABLE_PACK = re.compile(r"pack-\d+\.parquet")
 """The name of a pack that a release before 0.9 extended in place."""
-_lock = threading.RLock()
 
 
-@contextmanager
-def _exclusive() -> Iterator[None]:
-    """Keep this process's other threads from changing packs."""
-    with _lock:
-        yield
-
-
-@_exclusive()
+@exclusive()
 def pack(
     root: Place, sweep: str, run_ids: Collection[str] | None = None, alone: bool = False
 ) -> int:
@@ -169,12 +161,12 @@ class Packer:
         self.number += 1
         return _numbered_prefix(self.number)
 
-    @_exclusive()
+    @exclusive()
     def add_live(self, run_ids: Collection[str]) -> int:
         """Pack the finished runs among `run_ids` without listing the files of any other run."""
         return self.add(list_live_runs(self.system, self.folder, run_ids), set(run_ids))
 
-    @_exclusive()
+    @exclusive()
     def add(self, listing: Listing, run_ids: set[str]) -> int:
         """Pack the finished runs among `run_ids`, given their files; return their number."""
         live_ids = run_ids & _live_files(listing).keys()
@@ -245,32 +237,7 @@ def _numbered_prefix(number: int) -> str:
     return f"pack-{number:05d}-"
 
 
-@_exclusive()
-def write_pack(
-    system: fs.FileSystem, folder: str, name: str, there: set[str], ended: dict[str, Rows]
-) -> int:
-    """Move the runs `ended` into the pack `name`, which keeps only the runs `there`; count them.
-
-    fedscale no longer calls this function, because a merge can overwrite a pack with a fixed name.
-    """
-    if not ended:
-        return 0
-    for table in ORDER:
-        path = f"{folder}/{table}/{name}"
-        parts = [part for results in ended.values() for part in results[table]]
-        if there and files._is_file(system, path):
-            parts.insert(0, select_runs(read_file(system, table, RunFile(path)), there))
-        if any(map(len, parts)):
-            rows = concatenate_tables(parts)
-            write_columns(system, folder, table, rows.schema)
-            write(system, path, rows)
-        else:
-            files._delete(system, path)
-    _remove(system, (f"{folder}/{LIVE}/{run_id}" for run_id in ended))
-    return len(ended)
-
-
-@_exclusive()
+@exclusive()
 def _write_new_pack(system: fs.FileSystem, folder: str, prefix: str, ended: dict[str, Rows]) -> int:
     """Move the results of finished runs into a new pack, and return the number of runs.
 
@@ -334,7 +301,7 @@ def members(listing: Listing, table: str = "runs") -> dict[str, set[str]]:
 # The remaining functions take runs out of packs, after a crash or before they restart or resume.
 
 
-@_exclusive()
+@exclusive()
 def clean_up(root: Place, sweep: str) -> set[str]:
     """Delete the files of a sweep that do not count, and return the IDs of all stored runs.
 
@@ -430,7 +397,7 @@ def remove_or_unpack(
         _remove_or_unpack(*folder_of(root, sweep), set(delete), set(reopen))
 
 
-@_exclusive()
+@exclusive()
 def _remove_or_unpack(
     system: fs.FileSystem, folder: str, deleted_ids: set[str], reopened_ids: set[str]
 ) -> None:

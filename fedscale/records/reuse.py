@@ -15,13 +15,14 @@ from collections.abc import Iterable, Mapping
 from fedscale.records import packs
 from fedscale.records._copying import adopt, matching_runs
 from fedscale.records._index import RunIndex
+from fedscale.records._pack_lock import exclusive
 from fedscale.records.files import Place
 from fedscale.records.listing import LIVE, folder_of, list_results
 from fedscale.records.schemas import update_run_row
 from fedscale.records.tables import concatenate_tables, read_file, select_runs, write
 
 
-@packs._exclusive()
+@exclusive()
 def rename(root: Place, sweep: str, names: Mapping[str, tuple[str, str]]) -> None:
     """Change the names under which stored runs appear in tables and figures.
 
@@ -92,7 +93,7 @@ def copy(
     return copied_from
 
 
-@packs._exclusive()
+@exclusive()
 def branch(
     root: Place, sweep: str, starts: Mapping[str, str], configs: Mapping[str, str]
 ) -> set[str]:

@@ -14,12 +14,10 @@ from typing import TYPE_CHECKING
 import pandas as pd
 from matplotlib.figure import Figure
 from rich.console import Console
-from rich.table import Table
 
 from fedscale.records import _trials, files, reading
 from fedscale.records.keys import RUNS
 from fedscale.report import (
-    _axis_that_ran,
     _fold_means,
     _scales,
     _steps,
@@ -32,24 +30,24 @@ from fedscale.report._effects.api import for_report
 from fedscale.report._effects.figure import effects_figure
 from fedscale.report._notes import _subsets
 from fedscale.report._results import _folds, _order, _roles
+from fedscale.report._saving import save_text_table
 from fedscale.report._search.study import has_several_settings, searched_in
 from fedscale.report._summary import _personalization, _terminal, _worst_case
 from fedscale.report._summary._layout import summary_table, with_remarks
 from fedscale.report._summary._model import SweepSummary
-from fedscale.report._summary._ranking import best_first, ranked
-from fedscale.report._table import _fitting, _latex, typesetting
+from fedscale.report._summary._ranking import ranked
+from fedscale.report._summary._shortening import ROWS as ROWS
+from fedscale.report._summary._shortening import shorten
+from fedscale.report._table import _fitting, typesetting
 from fedscale.report._table.model import TextTable
 from fedscale.report.canvas import save
 from fedscale.report.escaping import csv_text
 from fedscale.report.figures import rounds_curve, sweep_curve
-from fedscale.report.layout import _from_rich
 from fedscale.report.titles import describe
 
 if TYPE_CHECKING:
     import optuna
 
-ROWS = 60
-"""Maximum number of swept configurations displayed. The CSV file has all of them."""
 PAGE = 70
 """Table width, in characters, that fits the page of a paper."""
 
@@ -114,13 +112,15 @@ def _report_scale(
         order = _order.read(folder).get(keys[0], ())
     _steps.announce("computing the table", len(runs))
     summary = tuning._full_summary(folder, rounds, runs, keys, order, by_fold=by_fold)
-    displayed, title_suffix = _shortened(summary, sweep)
+    displayed, title_suffix = shorten(summary, sweep)
     displayed = ranked(displayed, ordered_key)
     title = f"{_scales.titled(sweep)}: {describe(runs)}{title_suffix}"
     console = terminal()
     _terminal.print_comparison(console, displayed, title)
     all_rows = with_remarks(summary.rows, summary.stored_remarks)  # A CSV file is never shortened.
-    paths = _save(results, sweep, replace(summary_table(displayed, title, PAGE), data=all_rows))
+    paths = save_text_table(
+        results, sweep, replace(summary_table(displayed, title, PAGE), data=all_rows)
+    )
     if summary.folds:
         paths += _save_folds(results, sweep, rounds, runs, summary.swept_keys)
     # A tuned sweep also gets a plot of its best validation score against the number of trials.
@@ -171,7 +171,7 @@ def _save_folds(
     text = csv_text(rows)
     paths = [files.write_bytes(_scales.figures_folder(results), name, text.encode())]
     if fold_means := _fold_means.table(results, sweep, keys):
-        paths += _save(results, f"{sweep}_fold_means", fold_means)
+        paths += save_text_table(results, f"{sweep}_fold_means", fold_means)
     return paths
 
 
@@ -190,7 +190,7 @@ def _show_effects(
     name = f"{sweep}_effects"
     title = f"{_scales.titled(sweep)}: effects of the settings"
     _fitting.print_table(terminal(), found.brief(title))
-    paths = _save(results, name, _subsets.stated_in(found.table(title), runs))
+    paths = save_text_table(results, name, _subsets.stated_in(found.table(title), runs))
     return paths + draw_figure(results, name, partial(effects_figure, found, describe(runs)))
 
 
@@ -227,7 +227,7 @@ def _show_worst_cases_and_claims(
         displayed = ranked(worst_cases, ordered_key="attack.name")
         _terminal.print_comparison(terminal(), displayed, title)
         table = replace(summary_table(displayed, title, PAGE), data=worst_cases.rows)
-        paths += _save(results, f"{sweep}_worst_case", table)
+        paths += save_text_table(results, f"{sweep}_worst_case", table)
 
     # A sweep that repeats a paper's experiment gets a table of measured and published accuracies.
     claim_rows = claims.compare(rounds, sweep)
@@ -236,27 +236,6 @@ def _show_worst_cases_and_claims(
         split = scores.split_name(rounds)  # such as "test" or "validation"
         paths += _show(results, f"{sweep}_claims", claims._table(claim_rows, scales, split), runs)
     return paths
-
-
-def best_rows(table: pd.DataFrame, sweep: str) -> tuple[pd.DataFrame, str]:
-    """Shorten a long summary table to its best-scoring configurations and its baselines.
-
-    Also return a title suffix that says so, or "" if no row was dropped.
-    """
-    if len(table) <= ROWS:
-        return table, ""
-    shortened, note = _shortened(SweepSummary.from_frame(table), sweep)
-    return shortened.rows, note
-
-
-def _shortened(summary: SweepSummary, sweep: str) -> tuple[SweepSummary, str]:
-    rows = summary.rows
-    if len(rows) <= ROWS:
-        return summary, ""
-    best = best_first(summary)[:ROWS]
-    references = rows.index[rows["reference"]]
-    note = f"; the best {ROWS} of {len(rows):,} rows (see {sweep}.csv for all)"
-    return replace(summary, rows=rows.loc[best.union(references)]), note
 
 
 def axis_of(runs: pd.DataFrame, keys: Sequence[str]) -> str:
@@ -278,51 +257,11 @@ def terminal() -> Console:
     return Console(width=None if sys.stdout.isatty() else 150, highlight=False)
 
 
-def show_table(
-    results: files.Place,
-    name: str,
-    table: pd.DataFrame,
-    shown: Table,
-    runs: pd.DataFrame | None = None,
-) -> list[str]:
-    """Print a table, save it as CSV and LaTeX under `<results>/figures`, and return the paths.
-
-    If the summarized `runs` use a subset of their data, the table gives its sample counts.
-    """
-    converted = _converted(table, shown)
-    if runs is not None and _subsets.caption(runs):
-        converted = _subsets.stated_in(converted, runs)
-        shown.caption = typesetting.for_terminal(converted).caption
-    terminal().print(shown)
-    return _save(results, name, converted)
-
-
-def save_table(results: files.Place, name: str, table: pd.DataFrame, shown: Table) -> list[str]:
-    """Save a summary under `<results>/figures` as CSV and LaTeX, and return the file paths.
-
-    `table` holds the raw values for the CSV file, and `shown` is the formatted table for LaTeX.
-    """
-    return _save(results, name, _converted(table, shown))
-
-
-def _converted(table: pd.DataFrame, shown: Table) -> TextTable:
-    return replace(_from_rich(shown), data=with_remarks(table, table.attrs.get("caveats", ())))
-
-
 def _show(results: files.Place, name: str, table: TextTable, runs: pd.DataFrame) -> list[str]:
     """Print and save a table of `runs`, with the sample counts of any subsets."""
     table = _subsets.stated_in(replace(table, title=_scales.titled(table.title)), runs)
     terminal().print(typesetting.for_terminal(table))
-    return _save(results, name, table)
-
-
-def _save(results: files.Place, name: str, table: TextTable) -> list[str]:
-    texts = {"csv": typesetting.csv(table), "tex": typesetting.plain_latex(table)}
-    _latex.warn_of_problems(f"figures/{name}.tex", [texts["tex"]])
-    return [
-        files.write_bytes(_scales.figures_folder(results), f"{name}.{extension}", text.encode())
-        for extension, text in texts.items()
-    ]
+    return save_text_table(results, name, table)
 
 
 def draw_figure(results: files.Place, name: str, draw: Callable[[], Figure]) -> list[str]:
@@ -340,30 +279,3 @@ def draw_figure(results: files.Place, name: str, draw: Callable[[], Figure]) -> 
 
 def _save_figure(results: files.Place, name: str, figure: Figure) -> list[str]:
     return save(figure, files.join(_scales.figures_folder(results), name))
-
-
-def compare_report(
-    key: str = "method",
-    figure: Callable[..., Figure] | None = None,
-    order: Sequence[object] = (),
-) -> Callable[[str, str], list[str]]:
-    """Create a report function that compares runs across the values of the setting `key`.
-
-    The function takes a results folder and a sweep name, and writes a summary table and figures.
-    """
-
-    def write_scale(results: str, sweep: str) -> list[str]:
-        # A custom figure may rely on its key.
-        new_keys = (
-            [] if figure else _axis_that_ran.replacement(results, sweep, [key], or_method=True)
-        )
-        return (
-            report(results, sweep, new_keys)
-            if new_keys
-            else report(results, sweep, key, figure, order)
-        )
-
-    def write(results: str, sweep: str) -> list[str]:
-        return _scales.each(files.join(results, sweep), partial(write_scale, results, sweep))
-
-    return write

@@ -42,10 +42,10 @@ from fedscale.report._summary import _worst_case
 from fedscale.report._summary._layout import summary_table
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report._summary._ranking import ranked
+from fedscale.report._summary._shortening import shorten
 from fedscale.report._table import markup
 from fedscale.report._table.typesetting import for_page
 from fedscale.report.answers import answers_html
-from fedscale.report.build import _shortened
 from fedscale.report.simulated_time import _annotated_table, has_clock
 from fedscale.report.tables import extra_metrics, format_statuses
 from fedscale.report.titles import describe
@@ -241,7 +241,7 @@ def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, 
 def _comparison_table(
     summary: SweepSummary, name: str, notes: Sequence[str] = ()
 ) -> dict[str, object]:
-    shortened, title_suffix = _shortened(summary, name)
+    shortened, title_suffix = shorten(summary, name)
     table = summary_table(ranked(shortened), f"Comparison{title_suffix}")
     sentences = [markup.plain(f"{note[0].upper()}{note[1:]}.") for note in notes]
     return for_page(replace(table, problems=[*table.problems, *sentences]))

@@ -21,7 +21,7 @@ from fedscale.report._summary._table_caption import (
     SEQUENTIAL_NOTE as SEQUENTIAL_NOTE,  # a released name
 )
 from fedscale.report._table import typesetting
-from fedscale.report._table.model import Cell, TextTable
+from fedscale.report._table._from_rich import from_rich
 
 
 def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:
@@ -62,31 +62,4 @@ def latex(table: Table) -> str:
 
     Further lines of the caption are footnotes, which stand below the table.
     """
-    return typesetting.plain_latex(_from_rich(table))
-
-
-def _from_rich(table: Table) -> TextTable:
-    """Convert the Rich table of a custom report."""
-    headings = [_text(column.header).plain for column in table.columns]
-    rows = zip(*(map(_cell, column.cells) for column in table.columns), strict=True)
-    caption, *notes = _text(table.caption or "").plain.split("\n")
-    return TextTable(
-        stubs=headings[:1],
-        headings=[(heading,) for heading in headings[1:]],
-        rows=[*rows],
-        caption=caption,
-        notes=notes,
-        title=_text(table.title or "").plain,
-        rules_after=[index for index, row in enumerate(table.rows) if row.end_section],
-        left_aligned=[i for i, column in enumerate(table.columns) if column.justify != "right"],
-    ).literal()
-
-
-def _cell(cell: object) -> Cell:
-    content = _text(cell)
-    styles = (content.style, *(span.style for span in content.spans))
-    return Cell(content.plain, bold="bold" in styles)
-
-
-def _text(cell: object) -> Text:
-    return cell if isinstance(cell, Text) else Text.from_markup(str(cell))
+    return typesetting.plain_latex(from_rich(table))

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -24,7 +24,6 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatter
-from rich.table import Table
 
 from fedscale.records import checkpoint, files
 from fedscale.records._folds import FOLD
@@ -33,12 +32,13 @@ from fedscale.report import legends, scores, tuning
 from fedscale.report._notes._evidence import Evidence
 from fedscale.report._results import _folds
 from fedscale.report._results._varying import _varies_within
+from fedscale.report._saving import save_text_table
 from fedscale.report._summary import _note_columns
-from fedscale.report._table.cells import reached_note
-from fedscale.report._table.model import Cell, TextTable
-from fedscale.report._table.typesetting import for_terminal
+from fedscale.report._table.model import TextTable
+from fedscale.report._times_table import MAX_ROWS as MAX_ROWS
+from fedscale.report._times_table import times_table
 from fedscale.report.axes import is_wide, split_label
-from fedscale.report.build import _save, _show, draw_figure
+from fedscale.report.build import _show, draw_figure
 from fedscale.report.canvas import COLORS, canvas, finish
 from fedscale.report.escaping import plot_text
 from fedscale.report.figures import MAX_LINES
@@ -47,7 +47,6 @@ from fedscale.report.tables import (
     _shown_keys,
     completed_rounds,
     finished_rounds,
-    format_cell,
     format_value,
     run_names,
 )
@@ -57,8 +56,6 @@ TARGET_SHARES = (0.5, 0.75, 0.95)
 """The default targets, as fractions of the best configuration's final score."""
 MAX_TIMELINES = 12
 """Maximum number of configurations whose client activity is drawn."""
-MAX_ROWS = 60
-"""Maximum number of configurations in the printed table."""
 
 
 class _Line(NamedTuple):
@@ -79,7 +76,7 @@ def time_report(results: files.Place, sweep: str) -> list[str]:
     evidence = tuning._evidence(folder, rounds, runs)
     table = _annotated_table(evidence)
     if _folds.are_swept(runs):
-        paths = _save(results, f"{sweep}_time", _annotated_table(evidence, by_fold=True))
+        paths = save_text_table(results, f"{sweep}_time", _annotated_table(evidence, by_fold=True))
         paths += _show(results, f"{sweep}_time_fold_means", table, runs)
     else:
         paths = _show(results, f"{sweep}_time", table, runs)
@@ -183,11 +180,6 @@ def _default_targets(timed: pd.DataFrame, keys: list[str]) -> list[float]:
     return sorted({float(f"{level:.2g}") for level in exact})
 
 
-def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
-    """Format the simulated times to reach target scores as a table with one column per target."""
-    return for_terminal(_text_table(table, runs))
-
-
 def _annotated_table(evidence: Evidence, *, by_fold: bool = False) -> TextTable:
     """Return the table of times to the default targets, with its rows' notes and caveats."""
     table = time_to_target(evidence.rounds, runs=evidence.runs, by_fold=by_fold)
@@ -203,50 +195,7 @@ def _annotated_table(evidence: Evidence, *, by_fold: bool = False) -> TextTable:
     by_row = identities.reset_index(drop=True).astype(object).join(notes).drop_duplicates(keys)
     by_target = table[keys].astype(object).merge(by_row, how="left", on=keys)
     table = table.join(by_target[notes.columns])
-    return _text_table(table, evidence.runs, summary.is_effort_measured)
-
-
-def _text_table(table: pd.DataFrame, runs: pd.DataFrame, is_measured: bool = True) -> TextTable:
-    score = scores.primary_metrics(runs)[0]  # This describes the metric, such as accuracy.
-    # `table` comes from `time_to_target`, so the columns before "target" identify a configuration.
-    keys = list(table.columns[: list(table.columns).index("target")])
-    targets = [scores.format_score(score, target) for target in table["target"].unique()]
-    # Each configuration has its values of `keys`, and its rows, one for each target.
-    configurations = [*table.groupby(keys, dropna=False)]
-    caption = (
-        "Time of the first evaluation at or above each target: mean ± standard deviation over the "
-        "seeds that reach it. A dash means that none does."
-    )
-    if FOLD not in keys and _folds.are_swept(runs):
-        caption += " A seed counts with its mean over the folds, if all of them reach the target."
-    if len(configurations) > MAX_ROWS:
-        caption += f" Only the first {MAX_ROWS} rows are shown."
-        configurations = configurations[:MAX_ROWS]
-    first_rows = pd.DataFrame([group.iloc[0] for _, group in configurations])
-    names, footnotes = _note_columns.name_cells(first_rows, is_measured)
-    rows = []
-    for (values, group), name in zip(configurations, names, strict=True):
-        texts = [*map(format_cell, values[1:]), *map(_time_cell, group.to_dict("records"))]
-        rows.append([name, *map(Cell, texts)])
-    return TextTable(
-        stubs=["method", *keys[1:]],
-        headings=[(target,) for target in targets],
-        rows=rows,
-        caption=caption,
-        notes=footnotes,
-        title=f"Simulated seconds to a target {scores.title(score)}",
-        left_aligned=[0],
-        data=table,
-    ).literal()
-
-
-def _time_cell(row: Mapping[Hashable, Any]) -> str:
-    """Return a text such as "120 ± 15 (2 of 3)"."""
-    text = format_cell(row["sim_seconds"])
-    if row["reached"] > 1:
-        std = float(f"{row['sim_seconds_std']:.2g}")  # Two digits, but 150 instead of 1.5e+02
-        text += f" ± {std:g}"
-    return text + reached_note(row["reached"], row["runs"]) if row["reached"] else text
+    return times_table(table, evidence.runs, summary.is_effort_measured)
 
 
 def time_curve(rounds: pd.DataFrame) -> Figure:

@@ -83,6 +83,12 @@ def test_every_alias_resolves():
             import_module(f"fedscale.{target}")
 
 
+def test_a_star_import_still_gives_the_functions_that_nothing_calls():
+    names = {}
+    exec("from fedscale.report.build import *", names)
+    assert {"report", "ROWS", "compare_report", "best_rows"} <= names.keys()
+
+
 @pytest.fixture
 def renamed_twice(monkeypatch):
     """Pretend that `part.ConfigError` was moved from `records.claim` and then renamed."""

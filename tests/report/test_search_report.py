@@ -13,6 +13,7 @@ from fedscale.cli import cli
 from fedscale.report import build, html_report, searches
 from fedscale.report._search import signal
 from fedscale.report._search.figure import search_figure
+from fedscale.report._search.optuna_plots import study_figures
 from tests.support import grids
 
 SPACE = {f"merge.{name}": FloatDistribution(0.1, 0.9) for name in ("epsilon", "lam", "x")}
@@ -93,7 +94,7 @@ def test_a_contour_plot_orders_numeric_choices_by_size(tmp_path, last):
     }
     grids.search(tmp_path, space, lambda point, _: 0.5, 12, (0,))
     study = fs.load_study(tmp_path / "s")
-    figures = searches._figures(study, searches._as_in_tables(study))
+    figures = study_figures(study, searches._as_in_tables(study))
     (contour,) = [figure for figure in figures if figure.data[0].type == "contour"]
     if last == "full":
         assert [*contour.layout.yaxis.categoryarray] == choices

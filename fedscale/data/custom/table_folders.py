@@ -518,9 +518,3 @@ def _needs_held_out_texts(train: RawSplit, test: RawSplit | None) -> bool:
     # A split without labels stores an error message in `lacks`, in case labels are needed later.
     is_unlabelled = bool(train.lacks)
     return is_unlabelled and not test
-
-
-# This function guesses the roles without reading the files, and is not a step of `read_folder`.
-def assign_splits(files: Sequence[File]) -> list[_Shard]:
-    """Assign each table file to a split (train, test, …) by its path; list training files first."""
-    return to_shards(guess_tables(files))

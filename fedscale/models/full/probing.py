@@ -327,14 +327,6 @@ class _ValueReads(TorchFunctionMode):
         return func(*args, **(kwargs or {}))
 
 
-def probe_model(learner: Any, kept: Tensor, x: Tensor) -> None:
-    """Run a custom model on a few samples, and store warnings about common bugs on `learner`.
-
-    `kept` holds the samples before preprocessing, and `x` the same samples after preprocessing.
-    """
-    ModelProbe(learner, cached=kept, x=x).run()
-
-
 def _not_finite() -> UnsupportedModelError:
     return UnsupportedModelError(
         "the loss is not finite before training; check the loss and the data for NaN values, "

@@ -7,6 +7,7 @@ from fedscale.report import build, scores, tables, tuning
 from fedscale.report._notes._evidence import Evidence
 from fedscale.report._pareto.figure import pareto_figure
 from fedscale.report._pareto.front import RUN_IDS, TradeOff, trade_off
+from fedscale.report._saving import save_text_table
 from fedscale.report._summary._numbers import mean_std_text
 from fedscale.report._table.model import Cell, TextTable
 
@@ -22,7 +23,7 @@ def report(results: str, sweep: str) -> list[str]:
     table = _table(compared, evidence, sweep)
     if compared.averages_folds:
         by_fold = _table(trade_off(rounds, runs, by_fold=True), evidence, sweep)
-        paths = build._save(results, name, by_fold)
+        paths = save_text_table(results, name, by_fold)
         paths += build._show(results, f"{name}_fold_means", table, runs)
     else:
         paths = build._show(results, name, table, runs)

@@ -1,0 +1,1 @@
+"""Released functions that fedscale no longer calls. `compat.renames` keeps their names."""
