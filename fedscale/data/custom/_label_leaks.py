@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from itertools import compress
 
 import numpy as np
 
@@ -38,7 +39,7 @@ def leak_warnings(
     """
     if labels.dtype.kind == "f":
         noun = "label"
-        leaks = [names[index] for index in np.flatnonzero(_is_linear_in_target(train, labels))]
+        leaks = list(compress(names, _is_linear_in_target(train, labels)))
     elif len(labels) < _MIN_SAMPLES_PER_CLASS * len(np.unique(labels)):
         return
     else:
