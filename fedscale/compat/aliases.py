@@ -282,7 +282,8 @@ def resolve_old_name(module: str, name: str) -> Any:
     if name == "__all__" and _is_alias(module):  # `from module import *` asks for this name.
         return _public_names(module)
     if name == "__all__" and (retired := _retired_from(module)):
-        return [*(each for each in vars(_import(module)) if not each.startswith("_")), *retired]
+        current = [defined for defined in vars(_import(module)) if not defined.startswith("_")]
+        return [*current, *retired]
     not_found = f"module '{PACKAGE}.{module}' has no attribute {name!r}"
     if name.startswith("__"):  # Python looks up optional attributes, such as `__path__`.
         raise AttributeError(not_found)

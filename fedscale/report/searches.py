@@ -95,7 +95,9 @@ def _shown_choices(choices: Sequence[Any]) -> list[Any]:
         numbers = [float(choice) for choice in choices if isinstance(choice, str)]
         if len({*filter(math.isfinite, numbers)}) == len(choices):
             return [int(number) if number.is_integer() else number for number in numbers]
-    return [escape(each, quote=False) if isinstance(each, str) else each for each in choices]
+    return [
+        escape(choice, quote=False) if isinstance(choice, str) else choice for choice in choices
+    ]
 
 
 def _as_in_tables(study: optuna.Study) -> optuna.Study:

@@ -142,7 +142,7 @@ class Terminated(fs.Algorithm):
 
 class EndedByRay(fs.Algorithm):
     def aggregate(self, server, updates):
-        # Ray raises this anew if SIGTERM arrives during `ray.get`.
+        # Ray raises this again if SIGTERM arrives during `ray.get`.
         from ray._raylet import raise_sys_exit_with_custom_error_message
 
         raise_sys_exit_with_custom_error_message("The process receives a SIGTERM.", exit_code=1)

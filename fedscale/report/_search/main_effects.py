@@ -76,7 +76,9 @@ def shares(settings: Mapping[str, Features], scores: np.ndarray) -> dict[str, fl
     """Return each setting's share of the main effects' variance, in descending order."""
     from sklearn.linear_model import RidgeCV
 
-    varied = {key: each for key, each in settings.items() if np.ptp(each.tried, axis=0).any()}
+    varied = {
+        key: setting for key, setting in settings.items() if np.ptp(setting.tried, axis=0).any()
+    }
     variances = dict.fromkeys(settings, 0.0)
     if varied:
         blocks = [setting.tried for setting in varied.values()]

@@ -24,7 +24,8 @@ def titled_studies(results: files.Place, sweep: str) -> Iterator[tuple[str, optu
     if not searches:
         return
     studies = of_searches(folder, searches)
-    selections = [each for each in tuning.read(files.join(results, sweep)) if each.trial_runs]
+    stored = tuning.read(files.join(results, sweep))
+    selections = [selection for selection in stored if selection.trial_runs]
     for selection in selections:
         if study := _study_of(selection, studies):
             yield _title(selection), study
