@@ -15,11 +15,10 @@ from fedscale.report._table.cells import reached_note
 from fedscale.report._table.model import Cell, TextTable
 from fedscale.report.tables import format_cell
 
-MAX_ROWS = 60
-"""Maximum number of configurations in the printed table."""
 
-
-def times_table(table: pd.DataFrame, runs: pd.DataFrame, is_measured: bool = True) -> TextTable:
+def times_table(
+    table: pd.DataFrame, runs: pd.DataFrame, max_rows: int, is_measured: bool = True
+) -> TextTable:
     score = scores.primary_metrics(runs)[0]  # This describes the metric, such as accuracy.
     # `table` comes from `time_to_target`, so the columns before "target" identify a configuration.
     keys = list(table.columns[: list(table.columns).index("target")])
@@ -32,9 +31,9 @@ def times_table(table: pd.DataFrame, runs: pd.DataFrame, is_measured: bool = Tru
     )
     if FOLD not in keys and _folds.are_swept(runs):
         caption += " A seed counts with its mean over the folds, if all of them reach the target."
-    if len(configurations) > MAX_ROWS:
-        caption += f" Only the first {MAX_ROWS} rows are shown."
-        configurations = configurations[:MAX_ROWS]
+    if len(configurations) > max_rows:
+        caption += f" Only the first {max_rows} rows are shown."
+        configurations = configurations[:max_rows]
     first_rows = pd.DataFrame([group.iloc[0] for _, group in configurations])
     names, footnotes = _note_columns.name_cells(first_rows, is_measured)
     rows = []

@@ -36,7 +36,6 @@ from fedscale.report._summary import _personalization, _terminal, _worst_case
 from fedscale.report._summary._layout import summary_table, with_remarks
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report._summary._ranking import ranked
-from fedscale.report._summary._shortening import ROWS as ROWS
 from fedscale.report._summary._shortening import shorten
 from fedscale.report._table import _fitting, typesetting
 from fedscale.report._table.model import TextTable
@@ -48,6 +47,8 @@ from fedscale.report.titles import describe
 if TYPE_CHECKING:
     import optuna
 
+ROWS = 60
+"""Maximum number of swept configurations displayed. The CSV file has all of them."""
 PAGE = 70
 """Table width, in characters, that fits the page of a paper."""
 
@@ -112,7 +113,7 @@ def _report_scale(
         order = _order.read(folder).get(keys[0], ())
     _steps.announce("computing the table", len(runs))
     summary = tuning._full_summary(folder, rounds, runs, keys, order, by_fold=by_fold)
-    displayed, title_suffix = shorten(summary, sweep)
+    displayed, title_suffix = shorten(summary, sweep, ROWS)
     displayed = ranked(displayed, ordered_key)
     title = f"{_scales.titled(sweep)}: {describe(runs)}{title_suffix}"
     console = terminal()

@@ -23,7 +23,7 @@ import pandas as pd
 
 from fedscale.records import _baselines, _current, _trials, files, provenance, reading, schemas
 from fedscale.records.keys import RUNS
-from fedscale.report import _scales, _steps, legends, scores, searches, tuning
+from fedscale.report import _scales, _steps, build, legends, scores, searches, tuning
 from fedscale.report._effects.api import for_report
 from fedscale.report._html._effects import effects_data
 from fedscale.report._html._means import lost_data, rows_data
@@ -241,7 +241,7 @@ def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, 
 def _comparison_table(
     summary: SweepSummary, name: str, notes: Sequence[str] = ()
 ) -> dict[str, object]:
-    shortened, title_suffix = shorten(summary, name)
+    shortened, title_suffix = shorten(summary, name, build.ROWS)
     table = summary_table(ranked(shortened), f"Comparison{title_suffix}")
     sentences = [markup.plain(f"{note[0].upper()}{note[1:]}.") for note in notes]
     return for_page(replace(table, problems=[*table.problems, *sentences]))

@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any
 from fedscale.records import _trials, files, journal, reading
 from fedscale.report import _scales, _steps, legends, scores
 from fedscale.report._search import tuned
-from fedscale.report._search.optuna_plots import MAX_CONTOUR_PARAMETERS as MAX_CONTOUR_PARAMETERS
 from fedscale.report._search.optuna_plots import study_figures
 from fedscale.report._search.study import latest, load_study
 
 if TYPE_CHECKING:
     import optuna
 
+MAX_CONTOUR_PARAMETERS = 4
+"""Maximum number of hyperparameters whose pairs get a contour plot."""
 _BUTTONS = [["toImage", "zoom2d", "pan2d", "resetScale2d"]]
 """Plotly's default toolbar has a button that uploads the chart."""
 
@@ -84,7 +85,7 @@ def _charts(study: optuna.Study) -> str:
     config = {"responsive": True, "displaylogo": False, "modeBarButtons": _BUTTONS}
     figures = "".join(
         f"<figure>{to_html(figure, config, include_plotlyjs=False, full_html=False)}</figure>"
-        for figure in study_figures(study, _as_in_tables(study))
+        for figure in study_figures(study, _as_in_tables(study), MAX_CONTOUR_PARAMETERS)
     )
     return f'<div class="charts">{figures}</div>'
 

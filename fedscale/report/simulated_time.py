@@ -35,7 +35,6 @@ from fedscale.report._results._varying import _varies_within
 from fedscale.report._saving import save_text_table
 from fedscale.report._summary import _note_columns
 from fedscale.report._table.model import TextTable
-from fedscale.report._times_table import MAX_ROWS as MAX_ROWS
 from fedscale.report._times_table import times_table
 from fedscale.report.axes import is_wide, split_label
 from fedscale.report.build import _show, draw_figure
@@ -56,6 +55,8 @@ TARGET_SHARES = (0.5, 0.75, 0.95)
 """The default targets, as fractions of the best configuration's final score."""
 MAX_TIMELINES = 12
 """Maximum number of configurations whose client activity is drawn."""
+MAX_ROWS = 60
+"""Maximum number of configurations in the printed table."""
 
 
 class _Line(NamedTuple):
@@ -195,7 +196,7 @@ def _annotated_table(evidence: Evidence, *, by_fold: bool = False) -> TextTable:
     by_row = identities.reset_index(drop=True).astype(object).join(notes).drop_duplicates(keys)
     by_target = table[keys].astype(object).merge(by_row, how="left", on=keys)
     table = table.join(by_target[notes.columns])
-    return times_table(table, evidence.runs, summary.is_effort_measured)
+    return times_table(table, evidence.runs, MAX_ROWS, summary.is_effort_measured)
 
 
 def time_curve(rounds: pd.DataFrame) -> Figure:

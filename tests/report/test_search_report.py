@@ -94,7 +94,7 @@ def test_a_contour_plot_orders_numeric_choices_by_size(tmp_path, last):
     }
     grids.search(tmp_path, space, lambda point, _: 0.5, 12, (0,))
     study = fs.load_study(tmp_path / "s")
-    figures = study_figures(study, searches._as_in_tables(study))
+    figures = study_figures(study, searches._as_in_tables(study), 4)
     (contour,) = [figure for figure in figures if figure.data[0].type == "contour"]
     if last == "full":
         assert [*contour.layout.yaxis.categoryarray] == choices

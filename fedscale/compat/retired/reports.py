@@ -11,12 +11,11 @@ from matplotlib.figure import Figure
 from rich.table import Table
 
 from fedscale.records import files
-from fedscale.report import _axis_that_ran, _scales
+from fedscale.report import _axis_that_ran, _scales, build, simulated_time
 from fedscale.report._notes import _subsets
 from fedscale.report._saving import save_text_table
 from fedscale.report._summary._layout import with_remarks
 from fedscale.report._summary._model import SweepSummary
-from fedscale.report._summary._shortening import ROWS as ROWS
 from fedscale.report._summary._shortening import shorten
 from fedscale.report._table import typesetting
 from fedscale.report._table._from_rich import from_rich
@@ -31,9 +30,9 @@ def best_rows(table: pd.DataFrame, sweep: str) -> tuple[pd.DataFrame, str]:
 
     Also return a title suffix that says so, or "" if no row was dropped.
     """
-    if len(table) <= ROWS:
+    if len(table) <= build.ROWS:
         return table, ""
-    shortened, note = shorten(SweepSummary.from_frame(table), sweep)
+    shortened, note = shorten(SweepSummary.from_frame(table), sweep, build.ROWS)
     return shortened.rows, note
 
 
@@ -97,4 +96,4 @@ def compare_report(
 
 def render_times(table: pd.DataFrame, runs: pd.DataFrame) -> Table:
     """Format the simulated times to reach target scores as a table with one column per target."""
-    return for_terminal(times_table(table, runs))
+    return for_terminal(times_table(table, runs, simulated_time.MAX_ROWS))

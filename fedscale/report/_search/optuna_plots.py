@@ -14,14 +14,14 @@ if TYPE_CHECKING:
     import optuna
     from plotly.graph_objects import Figure
 
-MAX_CONTOUR_PARAMETERS = 4
-"""Maximum number of hyperparameters whose pairs get a contour plot."""
 _MAX_CONTOUR_TRIALS = 100
 """A contour plot has a cell for each pair of trials, so larger searches get scatter plots."""
 _GREY = "#8a9099"
 
 
-def study_figures(study: optuna.Study, shown: optuna.Study) -> list[Figure]:
+def study_figures(
+    study: optuna.Study, shown: optuna.Study, max_contour_parameters: int
+) -> list[Figure]:
     """Plot the trials of `shown`, and the importances of the `study` that it is a copy of."""
     import optuna
     from optuna import visualization as draw
@@ -46,7 +46,7 @@ def study_figures(study: optuna.Study, shown: optuna.Study) -> list[Figure]:
         fractions = importance._estimate(done)
         shared = sorted(shared, key=lambda key: -fractions.get(key, 0))
     # Optuna's matrix of all pairs would be too small to read.
-    pairs = combinations(shared[:MAX_CONTOUR_PARAMETERS], 2)
+    pairs = combinations(shared[:max_contour_parameters], 2)
     plot_pair = _plot_contour if len(done) <= _MAX_CONTOUR_TRIALS else _plot_rank
     plots += [partial(plot_pair, shown, [*pair], target_name=label) for pair in pairs]
     if any(trial.intermediate_values for trial in study.get_trials(deepcopy=False)):

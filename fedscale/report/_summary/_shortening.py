@@ -7,15 +7,13 @@ from dataclasses import replace
 from fedscale.report._summary._model import SweepSummary
 from fedscale.report._summary._ranking import best_first
 
-ROWS = 60
-"""Maximum number of swept configurations displayed. The CSV file has all of them."""
 
-
-def shorten(summary: SweepSummary, sweep: str) -> tuple[SweepSummary, str]:
+def shorten(summary: SweepSummary, sweep: str, limit: int) -> tuple[SweepSummary, str]:
+    """Return the best `limit` rows and the references, and a title suffix that says so."""
     rows = summary.rows
-    if len(rows) <= ROWS:
+    if len(rows) <= limit:
         return summary, ""
-    best = best_first(summary)[:ROWS]
+    best = best_first(summary)[:limit]
     references = rows.index[rows["reference"]]
-    note = f"; the best {ROWS} of {len(rows):,} rows (see {sweep}.csv for all)"
+    note = f"; the best {limit} of {len(rows):,} rows (see {sweep}.csv for all)"
     return replace(summary, rows=rows.loc[best.union(references)]), note
