@@ -7,35 +7,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from fedscale.data._client_names import NameIndex
 from fedscale.data.custom.table import join_first
 from fedscale.models import hub
+from fedscale.models._class_names import names_in_config
 from fedscale.models.specs import VisionModelSpec
 
-_NAME_KEYS = ("label_names", "labels", "id2label")
-"""The keys under which timm, its earlier versions and `transformers` save the class names."""
 _UNNAMED_CLASS = re.compile(r"(LABEL_)?-?\d+(\.0)?")
 _LISTED_CLASSES = 12
-
-
-def names_in_config(config: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the class names in a model's configuration, by row; () if it has none."""
-    for section in (config, config.get("pretrained_cfg")):
-        if not isinstance(section, Mapping):
-            continue
-        names = next((section[key] for key in _NAME_KEYS if section.get(key)), None)
-        if isinstance(names, Mapping):  # It may have gaps, and JSON stores its keys as text.
-            name_by_row = {int(row): name for row, name in names.items() if str(row).isdecimal()}
-            if sorted(name_by_row) == list(range(len(names))):
-                return tuple(str(name_by_row[row]) for row in range(len(names)))
-        if isinstance(names, list | tuple):
-            return tuple(map(str, names))
-    return ()
 
 
 def stated_classes(network: VisionModelSpec, weights: str) -> tuple[str, ...]:

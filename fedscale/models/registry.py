@@ -16,7 +16,7 @@ from typing import Any
 
 from fedscale._containers.mappings import without
 from fedscale.models import hub
-from fedscale.models._class_order import names_in_config
+from fedscale.models._class_names import names_in_config
 from fedscale.models.errors import UnknownModelError
 from fedscale.models.prompted import transformers
 from fedscale.models.specs import HALF, ModelSpec, VisionModelSpec, parse_channels

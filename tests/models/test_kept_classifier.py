@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 
 import fedscale as fs
 from fedscale.compat.suspect_runs import reuse_warnings
-from fedscale.models._class_order import names_in_config
+from fedscale.models._class_names import names_in_config
 
 IMAGES = np.random.default_rng(0).integers(256, size=(6, 16, 16, 3), dtype=np.uint8)
 SORTED = ["cat", "dog", "fox"]
