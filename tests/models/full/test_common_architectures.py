@@ -32,7 +32,7 @@ NUMBERS = RNG.normal(size=(151, 6)).astype(np.float32)
 TOKENS = RNG.integers(1, 50, (151, 7))
 SERIES = RNG.normal(size=(151, 9, 4)).astype(np.float32)
 DATA = {
-    "numbers": (NUMBERS, (NUMBERS[:, 0] > 0).astype(int)),
+    "numbers": (NUMBERS, (NUMBERS[:, 0] + NUMBERS[:, 1] > 0).astype(int)),
     "tokens": (TOKENS, (TOKENS[:, 0] > 25).astype(int)),
     "series": (SERIES, (SERIES[:, -1, 0] > 0).astype(int)),
 }
