@@ -18,7 +18,7 @@ from fedscale._containers.mappings import without
 from fedscale.config import ConfigError, RunConfig
 from fedscale.records._folds import FOLD, FOLDS
 from fedscale.sweep._counting import counted
-from fedscale.sweep._planning import comparability
+from fedscale.sweep._planning import comparability, lost_values
 from fedscale.sweep._planning.ignored_keys import IgnoredKeys, user_keys
 from fedscale.sweep._planning.trial_configs import TrialConfigs
 from fedscale.sweep._tuning.equal_training import EqualTrainingSpace
@@ -200,7 +200,11 @@ def _expand(
             distinct.add(run, point.label)
 
     ignored_keys.check()
-    notes = [*ignored_keys.notes(), *_adapted_baseline_notes(sweep, points)]
+    notes = [
+        *ignored_keys.notes(),
+        *_adapted_baseline_notes(sweep, points),
+        *lost_values.notes(sweep),
+    ]
     return distinct, [*notes, *distinct.note_by_name.values()]
 
 

@@ -32,13 +32,21 @@ def everywhere(key, value):
         ("merge.epsilon", 0.5),
         ("optimizer.rho", 0.5),
         ("graph.name", "ring"),
-        ("seed", 5),
     ],
 )
 def test_a_key_that_no_component_of_the_sweep_has_is_refused(key, value):
     for options in everywhere(key, value):
         with pytest.raises(fs.ConfigError, match=f"^{key}={value}: "):
             plan_of("fedavg", **options)
+
+
+def test_a_seed_is_refused_except_in_a_reference_where_it_gets_a_warning():
+    for options in ({"cases": {"one": {"seed": 5}}}, {"offline": {"seed": 5}}):
+        with pytest.raises(fs.ConfigError, match=r"seed=5: .* Sweep\(seeds="):
+            plan_of("fedavg", **options)
+    plan = plan_of("fedavg", references={"one": ("fedprox", {"seed": 5})})
+    assert values_of(plan, "seed") == [0, 0]
+    assert any("'one' runs with the sweep's seeds" in note for note in plan.notes)
 
 
 def test_a_method_passes_over_the_key_of_another_with_a_note():

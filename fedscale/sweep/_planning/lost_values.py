@@ -23,10 +23,18 @@ def check(sweep: SweepSpec, request: Request) -> None:
         for method in sweep.methods:
             _check_keeps_method(method, overrides)
     for method, overrides in sweep.references.values():
-        _check_seed(overrides)
         _check_keeps_method(method, overrides)
     for case, overrides in cases.items():
         _check_not_swept(sweep, case, overrides)
+
+
+def notes(sweep: SweepSpec) -> list[str]:
+    """Warn about the seed of a reference, which released programs pass without effect."""
+    return [
+        f"warning: the reference {name!r} runs with the sweep's seeds, so its seed is ignored"
+        for name, (_, overrides) in sweep.references.items()
+        if "seed" in overrides
+    ]
 
 
 def _check_seed(overrides: Mapping[str, Any]) -> None:
