@@ -79,6 +79,7 @@ def clipping_factors(grads: Iterable[Tensor], limit: float) -> Tensor:
     """Return the factor by which `clip_grad_norm_` would scale each client's gradient."""
     # `unsqueeze` gives a scalar parameter, of shape (clients,), a dimension to flatten.
     parameter_norms = [grad.unsqueeze(-1).flatten(1).norm(dim=1) for grad in grads]
-    client_norms = torch.stack(parameter_norms).norm(dim=0)
+    # Along the first dimension, a client's norm would round differently for each number of clients.
+    client_norms = torch.stack(parameter_norms, dim=1).norm(dim=1)
     factors: Tensor = limit / (client_norms + 1e-6)  # PyTorch adds the same constant.
     return factors.clamp(max=1)

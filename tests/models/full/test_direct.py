@@ -11,7 +11,7 @@ from torch import nn
 import fedscale as fs
 from fedscale.engine.problems import load_problem
 from fedscale.models import passes
-from fedscale.models._fused_sgd import FusedSGD
+from fedscale.models._fused_sgd import FusedSGD, clipping_factors
 from fedscale.models.full import _direct, _fourier, _vmap
 from fedscale.models.full._perceptron import PerceptronPasses
 from fedscale.payload import DRAWS, Payload
@@ -319,6 +319,13 @@ def test_a_step_does_not_depend_on_the_thread_count(make, settings):
         sgd = FusedSGD(rates, **settings, momentum_buffers=payload.trained * 0)
         learner._sgd_steps(state, batches, sgd, 40)
     torch.testing.assert_close(*map(dict, results), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("group_size", [1, 3, 8])
+def test_a_clients_clipping_does_not_depend_on_the_size_of_its_group(group_size):
+    grads = torch.randn(20, 48, 5)  # 20 parameters of 48 clients
+    in_groups = [clipping_factors(group, 0.3) for group in grads.split(group_size, dim=1)]
+    assert torch.equal(torch.cat(in_groups), clipping_factors(grads, 0.3))
 
 
 @pytest.mark.slow_except("settings0-with_dropout")
