@@ -140,6 +140,7 @@ KNOWN = {
 UNKNOWN = {key: [1, 2] for key in ("data.dirichlet_alpha", "local.lrr", "merge.boost", "lr")}
 TYPED = KNOWN | UNKNOWN
 FORMS = ["dotted", "values", "nested", "parameters", "under a name", "whole"]
+GRID_RUNS = {"", "a", "b"}  # The grid does not apply to the reference "r".
 PLACES = ["grid", "cases", "references", "offline"]
 ENTRIES = st.tuples(
     st.sampled_from([*KNOWN] * 3 + [*UNKNOWN]), st.sampled_from(PLACES), st.sampled_from(FORMS)
@@ -164,7 +165,7 @@ def add_axis(grid, key, form):
 
 
 def definition(entries):
-    """Return a sweep's arguments, and each typed value with the name of the runs that it is for."""
+    """Return a sweep's arguments, and each typed value with the names of its runs."""
     options = {"grid": {}, "cases": {}, "references": {}, "offline": {}}
     typed = []
     for key, place, form in entries:
@@ -172,18 +173,18 @@ def definition(entries):
         written = key.removesuffix(".name") if form == "whole" else key
         if place == "grid":
             add_axis(options["grid"], key, form)
-            typed += [(key, first, None), (key, second, None)]
+            typed += [(key, first, GRID_RUNS), (key, second, GRID_RUNS)]
         elif place == "cases":
             options["cases"].setdefault("a", {})[written] = first
             options["cases"].setdefault("b", {})[written] = second
-            typed += [(key, first, "a"), (key, second, "b")]
+            typed += [(key, first, {"a"}), (key, second, {"b"})]
         elif place == "references":
             options["references"].setdefault("r", ("fedprox", {}))[1][written] = second
-            typed.append((key, second, "r"))
+            typed.append((key, second, {"r"}))
         else:
             options["offline"][written] = first
             is_replaced = any(key == other and at != place for other, at, _ in entries)
-            typed += [] if is_replaced else [(key, first, None)]
+            typed += [] if is_replaced else [(key, first, GRID_RUNS | {"r"})]
     return options, typed
 
 
@@ -213,11 +214,13 @@ def test_every_typed_value_reaches_a_run_or_is_refused(methods, entries):
     event("planned")
     assert not any(key in UNKNOWN for key, _, _ in entries)
     runs = [(run.flat(), label or run.case) for run, label in plan.grid]
-    for key, value, name in typed:
-        receivers = [flat for flat, own_name in runs if name in (None, own_name)]
+    swept = plan.progress.swept_references  # A reference may also be a point of the grid.
+    runs += [(flat, swept[name]) for flat, name in runs if name in swept]
+    for key, value, names in typed:
+        receivers = [flat for flat, name in runs if name in names]
         having = [flat[key] for flat in receivers if key in flat]
         if having:
             assert value in having
-            assert name is None or set(having) == {value}
+            assert len(names) > 1 or set(having) == {value}
         elif not key.startswith("algorithm."):
             assert any(key in flat for flat, _ in runs)
