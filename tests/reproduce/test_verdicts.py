@@ -126,6 +126,30 @@ def test_a_seed_that_never_reaches_the_target_counts():
     assert "13.00 ± 7.00" in text and "(1 never)" in text and text.count(r"\[never\]") == 3
 
 
+@pytest.mark.parametrize("seeds", [(0,), (0, 1, 2)])
+@pytest.mark.parametrize(("sdfl", "lead"), [(None, "–"), (19, "−2")])
+def test_no_lead_is_shown_between_methods_that_miss_the_target(seeds, sdfl, lead):
+    results, item = invent(None, "ssdfl", "table2", seeds=seeds)
+    for row in item.rows:
+        cell = results.experiments.cell(item, (row, "τr = 3", "mild", "72 %"))
+        for run_id in cell.run_ids.values():
+            results.values[run_id][cell.quantity] = sdfl if row == "sDFL" else None
+
+    def leads(table):
+        rows = [row for row in table.rows if "τr = 3, mild, 72 %" in row[0].text + row[1].text]
+        return [row[3].text.split()[0] for row in rows]
+
+    assert leads(verdict_tables.verdict_table(results, [item])) == [lead]
+    assert leads(verdict_tables.rival_table(results, [item])) == ([lead] if sdfl else [])
+
+
+def test_resource_settings_are_not_listed_as_changes_from_the_paper():
+    results, item = invent(TABLE2, overrides={"cpus_per_worker": "2", "rounds": "5"})
+    caption = tables.caption(results, item)
+    assert "Changed from the paper: rounds 40 → 5." in caption
+    assert "cpus_per_worker" not in caption
+
+
 @pytest.mark.parametrize(
     ("ours", "theirs", "is_bold"),
     [

@@ -13,6 +13,7 @@ from dataclasses import replace
 
 from fedscale._containers.slicing import batch_slices
 from fedscale._papers.declaration import Heading, Item, Position
+from fedscale.records.keys import LAYOUT_KEYS
 from fedscale.report._export.citations import method_title
 from fedscale.report._notes import _footnotes
 from fedscale.report._reproduction import labels
@@ -244,12 +245,14 @@ def _changes(experiments: Experiments, item: Item) -> list[str]:
 
     Only the dataset, the model, the settings of rows and columns, and the user's overrides count.
     """
+    # Resource settings, such as `workers`, do not change the experiment.
+    overridden_keys = [key for key in experiments.overrides if key not in LAYOUT_KEYS]
     changes_by_key: dict[str, list[str]] = {}
     for position in item.positions:
         declared = experiments.paper_settings(item, position)
         actual = experiments.cell(item, position).config.flat()
         row_and_column_keys = item.varied(position)
-        for key in ("data.name", "backbone.name", *row_and_column_keys, *experiments.overrides):
+        for key in ("data.name", "backbone.name", *row_and_column_keys, *overridden_keys):
             if key in actual and actual[key] != declared.get(key):
                 change = f"{declared.get(key, 'default')} → {actual[key]}"
                 if key == "backbone.name" and actual.get("backbone.weights") == "random":

@@ -133,7 +133,11 @@ def rival_leads(results: Results, item: Item, claim: Claim) -> list[RivalLead]:
     if not (published and has_several_rivals) or _obstacle(results, claim, cells):
         return []
     (means,) = _evidence(results, claim, cells).groups
-    measured = {pair: mean for pair, mean in zip(claim.pairs, means, strict=True) if mean.seeds}
+    measured = {
+        pair: mean
+        for pair, mean in zip(claim.pairs, means, strict=True)
+        if mean.seeds and not _both_miss(results, pair, cells)
+    }
     best = min(measured, key=lambda pair: measured[pair].value, default=None)
     leads = []
     for pair, mean in measured.items():
@@ -169,6 +173,9 @@ def judge(results: Results, item: Item, claim: Claim, tested_leads: int) -> Verd
     verdict = replace(verdict, scope=_scope(results.experiments.scale, [*cells.values()]))
     if stated := _published_lead(item, claim, cells):
         verdict = replace(verdict, published_lead=stated.value)
+    # All misses count the same, so their difference would look like a measured tie.
+    if claim.pairs and _never_reach(results, [*cells.values()]):
+        verdict = replace(verdict, interval=Interval())
     if not evidence.is_empty and (objection := positive_control.objection(results, item, claim)):
         return replace(verdict, direction=UNTESTABLE, size="", objection=objection)
     # One rival can refute a claim, even if the others have no results.
@@ -200,15 +207,16 @@ def _never_reach(results: Results, cells: Sequence[Cell]) -> bool:
     return any(cell.threshold for cell in cells) and values == {None}
 
 
+def _both_miss(results: Results, pair: Pair, cells: Mapping[Position, Cell]) -> bool:
+    """Return whether both cells of a pair have run, and have missed the target with every seed."""
+    return all(_never_reach(results, [cells[position]]) for position in pair)
+
+
 def _unreached_pairs(results: Results, claim: Claim, cells: Mapping[Position, Cell]) -> list[Pair]:
     """Return the pairs that tie only because the paper's target is too high for this setting."""
     if all(cell.has_paper_settings for cell in cells.values()):
         return []
-    return [
-        (first, second)
-        for first, second in (*claim.pairs, *claim.exceeds)
-        if _never_reach(results, [cells[first]]) and _never_reach(results, [cells[second]])
-    ]
+    return [pair for pair in (*claim.pairs, *claim.exceeds) if _both_miss(results, pair, cells)]
 
 
 def _scope(scale: str, cells: Sequence[Cell]) -> str:
