@@ -246,6 +246,8 @@ def describe(records: pd.DataFrame) -> str:
     has_cycles = swept.reindex(columns=[CYCLE_KEY])[CYCLE_KEY].notna()
     periods = ["cycle" if flag else "round" for flag in sorted(has_cycles.unique())]
     plural = "s" if values_text("rounds") != "1" else ""
+    # Centralized training keeps the partition, which defines the clients' local test scores.
+    pooled = ", pooled" if values_text("regime.name") == "centralized" else ""
     num_seeds = swept["seed"].nunique()
     num_methods = swept["method"].nunique()
     other_changes = [
@@ -258,7 +260,7 @@ def describe(records: pd.DataFrame) -> str:
         values_text("method") if num_methods <= _MAX_VALUES else f"{num_methods} methods",
         f"{dataset} ({partition})" if partition else dataset,
         _subsets.title(records),  # the sample counts, if the runs use only a part of the dataset
-        f"{values_text('data.clients')} clients",
+        f"{values_text('data.clients')} clients{pooled}",
         f"{values_text('rounds')} {' or '.join(period + plural for period in periods)}",
         f"{num_seeds} seed{'s' if num_seeds != 1 else ''}",
         "tuned" if tuned_keys else "",

@@ -638,6 +638,14 @@ def test_title_lists_shared_settings(rounds, grid):
     assert titles.describe(dirichlet).endswith("1 seed")
 
 
+def test_title_says_that_centralized_training_pools_the_clients():
+    def title(*methods):
+        return titles.describe(pd.DataFrame([{"label": "", **preset(m).flat()} for m in methods]))
+
+    assert " clients, pooled · " in title("centralized")
+    assert "pooled" not in title("centralized", "fedavg")
+
+
 @pytest.mark.slow
 def test_title_lists_non_default_settings():
     def runs(*configs):
