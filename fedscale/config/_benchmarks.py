@@ -9,6 +9,7 @@ from __future__ import annotations
 import difflib
 import pkgutil
 import re
+import warnings
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -19,6 +20,9 @@ from fedscale.config import loading
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError
 from fedscale.methods import SCALES
+
+_UNRESERVED_NAMES = ("cifar10-server",)
+"""Built-in names that custom benchmarks may keep, because earlier releases accepted them."""
 
 
 @cache
@@ -64,14 +68,24 @@ def find(benchmark: Any) -> Benchmark:
             f"benchmark={benchmark!s:.70}: unknown benchmark; {did_you_mean}use one of "
             f"{', '.join(current_names())}, or your own fs.Benchmark as FILE.py:NAME"
         )
+    if not benchmark._is_built_in:
+        _check_custom_name(benchmark.name)
+    return benchmark
+
+
+def _check_custom_name(name: str) -> None:
+    """Refuse a name that a built-in benchmark or a scale has, or warn if it is not reserved."""
     # A scale, such as "offline" or "paper", selects a method's preset data and model. Runs record
     # their benchmark's name in the same field as a scale, so the names must differ.
-    if not benchmark._is_built_in and benchmark.name in (*names(), *_scale_names()):
-        raise ConfigError(
-            f"benchmark={benchmark.name}: a built-in benchmark or scale has this name, so their "
-            "results would be confused; give your benchmark another name"
-        )
-    return benchmark
+    if name not in (*names(), *_scale_names()):
+        return
+    message = (
+        f"benchmark={name}: a built-in benchmark or scale has this name, so their results would "
+        "be confused; give your benchmark another name"
+    )
+    if name not in _UNRESERVED_NAMES:
+        raise ConfigError(message)
+    warnings.warn(message, stacklevel=1)
 
 
 def _load(reference: str) -> Benchmark:

@@ -27,6 +27,7 @@ SMALLER = {
     "fmnist-server-v3": SMALL | FEW,
     "fmnist-ring-v3": SMALL | FEW,
     "fmnist-personal-v3": SMALL | FEW | {"data.local_test": 0.5},
+    "cifar10-server": SMALL | FEW,
     "ring-cifar10": SMALL | FEW | {"local.steps": 1, "local.batch_size": 4},
     "personal-cifar100": SMALL | FEW,
     "cifar100": SMALL | FEW | {"regime.clients_per_round": 2, "backbone.width": 8},

@@ -162,6 +162,7 @@ BENCHMARKS = {
     "fmnist-server-v3": Source("Fashion-MNIST, server (v3)"),
     "fmnist-ring-v3": Source("Fashion-MNIST, ring (v3)"),
     "fmnist-personal-v3": Source("Fashion-MNIST, personalized (v3)"),
+    "cifar10-server": Source("CIFAR-10, server"),
 }
 
 # The table in which each setting's values are looked up.
