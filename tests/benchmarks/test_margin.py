@@ -5,6 +5,7 @@ from statistics import fmean
 import pytest
 
 import fedscale as fs
+from fedscale.benchmarks.cifar10_server import BENCHMARK as CIFAR
 from fedscale.benchmarks.fmnist_personal_v3 import BENCHMARK as PERSONAL
 from fedscale.benchmarks.fmnist_ring_v3 import BENCHMARK as RING
 from fedscale.benchmarks.fmnist_server_v3 import BENCHMARK as SERVER
@@ -42,13 +43,13 @@ def test_a_board_stores_how_far_its_searches_differ(tmp_path, monkeypatch, witho
     assert 0 < stored.margin == pytest.approx(abs(score - stored.scores["fedavg"][0]), abs=1e-6)
 
 
-@pytest.mark.parametrize("board", [SERVER, RING, PERSONAL], ids=repr)
+@pytest.mark.parametrize("board", [SERVER, RING, PERSONAL, CIFAR], ids=repr)
 def test_a_board_weights_and_clips_all_methods_alike(board):
     runs = [fs.preset(method, benchmark=board).flat() for method in board.baselines]
     assert len({(run.get("regime.average"), run["optimizer.max_grad_norm"]) for run in runs}) == 1
 
 
-@pytest.mark.parametrize("board", [SERVER, RING, PERSONAL], ids=repr)
+@pytest.mark.parametrize("board", [SERVER, RING, PERSONAL, CIFAR], ids=repr)
 def test_no_stored_row_tests_far_below_its_validation_score(board):
     stored = board._stored()
     for name, scores in stored.scores.items():
