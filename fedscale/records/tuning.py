@@ -89,6 +89,11 @@ class Selection:
             return len(self.best) > 1 and self.trial == 0
         return len(self.best) > 1 and self.best[0] is not None and self.best[0] == self.best[-1]
 
+    @property
+    def _is_plain_method(self) -> bool:
+        """Whether this is a method's own search, and not that of a control or a reference."""
+        return bool(self.name == self.content["method"])
+
 
 def unimproved_note(names: Iterable[str]) -> list[str]:
     """Return the sentence that flags the methods whose searches are unimproved, if any are."""

@@ -5,11 +5,13 @@ import runpy
 from dataclasses import replace
 from pathlib import Path
 
+import pandas as pd
 import pytest
 
 import fedscale as fs
 from fedscale.records import tuning
-from fedscale.report._notes._lucky_leads import is_explained
+from fedscale.records._run_ids import hash_settings, search_id
+from fedscale.report._notes._lucky_leads import is_explained, lucky_leads
 from fedscale.sweep._tuning import edges, first_trials, race, widening
 from fedscale.sweep.tuning_stage import adopt_winners
 from tests.support.simulated_cluster import simulate
@@ -221,6 +223,28 @@ def test_a_table_marks_a_lead_that_a_luckier_rate_explains(tmp_path, without_ray
     assert placebo.chosen["local.lr"] > fedavg.chosen["local.lr"]
     caveats = sweep.table().set_index("name")["caveats.row"]
     assert "Tuning may explain the lead" in caveats["Placebo"] and not caveats["fedavg"]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_lead_is_checked_against_the_baseline_and_not_its_control(order):
+    def winner(name, method, lr):
+        content = {"method": method, "seed": 0, "local.lr": lr}
+        return tuning.Selection(name, "", {"local.lr": lr}, [], "accuracy", [0.5], {}, content)
+
+    fedavg = winner("fedavg", "fedavg", 0.1)
+    control = winner("fedavg with momentum", "fedavg", 0.2)
+    check = {"search": search_id(fedavg), "keys": ["local.lr"], "difference": 0.0, "mode": "max"}
+    fedprox = replace(winner("fedprox", "fedprox", 0.3), baseline_check=check, tuner="race")
+    rows = [(fedavg, 0.5), (fedprox, 0.6), (control, 0.7)][::order]
+    winners = {hash_settings(row.content): row for row, _ in rows}
+    scores = [score for _, score in rows]
+    rounds = pd.DataFrame({"run_id": list(winners), "accuracy": scores})
+    rounds = rounds.assign(seed=0, round=1, status="completed")
+
+    notes = lucky_leads(rounds, rounds, winners)
+
+    assert list(notes) == [hash_settings(fedprox.content)]
+    assert "the lead over FedAvg: " in notes[hash_settings(fedprox.content)]
 
 
 @pytest.mark.slow

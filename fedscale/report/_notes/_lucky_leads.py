@@ -28,6 +28,8 @@ def lucky_leads(
     if not any(selection.baseline_check for selection in distinct):
         return {}
     winners = {search_id(selection): selection for selection in distinct}
+    # A control that only searches other ranges has the same ID as the baseline that was checked.
+    winners |= {search_id(found): found for found in distinct if found._is_plain_method}
     notes: dict[str, str] = {}
     for selection in distinct:
         check = selection.baseline_check

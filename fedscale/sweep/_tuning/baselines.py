@@ -97,4 +97,4 @@ def _stored_winners(request: Request) -> list[Selection]:
     stored = request._starting_baselines()
     selections = stored.selections if stored else request._baseline_selections
     winners = [Selection(**fields) for fields in selections.values()]
-    return [winner for winner in winners if winner.name == winner.content["method"]]
+    return [winner for winner in winners if winner._is_plain_method]
