@@ -120,13 +120,11 @@ def _empty_study(place: files.Place, search: Mapping[str, Any]) -> optuna.Study:
 
 def _finished_trials(search: Mapping[str, Any]) -> list[optuna.trial.FrozenTrial]:
     """Replay a search's events, and return the trials that completed, failed or were pruned."""
-    from optuna.distributions import json_to_distribution
     from optuna.trial import TrialState, create_trial
 
     # Each trial is a dictionary of arguments for `create_trial`; it gets a "state" when it ends.
     trials = list[dict[str, Any]]()
-    space = search["about"]["space"]
-    axes = {key: json_to_distribution(json.dumps(axis)) for key, axis in space.items()}
+    axes = {key: _tried_range(search, key) for key in search["about"]["space"]}
     for kind, number, value in search["events"]:
         if kind == "ask":
             distributions = {key: axes[key] for key in value}
@@ -147,3 +145,18 @@ def _finished_trials(search: Mapping[str, Any]) -> list[optuna.trial.FrozenTrial
         for number, trial in enumerate(trials, start=1)
         if "state" in trial
     ]
+
+
+def _tried_range(search: Mapping[str, Any], key: str) -> optuna.distributions.BaseDistribution:
+    """Return a setting's range, extended to the values of all trials, as Optuna requires.
+
+    A race leaves the saved range if it widens it, or if that range bounds the effective rate.
+    """
+    from optuna.distributions import FloatDistribution, json_to_distribution
+
+    saved = json_to_distribution(json.dumps(search["about"]["space"][key]))
+    if not isinstance(saved, FloatDistribution) or saved.step:
+        return saved
+    points = [point for kind, _, point in search["events"] if kind == "ask"]
+    values = [saved.low, saved.high, *(point[key] for point in points if key in point)]
+    return FloatDistribution(min(values), max(values), log=saved.log)

@@ -11,7 +11,9 @@ import pytest
 import fedscale as fs
 from fedscale.records import tuning
 from fedscale.records._run_ids import hash_settings, search_id
+from fedscale.report import html_report
 from fedscale.report._notes._lucky_leads import is_explained, lucky_leads
+from fedscale.report._search.tuned import titled_studies
 from fedscale.sweep._tuning import edges, first_trials, race, widening
 from fedscale.sweep.tuning_stage import adopt_winners
 from tests.support.simulated_cluster import simulate
@@ -44,6 +46,24 @@ def test_a_default_range_widens_alike_on_any_cluster_and_after_kills(tmp_path, f
     assert selections(killed) == [chosen]
     assert 0.5 < chosen.chosen["local.lr"] / (factor * DEFAULT) < 2
     assert len(chosen.best) == 12 and "widened to" in chosen.ranges["local.lr"]
+
+
+def test_a_report_loads_the_trials_of_a_widened_range(tmp_path):
+    simulate(plan_of(tmp_path, grid={}), peak(300), slots=8)
+    ((_, study),) = titled_studies(str(tmp_path), "t")
+    assert len(study.trials) == 12
+    assert study.best_params["local.lr"] > 100 * DEFAULT
+
+
+@pytest.mark.slow
+def test_the_html_report_shows_rates_below_the_range_of_the_effective_rate(tmp_path, without_ray):
+    ranges = {"local.lr": "0.1..0.2:log", "optimizer.momentum": "0.8..0.9"}
+    board = fs.Benchmark("b", {**SMALL, "local.lr": 0.1}, ranges=ranges, tuner="race")
+    fs.Sweep("fedavg", benchmark=board, tune=4, seeds=1, name="t").run(results=str(tmp_path))
+    ((_, study),) = titled_studies(str(tmp_path), "t")
+    assert min(trial.params["local.lr"] for trial in study.trials) < 0.1
+    page = Path(html_report.write(str(tmp_path), ["t"])).read_text()
+    assert "won the race of the finalists" in page
 
 
 @pytest.mark.slow
