@@ -30,6 +30,7 @@ VERSIONS = (
     "b1f9b944",
     "d6ddcbca",
     "a083a885",
+    "d54a5761",
 )
 FOLDER = "results/interrupted"
 pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore:Field name")
@@ -160,6 +161,7 @@ def recorded_rounding(release, monkeypatch):
         ("b1f9b944", "search"),
         ("d6ddcbca", "log-range"),
         ("a083a885", "components"),
+        ("d54a5761", "custom-search"),
     ],
     indirect=["release"],
 )

@@ -33,6 +33,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
         "b1f9b944",
         "d6ddcbca",
         "a083a885",
+        "d54a5761",
     ],
 )
 def release(request, unpack_release):
