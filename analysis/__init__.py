@@ -1,4 +1,4 @@
-"""Runnable pandas analyses of a results folder, and re-exports of `fedscale.report`."""
+"""Runnable pandas analyses of a results folder."""
 
 from pathlib import Path
 from pkgutil import extend_path
@@ -6,5 +6,4 @@ from pkgutil import extend_path
 # Modules in a user's `analysis` folder take priority over those of this package.
 _folders = extend_path(__path__, __name__)
 __path__ = [*(each for each in _folders if not Path(each, "__init__.py").exists()), *__path__]
-__path__.append(str(Path(__file__).with_name("reexports")))  # `analysis.figures` and the like
 __path__.append(str(Path(__file__).with_name("manual")))  # `analysis.published` and the like

@@ -14,7 +14,6 @@ from importlib import import_module, metadata
 from typing import TYPE_CHECKING, Any
 
 from fedscale._version import __version__ as __version__
-from fedscale.compat import aliases
 
 if TYPE_CHECKING:
     from fedscale._saved.models import export_adapter, load_model, save_model
@@ -214,10 +213,7 @@ def __getattr__(name: str) -> Any:
     name = _EARLIER_NAMES.get(name, name)
     if name in _MODULE_OF:
         return getattr(import_module(f"fedscale.{_MODULE_OF[name]}"), name)
-    if name in aliases.MODULES:  # a module of an earlier release, which the import hook provides
-        return import_module(f"fedscale.{name}")
     raise AttributeError(f"module 'fedscale' has no attribute {name!r}")
 
 
 _check_environment()
-aliases.install_import_hook()

@@ -22,8 +22,6 @@ import numpy as np
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from fedscale._introspection.signatures import own_annotations
-from fedscale.compat._member_names import lookup_name
-from fedscale.compat.members import legacy_members
 from fedscale.payload import ClientStats, Payload
 from fedscale.records._credentials import without_credentials
 from fedscale.records.keys import spell_setting
@@ -380,8 +378,6 @@ class Near(Clients, Protocol):
         ...
 
 
-# The decorator keeps the member names of earlier releases working.
-@legacy_members
 class Part(BaseModel):
     """The base class of a run's components, such as the optimizer or the aggregation rule.
 
@@ -645,12 +641,8 @@ def declaring_class(kind: type[Part], setting: str) -> type | None:
 
 
 def get_hook(part: Part | type[Part], name: str) -> Any:
-    """Return a component's hook, even if its class uses `name` for a field or a helper."""
-    # Some hooks have been renamed, such as `serve` to `finalize`. A user's class from before the
-    # renaming may have an unrelated field or helper called `finalize`. The real hook is always
-    # available under its old name too, so `lookup_name("finalize")` returns "serve". For most other
-    # hooks, `lookup_name` returns the name that it is given.
-    return getattr(part, lookup_name(name))
+    """Return a component's hook."""
+    return getattr(part, name)
 
 
 def has_custom_hook(part: Part, method: str) -> bool:

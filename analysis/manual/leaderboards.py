@@ -37,7 +37,7 @@ Leaderboards = Mapping[Benchmark, Baselines]
 
 def load(benchmarks: Iterable[Benchmark] = ()) -> Leaderboards:
     """Return the stored baselines of those benchmarks, by default the current, that have any."""
-    benchmarks = benchmarks or map(_benchmarks.find, _benchmarks.current_names())
+    benchmarks = benchmarks or map(_benchmarks.find, _benchmarks.names())
     return {each: stored for each in benchmarks if (stored := each._stored(with_runs=True))}
 
 

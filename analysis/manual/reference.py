@@ -24,7 +24,6 @@ import fedscale
 from analysis.manual._checkout import ROOT, require_checkout
 from analysis.manual.public_members import MEMBERS
 from fedscale.cli import cli
-from fedscale.compat._member_names import RenamedMember
 from fedscale.config.slots import BASES
 from fedscale.local.cohort import Fit
 from fedscale.part import Clients, Near, Part
@@ -183,7 +182,6 @@ def members(cls: type) -> Iterator[Entry]:
             yield entry
     for name in MEMBERS.get(cls.__name__, "").split():
         value = inspect.getattr_static(cls, name)
-        value = value.value if isinstance(value, RenamedMember) else value
         value = getattr(value, "__func__", value)
         is_property = isinstance(value, property | cached_property)
         signature = None if is_property else _signature(value)

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import difflib
 import pkgutil
-import re
-import warnings
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -21,33 +19,12 @@ from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError
 from fedscale.methods import SCALES
 
-_UNRESERVED_NAMES = ("cifar10-server",)
-"""Built-in names that custom benchmarks may keep, because earlier releases accepted them."""
-
 
 @cache
 def names() -> list[str]:
     """Return the names of the built-in benchmarks."""
     modules = (module.name for module in pkgutil.iter_modules(benchmarks.__path__))
     return sorted(name.replace("_", "-") for name in modules if not name.startswith("_"))
-
-
-def current_names() -> list[str]:
-    """Return the names of the built-in benchmarks that no later version has replaced."""
-    return [name for name in names() if newest_version(name) == name]
-
-
-def newest_version(name: str) -> str:
-    """Return the name of a built-in benchmark's newest version, and any other name unchanged."""
-    if name not in names():
-        return name
-    first_name = re.sub(r"-v\d+$", "", name)
-    newest = first_name
-    version = 2
-    while f"{first_name}-v{version}" in names():
-        newest = f"{first_name}-v{version}"
-        version += 1
-    return newest
 
 
 def find(benchmark: Any) -> Benchmark:
@@ -66,7 +43,7 @@ def find(benchmark: Any) -> Benchmark:
         did_you_mean = f"did you mean {matches[0]}? " if matches else ""
         raise ConfigError(
             f"benchmark={benchmark!s:.70}: unknown benchmark; {did_you_mean}use one of "
-            f"{', '.join(current_names())}, or your own fs.Benchmark as FILE.py:NAME"
+            f"{', '.join(names())}, or your own fs.Benchmark as FILE.py:NAME"
         )
     if not benchmark._is_built_in:
         _check_custom_name(benchmark.name)
@@ -74,7 +51,7 @@ def find(benchmark: Any) -> Benchmark:
 
 
 def _check_custom_name(name: str) -> None:
-    """Refuse a name that a built-in benchmark or a scale has, or warn if it is not reserved."""
+    """Refuse a name that a built-in benchmark or a scale has."""
     # A scale, such as "offline" or "paper", selects a method's preset data and model. Runs record
     # their benchmark's name in the same field as a scale, so the names must differ.
     if name not in (*names(), *_scale_names()):
@@ -83,9 +60,7 @@ def _check_custom_name(name: str) -> None:
         f"benchmark={name}: a built-in benchmark or scale has this name, so their results would "
         "be confused; give your benchmark another name"
     )
-    if name not in _UNRESERVED_NAMES:
-        raise ConfigError(message)
-    warnings.warn(message, stacklevel=1)
+    raise ConfigError(message)
 
 
 def _load(reference: str) -> Benchmark:

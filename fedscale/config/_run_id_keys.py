@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fedscale.compat.members import is_neutral_addition
 from fedscale.config.settings import Leaf
 from fedscale.part import RunSettings
-from fedscale.records.keys import ALWAYS_OMITTED, LAYOUT_KEYS
+from fedscale.records.keys import ALWAYS_OMITTED, LAYOUT_KEYS, is_neutral_addition
 from fedscale.records.keys import LATER as NEUTRAL_VALUES
 
 

@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel
 
 from fedscale.algorithms._runtime.base import Algorithm
-from fedscale.compat.decorators import backward_compatible
 from fedscale.config.presets import preset
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import _literal_values, documented_choices, inherited_settings
@@ -79,7 +78,6 @@ def _own_field_help(kind: type) -> dict[str, str]:
     return texts
 
 
-@backward_compatible("calls.help_texts")
 def settings_help(run: RunConfig) -> dict[str, str]:
     """Return the help text of each of a run's settings, by dotted key."""
     texts = dict(field_help(RunConfig))  # The original is cached.

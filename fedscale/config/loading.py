@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from fedscale._introspection.bytecode import names_used
 from fedscale._introspection.classes import is_builtin_class
-from fedscale.compat.members import names_used
 from fedscale.config.user_errors import locate_user_error
 from fedscale.identity import modules
 from fedscale.identity._sources import remember_source

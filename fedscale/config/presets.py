@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.algorithms._runtime.declarations import protocol
 from fedscale.benchmarks._base import Benchmark
-from fedscale.compat.decorators import backward_compatible
 from fedscale.config import _benchmarks
 from fedscale.config._benchmark_values import starting_values
 from fedscale.config._custom_methods import custom_method, missing_class
@@ -75,8 +74,6 @@ def _check_scale(method: str, scale: str) -> None:
         )
 
 
-# The decorator also accepts calls with the arguments of earlier releases.
-@backward_compatible("calls.preset")
 def preset(
     method: str | Algorithm | type[Algorithm],
     scale: str = "offline",

@@ -17,15 +17,15 @@ from typing import Any
 from pydantic import ValidationError
 
 from fedscale._containers.mappings import without
-from fedscale.compat.decorators import backward_compatible
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError, choices, format_validation_error, make_component
 from fedscale.config.slots import BASES, DEFAULTS, resolve_component
+from fedscale.identity._source_hash import has_same_source
 from fedscale.part import CORRECTION_PREFIX, Part
+from fedscale.records import _old_clustering, _old_settings
 from fedscale.records.keys import LATER, fill_added_settings, selector_key
 
 
-@backward_compatible("clusters.part")
 def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     """Rebuild one of a run's components, such as its optimizer, from the saved configuration.
 
@@ -37,6 +37,12 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     Raises:
         ConfigError: `own` is missing or unexpected, or a setting is invalid.
     """
+    if (
+        slot == "regime"
+        and isinstance(written, Mapping)
+        and {*_old_clustering.OLD_SETTINGS} <= {*written}
+    ):
+        written = _old_clustering.translate_overrides(_old_clustering.DEFAULT_CLUSTERING, written)
     base = BASES[slot]  # The base class of all components of this kind, such as `Optimizer`
     if not isinstance(written, Mapping):
         raise ConfigError(
@@ -103,7 +109,6 @@ def _stored_class(slot: str, name: str, code: str, custom_component: Any) -> typ
     return built_in_class or type(resolve_component(slot, DEFAULTS[slot], custom_component))
 
 
-@backward_compatible("calls.from_json")
 def from_json(text: str, **own: Any) -> RunConfig:
     """Rebuild a configuration from the output of `RunConfig.json_text`.
 
@@ -114,6 +119,8 @@ def from_json(text: str, **own: Any) -> RunConfig:
     Raises:
         ConfigError: the text is not a valid configuration, or a custom component is missing.
     """
+    if not own and _old_settings.is_first_release(stored := _old_settings.parse_config(text)):
+        return upgrade_configuration(stored)
     try:
         tree = json.loads(text)
         if not isinstance(tree, dict):
@@ -144,7 +151,6 @@ def from_json(text: str, **own: Any) -> RunConfig:
         raise ConfigError(str(error)) from None
 
 
-@backward_compatible("_source_hash.changed_components")
 def changed_components(config: RunConfig, stored: str) -> list[str]:
     """Return the components, such as "merge", whose code has changed since a run was stored.
 
@@ -158,5 +164,27 @@ def changed_components(config: RunConfig, stored: str) -> list[str]:
     return [
         slot
         for slot in slots
-        if settings.get(f"{slot}.code", "") != tree.get(slot, {}).get("code", "")
+        if settings.get(f"{slot}.code", "") != (code := tree.get(slot, {}).get("code", ""))
+        and not (config.code(slot) and has_same_source(type(getattr(config, slot)), code))
     ]
+
+
+def upgrade_configuration(tree: Mapping[str, Any]) -> RunConfig:
+    """Convert a nested dict of settings from the first release to the equivalent `RunConfig`."""
+    from fedscale.config import preset
+
+    # The method and the scale are passed to `preset` separately, and the other two are dropped.
+    skipped = ("method", "scale", "cpus_per_worker", "backbone.sha256")
+    flat = dict(_old_settings.leaves(tree))  # the settings by dotted key
+    translated = _old_settings.translate_keys(without(flat, *skipped))
+    # Current presets may evaluate on a subset of the test set, decay the learning rate, or limit
+    # the number of local steps. These values turn all three off, unless the old settings use them.
+    complete = {"data.eval_size": 0, "local.decay": 1.0, "local.steps": 0} | translated
+    method = str(flat.get("method", "dfrost"))
+    method = _old_settings.METHODS.get(method, method)  # the current name of a renamed method
+    # With a `spare` list as its last argument, `preset` skips the settings that the method lacks.
+    if not complete.keys().isdisjoint(_old_clustering.REMOVED_KEYS):
+        old = {name: complete.pop(f"regime.{name}") for name in _old_clustering.OLD_SETTINGS}
+        current = _old_clustering.to_current_settings(old) or old
+        complete |= {f"regime.{name}": value for name, value in current.items()}
+    return preset(method, str(flat.get("scale", "paper")), complete, [])

@@ -7,9 +7,6 @@ Parquet column. This module imports neither PyTorch nor Ray, so invalid input is
 A component is a `Part`, and the field that holds it is called its slot. The first half of this
 module defines `RunConfig`, its validation and its run ID. The second half is `build`, which creates
 a configuration from a method's values and the user's overrides.
-
-Several functions have the decorator `backward_compatible`. It translates the names and formats of
-older releases, and its string names the function in `fedscale.compat` that does so.
 """
 
 from __future__ import annotations
@@ -28,8 +25,6 @@ from fedscale._containers.mappings import without
 from fedscale.algorithms._runtime import features
 from fedscale.algorithms._runtime.base import Algorithm
 from fedscale.benchmarks._base import NAME as SCALE_NAME
-from fedscale.compat.decorators import backward_compatible, renamed_attributes
-from fedscale.compat.members import legacy_members
 from fedscale.config._benchmark_changes import overridden_keys
 from fedscale.config._early_stopping import EarlyStopping
 from fedscale.config._exits import exit_as_error
@@ -77,10 +72,12 @@ from fedscale.models._prompt_advice import how_to_get_prompts
 from fedscale.models.base import Backbone, Prompts
 from fedscale.models.lora import LoRA
 from fedscale.part import Part, overrides_hook
+from fedscale.records import _old_clustering
 from fedscale.records._run_ids import hash_settings
 from fedscale.records.keys import ALWAYS_CONNECTED, selector_key
 from fedscale.records.keys import LATER as NEUTRAL_VALUES
 from fedscale.regimes.base import Regime
+from fedscale.regimes.ssdfl.cycles import SSDFL
 from fedscale.server_optimizers.base import ServerOptimizer
 from fedscale.tasks.base import Task
 from fedscale.tasks.causal_lm import Tokens
@@ -97,10 +94,6 @@ MAX_STEPS = 99_999
 _MAX_SEED = 2**62
 
 
-# These two decorators serve programs for older releases, in which some members had other names. For
-# example, `config.cycles` still works, and returns `config.regime.cycles`.
-@legacy_members
-@renamed_attributes(analytic="head.from_statistics", cycles="regime.cycles")
 class RunConfig(PortableModel):
     """The complete, immutable configuration of one run. Usually created with `preset`.
 
@@ -183,8 +176,6 @@ class RunConfig(PortableModel):
     """Use faster, equivalent code for the models that are known to allow it. `false` trains every
     model as a plain `nn.Module` with autograd and `torch.optim`, to check a result."""
 
-    # The decorator converts arguments that have the first release's format to the current one.
-    @backward_compatible("calls.run_config")
     def __init__(self, **values: Any) -> None:
         """Validate the settings; each component may be an object or a mapping of its settings.
 
@@ -362,9 +353,6 @@ class RunConfig(PortableModel):
         }
         return json.dumps(tree, sort_keys=True, separators=(",", ":"))
 
-    # The decorator changes the result only for SSD-FL. It converts the clustering settings to their
-    # earlier form, so that stored runs keep their IDs.
-    @backward_compatible("clusters.content")
     def content(self) -> dict[str, Leaf]:
         """Return the settings that are hashed into the run ID, omitting hardware and display names.
 
@@ -388,7 +376,12 @@ class RunConfig(PortableModel):
             settings["graph.mixing"] = "as drawn"
 
         omitted = keys_outside_run_id(self, settings)
-        return without(settings, *omitted)
+        content = without(settings, *omitted)
+        if isinstance(self.regime, SSDFL):  # Its run IDs spell the clustering in an earlier form.
+            now = {name: content[f"regime.{name}"] for name in _old_clustering.CURRENT_SETTINGS}
+            del content["regime.clustering"]
+            content |= {f"regime.{k}": v for k, v in _old_clustering.to_old_settings(now).items()}
+        return content
 
     @property
     def _keeps_optimizer_state(self) -> bool:
@@ -403,8 +396,6 @@ class RunConfig(PortableModel):
         """The run ID: method, seed and a hash of the settings that affect results."""
         return run_id_of(self.content())
 
-    # The decorator translates the keys of older releases in `overrides` to the current ones.
-    @backward_compatible("calls.replace")
     def replace(self, overrides: Mapping[str, Any], spare: list[str] | None = None) -> RunConfig:
         """Return a validated copy with `overrides` applied. They and `spare` are as in `preset`.
 
@@ -522,8 +513,6 @@ def run_id_of(content: Mapping[str, Leaf]) -> str:
     return hash_settings(content)
 
 
-# The decorator translates overrides of SSD-FL's earlier clustering settings to the current ones.
-@backward_compatible("clusters.build")
 def build(
     values: Mapping[str, Any], typed: Mapping[str, Any], spare: list[str] | None = None
 ) -> RunConfig:
@@ -738,8 +727,6 @@ def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str
     ]
 
 
-# The decorator accepts the earlier keys of renamed settings without calling this function.
-@backward_compatible("calls.check_key")
 def check_key(key: str, value: Any = "") -> None:
     """Reject a key that is neither a top-level setting nor a dotted key such as `merge.epsilon`.
 

@@ -138,8 +138,6 @@ class Split:
         """Whether the samples are images."""
         return all(images.dtype == np.uint8 for images in self.images)
 
-    pictures = has_images  # Its name in earlier releases
-
     @cached_property
     def grey(self) -> bool:
         """Whether all samples are grayscale images, stored with three equal channels."""

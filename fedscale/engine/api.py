@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedscale.algorithms._runtime.entries import CLIENT, SERVER
-from fedscale.compat._member_names import with_earlier_names
 from fedscale.config import ConfigError, RunConfig
 from fedscale.config._bundled_model import bundled_model_note
 from fedscale.config._other_pythons import stored_hashes
@@ -58,8 +57,6 @@ MAX_DEFAULT_CPUS = 8
 _OnMeasure = Callable[[dict[str, Any]], None] | None
 
 
-# The first decorator keeps the member names of earlier releases working.
-@with_earlier_names
 @dataclass(frozen=True)
 class Run:
     """The result of a run: metric tables, the clients' final parameters and state, and a summary.

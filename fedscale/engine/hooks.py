@@ -21,8 +21,6 @@ import numpy as np
 import torch
 
 from fedscale import seeds
-from fedscale.compat._member_names import lookup_name
-from fedscale.compat.decorators import backward_compatible
 from fedscale.engine._hook_results import describe_hook, validate_result
 from fedscale.engine.errors import ComponentError, DenseLayoutError, describe_exception
 from fedscale.local.clients import Clients
@@ -31,6 +29,7 @@ from fedscale.local.personal import personal_buffers
 from fedscale.models._seeding import preserve_generators, seed_all_generators
 from fedscale.part import Part, get_hook
 from fedscale.payload import Payload
+from fedscale.records.keys import SEED_NAMES
 from fedscale.updates import _isolation
 
 NewEntries = Literal["nothing", "beside", "any"]
@@ -87,7 +86,9 @@ def call_hook(
     if _isolation.needs_isolation(part, method, clients):
         return _call_isolated(part, method, clients, invoke, arguments, adds)
     if undeclared_parts(part, method, clients):
-        return _call_undeclared(part, method, clients, invoke, arguments, adds)
+        from fedscale.engine import _undeclared  # It imports this module.
+
+        return _undeclared.call_hook(_call, part, method, clients, invoke, arguments, adds)
     return _call(part, method, clients, invoke, arguments, adds)
 
 
@@ -121,13 +122,6 @@ def _call(
     with attribute_errors(part, method, clients):
         entries = call(part, method, clients, invoke, arguments)
     return validate_result(part, method, clients, entries, adds)
-
-
-# `_call_undeclared` takes the same arguments as `_call`, and runs it under additional checks. If
-# the hook fails or shows in another way that it needs all of the worker's clients, the checks raise
-# a DenseLayoutError. The run then repeats the work with all clients in one group. The string below
-# names the function in `fedscale.compat` that implements the checks.
-_call_undeclared = backward_compatible("_undeclared.call_hook")(_call)
 
 
 def _call_isolated(
@@ -265,8 +259,7 @@ def seed_hook(part: Part, method: str, clients: Clients) -> Iterator[None]:
     state_watcher = clients.noticed
     state_watcher.look(part)
 
-    # For a renamed hook, `lookup_name` returns the earlier name, so that its seed stays the same.
-    name = f"{type(part).__name__}.{lookup_name(method)}"
+    name = f"{type(part).__name__}.{SEED_NAMES.get(method, method)}"
     stream = seeds.component_stream(clients.run.seed, name, clients.step.seed_round, clients.ids[0])
     with seed_generators(stream, clients.model.device):
         yield

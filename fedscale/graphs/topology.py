@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import chain, pairwise
 from typing import TYPE_CHECKING, Any
@@ -134,11 +133,6 @@ def mask_links(weights: csr_array, edges: EdgeList) -> csr_array:
 
     kept = weights.multiply(edges.adjacency())
     return kept + diags_array(np.maximum(1 - kept.sum(axis=1), 0), format="csr")
-
-
-def build_graph(n: int, edges: Iterable[tuple[int, int]]) -> nx.Graph:
-    """Build a NetworkX graph on n nodes, with sorted edges and without self-loops."""
-    return EdgeList.from_pairs(n, list(edges)).to_networkx()
 
 
 def bridged(graph: nx.Graph, rng: np.random.Generator | None = None, *, seed: Any = 0) -> nx.Graph:

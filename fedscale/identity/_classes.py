@@ -10,8 +10,9 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any
 
+from fedscale._introspection.classes import is_builtin_class
 from fedscale._introspection.signatures import own_annotations
-from fedscale.compat.members import CustomField
+from fedscale.records.keys import HASHED_HOOKS, TARGET_TYPES
 
 _UNHASHED = {
     "__abstractmethods__", "__annotate__", "__annotate_func__", "__annotations__",
@@ -57,11 +58,22 @@ def hashed_members(kind: type) -> dict[str, Any]:
     unhashed = _UNHASHED
     if "__pydantic_fields__" in vars(kind):
         unhashed = _UNHASHED | _PYDANTIC_GENERATED
-    return {
+    members = {
         name: value
         for name, value in vars(kind).items()
-        if name not in unhashed
-        and not name.startswith("__pydantic_")
-        # fedscale adds these descriptors where a user's field clashes with a built-in name.
-        and not isinstance(value, CustomField)
+        if name not in unhashed and not name.startswith("__pydantic_")
     }
+    return members | dict(_hook_copies(kind))
+
+
+def _hook_copies(kind: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the second entries that stored run IDs have for the `HASHED_HOOKS` of a component."""
+    label_types = {target: stored for stored, target in TARGET_TYPES.items()}
+    for base in filter(is_builtin_class, kind.__mro__):
+        for name, word in HASHED_HOOKS.get(base.__name__, {}).items():
+            owner = next(cls for cls in kind.__mro__ if name in vars(cls))
+            # A mixin's hook counts for the first component that inherits it.
+            heirs = [cls for cls in kind.__mro__ if issubclass(cls, owner) and hasattr(cls, "slot")]
+            if not is_builtin_class(owner) and heirs[-1] is kind and name not in kind.model_fields:
+                value = vars(owner)[name]
+                yield word, label_types.get(value, value) if isinstance(value, str) else value

@@ -30,9 +30,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import pydantic
 
-from fedscale.compat.locations import stable_name
-from fedscale.compat.members import is_neutral_addition
+from fedscale.identity._hashed_names import stable_name
 from fedscale.identity.modules import is_installed_module
+from fedscale.records.keys import is_neutral_addition
 
 STATELESS_PACKAGES = (
     "tqdm",

@@ -23,10 +23,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from fedscale.compat.locations import stable_module, stable_name
 from fedscale.identity import code, modules, tensors, values
 from fedscale.identity._classes import hashed_members, hashed_metaclass, pydantic_fields
 from fedscale.identity._graph import Node, Variable, hash_graph
+from fedscale.identity._hashed_names import stable_name
 from fedscale.identity.code import Reference
 from fedscale.identity.values import Description, Name, UnhashableValueError
 
@@ -181,9 +181,7 @@ class Walk:
     def _describe_module(self, module: types.ModuleType) -> Description:
         """Describe an installed module by its name, and a user module by all of its variables."""
         if modules.is_installed_module(vars(module)):
-            # `stable_module` and `stable_name` give the names that fedscale's own code had before
-            # any renaming, so that a renaming does not change the run IDs.
-            return Description(f"installed {stable_module(module.__name__)}")
+            return Description(f"installed {module.__name__}")
         self._record_access(module, "*")
         names = sorted(name for name in vars(module) if not name.startswith("__"))
         children = [(name, _Global(id(vars(module)), vars(module)[name])) for name in names]

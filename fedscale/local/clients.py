@@ -19,7 +19,6 @@ from torch import Tensor
 from fedscale import part as protocols
 from fedscale import seeds
 from fedscale._containers.mappings import without
-from fedscale.compat._member_names import with_earlier_names
 from fedscale.data.partitioning import Partition
 from fedscale.local import cohort, personal
 from fedscale.local._training_data import TrainingData
@@ -39,7 +38,6 @@ all tensors whose names start with `KEPT`, this state never leaves its client.
 """
 
 
-@with_earlier_names  # Members that have been renamed remain available under their earlier names.
 @dataclass
 class Clients(protocols.Clients):
     """The models and data of a group of C clients, which hooks receive as `clients`.
@@ -458,7 +456,6 @@ class Clients(protocols.Clients):
         self.notes[column] = numbers
 
 
-@with_earlier_names
 @dataclass
 class Near(Clients, protocols.Near):
     """A group of clients and the models they received: the `neighbourhood` of aggregation hooks.

@@ -23,7 +23,6 @@ from torch import Tensor
 
 from fedscale import seeds
 from fedscale._containers.slicing import batch_slices
-from fedscale.compat._member_names import with_earlier_names
 from fedscale.local._batch_loading import CohortData, plan_batches
 from fedscale.local._batched import BatchedTraining, select_clients
 from fedscale.local._plain import PlainTraining
@@ -47,7 +46,6 @@ GradientFunction = Callable[..., tuple[Payload, Tensor]]
 """(payload, inputs, labels, counts) → (gradients, losses); kept for code that imports the name."""
 
 
-@with_earlier_names
 @dataclass(frozen=True)
 class Fit:
     """The result of local training for C clients.

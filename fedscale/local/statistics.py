@@ -15,8 +15,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale.compat.decorators import backward_compatible
-
 
 class Statistics(NamedTuple):
     """One client's feature Gram matrix, per-class feature sums and class counts, in float64.
@@ -66,8 +64,6 @@ def sufficient_statistics(h: Tensor, y: Tensor, num_classes: int) -> tuple[Tenso
     return gram, features.T @ one_hot
 
 
-# The decorator also accepts the arguments that earlier releases used.
-@backward_compatible("_signatures.client_statistics")
 def client_statistics(
     chunks: Iterable[tuple[Tensor, Tensor]], width: int, num_classes: int
 ) -> Statistics:

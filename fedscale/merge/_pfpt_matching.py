@@ -21,7 +21,6 @@ import math
 from collections.abc import Sequence
 
 from fedscale import seeds
-from fedscale.compat.decorators import backward_compatible
 from fedscale.lazy import F, torch
 
 LEARNING_RATE = 1e-3
@@ -152,7 +151,6 @@ def scores(
     return log_density + F.logsigmoid(torch.where(is_used, usage_logit, -usage_logit))
 
 
-@backward_compatible("_signatures.log_densities")
 def log_densities(
     prompts: torch.Tensor, candidates: torch.Tensor, log_s: torch.Tensor
 ) -> torch.Tensor:
@@ -176,7 +174,6 @@ def log_densities(
     return w @ phi_p.T - w.square() @ precision.T / 2 - constant
 
 
-@backward_compatible("_signatures.assign")
 def assign(scores: torch.Tensor) -> torch.Tensor:
     """Match a client's prompts one-to-one to candidate prompts, maximizing the total score.
 

@@ -16,7 +16,6 @@ import numpy as np
 from pydantic import Field
 
 from fedscale import seeds
-from fedscale.compat.decorators import backward_compatible
 from fedscale.lazy import no_grad, torch
 from fedscale.merge.base import Merge, require_prompts
 from fedscale.merge.transport import OTMerge, ot_merge
@@ -197,7 +196,6 @@ def _transported_share(plan: torch.Tensor) -> torch.Tensor:
     return between_indices.masked_fill(same_index, 0).sum((1, 2))
 
 
-@backward_compatible("_signatures.merge_neighbourhoods")
 @no_grad
 def merge_neighbourhoods(
     support: torch.Tensor | np.ndarray,
@@ -275,7 +273,6 @@ def merge_neighbourhoods(
     return phi, mass
 
 
-@backward_compatible("_signatures.theorem_1")
 def theorem_1(
     merged: OTMerge,
     epsilon: float,

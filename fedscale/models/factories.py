@@ -21,7 +21,6 @@ from typing import Annotated, Any, ClassVar, Literal, Union, get_args, get_origi
 from pydantic import Field, PlainSerializer, TypeAdapter, ValidationError, WrapValidator
 
 from fedscale._introspection import signatures
-from fedscale.compat._member_names import EARLIER_NAMES, UNRESERVED
 from fedscale.part import Part
 
 SETTING_TYPES: dict[str, Any] = {
@@ -124,11 +123,8 @@ def _choose_settings(
 
     Return {name: (type, default)} for the settings, and {name: reason} for the others.
     """
-    # A setting must not hide an attribute of the base class. The hooks `eval_parameters` and
-    # `finalize` of `Part` are exempt, because these were valid setting names before the hooks were
-    # renamed. They are the renamed members of `Part` that `UNRESERVED` lists.
-    exempt_names = UNRESERVED.keys() & EARLIER_NAMES["Part"].keys()
-    reserved_names = {*RESERVED, *base_class.model_fields, *dir(base_class)} - exempt_names
+    # A setting must not hide an attribute of the base class.
+    reserved_names = {*RESERVED, *base_class.model_fields, *dir(base_class)}
     settings: dict[str, Any] = {}
     denial_reasons: dict[str, str] = {}
     for name, parameter in candidates.items():

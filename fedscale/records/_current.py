@@ -26,7 +26,6 @@ from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedscale.compat.decorators import backward_compatible
 from fedscale.records import (
     _frames,
     _inputs,
@@ -57,7 +56,6 @@ IN_TABLES = (CURRENT, STALE)
 _LISTED_COMMANDS = 3
 
 
-@backward_compatible("calls.load")
 def load(
     folder: files.Place,
     table: str = "rounds",

@@ -12,6 +12,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from fedscale._introspection.classes import is_builtin_class
+from fedscale._introspection.signatures import own_annotations
+
 LAYOUT_KEYS = (
     "workers",
     "clients_per_worker",
@@ -210,3 +213,41 @@ def fill_added_settings(config: dict[str, Any]) -> dict[str, Any]:
 
 RUNS = "runs"
 """Name of the sweep that single runs are recorded in."""
+
+
+def is_neutral_addition(model: Any, name: str) -> bool:
+    """Return whether the setting `name` can be left out of the run ID to keep old IDs valid.
+
+    This holds for a built-in setting that was added after release 0.1c and has the value that
+    reproduces that release's behaviour, as `local.warmup_rounds=0` does. It never holds for a field
+    that a user's class declares. `model` is a component or a `RunConfig`.
+    """
+    slot = getattr(type(model), "slot", "")
+    key = f"{slot}.{name}" if slot else name
+    value = vars(model)[name]
+    # The settings in `ALWAYS_OMITTED` already existed in release 0.1c. `RunConfig` itself leaves
+    # them out of the run ID at their neutral values, even if a user's class declares them.
+    if key in ALWAYS_OMITTED:
+        return False
+    # The additions are the settings in `LATER` and some fields of `RunConfig`: its optional
+    # components, such as "privacy", and "overridden", which lists the changes to a benchmark.
+    is_addition = key in (*LATER, *OPTIONAL_SLOTS, "overridden")
+    if not is_addition:
+        return False
+    neutral_value = LATER.get(key)  # This is None for those fields of `RunConfig`.
+    declarer = next(base for base in type(model).__mro__ if name in own_annotations(base))
+    return is_builtin_class(declarer) and bool(value == neutral_value)
+
+
+HASHED_HOOKS = {
+    "Part": {"eval_parameters": "deploy", "finalize": "serve"},
+    "Data": {"split": "share"},
+    "Head": {"feature_statistics": "describe"},
+    "Optimizer": {"effective_steps": "reach"},
+    "Regime": {"collect_client_stats": "survey"},
+    "Task": {"target_type": "takes"},
+}
+"""The words that stand for these hooks in stored run IDs and in seeds. They must never change."""
+SEED_NAMES = {name: word for hooks in HASHED_HOOKS.values() for name, word in hooks.items()}
+TARGET_TYPES = {"classes": "multiclass", "numbers": "continuous", "several": "multilabel"}
+"""The label type that a dataset stores → the `Task.target_type` that accepts it."""

@@ -8,7 +8,6 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from fedscale.compat.decorators import backward_compatible
 from fedscale.records import _reruns, _revisions, _user_tables, reading
 from fedscale.records.files import Place
 
@@ -19,7 +18,6 @@ PREFERRED = _reruns.PREFERRED
 REPETITION_KEYS = _reruns.REPETITION_KEYS
 
 
-@backward_compatible("calls.load")
 def load(
     path_or_uri: Place,
     table: str = "rounds",

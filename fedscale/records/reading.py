@@ -18,8 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 import pyarrow as pa
 from pyarrow import fs
 
-from fedscale.compat.decorators import backward_compatible
-from fedscale.records import _frames, files
+from fedscale.records import _frames, _old_clustering, _old_columns, files
 from fedscale.records._added_settings import with_defaults
 from fedscale.records._checkpoint_files import CheckpointFiles
 from fedscale.records._index import ATTEMPT, Copy, RunIndex
@@ -146,14 +145,13 @@ def _not_a_sweep(place: Place) -> StoreError:
     )
 
 
-# The decorator updates the names of columns and methods that older releases have stored.
-@backward_compatible("records.runs")
 def _runs(listing: Listing) -> tuple[pa.Table, RunIndex]:
     """Return the `runs` table with one row per run, and its index."""
     index = RunIndex.read(listing, columns=())
     parts = index.chosen_records() or [SCHEMAS["runs"].empty_table()]
     # `decode_run_ids` converts the dictionary-encoded column `run_id` to plain strings.
-    return concatenate_tables(decode_run_ids(parts)).drop_columns(ATTEMPT), index
+    rows = concatenate_tables(decode_run_ids(parts)).drop_columns(ATTEMPT)
+    return _old_clustering.columns(_old_columns.translate_columns(rows)), index
 
 
 def _read_table(index: RunIndex, table: str, runs: pd.DataFrame) -> pd.DataFrame:

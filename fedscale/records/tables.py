@@ -18,8 +18,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from fedscale.compat.decorators import backward_compatible
-from fedscale.records import _read_cache, files
+from fedscale.records import _folders, _read_cache, files
 from fedscale.records.files import StoreError
 from fedscale.records.listing import ALL_COLUMNS, DamagedFileError, RunFile
 from fedscale.records.schemas import SCHEMAS, all_columns, unify_schemas
@@ -196,8 +195,6 @@ def _encode(rows: pa.Table) -> bytes:
     return bytes(sink.getvalue().to_pybytes())
 
 
-# The decorator adds the columns of runs that are still stored in the format of an older release.
-@backward_compatible("records.write_columns")
 def write_columns(system: fs.FileSystem, folder: str, table: str, columns: pa.Schema) -> None:
     """Record the `columns` of a result table in a sweep's `all-columns.parquet` files.
 
@@ -205,6 +202,15 @@ def write_columns(system: fs.FileSystem, folder: str, table: str, columns: pa.Sc
     result files may lack some columns. The file in the sweep's `folder` covers all result tables.
     A result table with more than the built-in columns also gets a file in its own subfolder.
     """
+    table_folder = f"{folder}/{table}"
+    # The schema file is named `ALL_COLUMNS`. If it does not exist yet, the columns are collected
+    # from the first release's files, which are in the subfolders TABLE/run_id=ID/.
+    with files.as_store_error(table_folder):
+        paths = [file.path for file in _folders.entries(system, table_folder, recursive=True)]
+        old_paths = [path for path in paths if "/run_id=" in path and path.endswith(".parquet")]
+        if old_paths and f"{table_folder}/{ALL_COLUMNS}" not in paths:
+            old_columns = [pq.read_schema(path, filesystem=system) for path in old_paths]
+            columns = unify_schemas([columns, *old_columns])
     columns = _without_padding(columns)
     # The lock is needed because separately started runs may write to the same folder at once.
     with files.file_lock(system, f"{folder}/_columns"):

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from fedscale.compat.decorators import backward_compatible
 from fedscale.records import _conflicts, _current, _frames, _user_tables, reading
 from fedscale.records.files import Place
 from fedscale.records.schemas import SCHEMAS
@@ -16,7 +15,6 @@ if TYPE_CHECKING:
     import pandas as pd
 
 
-@backward_compatible("calls.load")
 def load(
     path_or_uri: Place | Sequence[Place],
     table: str = "rounds",

@@ -62,8 +62,6 @@ class Query:
 # These are settings that several queries share. At its "paper" scale, a sweep uses the paper's
 # dataset. At a smaller scale, it uses a bundled substitute, which follows that dataset in a tuple.
 # "five" and "four" are D-FROST's two benchmarks, which combine five and four datasets.
-_FIVE = {"data.name": ("five", "scenes", "offline")}
-_FOUR = {"data.name": "four"}
 _FMNIST = {"data.name": ("fmnist", "fashion")}
 # A "case" is a named scenario of a sweep. `tau_a` is the number of steps per cycle in which SSD-FL
 # mixes models within each cluster.
@@ -79,32 +77,6 @@ def _on_graph(case: str, graph: str, against: str) -> Query:
 # O for FedOPAL and N for NIID-Bench. The arguments of `Query` are the sweep, the method, its
 # settings, the baseline and the baseline's settings.
 QUERIES: dict[str, Query] = {
-    "F1": Query("dfrost_baselines", "dfrost", {**_FIVE, "case": "alpha 0.5"}, "best"),
-    "F2": Query("dfrost_baselines", "dfrost", {**_FIVE, "case": "alpha 0.1"}, "best"),
-    "F3": Query("dfrost_baselines", "dfrost", {**_FIVE, "case": "extreme"}, "best"),
-    "F4": Query("dfrost_baselines", "dfrost", {**_FOUR, "case": "alpha 0.5"}, "best"),
-    "F5": Query("dfrost_baselines", "dfrost", {**_FOUR, "case": "alpha 0.1"}, "best"),
-    "F6": Query("dfrost_baselines", "dfrost", {**_FOUR, "case": "extreme"}, "best"),
-    "F7": Query("dfrost_baselines", "dfrost", {**_FIVE, "case": "alpha 0.1"}, "dfedsam_pt"),
-    "F8": Query(
-        "dfrost_robustness",
-        "dfrost",
-        {**_FIVE, "case": "undisturbed"},
-        "dfrost",
-        {"case": "links drop 0.4"},
-    ),
-    "F9": Query("dfrost_robustness", "dfrost", {**_FIVE, "case": "twice the clients"}, "best"),
-    "F10": Query(
-        "dfrost_robustness",
-        "dfrost",
-        {**_FIVE, "case": ("half take part", "10 of 50 take part")},
-        "dfedavgm_pt",
-    ),
-    "F11": Query(
-        "dfrost_budget", "dfrost", {**_FIVE, "prompts.count": 10}, "dfrost", {"prompts.count": 5}
-    ),
-    "F12": Query("dfrost_selection", "dfrost_pp", _FIVE, "best"),
-    "F13": Query("dfrost_selection", "dfedsam_pp", _FIVE, "dpsgd_pp"),
     "S1": Query("ssdfl_taua", "ssdfl", {**_FMNIST, **_LONG_CYCLES}, "best"),
     "S2": Query("ssdfl_taua", "ssdfl", {**_FMNIST, **_LONG_CYCLES}, "best"),
     "S3": Query("ssdfl_taua", "ssdfl", {"data.name": "cifar10", **_LONG_CYCLES}, "best"),
@@ -117,12 +89,6 @@ QUERIES: dict[str, Query] = {
     "S18": _on_graph("extreme", "complete", "sdfl"),
     "R1": Query("ring_cifar", "dpsgd", {"rounds": 10}),
     "R2": Query("ring_cifar", "dpsgd", {"rounds": 50}),
-    "O1": Query(
-        "fedopal_distilled",
-        "fedopal",
-        {"data.name": ("cifar10", "fashion"), "case": "IID"},
-        "dense",
-    ),
     "O2": Query(
         "fedopal_alpha",
         "fedopal",

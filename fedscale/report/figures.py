@@ -192,20 +192,6 @@ def _set_diagnostic_scale(axes: Axes, table: pd.DataFrame, panel: Panel) -> None
         axes.set_ylim(0, 1.04 * axes.get_ylim()[1])  # Leave a margin above the data.
 
 
-def configuration_scatter(
-    table: pd.DataFrame, keys: Sequence[str], title: str, y: str = ""
-) -> Figure:
-    """Scatter-plot each configuration's primary metric against the first two swept settings.
-
-    Args:
-        table: The output of `sweep_table`.
-        keys: The table's configuration keys.
-        title: The figure's title.
-        y: The name of the column that `sweep_curve` plots instead of the primary metric.
-    """
-    return _scatter(_components.summary_with_none(table), keys, title, y, None)
-
-
 def _scatter(
     table: pd.DataFrame, keys: Sequence[str], title: str, y: str, runs: pd.DataFrame | None
 ) -> Figure:

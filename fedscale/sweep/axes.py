@@ -22,7 +22,6 @@ from functools import cached_property
 from itertools import islice, product
 from typing import Any
 
-from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import BASES, LAYOUT_KEYS, ConfigError, RunConfig
 from fedscale.part import Part
 from fedscale.records._credentials import without_credentials
@@ -39,10 +38,6 @@ _Plain = bool | int | float | str | None
 _Builder = Callable[[str, Mapping[str, Any]], RunConfig]
 
 
-# The field `values` used to be called `grid`. The first decorator keeps `Axis(grid=…)` working for
-# older programs, and the second one keeps `axis.grid` working.
-@backward_compatible("calls.axis")
-@renamed_attributes(grid="values")
 @dataclass(frozen=True)
 class Axis:
     """The values of one setting in a sweep: a list for a grid, a range for a search, or both.
@@ -130,6 +125,11 @@ class Axis:
                 f"{key}={self.text(search=True)}: a range needs a search, but this sweep is a "
                 f"grid; list the values with commas, or add {remedy}"
             )
+
+    @property
+    def grid(self) -> tuple[Any, ...]:
+        """Former name of `values`."""
+        return self.values
 
     @property
     def searched(self) -> bool:

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
-from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, RunConfig, gpu_share
 from fedscale.models import hub
 from fedscale.placement import sessions
@@ -43,10 +42,10 @@ _OFFLINE = re.compile(r"(?i)offline.?mode|HF_HUB_OFFLINE|LocalEntryNotFound|coul
 """Matches the errors of Hugging Face's libraries about a download that a dry run has prevented."""
 
 
-# The decorator adds warnings about saved runs that a bug in an earlier release may have affected.
-@backward_compatible("suspect_runs.warn_in_dry_run")
 def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> None:
     """Print a sweep's estimated duration, its runs and their resources, and then its settings."""
+    from fedscale.sweep._stored.suspect_runs import print_warnings
+
     console.print(f"sweep {plan.sweep.name} at scale {plan.request.scale}")
     with _status(console, "loading the data and timing a few training steps"):
         estimates = _estimates(plan, tuning)
@@ -55,6 +54,8 @@ def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> 
     for line in chain(estimates, _resources(plan), tuning_lines, _settings(plan)):
         console.print(line, highlight=False, markup=False)
     console.print(f"results would be saved in {files.display_path(plan.folder)}", highlight=False)
+    for stage in filter(None, (tuning, plan)):
+        print_warnings(stage, console)
 
 
 def _status(console: Console, text: str) -> AbstractContextManager[object]:

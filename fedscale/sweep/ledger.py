@@ -12,11 +12,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 
 from rich.console import Console
 
-from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, RunConfig
 from fedscale.records import _logs, checkpoint, files, packs, reading, reuse
 from fedscale.records._copying import copy_checkpoints, copy_stopped, matching_runs, stored_run_ids
@@ -274,15 +274,18 @@ class Ledger:
         """IDs of the runs that had a checkpoint when a shorter run was first looked for."""
         return checkpoint.saved_runs(*self.place)
 
-    # The decorator upgrades result files of an older format before the whole sweep is packed.
-    @backward_compatible("records.pack")
     def pack(self, console: Console, run_ids: Collection[str] | None = None) -> None:
         """Combine the many small Parquet files of finished runs into a few larger files.
 
         This covers the whole sweep, or only `run_ids` if they are given.
         """
+        from fedscale.sweep._stored.first_release import upgrade
+
         if self.lost:
             return
+        if run_ids is None:
+            with suppress(files.StoreError):  # The next read reports the error.
+                upgrade(*self.place)
         # After an error, or after packing the whole sweep, the packer's knowledge of the packs is
         # out of date. It is therefore taken out here, and put back only if `add_live` succeeds.
         packer = self._packer

@@ -11,7 +11,6 @@ from typing import Any
 import click
 
 from fedscale.benchmarks._base import TUNERS
-from fedscale.compat.decorators import backward_compatible
 from fedscale.config import ConfigError, scales
 from fedscale.config.overrides import COMMON_KEY_NAMES, normalize_flag, normalize_value
 from fedscale.placement import output
@@ -297,7 +296,6 @@ def sweep_options(
     return command
 
 
-@backward_compatible("calls.run_command")
 def run_command(command: click.Command, arguments: Sequence[str] | None = None) -> int:
     """Run a Click command and return its exit status.
 

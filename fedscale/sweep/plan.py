@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from rich.console import Console
 
-from fedscale.compat.decorators import backward_compatible
 from fedscale.config import BASES, ConfigError, RunConfig
 from fedscale.config._other_pythons import stored_hashes
 from fedscale.identity import fingerprint, serialization
@@ -389,15 +388,16 @@ class Plan:
         copyable = self.ledger._copyable(missing)
         return [run for run in missing if run.run_id not in copyable]
 
-    # The decorator first copies the runs that older releases stored under other IDs to their
-    # current IDs, so that they are reused too.
-    @backward_compatible("records.skip_completed")
     def skip_completed(self, console: Console) -> None:
         """Remove runs that already have complete results from the list of runs to execute.
 
         Print how many results are reused, and update their saved labels to match this sweep.
         """
+        from fedscale.sweep._stored.older_runs import match_older_runs
+
         if not self.request.fresh:
+            for message in match_older_runs(*self.ledger.place, self.every, self.recorded()):
+                console.print(message)
             self.progress.done = self.ledger._completed()
             missing = [config for config, _ in self.grid if config.run_id not in self.done]
             self.progress.done |= earlier_results.copy_from_other_sweeps(

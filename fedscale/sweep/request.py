@@ -11,7 +11,6 @@ from numbers import Real
 from typing import Any
 
 from fedscale.benchmarks._base import Benchmark
-from fedscale.compat.decorators import backward_compatible
 from fedscale.part import ConfigError
 from fedscale.records._baselines import Baselines
 from fedscale.sweep._planning.winners import Winners
@@ -71,7 +70,6 @@ class Point:
     label: str = ""
 
 
-@backward_compatible("calls.request")
 @dataclass(frozen=True)
 class Request:
     """The options of one sweep invocation, from the command line or from `Sweep.run`."""

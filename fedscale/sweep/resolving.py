@@ -54,20 +54,6 @@ class _Resolved(NamedTuple):
     swept_references: dict[str, str]
 
 
-def resolve_runs(
-    sweep: SweepSpec, request: Request, points: Sequence[Point]
-) -> tuple[RunConfig, list[tuple[RunConfig, str]], tuple[str, ...], Space | None]:
-    """Build one run configuration for each method, combination of grid values and seed.
-
-    This function remains for programs of earlier releases. It returns the first four attributes
-    of `_Resolved`.
-
-    Raises:
-        ConfigError: A configuration is invalid, or no method has one of the keys.
-    """
-    return _resolve(sweep, request, points)[:4]
-
-
 def _resolve(sweep: SweepSpec, request: Request, points: Sequence[Point]) -> _Resolved:
     """Build the runs. Duplicates are dropped, and a method ignores settings that it lacks."""
     if request.search == "grid":

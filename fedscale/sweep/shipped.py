@@ -22,27 +22,6 @@ _GENERAL = "Baselines, benchmarks and features"
 _PAPERS = {"dfrost": "D-FROST", "ssdfl": "SSD-FL", "fedopal": "FedOPAL"}
 """The heading of the sweeps whose names start with each prefix."""
 _MAIN = ("dfrost_eps", "dfrost_lambda", "fedopal_mu", "ssdfl_periods", "ssdfl_taua", "ssdfl_taur")
-_SUPERSEDED = {
-    "dfrost_anneal": "dfrost figure13",
-    "dfrost_backbones": "dfrost figure11",
-    "dfrost_baselines": "dfrost table1 table2",
-    "dfrost_budget": "dfrost figure10",
-    "dfrost_consensus": "dfrost figure2 figure8",
-    "dfrost_cost": "dfrost table4",
-    "dfrost_robustness": "dfrost figure4",
-    "dfrost_selection": "dfrost figure12",
-    "dfrost_topology": "dfrost table3",
-    "pfpt_growth": "dfrost figure5",
-    "ssdfl_graphs": "ssdfl figure6",
-    "ssdfl_links": "ssdfl figure8",
-    "ssdfl_score": "ssdfl figure13",
-    "ssdfl_size": "ssdfl figure4",
-    "fedopal_distilled": "fedopal table1",
-    "fedopal_epochs": "fedopal table3",
-    "fedopal_lambda": "fedopal table3",
-    "fedopal_tables": "fedopal table2",
-}
-"""The arguments of `fedscale reproduce` that cover each of these sweeps."""
 
 
 def format_list() -> str:
@@ -52,11 +31,8 @@ def format_list() -> str:
     groups: dict[str, list[str]] = {"The papers' main hyperparameters (ε, λ, μ, τa, τr)": [*_MAIN]}
     groups |= {title: [] for title in (_GENERAL, *_PAPERS.values())}
     for name in summaries:
-        if name in _SUPERSEDED:
-            summaries[name] = f"fedscale reproduce {_SUPERSEDED[name]}"
-        elif name not in _MAIN:
+        if name not in _MAIN:
             groups[_PAPERS.get(name.partition("_")[0], _GENERAL)].append(name)
-    groups["Still available, but these commands follow the papers more closely"] = [*_SUPERSEDED]
     sections = []
     for title, names in groups.items():
         if rows := [f"{name:<{width}}  {summaries[name]}" for name in names if name in summaries]:

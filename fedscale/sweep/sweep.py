@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Any
 
 from fedscale._containers.mappings import without
 from fedscale.benchmarks._base import Benchmark
-from fedscale.compat.decorators import backward_compatible, renamed_attributes
 from fedscale.config import ConfigError, RunConfig, parse_overrides, preset
 from fedscale.config._benchmarks import find as find_benchmark
 from fedscale.config._custom_methods import custom_method
@@ -61,8 +60,6 @@ _MAX_NAME_LENGTH = 60
 """A longer default name is cut and ends with a hash, so that it stays a valid folder name."""
 
 
-# The decorator keeps two former attribute names working.
-@renamed_attributes(paper_overrides="paper", space="axes")
 class Sweep:
     """Compare methods over a grid of settings, or search hyperparameters, with several seeds.
 
@@ -125,8 +122,6 @@ class Sweep:
         [('fedavg', 0.01), ('fedavg', 0.1), ('scaffold', 0.01), ('scaffold', 0.1)]
     """
 
-    # The decorator translates the arguments of older releases, such as `space=` for `grid=`.
-    @backward_compatible("calls.sweep")
     def __init__(
         self,
         methods: Any,
@@ -235,8 +230,6 @@ class Sweep:
         found = find_benchmark(benchmark) if benchmark else None
         return tuple(stored_baselines.load(found).seeds)
 
-    # The decorator also accepts the call `run(Request(...))` of older releases.
-    @backward_compatible("calls.run_sweep")
     def run(
         self,
         *,

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING
 
 from rich.console import Console
 
-from fedscale.compat.decorators import backward_compatible
 from fedscale.records import _selection_updates, tuning
 from fedscale.sweep import downloads
 from fedscale.sweep._estimates import computing
@@ -41,9 +40,6 @@ if TYPE_CHECKING:
     from fedscale.sweep._execution.experiment import Stage, Stages
 
 
-# The decorator first prints a warning if the sweep may reuse stored validation runs whose results a
-# later release has corrected.
-@backward_compatible("suspect_runs.warn_before_tuning")
 def tune(
     plan: TuningPlan,
     final: Plan,
@@ -65,6 +61,9 @@ def tune(
         test: A generator function, such as `_test`, that receives a runner for `final` and yields
             its stages. If it is None, the test runs are only planned.
     """
+    from fedscale.sweep._stored.suspect_runs import print_warnings
+
+    print_warnings(plan, console)
 
     def stages() -> Stages:
         """Yield the stage of the validation trials, and then the stages of the test runs."""

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
-from fedscale.compat._member_names import TARGET_TYPES
 from fedscale.part import Part, RunSettings, get_hook
+from fedscale.records.keys import TARGET_TYPES
 from fedscale.tasks.measures import Measure, check_direction, score
 
 if TYPE_CHECKING:

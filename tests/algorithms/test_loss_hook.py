@@ -12,9 +12,9 @@ from fedscale.algorithms._runtime.loss_hook import custom_loss
 from fedscale.algorithms.fedlc import FedLC
 from fedscale.algorithms.fedper import FedPer
 from fedscale.algorithms.fedsam import FedSAM
-from fedscale.compat.suspect_runs import reuse_warnings
 from fedscale.engine.errors import ClientFailedError
 from fedscale.records import provenance
+from fedscale.sweep._stored.suspect_runs import reuse_warnings
 from tests.algorithms.test_batched import LIVE, assert_same_results, config, trained, with_loss
 from tests.support import tabular
 from tests.support.fake_gpu import simulated_gpu

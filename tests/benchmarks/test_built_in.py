@@ -18,12 +18,6 @@ SMALLER = {
     "mnist": SMALL,
     "niid-fmnist": SMALL | FEW,
     "niid-cifar10": SMALL | FEW,
-    "fmnist-server": SMALL | FEW,
-    "fmnist-ring": SMALL | FEW,
-    "fmnist-personal": SMALL | FEW,
-    "fmnist-server-v2": SMALL | FEW,
-    "fmnist-ring-v2": SMALL | FEW,
-    "fmnist-personal-v2": SMALL | FEW | {"data.local_test": 0.5},
     "fmnist-server-v3": SMALL | FEW,
     "fmnist-ring-v3": SMALL | FEW,
     "fmnist-personal-v3": SMALL | FEW | {"data.local_test": 0.5},
@@ -37,14 +31,7 @@ SMALLER = {
     "heart": {},
 }
 """The overrides that fit each benchmark to its miniature."""
-SUCCESSORS = {
-    "fmnist-server": "fmnist-server-v3",
-    "fmnist-server-v2": "fmnist-server-v3",
-    "fmnist-ring": "fmnist-ring-v3",
-    "fmnist-ring-v2": "fmnist-ring-v3",
-    "fmnist-personal": "fmnist-personal-v3",
-    "fmnist-personal-v2": "fmnist-personal-v3",
-}
+SUCCESSORS = {}
 
 
 def write_miniature(root, name):
@@ -56,7 +43,7 @@ def write_miniature(root, name):
         named_datasets.write(root, name)
 
 
-@pytest.mark.slow_except("fmnist-ring")
+@pytest.mark.slow_except("fmnist-ring-v3")
 @pytest.mark.parametrize("name", NAMES)
 def test_a_round_on_a_miniature(name, cache, tmp_path, monkeypatch):
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path))

@@ -133,12 +133,12 @@ def test_a_control_that_the_method_does_not_allow_is_named(monkeypatch):
     momentum = next(control_rows.controls(simplest, "accuracy_mean"))
     monkeypatch.setattr(control_rows, "controls", lambda *_: [momentum])
     checks = leaderboard._Checks(benchmark, {"mime": "mime"}, Request(tune=2), simplest)
-    stored = checks.add_controls(_benchmarks.find("fmnist-server")._stored(with_runs=True))
+    stored = checks.add_controls(_benchmarks.find("fmnist-server-v3")._stored(with_runs=True))
     assert not stored.controls and "'mime with momentum' cannot run here" in stored.notes[0]
 
 
 def test_a_second_search_is_reported_from_half_a_point():
-    stored = _benchmarks.find("fmnist-ring")._stored()
+    stored = _benchmarks.find("fmnist-ring-v3")._stored()
     simplest, *others = second_search.checked_methods(stored)
     assert simplest == "dpsgd" and len(others) == 2
     stored = replace(stored, second_gains={"dpsgd": 0.0049, "d2": 0.0051, "tracking": -0.02})
@@ -148,14 +148,14 @@ def test_a_second_search_is_reported_from_half_a_point():
 
 @pytest.mark.slow
 def test_a_row_whose_loss_exploded_is_named():
-    stable = _benchmarks.find("fmnist-server-v2")._stored(with_runs=True).rows(["fedadam"])
+    stable = _benchmarks.find("fmnist-server-v3")._stored(with_runs=True).rows(["fedadam"])
     assert "unstable" not in " ".join(board_table.table(stable).printed().notes)
-    _, output = command("benchmarks fmnist-personal-v2")
+    _, output = command("benchmarks fmnist-personal-v3")
     assert "spiked or diverged in 5 of 5 test runs" in " ".join(output.split())
 
 
-@pytest.mark.slow_except("fmnist-ring")
-@pytest.mark.parametrize("name", ["fmnist-ring", "fmnist-server", "fmnist-personal"])
+@pytest.mark.slow_except("fmnist-ring-v3")
+@pytest.mark.parametrize("name", ["fmnist-ring-v3", "fmnist-server-v3", "fmnist-personal-v3"])
 def test_every_row_of_a_successor_searches_the_learning_rate_and_a_momentum(name):
     benchmark = _benchmarks.find(f"{name}-v2")._without_stored()
     runs = [fs.preset(method, benchmark=benchmark) for method in benchmark.baselines]

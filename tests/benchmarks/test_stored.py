@@ -337,19 +337,19 @@ def test_a_refusal_says_that_the_data_has_changed(tmp_path, monkeypatch, cache):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["fmnist-server", "fmnist-ring", "fmnist-personal"])
+@pytest.mark.parametrize("name", ["fmnist-server-v3", "fmnist-ring-v3", "fmnist-personal-v3"])
 def test_a_board_marks_the_methods_that_train_longer(name):
     assert "2.0 times the gradient computations" in command(f"benchmarks {name}")[1]
 
 
 @pytest.mark.slow
 def test_a_board_states_its_budget_and_how_its_baselines_were_tuned():
-    _, output = command("benchmarks fmnist-server")
+    _, output = command("benchmarks fmnist-server-v3")
     assert "The budget is 200 rounds." in output and "converged" not in output
     assert "FedAvg then overtakes FedDyn" in output
     assert "No trial beat the starting values of FedAvgM" in output
     assert "had extra tuning trials after test scores were seen" in output
-    assert "overtakes" not in command("benchmarks fmnist-ring")[1]
+    assert "overtakes" not in command("benchmarks fmnist-ring-v3")[1]
 
 
 def test_an_untuned_method_beside_tuned_ones_is_pointed_out(lab):

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.compat.suspect_runs import reuse_warnings
 from fedscale.sweep import tune_runner
+from fedscale.sweep._stored.suspect_runs import reuse_warnings
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(180, 5)).astype(np.float32)

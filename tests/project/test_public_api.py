@@ -8,7 +8,6 @@ import pytest
 
 import fedscale
 from analysis.manual import reference
-from fedscale.compat._member_names import earlier_names
 from fedscale.methods import METHODS
 
 
@@ -60,15 +59,6 @@ def listed_members():
         if isinstance(cls, type)
         for entry in reference.members(cls)
     }
-
-
-@pytest.mark.slow
-def test_the_reference_lists_no_earlier_name():
-    assert not [
-        (cls, name)
-        for cls, name in listed_members()
-        if name in {earlier for _, earlier in earlier_names(cls)}
-    ]
 
 
 @pytest.mark.slow

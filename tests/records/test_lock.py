@@ -17,7 +17,7 @@ from fedscale.records import lock
 WAITING = """
 import sys
 from fedscale.records import lock
-with lock.claimed(sys.argv[1], lambda: None):
+with lock.hold_lock(sys.argv[1], lambda: None):
     print("has it", flush=True)
     sys.stdin.read()
 """

@@ -21,9 +21,9 @@ import pytest
 from pyarrow import fs
 
 from fedscale.cli import cli
-from fedscale.compat.settings import RENAMED
 from fedscale.config import preset
 from fedscale.records import files, listing, packs, reading, schemas, store, tables
+from fedscale.records._old_settings import RENAMED
 from fedscale.records.files import StoreError
 from fedscale.sweep.options import run_command
 from tests.support import records

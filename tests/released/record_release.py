@@ -26,7 +26,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.cli import cli
-from fedscale.compat.locations import stable_name
+from fedscale.identity._hashed_names import stable_name
 from fedscale.records import tuning
 from fedscale.sweep.options import run_command
 from tests.support.inline_tune import inline_tune

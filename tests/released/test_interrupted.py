@@ -14,8 +14,8 @@ from record_release import COLUMNS, IMAGES, node_state, run_until, stored_rounds
 
 import fedscale as fs
 from fedscale._papers import PAPERS
-from fedscale.compat.older_runs import match_older_runs
 from fedscale.records import tuning
+from fedscale.sweep._stored.older_runs import match_older_runs
 
 VERSIONS = (
     "ff312ef",
@@ -43,6 +43,9 @@ def release(request, unpack_release, without_figures, monkeypatch):
         pytest.skip("the fixtures were recorded with another Python version")
     monkeypatch.chdir(release.folder)
     release.script = runpy.run_path("interrupted.py")
+    # The components of the other runs use names that no longer exist, so they are only read.
+    release.labels = {*release.runs}
+    release.runs = {label: release.runs[label] for label in release.script["RUNS"]}
     return release
 
 
@@ -110,11 +113,12 @@ def test_a_tuned_sweep_is_reused(release, capsys):
 @pytest.mark.usefixtures("without_ray")
 def test_an_interrupted_sweep_resumes_to_the_same_results(release):
     before = fs.load(FOLDER, "runs").set_index("label")
-    assert {*before["status"]} == {"running", "completed"} and {*before.index} == {*release.runs}
+    assert {*before["status"]} == {"running", "completed"} and {*before.index} == release.labels
     with redirect_stdout(io.StringIO()) as output:
         release.script["SWEEP"].run(address="local", workers=0, results="results")
     after = fs.load(FOLDER, "runs", replaced=True).set_index("run_id")
-    unfinished = {*after.index[after["status"] != "completed"]}
+    is_planned = after["label"].isin(list(release.runs))
+    unfinished = {*after.index[is_planned & (after["status"] != "completed")]}
     if different := release.runs.pop("disconnected", None):
         assert "add: graph.connect=allow" in output.getvalue()
         unfinished.remove(different["run_id"])

@@ -10,9 +10,9 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.compat.older_runs import CHANGED_DEFAULTS, match_older_runs
 from fedscale.config import scales
 from fedscale.methods import METHODS, SCALES
+from fedscale.sweep._stored.older_runs import CHANGED_DEFAULTS, match_older_runs
 
 HERE = Path(__file__).parent
 PINS = HERE / "presets.json"

@@ -9,10 +9,10 @@ import pytest
 from torch import nn
 
 import fedscale as fs
-from fedscale.compat._corrections import CORRECTIONS
-from fedscale.compat.older_runs import match_older_runs
 from fedscale.records import provenance
 from fedscale.records.schemas import SCHEMAS
+from fedscale.sweep._stored.corrections import CORRECTIONS
+from fedscale.sweep._stored.older_runs import match_older_runs
 
 OLD = json.dumps({"fedscale-sweeps": "0.1.0"})
 
@@ -33,7 +33,7 @@ class OwnClipping(fs.Privacy):
 
 
 class Outputs(fs.Numbers):
-    takes = "several"
+    target_type = "multilabel"
 
 
 def model(shape, classes):

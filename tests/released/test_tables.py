@@ -7,11 +7,11 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.config import KEYS
 from fedscale.records.keys import LATER
 from fedscale.report.tuning import comparison_table
 from tests.support.grids import assert_final_matches
 
+KEYS = fs.RunConfig().flat()
 HERE = Path(__file__).parent
 TABLES = {f"{path.parts[-3]}-{path.stem}": path for path in sorted(HERE.glob("*/tables/*.csv"))}
 RESULTS = ["runs", "accuracy", "accuracy_std", "difference", "difference_ci", "bytes_sent"]

@@ -412,7 +412,7 @@ def test_everything_compiles_in_two_columns_without_overfull_boxes(results):
 @pytest.mark.slow
 def test_fedscale_is_cited_for_the_baselines_that_it_ships(tmp_path):
     board = _baselines.read(
-        Path(fs.__file__).with_name("benchmarks"), "fmnist-server-v2.baselines.jsonl"
+        Path(fs.__file__).with_name("benchmarks"), "fmnist-server-v3.baselines.jsonl"
     )
     write(tmp_path, "s", "Mine", 0, 0.5)
     _baselines.write(tmp_path / "s", _baselines.NAME, board.rows(["fedavg"]))

@@ -35,7 +35,7 @@ def config(method: str = "dfrost", keys=KEYS, **overrides) -> RunConfig:
     Inapplicable overrides raise an error, as on the command line.
     """
     run = preset(method, "offline", {**keys, **overrides}, spare := [])
-    strict = preset.__wrapped__
+    strict = preset
     return run if not overrides.keys() & spare else strict(method, "offline", overrides)
 
 

@@ -59,7 +59,7 @@ def test_listing_methods_and_benchmarks_imports_neither_torch_nor_ray():
     program = """
 import sys
 from fedscale.cli import cli, run_command
-for command in ("methods", "benchmarks", "benchmarks fmnist-ring"):
+for command in ("methods", "benchmarks", "benchmarks fmnist-ring-v3"):
     assert run_command(cli, command.split()) == 0
 assert not {"torch", "ray"} & {*sys.modules}
 """

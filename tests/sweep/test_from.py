@@ -68,7 +68,7 @@ def planned(words):
         ("fedbn", "offline", {"optimizer.name": "adam", "data.local_test": 0.2}),
         ("fedrep", "offline", {"algorithm.head_epochs": 3}),
         ("dfrost", "offline", {"merge.name": "mean"}),
-        ("fedavg", "fmnist-server", {"rounds": 3}),
+        ("fedavg", "fmnist-server-v3", {"rounds": 3}),
         ("mine.py:Mine", "offline", {"algorithm.beta": 0.25}),
     ],
 )

@@ -204,7 +204,7 @@ def test_a_method_that_is_added_later_is_tuned_as_if_it_were_listed_with_its_bas
 
 
 def test_a_stored_winner_keeps_its_effective_rate_under_server_momentum(tmp_path):
-    board = fs.config._benchmarks.find("fmnist-server-v2")
+    board = fs.config._benchmarks.find("fmnist-server-v3")
     request = {"benchmark": board, "scale": board.name}
     grid = {"local.lr": fs.Axis(low=0.001, high=50, log=True)}
     (search,) = plan_of(tmp_path, "fedavgm", request=request, grid=grid).searches

@@ -45,7 +45,7 @@ def test_each_source_has_priority_over_the_earlier_ones():
 
 PRESET_UPDATES = {
     "preset": lambda: fs.preset("fedprox").local,
-    "benchmark": lambda: fs.preset("fedprox", benchmark="fmnist-server", **SMALL).local,
+    "benchmark": lambda: fs.preset("fedprox", benchmark="fmnist-server-v3", **SMALL).local,
     "override": lambda: fs.preset("fedprox", **{"local.mu": 2}).local,
     "replace": lambda: fs.preset("fedprox").replace({"local.mu": 2}).local,
     "copy": lambda: fs.preset("fedprox").local.model_copy(update={"mu": 2}),
@@ -91,7 +91,8 @@ def test_the_record_of_a_presets_settings_is_invisible():
 
 
 @pytest.mark.parametrize("in_memory", [False, True])
-def test_a_fixed_dataset_is_split_by_the_partitions_of_presets(in_memory):
+def test_a_fixed_dataset_is_split_by_the_partitions_of_presets(in_memory, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     x, y = np.random.default_rng(0).normal(size=(400, 4)), np.arange(400) % 2
     np.savez("rows.npz", x=x, y=y)
     dataset = {"data": (x, y)} if in_memory else {"data.name": "rows.npz"}

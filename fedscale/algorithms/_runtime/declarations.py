@@ -22,10 +22,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from pydantic import BaseModel
 
 from fedscale._introspection import bytecode, signatures
-from fedscale._introspection.classes import is_builtin_class
+from fedscale._introspection.classes import bind, is_builtin_class, package_of
 from fedscale._introspection.instructions import disassemble, unknown_instruction
-from fedscale.compat._member_names import bind
-from fedscale.compat.decorators import package_of
 
 if TYPE_CHECKING:
     from pydantic._internal._model_construction import ModelMetaclass

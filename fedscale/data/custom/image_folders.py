@@ -69,20 +69,6 @@ from fedscale.data.custom.table import (
     join_first,
 )
 
-AUXILIARY_EXTENSIONS = (
-    "",
-    ".txt",
-    ".md",
-    ".csv",
-    ".json",
-    ".xml",
-    ".yaml",
-    ".yml",
-    ".ini",
-    ".db",
-    ".py",
-)
-"""Extensions of the files that commonly accompany images."""
 GENERIC_FOLDERS = {
     *TRAINS,  # the recognized names of the training split, starting with "train"
     *TESTS,  # the recognized names of the test split, such as "test" and "val"

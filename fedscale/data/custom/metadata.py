@@ -152,8 +152,6 @@ class DatasetMetadata:
         """Whether the samples are images."""
         return self.dtype == "uint8"
 
-    pictures = has_images  # Its name in earlier releases
-
     @property
     def _image_shaped(self) -> bool:
         """Whether the samples are images, or floats that can be treated as standardized images."""

@@ -2,8 +2,7 @@
 
 If `find_clients` finds that the data is given client by client, `_in_memory.Source` reads it with
 `read_clients`, and otherwise with `_read_object`. Both return a training split and a test split or
-None. A split is a `RawSplit`, which holds samples, labels and optional client IDs. `read_object`
-remains only for programs written against earlier releases.
+None. A split is a `RawSplit`, which holds samples, labels and optional client IDs.
 
 The module `hub` reads Hugging Face datasets, and `torch_datasets` reads those of PyTorch.
 """
@@ -115,18 +114,6 @@ def _read_together(
         # PyTorch datasets are read in one call, so that their classes and image sizes agree.
         return [(split, None) for split in torch_datasets.read_splits(sources, disjoint=True)]
     return [_read_object(source, chosen) for source in sources]
-
-
-def read_object(value: Any, client: str = "") -> tuple[RawSplit, RawSplit | None]:
-    """Read a dataset that was passed in Python; return (training split, test split or None).
-
-    `client` is the setting `data.client`, which names a table's column of client IDs. With "", the
-    column is recognized by its usual names, and with `NO_CLIENTS` there is none.
-
-    Raises:
-        BadDataError: the object is invalid or of an unsupported type.
-    """
-    return _read_object(value, _Columns(client=client))
 
 
 def _read_object(value: Any, chosen: _Columns) -> tuple[RawSplit, RawSplit | None]:

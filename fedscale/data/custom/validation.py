@@ -11,15 +11,12 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
-from fedscale.data._overlap import TOLERATED_SHARE
 from fedscale.data.custom._label_leaks import leak_warnings
 from fedscale.data.custom.mapped import stored_channels
 from fedscale.data.custom.texts import Texts
 
 MAX_SEARCHED_BYTES = 2**31
 """Largest dataset, in bytes, that is searched for test samples in the training set."""
-TOLERATED_DUPLICATES = TOLERATED_SHARE
-"""Fraction of duplicated test samples that is tolerated as coincidence."""
 _MAX_VALUES = 1 << 23
 """Approximate number of values per split from which feature statistics are computed."""
 _NEARLY_BLACK = 16

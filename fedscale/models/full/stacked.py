@@ -29,8 +29,7 @@ from torch.overrides import TorchFunctionMode
 
 from fedscale import seeds
 from fedscale._containers.slicing import batch_slices
-from fedscale.compat.decorators import backward_compatible
-from fedscale.models import passes
+from fedscale.models import _frozen_classifiers, passes
 from fedscale.models._aliases import alias
 from fedscale.models._client_axis import count_clients, zero_gradients
 from fedscale.models._fused_sgd import FusedSGD
@@ -832,7 +831,6 @@ class Stacked(Learner):
             if path not in client_paths and isinstance(value, Tensor)
         }
 
-    @backward_compatible("_frozen_classifiers.fix")
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
         """Restore the frozen weights, `fixed`, when a saved model is loaded.
 
@@ -841,6 +839,7 @@ class Stacked(Learner):
         Raises:
             ValueError: the saved tensors belong to a different architecture.
         """
+        fixed = _frozen_classifiers.thaw(self, fixed, payload)
         # `network.held` returns the initial tensors of one client's payload. Only their names and
         # shapes are used here, so any seed will do.
         expected = self.network.held(self.network.module, seeds.stream(0, "weights"))

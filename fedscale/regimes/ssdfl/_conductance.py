@@ -15,7 +15,6 @@ import numpy as np
 from scipy.sparse import issparse
 from scipy.sparse.csgraph import connected_components
 
-from fedscale.compat.decorators import backward_compatible
 from fedscale.regimes.ssdfl._fiedler import Matrix
 
 MAX_EXACT_NODES = 14
@@ -25,7 +24,6 @@ NOISE = 1e-12
 """Entries up to this fraction of the largest are treated as rounding noise rather than edges."""
 
 
-@backward_compatible("calls.conductance")
 def conductance(A: Matrix, order: np.ndarray) -> float:
     """Return the conductance of the graph with weight matrix A (SSD-FL paper, Eqs. 2–3).
 

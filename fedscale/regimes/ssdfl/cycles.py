@@ -13,7 +13,7 @@ paper (arXiv:2606.06687), which calls a client a device, and a training step an 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
@@ -23,7 +23,6 @@ from fedscale.graphs import mixing
 from fedscale.graphs.directed import require_undirected
 from fedscale.graphs.rounds import round_edges
 from fedscale.graphs.topology import EdgeList
-from fedscale.lazy import nx
 from fedscale.part import Clients, NotNegative, Positive, RunSettings, Step
 from fedscale.payload import ClientStats, Payload
 from fedscale.regimes.base import Groups, Regime
@@ -337,11 +336,6 @@ class CSTC(Cycles):
         for client, cluster in enumerate(cluster_of.tolist()):
             clusters[cluster].append(client)
         return [members for members in clusters if members]
-
-
-def intra_cluster_graph(network: nx.Graph, cluster: Sequence[int] | np.ndarray) -> nx.Graph:
-    """Return a NetworkX graph without inter-cluster edges, given each node's cluster index."""
-    return _intra_cluster_edges(EdgeList.of(network), np.asarray(cluster)).to_networkx()
 
 
 def _check_batch_mixing(run: RunSettings) -> None:

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pandas as pd
 
-from fedscale.compat.decorators import backward_compatible
+from fedscale.models._frozen_classifiers import with_caveats
 from fedscale.records import _current, _warning_kinds, files, store
 from fedscale.records._trials import VALIDATION
 from fedscale.records.tuning import Selection
@@ -66,7 +66,6 @@ def overlapping_splits(
     return from_trials | _caveats(runs)
 
 
-@backward_compatible("_frozen_classifiers.caveats")
 def _caveats(runs: pd.DataFrame) -> dict[str, str]:
     found = {}
     stored = runs.reindex(columns=["run_id", _warning_kinds.COLUMN, "warnings"])
@@ -76,4 +75,4 @@ def _caveats(runs: pd.DataFrame) -> dict[str, str]:
             kinds -= {_warning_kinds.VALIDATION_OVERLAP, _warning_kinds.UNKNOWN_OVERLAP}
         if sentences := [text for kind, text in _CAVEATS.items() if kind in kinds]:
             found[run_id] = " ".join(sentences)
-    return found
+    return with_caveats(found, runs)

@@ -16,11 +16,10 @@ from matplotlib.figure import Figure
 
 from fedscale.report import scores
 from fedscale.report.axes import set_integer_axis, split_label
-from fedscale.report.canvas import COLORS, add_legend, canvas, finish, mean_line
-from fedscale.report.escaping import plot_text
+from fedscale.report.canvas import add_legend, canvas, finish
 from fedscale.report.figures import sweep_curve
 from fedscale.report.lines import lines
-from fedscale.report.tables import completed_rounds, final_rounds, format_cell, varying_keys
+from fedscale.report.tables import final_rounds
 from fedscale.report.titles import describe
 
 _CONVERGED = 1e-6
@@ -38,108 +37,6 @@ def _recorded(rounds: pd.DataFrame, column: str, needed: str) -> pd.DataFrame:
             f"no run recorded {column}, so there is nothing to draw; this figure needs {needed}"
         )
     return found
-
-
-def cost_bars(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
-    """Plot training time, aggregation time and bytes sent, per client and round.
-
-    Times are summed over workers and divided by the number of active clients. Bars are means over
-    rounds and runs; error bars are standard deviations over runs.
-
-    Args:
-        rounds: The per-round results, from `fedscale.load(folder)`.
-        key: The setting whose values get one bar each.
-    """
-    # `completed_rounds` keeps only the evaluated rounds, but the costs of all rounds count.
-    completed_ids = completed_rounds(rounds)["run_id"]
-    completed = rounds[rounds["run_id"].isin(completed_ids)]
-    per_run = _costs_per_run(completed, key)
-    by_name = per_run.groupby("name", sort=False)
-    mean = by_name.mean()
-    std = by_name.std(ddof=1).fillna(0)
-    names = mean.index
-
-    figure, panels = canvas(title=describe(completed))  # The title lists the runs' settings.
-    x = np.arange(len(names))
-    _draw_times(panels[0], x, mean, std)
-    panels[1].bar(x, mean["bytes"] / 1e3, color=COLORS[2])
-    panels[1].set_ylabel("kB sent per client and round")
-    for axes in panels:
-        axes.set_xticks(x, [*map(plot_text, names)], rotation=20, ha="right")
-    # `finish` adds the legend of the given panel below the figure, and returns the figure.
-    return finish(figure, panels[0], title="", note="")
-
-
-def _costs_per_run(rounds: pd.DataFrame, key: str) -> pd.DataFrame:
-    """Return each run's mean costs per client and round, indexed by its bar's `name` and ID."""
-    clients = rounds["active_clients"].clip(lower=1)
-    costs = pd.DataFrame(
-        {
-            "train": rounds["train_seconds"] / clients,
-            "merge": rounds["merge_seconds"] / clients,  # the time of aggregation
-            "bytes": rounds["bytes_sent"] / clients,
-        }
-    ).assign(run=rounds["run_id"].astype(str))
-    # A bar is named by `key` and by the other swept settings, except for the scenario (`case`).
-    other_keys = [name for name in varying_keys(rounds) if name not in (key, "case")]
-    costs["name"] = [
-        ", ".join(map(format_cell, values))
-        for values in rounds[[key, *other_keys]].itertuples(index=False)
-    ]
-    return costs.groupby(["name", "run"], sort=False).mean()
-
-
-def _draw_times(axes: Axes, x: np.ndarray, mean: pd.DataFrame, std: pd.DataFrame) -> None:
-    """Stack aggregation time on training time, and write the aggregation's share above each bar."""
-    axes.bar(x, mean["train"], yerr=std["train"], capsize=3, color=COLORS[0], label="training")
-    axes.bar(x, mean["merge"], bottom=mean["train"], color=COLORS[1], label="aggregation")
-    axes.set_ylabel("seconds per client and round")
-    totals = mean["train"] + mean["merge"]
-    for place, total, merge_seconds, error_bar in zip(
-        x, totals, mean["merge"], std["train"], strict=True
-    ):
-        axes.annotate(
-            f"aggregation\n{100 * merge_seconds / total:.2g} %",
-            xy=(place, total + error_bar),
-            xytext=(0, 3),
-            textcoords="offset points",
-            ha="center",
-            fontsize="small",
-        )
-
-
-def prompts_curve(
-    rounds: pd.DataFrame,
-    key: str = "method",
-    **_: object,
-) -> Figure:
-    """Plot the mean number of prompts per client, and the primary metric, against the round.
-
-    A run that stopped because a client had too many prompts is drawn up to its last round.
-
-    Args:
-        rounds: The per-round results, from `fedscale.load(folder)`.
-        key: the setting whose values get a line each.
-    """
-    evaluated = _recorded(rounds, "prompts_mean", "a run that has reached its first evaluation")
-    figure, panels = canvas(title=describe(evaluated))
-    # `score` describes the task's metric, such as accuracy. `score.mean` names the column with its
-    # mean over the clients, and `score.factor` converts it for display (100 for percentages).
-    score = scores.primary_metrics(evaluated)[0]
-    quantities = (
-        ("prompts_mean", 1.0, "prompts per client"),
-        (score.mean, score.factor, score.label),
-    )
-    for axes, (column, factor, y_label) in zip(panels, quantities, strict=True):
-        for color, name, line_rounds in lines(evaluated, key):
-            num_runs = line_rounds["run_id"].nunique()
-            label = f"{name} ({num_runs} run{'s' if num_runs != 1 else ''})"
-            by_round = (factor * line_rounds[column]).groupby(line_rounds["round"])
-            mean_line(axes, by_round, color, label)  # It draws the means with error bars.
-        set_integer_axis(axes, "communication round")
-        axes.set_ylabel(y_label)
-    panels[0].set_ylim(bottom=0)
-    return finish(figure, panels[0], title="mean ± standard deviation over runs", note="")
 
 
 def decay_rate(error: pd.Series) -> float:

@@ -24,13 +24,8 @@ from matplotlib.lines import Line2D
 
 from fedscale.records import store
 from fedscale.report._scales import load
-from fedscale.report._table.model import Cell, TextTable
 from fedscale.report.axes import set_integer_axis
-from fedscale.report.build import _save_figure, _show, draw_figure, report
-from fedscale.report.canvas import COLORS, canvas, finish, mean_line
-from fedscale.report.lines import lines
-from fedscale.report.tables import format_cell, varying_keys
-from fedscale.report.titles import describe
+from fedscale.report.canvas import COLORS, canvas
 
 _MARKERS = {"sgd": "o", "prox": "s", "momentum": "^"}
 _OPTIMIZER_LABELS = {"sgd": "SGD", "prox": "proximal SGD", "momentum": "SGD with momentum"}
@@ -214,108 +209,3 @@ def _draw_conductances(axes: Axes, candidates: pd.DataFrame) -> None:
     axes.set_ylabel("conductance")
     axes.set_ylim(bottom=0)
     axes.legend(frameon=False, fontsize="small")
-
-
-def score_table(clusters: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
-    """Compare the cluster count that SSD-FL selected with the one minimizing its objective.
-
-    Args:
-        clusters: The candidate clusterings, from `fedscale.load(folder, "clusters")`.
-        keys: The names of the settings that distinguish configurations.
-
-    Returns:
-        One row per configuration, with means over its `runs`: `chosen` (selected number of
-        clusters), `lowest` (number with the lowest finite score, feasible or not) and `feasible`
-        (number of feasible clusterings). `unbounded` counts runs with only infinite scores.
-    """
-    scored = clusters[clusters["score"].notna()]
-    rows = []
-    for setting_values, candidates in scored.groupby(list(keys), dropna=False):
-        runs = [run for _, run in candidates.groupby("run_id", observed=True)]
-        best_first = candidates[np.isfinite(candidates["score"])].sort_values(
-            "score", kind="stable"
-        )
-        # This has one S per run, and omits the runs without a finite score.
-        lowest = best_first.groupby("run_id", observed=True)["S"].first()
-        rows.append(
-            {
-                **dict(zip(keys, setting_values, strict=True)),
-                "chosen": np.mean([run.loc[run["chosen"], "S"].iloc[0] for run in runs]),
-                "lowest": lowest.mean(),
-                "feasible": np.mean([run["feasible"].sum() for run in runs]),
-                "runs": len(runs),
-                "unbounded": len(runs) - len(lowest),
-            }
-        )
-    return pd.DataFrame(rows)
-
-
-def score_curve(clusters: pd.DataFrame, key: str = "regime.tau_a") -> Figure:
-    """Plot SSD-FL's clustering objective against the number of clusters.
-
-    The panels show two objectives, the convergence bounds in Eqs. 28 and 33 of the paper. Values
-    are divided by each run's minimum and averaged over seeds. Only one scenario is drawn: the one
-    named "mild" (mildly non-IID, as in the paper's Fig. 13A), or else the first.
-
-    Args:
-        clusters: The candidate clusterings, from `fedscale.load(folder, "clusters")`.
-        key: The setting whose values get one line each.
-
-    Raises:
-        ValueError: No run has a finite score.
-    """
-    scored = clusters[np.isfinite(clusters["score"].astype(float))]
-    if scored.empty:
-        raise ValueError(
-            "no clustering has a finite score, so there is nothing to draw; the score is SSD-FL's "
-            "convergence bound, which a lower local.lr can make finite"
-        )
-    case = "mild" if "mild" in set(scored["case"]) else scored["case"].iloc[0]
-    scored = scored[scored["case"] == case]
-    lowest_score = scored.groupby("run_id", observed=True)["score"].transform("min")
-    scored = scored.assign(share=scored["score"] / lowest_score)  # 1 at each run's best S
-    # These runs do not train, so the title omits the number of rounds.
-    title = " · ".join(text for text in describe(scored).split(" · ") if "rounds" not in text)
-    figure, panels = canvas(f"{title} · {case}" if case else title)
-    # The keys are the values of `regime.clustering`, the rule that scores a clustering.
-    titles = {"paper": "bound (28), mean over clusters", "cycle": "bound (33) of a cycle"}
-    for axes, rule in zip(panels, titles, strict=True):
-        # `lines` groups the rows by configuration, but not by the setting `apart`.
-        for color, name, line_rows in lines(scored, key, apart="regime.clustering"):
-            rule_rows = line_rows[line_rows["regime.clustering"] == rule]
-            mean_line(axes, rule_rows.groupby("S")["share"], color, f"{key} = {name}")
-        axes.set_title(titles[rule], fontsize="medium")
-        set_integer_axis(axes, "number of clusters S")
-        axes.set_ylabel("score relative to the run's minimum")
-        axes.set_yscale("log")
-    return finish(figure, panels[0], "mean ± standard deviation over seeds", "")
-
-
-def score_report(results: str, sweep: str, key: str = "regime.tau_a") -> list[str]:
-    """Write tables and figures for a sweep that only runs SSD-FL's clustering; return the paths."""
-    place = store.join(results, sweep)
-    clusters = load(place, "clusters")
-    clusters = clusters[clusters["status"] == "completed"]
-    if clusters.empty:
-        return report(results, sweep, key)
-    keys = list(dict.fromkeys(["case", "regime.clustering", key, *varying_keys(clusters)]))
-    table = score_table(clusters, keys)
-    body = []
-    for *setting_values, chosen, lowest, feasible, runs, unbounded in table.itertuples(index=False):
-        cells = ["–" if pd.isna(number) else f"{number:.2f}" for number in (chosen, lowest)]
-        counts = (f"{feasible:.2f}", str(runs), str(unbounded))
-        body.append([*map(Cell, [*map(format_cell, setting_values), *cells, *counts])])
-    headings = ["chosen S", "lowest score at S", "feasible", "runs", "unbounded"]
-    shown = TextTable(
-        stubs=keys,
-        headings=[(heading,) for heading in headings],
-        rows=body,
-        caption="Chosen: the feasible clustering that the rule selects. Lowest score: the minimum "
-        "over all candidates. Unbounded: runs without a finite score. In the paper's figure 13, "
-        "the best S falls from 4 to 2 as τ_a rises from 1 to 5.",
-        title=f"{sweep}: number of clusters, mean over seeds",
-        data=table,
-    )
-    paths = _show(results, sweep, shown.literal(), clusters)
-    paths += draw_figure(results, sweep, lambda: score_curve(clusters, key))
-    return paths + _save_figure(results, f"{sweep}_network", topology_figure(place))

@@ -175,7 +175,7 @@ def _with_plural(count: int, noun: str) -> str:
 def _print_list() -> None:
     console = _console()
     table = _table("benchmark", "experiment", "stored baselines")
-    for name in _benchmarks.current_names():
+    for name in _benchmarks.names():
         benchmark = _benchmarks.find(name)
         table.add_row(benchmark.name, benchmark.about, _describe_stored(benchmark))
     console.print(table)
@@ -188,10 +188,8 @@ def _print_benchmark(typed_name: str, benchmark: Benchmark) -> None:
     console = _console()
     stored = benchmark._stored(with_runs=True)
     dataset = layouts.SOURCES.get(str(benchmark.settings.get("data.name")))
-    newest = _benchmarks.newest_version(benchmark.name)
     details = {
         benchmark.name: benchmark.about or "a custom benchmark",
-        "successor": newest if newest != benchmark.name else "",
         "source": benchmark.source,
         "differences": benchmark.differences,
         "objective": benchmark.objective,

@@ -51,8 +51,7 @@ def default_axes(
     for key, axis in candidates:
         if key in fixed_keys or key.partition(".")[0] in removed_slots:
             continue
-        if not _is_set_by_alias(base, overrides, key, axis):
-            axes[key] = axis
+        axes[key] = axis
     return axes
 
 
@@ -176,30 +175,6 @@ def _admits_momentum(run: RunConfig) -> bool:
     except ConfigError:
         return False
     return True
-
-
-def _is_set_by_alias(run: RunConfig, overrides: Mapping[str, Any], key: str, axis: Axis) -> bool:
-    """Return whether the user has set the hyperparameter `key` under a deprecated name, an alias.
-
-    For example, `local.rho=0.05` sets `optimizer.rho`, which must then not be tuned.
-    """
-    # `flat` returns the run's settings by their current keys, so any other key may be an alias.
-    current_keys = run.flat()
-    possible_aliases = {
-        name: value for name, value in overrides.items() if "." in name and name not in current_keys
-    }
-    if not possible_aliases or not axis.searched:
-        return False
-
-    # Applying an override translates its alias, which reveals the setting that it stands for.
-    def value_after_aliases(start: float) -> Any:
-        """Set `key` to `start`, apply the possible aliases, and return the value of `key`."""
-        at_start = _replace_if_used(run, {key: start})
-        return setting_value(_replace_if_used(at_start, possible_aliases), key)
-
-    # In the example, `optimizer.rho` ends up as 0.05 from either bound. A setting that no alias
-    # overwrites keeps its starting value, so its two results differ.
-    return bool(value_after_aliases(axis.low) == value_after_aliases(axis.high))
 
 
 def untuned_value(run: RunConfig, key: str) -> Any:

@@ -38,10 +38,6 @@ RUNS = {
     "fedbuff": ("fedbuff", TIMED | {"regime.buffer": 2}),
     "adpsgd": ("adpsgd", TIMED),
     "push-sum": ("sgp", LINEAR),
-    "10,000 clients with state": (
-        "fedavg",
-        LARGE | {"local.name": "parts/control.py:Control", "regime.average": "uniform"},
-    ),
     "10,000 clients": (
         "fedavg",
         LARGE | {"local.name": "parts/prox.py:Prox", "merge.name": "parts/fair.py:Fair"},

@@ -1,11 +1,11 @@
 """A script of a9610d0 that was stopped after a few cycles."""
 
-from fedscale.sweep import Axis, Sweep
+from fedscale.sweep import Sweep
 
 Sweep(
+    "pdfl",
     name="stopped",
-    methods=("pdfl",),
-    space={"graph.name": Axis(grid=("ring",))},
+    grid={"graph.name": ("ring",)},
     seeds=(0,),
     overrides={
         "data.clients": 6,

@@ -19,19 +19,7 @@ RUNS = {
     "gossip": ("dfedavgm", {**SAMPLED, "optimizer.carry": True}),
     "tracking": ("tracking", SAMPLED),
     "custom merge": ("fedavg", {**CUSTOM, "merge.name": "parts/trimmed.py:Trimmed"}),
-    "custom state": (
-        "fedavg",
-        {**CUSTOM, "local.name": "parts/control.py:Control", "regime.average": "uniform"},
-    ),
     "custom momentum": ("fedavg", {**CUSTOM, "local.name": "parts/momentum.py:ServerMomentum"}),
-    "custom sampling": (
-        "fedavg",
-        {**CNN, "regime.name": "parts/internals.py:FirstFew", "regime.clients_per_round": 3},
-    ),
-    "custom fields": (
-        "fedavg",
-        {**CNN, "data.partition": "parts/internals.py:Lognormal", "data.eval_clients": 2},
-    ),
     "complete": ("scaffold", SAMPLED | {"local.lr": 0.02}),
     "complete custom": ("fedavg", CUSTOM),
 }

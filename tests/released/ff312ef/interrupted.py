@@ -22,8 +22,6 @@ CNN = {**SMALL, "backbone.channels": "2-2"}
 CUSTOM = {**SMALL, "backbone.name": "parts/tiny.py:make", "regime.participation": 0.5}
 RUNS = {
     "custom model": ("scaffold", CUSTOM),
-    "custom correction": ("fedavg", {**CNN, "local.name": "parts/namesakes.py:Corrected"}),
-    "custom scale": ("fedavg", {**CNN, "data.partition": "parts/namesakes.py:Lognormal"}),
     "connected": ("sdfl", {**CNN, "graph.probability": 0.9}),
     "disconnected": ("sdfl", {**CNN, "graph.probability": 0.05}),
     "complete custom": ("fedavg", CUSTOM),

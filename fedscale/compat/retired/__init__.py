@@ -1,1 +1,0 @@
-"""Released functions that fedscale no longer calls. `compat.renames` keeps their names."""

@@ -1,0 +1,1 @@
+"""Resume and reuse the runs that older releases stored."""
