@@ -4,9 +4,7 @@ from setuptools import find_namespace_packages, setup
 
 setup(
     packages=[
-        *find_namespace_packages(
-            include=["fedscale*", "analysis", "analysis.*"], exclude=["analysis.manual.results*"]
-        ),
+        *find_namespace_packages(include=["fedscale*", "analysis"]),
         "fedscale.scripts",
         "fedscale.clusters",
     ],

@@ -3,7 +3,7 @@
 import pandas as pd
 
 from analysis.common import completed_rows, main, ranked_means
-from fedscale.report._view import SweepView
+from fedscale.report.results.view import SweepView
 
 
 def ablation(folder: str) -> pd.DataFrame:

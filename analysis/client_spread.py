@@ -3,7 +3,7 @@
 import pandas as pd
 
 from analysis.common import completed_rows, main
-from fedscale.report._view import SweepView
+from fedscale.report.results.view import SweepView
 
 
 def client_spread(folder: str) -> pd.DataFrame:

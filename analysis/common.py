@@ -8,11 +8,11 @@ from collections.abc import Callable, Sequence
 import pandas as pd
 
 import fedscale as fs
-from fedscale.records import store
-from fedscale.report import dispatch, scores, tables
-from fedscale.report._notes import _lost_runs
-from fedscale.report._results import _components, _rank
-from fedscale.report._view import SweepView
+from fedscale.report import dispatch, tables
+from fedscale.report.notes import lost_runs
+from fedscale.report.results import components, rank, scores
+from fedscale.report.results.view import SweepView
+from fedscale.store.parquet import store
 
 FOLD = "data.fold"
 
@@ -59,7 +59,7 @@ def ranked_means(view: SweepView, final: pd.DataFrame, keys: Sequence[str]) -> p
     table = by_seed.agg(seeds="count", mean="mean", std="std").reset_index()
     final = final.assign(lost=final["run_id"].isin(view.beside_lost_runs))
     facts = final.groupby([*keys], dropna=False).agg({"lost": "any", "trial": "min"}).reset_index()
-    return table.loc[_rank.best_first(table["mean"], facts["lost"], facts["trial"])]
+    return table.loc[rank.best_first(table["mean"], facts["lost"], facts["trial"])]
 
 
 def seed_means(rows: pd.DataFrame, keys: Sequence[str], columns: Sequence[str]) -> pd.DataFrame:
@@ -69,8 +69,8 @@ def seed_means(rows: pd.DataFrame, keys: Sequence[str], columns: Sequence[str]) 
 
 def _table_text(table: pd.DataFrame) -> str:
     """Format an analysis. Where it lists the "setting" that a row varies, that one has no value."""
-    shown = _components.with_none(table)
-    for key in shown.filter(_components.SELECTORS) if "setting" in shown else ():
+    shown = components.with_none(table)
+    for key in shown.filter(components.SELECTORS) if "setting" in shown else ():
         shown[key] = shown[key].mask(shown["setting"] == key, "–")
     return shown.to_string(index=False, na_rep="–", float_format="{:.4g}".format)
 
@@ -100,7 +100,7 @@ def main(
             table = analyse(folder)
             view = SweepView.load(folder)
             print(_table_text(table) if len(table) else if_empty)
-            if lost := _lost_runs.listed([*view.lost_runs.values()], "not completed, left out"):
+            if lost := lost_runs.listed([*view.lost_runs.values()], "not completed, left out"):
                 print(lost)
             print(scores.client_sample_note(rounds))
     except store.StoreError as error:

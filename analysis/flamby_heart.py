@@ -9,9 +9,9 @@ from pathlib import Path
 
 import numpy as np
 
-from fedscale.data.custom import _heart
-from fedscale.data.custom.listing import File
-from fedscale.data.layouts import SOURCES
+from fedscale.data.builtin.layouts import SOURCES
+from fedscale.data.custom.folders.listing import File
+from fedscale.data.custom.tables import heart
 
 
 def prepare(folder: Path) -> None:
@@ -22,7 +22,7 @@ def prepare(folder: Path) -> None:
     """
     files = [File(name, str(folder / name), 0, 0) for name in SOURCES["heart"].forms[0]]
     for name, pooled in (("heart", False), ("heart_pooled", True)):
-        train, test = _heart.read(files, pooled)
+        train, test = heart.read(files, pooled)
         client, client_test = (
             np.unique(np.asarray(s.clients), return_inverse=True)[1] for s in (train, test)
         )

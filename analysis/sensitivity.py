@@ -3,8 +3,8 @@
 import pandas as pd
 
 from analysis.common import FOLD, completed_rows, main, ranked_means
-from fedscale.report._results._components import with_none
-from fedscale.report._view import SweepView
+from fedscale.report.results.components import with_none
+from fedscale.report.results.view import SweepView
 from fedscale.report.tables import run_names
 
 NO_PAIRS = (

@@ -30,8 +30,8 @@ import psutil
 from rich.console import Console
 
 import fedscale
-from fedscale.records import reading
-from fedscale.records.files import StoreError
+from fedscale.store.io.files import StoreError
+from fedscale.store.parquet import reading
 
 ROOT = Path(__file__).parent.parent
 SWEEP = "dfrost_eps"
@@ -50,7 +50,7 @@ KEYS = [
     "local.epochs=1",
 ]
 SAMPLED = [
-    *("-c", "from fedscale.cli import main; main()", "sweep", "scaffold"),
+    *("-c", "from fedscale.cli.main import main; main()", "sweep", "scaffold"),
     *("--name", SWEEP, "--seeds", "0"),
     "eval_every=1",
     "backbone.name=mlp",

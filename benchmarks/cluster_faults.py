@@ -34,7 +34,7 @@ from typing import NamedTuple
 import click
 import psutil
 
-from fedscale.records.lock import LEASE_SECONDS
+from fedscale.store.io.lock import LEASE_SECONDS
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from tests.support import hosted_sweep, hosts

@@ -26,10 +26,10 @@ from rich.table import Table
 from steps import Step, describe_machine, fastest_product, flops, interleaved, relative_error
 from torch import Tensor, nn
 
+from fedscale.core.payload import Payload
 from fedscale.engine.devices import keep_freed_memory
 from fedscale.local.optimizers import SGD
-from fedscale.models.full.cnn import Cnn
-from fedscale.payload import Payload
+from fedscale.models.builtin.cnn import Cnn
 
 LEARNING_RATE = 0.01
 CHANNELS_LAST = torch.channels_last

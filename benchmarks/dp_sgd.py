@@ -22,7 +22,7 @@ from opacus.layers import DPLSTM
 from torch import Tensor, nn, optim
 
 import fedscale as fs
-from fedscale.engine.pools import import_worker
+from fedscale.engine.client_actors import import_worker
 
 SHARES = (0.4, 0.3, 0.2, 0.1)
 TEST_SAMPLES = 200

@@ -25,19 +25,19 @@ import torch
 from rich.console import Console
 
 from fedscale.config import ConfigError, RunConfig
-from fedscale.data import sources
-from fedscale.data.formats import RawSplit
-from fedscale.data.layouts import DTD_SIDE, MMAFEDB_SIDE, SOURCES
-from fedscale.engine._shared_arrays import put_problems
+from fedscale.data.builtin import sources
+from fedscale.data.builtin.formats import RawSplit
+from fedscale.data.builtin.layouts import DTD_SIDE, MMAFEDB_SIDE, SOURCES
 from fedscale.engine.problems import problem_key
-from fedscale.models import weights
+from fedscale.engine.shared_arrays import put_problems
+from fedscale.models.pretrained import weights
 from fedscale.models.problem import Problem
-from fedscale.report._reproduction.experiments import Experiments
+from fedscale.papers.report.experiments import Experiments
+from fedscale.papers.reproduce.command import find_paper
 from fedscale.sweep import shipped
-from fedscale.sweep._reproduce.command import find_paper
-from fedscale.sweep.interrupt import StopHandler
+from fedscale.sweep.execution.interrupt import StopHandler
 from fedscale.sweep.options import sweep_options
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.tune_runner import load_problems
 
 PAPERS = ("dfrost", "ssdfl", "fedopal")
@@ -135,7 +135,7 @@ def measure(name: str) -> tuple[int, int, int]:
 @mock.patch.object(weights, "load", load_weights)
 @mock.patch.object(sources, "_download_atomically", mock.Mock(side_effect=OSError("no stand-in")))
 @mock.patch("huggingface_hub.constants.HF_HUB_OFFLINE", new=True)
-@mock.patch("fedscale.sweep._planning.run_checks.check", lambda *_: None)
+@mock.patch("fedscale.sweep.planning.run_checks.check", lambda *_: None)
 def main(names: tuple[str, ...]) -> None:
     """Print a line for each sweep and paper, and name the largest."""
     sent_by_name = {}

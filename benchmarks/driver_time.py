@@ -59,7 +59,7 @@ from fedscale.sweep.tune_runner import import_tune
 
 import_tune()
 import ray
-from fedscale.sweep.progress import Display
+from fedscale.sweep.output.progress import Display
 
 wait, measured, waited, marks = ray.wait, Display.measured, 0.0, []
 

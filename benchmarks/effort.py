@@ -14,8 +14,8 @@ from torch import nn
 from torch.nn.modules.module import register_module_forward_hook
 from torch.overrides import BaseTorchFunctionMode
 
-from fedscale.algorithms._runtime import backward
-from fedscale.algorithms._runtime.effort import Effort
+from fedscale.algorithms.runtime import backward
+from fedscale.algorithms.runtime.effort import Effort
 
 REPETITIONS = 60
 STEPS = 20

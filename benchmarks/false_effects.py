@@ -16,11 +16,11 @@ from functools import partial
 import click
 import numpy as np
 
-from fedscale.report import importance
-from fedscale.report._effects.contrasts import estimate
-from fedscale.report._effects.grids import CompleteGrid
-from fedscale.report._table.samples import Sample
-from fedscale.sweep.search import optuna_study, startup_trials
+from fedscale.report.effects.contrasts import estimate
+from fedscale.report.effects.grids import CompleteGrid
+from fedscale.report.search import importance
+from fedscale.report.table.samples import Sample
+from fedscale.sweep.search.optuna_study import optuna_study, startup_trials
 
 SCENARIOS = {"noise": (0, 0), "varies by seed": (0, 2), "planted": (3, 0)}
 GRIDS = [((2, 2, 2), 3), ((2, 2, 2), 5), ((3, 3), 3), ((3, 3), 5), ((2, 2, 2, 2, 2), 3)]

@@ -21,9 +21,9 @@ import numpy as np
 import sklearn
 from sklearn.linear_model import SGDClassifier
 
-from fedscale.data._folds import assign_folds
-from fedscale.report._results._folds import Folds
-from fedscale.report._table.samples import RunValue, Sample, collect, with_differences
+from fedscale.data.partition.folds import assign_folds
+from fedscale.report.results.cross_validation import Folds
+from fedscale.report.table.samples import RunValue, Sample, collect, with_differences
 
 FOLDS = Folds(total=5, tested=(0, 1, 2, 3, 4))
 SEEDS = (0, 1, 2)

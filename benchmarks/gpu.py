@@ -61,13 +61,13 @@ from steps import (
 )
 
 import fedscale as fs
+from fedscale.cluster import sessions
 from fedscale.config import preset
+from fedscale.core.payload import Payload
 from fedscale.engine.problems import load_problem
 from fedscale.local import cohort
 from fedscale.local.base import Train
 from fedscale.models.prompted.fast import has_native_bfloat16
-from fedscale.payload import Payload
-from fedscale.placement import sessions
 
 ROOT = Path(__file__).resolve().parent.parent
 GPU = torch.cuda.is_available()

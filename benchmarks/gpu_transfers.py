@@ -34,7 +34,7 @@ import timm
 from torch import nn
 
 import fedscale as fs
-from fedscale.engine.execution import StepExecutor
+from fedscale.engine.rounds.execution import StepExecutor
 
 SETTINGS = {
     "rounds": 2,

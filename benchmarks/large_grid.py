@@ -22,7 +22,7 @@ import click
 import pandas as pd
 import psutil
 
-from fedscale.records import packs
+from fedscale.store.parquet import packs
 
 SEEDS = 4
 TINY = "backbone.name=linear data.clients=2 data.train_size=20 data.test_size=10 rounds=1"

@@ -22,9 +22,11 @@ import numpy as np
 import optuna
 from optuna.distributions import FloatDistribution
 
-from fedscale.records import packs
-from fedscale.report import dispatch, html_report, importance
-from fedscale.sweep.search import Study
+from fedscale.report import dispatch
+from fedscale.report.html import html_report
+from fedscale.report.search import importance
+from fedscale.store.parquet import packs
+from fedscale.sweep.search.optuna_study import Study
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from tests.support import grids

@@ -24,10 +24,10 @@ import numpy as np
 import pyarrow as pa
 from pyarrow import csv, parquet
 
-from fedscale.data._overlap import overlap
-from fedscale.data._sample_hashes import sorted_hashes
+from fedscale.data.checks.overlap import overlap
+from fedscale.data.checks.sample_hashes import sorted_hashes
 from fedscale.data.custom import loading
-from fedscale.records import _trained_samples
+from fedscale.store.checkpoints import trained_samples
 
 FEATURES = 20
 
@@ -51,10 +51,10 @@ def measure(path: Path) -> None:
     with measured("load"):
         dataset = loading.load(str(path), loading.inspect_dataset(str(path)).sha256)
     with measured("record"):
-        record = _trained_samples.UNKNOWN.including(sorted_hashes(dataset.train))
-        history = _trained_samples.write(path.with_suffix(""), record)
+        record = trained_samples.UNKNOWN.including(sorted_hashes(dataset.train))
+        history = trained_samples.write(path.with_suffix(""), record)
     with measured("check"):
-        record = _trained_samples.read(path.with_suffix(""), history, {})
+        record = trained_samples.read(path.with_suffix(""), history, {})
         for _ in ("before the workers start", "on the first worker"):
             splits = dataset.train, dataset.test
             overlap(list(record.hashes.values()), sorted_hashes(dataset.test), splits)

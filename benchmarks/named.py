@@ -26,9 +26,9 @@ from systems.named_loop import Loop
 
 import fedscale as fs
 from fedscale.config import RunConfig
+from fedscale.engine.client_actors import InlinePool
 from fedscale.engine.devices import keep_freed_memory
 from fedscale.engine.orchestrator import RoundOrchestrator
-from fedscale.engine.pools import InlinePool
 from fedscale.engine.problems import load_problem
 from fedscale.models import passes
 

@@ -26,11 +26,11 @@ from own_methods import compare, wait_for_turn
 from systems.lockstep import MARKER, peak_gb
 
 import fedscale as fs
-from fedscale._papers.ssdfl import UNCALIBRATED
 from fedscale.config import RunConfig
 from fedscale.engine.problems import load_problem
 from fedscale.local.optimizers import assign_optimizers
-from fedscale.report._reproduction.experiments import Experiments
+from fedscale.papers.report.experiments import Experiments
+from fedscale.papers.ssdfl import UNCALIBRATED
 
 ONE_THREAD = {"cpus_per_worker": 1, "gpus_per_worker": "0", "workers": 0}
 LOOP_LAYOUTS = {"loop": torch.contiguous_format, "nhwc": CHANNELS_LAST}

@@ -32,10 +32,10 @@ from rich.table import Table
 
 import fedscale as fs
 from fedscale.config import RunConfig
+from fedscale.core.payload import Payload
 from fedscale.engine.problems import load_problem, partition_data
 from fedscale.local import cohort
 from fedscale.local.ondemand import preprocess_rows
-from fedscale.payload import Payload
 
 ROOT = Path(__file__).resolve().parent.parent
 SCRIPTS = Path(__file__).resolve().parent / "systems"

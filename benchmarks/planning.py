@@ -21,8 +21,8 @@ SEEDS = 5
 PROGRAM = """
 import contextlib, hashlib, io, json, resource, sys, time
 import fedscale as fs
-from fedscale.sweep import duration
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.estimates import duration
+from fedscale.sweep.planning.plan import Plan
 
 class Mine(fs.Algorithm):
     beta: float = 0.9

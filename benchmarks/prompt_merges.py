@@ -15,7 +15,7 @@ import networkx as nx
 import numpy as np
 import torch
 
-from fedscale.merge._matched import matched_mean
+from fedscale.merge.matched import matched_mean
 from fedscale.merge.ot import merge_neighbourhoods
 
 DEGREE = 5

@@ -19,8 +19,8 @@ import optuna
 from scipy.stats import t
 
 import fedscale
-from fedscale.sweep.request import PRUNING_RULES
-from fedscale.sweep.search import optuna_study
+from fedscale.sweep.planning.request import PRUNING_RULES
+from fedscale.sweep.search.optuna_study import optuna_study
 
 ROUNDS = 27
 RATES = [float(f"{10 ** (power / 3):.3g}") for power in range(-12, 1)]

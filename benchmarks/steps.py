@@ -21,15 +21,15 @@ from torch import Tensor
 from torch.utils.flop_counter import FlopCounterMode
 
 from fedscale.config.settings import find_component_class
+from fedscale.core.payload import Payload
 from fedscale.local.optimizers import Adam
 from fedscale.models.base import Backbone
+from fedscale.models.pretrained.sizes import BackboneSpec
 from fedscale.models.prompted.bundled import BundledViT
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.general import SlowPrompted
 from fedscale.models.prompted.learner import PromptLearner
 from fedscale.models.prompted.timm import embed
-from fedscale.models.sizes import BackboneSpec
-from fedscale.payload import Payload
 
 Step = Callable[[], object]
 LEARNING_RATE = 1e-3

@@ -23,10 +23,10 @@ import click
 from rich.progress import track
 
 import fedscale as fs
+from fedscale.engine.client_actors import InlinePool
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.engine.pools import InlinePool
 from fedscale.engine.problems import load_problem
-from fedscale.records import listing, packs
+from fedscale.store.parquet import listing, packs
 
 TINY = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2, "eval_every": 1}
 TINY |= {"data.synthetic_samples": 100, "data.partition": "iid"}

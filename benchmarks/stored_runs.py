@@ -35,10 +35,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 import fedscale as fs
-from fedscale._cli.runs.listing import print_folder
+from fedscale.cli.runs.listing import print_folder
 from fedscale.config.run import run_id_of
-from fedscale.records import packs, schemas, store
 from fedscale.report import dispatch, watch
+from fedscale.store.parquet import packs, schemas, store
 
 SWEEP = "large"
 SEEDS = 4

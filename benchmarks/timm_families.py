@@ -42,7 +42,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 import fedscale as fs
-from fedscale import seeds
+from fedscale.core import seeds
 
 CLASSES = 3
 LABELS = np.array([0, 1, 2, 0])

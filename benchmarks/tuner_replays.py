@@ -25,16 +25,17 @@ import pandas as pd
 from rich.progress import track
 
 import fedscale as fs
-from fedscale.records.tuning import Selection
-from fedscale.report._notes._lucky_leads import is_explained
-from fedscale.report.differences import half_width
-from fedscale.sweep import Request, tuning_stage
-from fedscale.sweep._execution.dispatcher import Dispatcher
-from fedscale.sweep._tuning.race import Race
-from fedscale.sweep._tuning.search import FIRST_SEED, Search
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.tuning_plan import TuningPlan
-from fedscale.sweep.tuning_space import TuningSpace
+from fedscale.report.notes.lucky_leads import is_explained
+from fedscale.report.results.differences import half_width
+from fedscale.store.searches.tuning import Selection
+from fedscale.sweep import Request
+from fedscale.sweep.execution.dispatcher import Dispatcher
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.tuning import tuning_stage
+from fedscale.sweep.tuning.race import Race
+from fedscale.sweep.tuning.search import FIRST_SEED, Search
+from fedscale.sweep.tuning.tuning_plan import TuningPlan
+from fedscale.sweep.tuning.tuning_space import TuningSpace
 
 RATE = "local.lr"
 STARTS = {"near": (1, 3), "30 times off": (30, 1.5), "300 times off": (300, 1.5)}
@@ -164,10 +165,10 @@ def replay(
 
     with (
         mock.patch.object(TuningSpace, "run", build_once),
-        mock.patch("fedscale.records.journal.write", lambda *_: None),
-        mock.patch("fedscale.sweep._tuning.race_log.RaceLog.write", lambda *_: None),
-        mock.patch("fedscale.records.reading.load", lambda *_: None),
-        mock.patch("fedscale.records._stability.unstable_run_ids", lambda _: unstable),
+        mock.patch("fedscale.store.searches.journal.write", lambda *_: None),
+        mock.patch("fedscale.sweep.tuning.race_log.RaceLog.write", lambda *_: None),
+        mock.patch("fedscale.store.parquet.reading.load", lambda *_: None),
+        mock.patch("fedscale.store.searches.stability.unstable_run_ids", lambda _: unstable),
     ):
         proposers = tuning_stage._proposers(replace(plan, searches=searches), print)
         dispatcher = Dispatcher(proposers, lambda run: None)

@@ -22,12 +22,13 @@ import click
 import pandas as pd
 
 import fedscale as fs
-from fedscale import machine
-from fedscale.records import tuning
-from fedscale.sweep import Request, tuning_stage
-from fedscale.sweep._execution.dispatcher import Dispatcher
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.tuning_plan import TuningPlan
+from fedscale.core import machine
+from fedscale.store.searches import tuning
+from fedscale.sweep import Request
+from fedscale.sweep.execution.dispatcher import Dispatcher
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.tuning import tuning_stage
+from fedscale.sweep.tuning.tuning_plan import TuningPlan
 
 TEST_SEEDS = 5
 SMALL = {"backbone.name": "mlp", "backbone.width": 16, "data.clients": 8, "local.epochs": 1}
@@ -46,7 +47,7 @@ def simulate() -> None:
     cases = [("tpe", 12, 0), ("tpe", 64, 0), ("race", 12, 0), ("race", 64, 0), ("race", 64, 32)]
     for (tuner, trials, batch), cpus in product(cases, (8, 64)):
         # Simulated runs store no losses in which a race could look for spikes.
-        no_losses = mock.patch("fedscale.records.reading.load", return_value=pd.DataFrame())
+        no_losses = mock.patch("fedscale.store.parquet.reading.load", return_value=pd.DataFrame())
         with tempfile.TemporaryDirectory() as folder, no_losses:
             request = Request(
                 results=folder, address="local", tune=trials, tuner=tuner, tune_batch=batch

@@ -13,118 +13,118 @@ import sys
 from importlib import import_module, metadata
 from typing import TYPE_CHECKING, Any
 
-from fedscale._version import __version__ as __version__
+from fedscale.core.version import __version__ as __version__
 
 if TYPE_CHECKING:
-    from fedscale._saved.models import export_adapter, load_model, save_model
-    from fedscale._saved.runs import load_run
-    from fedscale.algorithms._runtime.addressing import To
-    from fedscale.algorithms._runtime.averaging import average
-    from fedscale.algorithms._runtime.base import Algorithm
-    from fedscale.algorithms._runtime.parties import Client, Server, Update
-    from fedscale.benchmarks._base import Benchmark
+    from fedscale.algorithms.runtime.addressing import To
+    from fedscale.algorithms.runtime.averaging import average
+    from fedscale.algorithms.runtime.base import Algorithm
+    from fedscale.algorithms.runtime.parties import Client, Server, Update
+    from fedscale.benchmarks.definition.base import Benchmark
     from fedscale.config import ConfigError, RunConfig, preset
+    from fedscale.core.part import Step
+    from fedscale.core.payload import Payload
     from fedscale.data.base import Data
     from fedscale.engine.api import Run, run
+    from fedscale.engine.client_actors import WorkerLostError, WorkerStartError
     from fedscale.engine.errors import DivergedError
-    from fedscale.engine.pools import WorkerLostError, WorkerStartError
-    from fedscale.graphs.base import Graph
-    from fedscale.graphs.mixing import metropolis, sparse_metropolis
-    from fedscale.graphs.topology import NotConnectedError
     from fedscale.heads.base import Head
     from fedscale.local.base import Local
     from fedscale.local.optimizers import Optimizer
     from fedscale.merge.base import Merge
     from fedscale.merge.robust import RobustMerge
-    from fedscale.metrics._component import Metric
-    from fedscale.models._modules import body_and_head, features, output_layer
-    from fedscale.models._submodels import average_submodels, submodel_indices
+    from fedscale.merge.server_optimizers.base import ServerOptimizer
     from fedscale.models.base import Backbone, Prompts
     from fedscale.models.full.augment import crops_and_flips
-    from fedscale.part import Step
-    from fedscale.payload import Payload
-    from fedscale.records.files import StoreError
+    from fedscale.models.modules import body_and_head, features, output_layer
+    from fedscale.models.submodels import average_submodels, submodel_indices
     from fedscale.regimes.base import Regime
-    from fedscale.report._effects.api import effects
-    from fedscale.report._export.comparison import Comparison, compare
-    from fedscale.report._loading import load
-    from fedscale.report._search.study import load_study
-    from fedscale.server_optimizers.base import ServerOptimizer
+    from fedscale.regimes.graphs.base import Graph
+    from fedscale.regimes.graphs.mixing import metropolis, sparse_metropolis
+    from fedscale.regimes.graphs.topology import NotConnectedError
+    from fedscale.regimes.timing.devices import Device, Devices
+    from fedscale.report.compare.comparison import Comparison, compare
+    from fedscale.report.effects.api import effects
+    from fedscale.report.results.loading import load
+    from fedscale.report.search.study import load_study
+    from fedscale.saved.models import export_adapter, load_model, save_model
+    from fedscale.saved.runs import load_run
+    from fedscale.store.io.files import StoreError
     from fedscale.sweep import Axis, Sweep
-    from fedscale.tasks._segmentation import Segmentation
     from fedscale.tasks.base import Task
     from fedscale.tasks.classification import Classification
     from fedscale.tasks.classification import Classification as Classes
+    from fedscale.tasks.metrics.component import Metric
     from fedscale.tasks.regression import Regression
     from fedscale.tasks.regression import Regression as Numbers
-    from fedscale.timing.devices import Device, Devices
-    from fedscale.updates._transform import Transform
+    from fedscale.tasks.segmentation import Segmentation
     from fedscale.updates.attacks import Attack
     from fedscale.updates.compression import Compression
     from fedscale.updates.privacy import Privacy
+    from fedscale.updates.transform import Transform
 
 # The module, relative to this package, from which `__getattr__` imports each public name.
 _MODULE_OF = {
-    "Algorithm": "algorithms._runtime.base",
-    "Benchmark": "benchmarks._base",
-    "Client": "algorithms._runtime.parties",
-    "Server": "algorithms._runtime.parties",
-    "Update": "algorithms._runtime.parties",
-    "To": "algorithms._runtime.addressing",
-    "average": "algorithms._runtime.averaging",
-    "body_and_head": "models._modules",
-    "features": "models._modules",
-    "output_layer": "models._modules",
-    "average_submodels": "models._submodels",
-    "submodel_indices": "models._submodels",
-    "Transform": "updates._transform",
+    "Algorithm": "algorithms.runtime.base",
+    "Benchmark": "benchmarks.definition.base",
+    "Client": "algorithms.runtime.parties",
+    "Server": "algorithms.runtime.parties",
+    "Update": "algorithms.runtime.parties",
+    "To": "algorithms.runtime.addressing",
+    "average": "algorithms.runtime.averaging",
+    "body_and_head": "models.modules",
+    "features": "models.modules",
+    "output_layer": "models.modules",
+    "average_submodels": "models.submodels",
+    "submodel_indices": "models.submodels",
+    "Transform": "updates.transform",
     "run": "engine.api",
     "Run": "engine.api",
     "RunConfig": "config",
     "ConfigError": "config",
     "DivergedError": "engine.errors",
-    "WorkerLostError": "engine.pools",
-    "WorkerStartError": "engine.pools",
-    "NotConnectedError": "graphs.topology",
-    "StoreError": "records.files",
+    "WorkerLostError": "engine.client_actors",
+    "WorkerStartError": "engine.client_actors",
+    "NotConnectedError": "regimes.graphs.topology",
+    "StoreError": "store.io.files",
     "preset": "config",
-    "load": "report._loading",
-    "effects": "report._effects.api",
-    "load_study": "report._search.study",
-    "compare": "report._export.comparison",
-    "Comparison": "report._export.comparison",
-    "load_model": "_saved.models",
-    "load_run": "_saved.runs",
-    "export_adapter": "_saved.models",
-    "save_model": "_saved.models",
+    "load": "report.results.loading",
+    "effects": "report.effects.api",
+    "load_study": "report.search.study",
+    "compare": "report.compare.comparison",
+    "Comparison": "report.compare.comparison",
+    "load_model": "saved.models",
+    "load_run": "saved.runs",
+    "export_adapter": "saved.models",
+    "save_model": "saved.models",
     "Sweep": "sweep",
     "Axis": "sweep",
     "Task": "tasks.base",
     "Classification": "tasks.classification",
     "Regression": "tasks.regression",
-    "Segmentation": "tasks._segmentation",
+    "Segmentation": "tasks.segmentation",
     "Data": "data.base",
-    "Device": "timing.devices",
-    "Devices": "timing.devices",
+    "Device": "regimes.timing.devices",
+    "Devices": "regimes.timing.devices",
     "Backbone": "models.base",
     "Prompts": "models.base",
     "crops_and_flips": "models.full.augment",
     "Local": "local.base",
     "Optimizer": "local.optimizers",
     "Merge": "merge.base",
-    "ServerOptimizer": "server_optimizers.base",
+    "ServerOptimizer": "merge.server_optimizers.base",
     "RobustMerge": "merge.robust",
     "Privacy": "updates.privacy",
     "Attack": "updates.attacks",
     "Compression": "updates.compression",
-    "Graph": "graphs.base",
+    "Graph": "regimes.graphs.base",
     "Regime": "regimes.base",
     "Head": "heads.base",
-    "Metric": "metrics._component",
-    "Step": "part",
-    "Payload": "payload",
-    "metropolis": "graphs.mixing",
-    "sparse_metropolis": "graphs.mixing",
+    "Metric": "tasks.metrics.component",
+    "Step": "core.part",
+    "Payload": "core.payload",
+    "metropolis": "regimes.graphs.mixing",
+    "sparse_metropolis": "regimes.graphs.mixing",
 }
 _EARLIER_NAMES = {"Classes": "Classification", "Numbers": "Regression"}
 __all__ = [
@@ -201,7 +201,7 @@ def _check_environment() -> None:
         other = metadata.version("fedscale")
     except metadata.PackageNotFoundError:
         return
-    from fedscale.install import pip_command, reinstall_command
+    from fedscale.core.install import pip_command, reinstall_command
 
     raise ImportError(
         f"another project named fedscale ({other}) is installed and uses the same import name; "

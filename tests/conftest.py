@@ -15,13 +15,14 @@ from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 from safetensors.numpy import save_file
 
-from fedscale import machine
-from fedscale.data.custom import _in_memory, loading
+from fedscale.core import machine
+from fedscale.core.lazy import quick_imports
+from fedscale.data.custom import loading
+from fedscale.data.custom.python import in_memory
 from fedscale.engine import api
-from fedscale.lazy import quick_imports
-from fedscale.models import registry, weights
-from fedscale.models.registry import VisionModelSpec
-from fedscale.sweep import duration
+from fedscale.models.pretrained import registry, weights
+from fedscale.models.pretrained.registry import VisionModelSpec
+from fedscale.sweep.estimates import duration
 from tests.support import shortcuts
 
 pytest_plugins = ["tests.support.folder_times", "tests.support.pairwise", "tests.support.selection"]
@@ -154,6 +155,6 @@ def cache(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     for name, empty in (("held", {}), ("_checked", {}), ("_logged", set())):
         monkeypatch.setattr(loading, name, empty)
-    monkeypatch.setattr(_in_memory, "held", loading.held)  # Both names refer to one dict.
-    monkeypatch.setattr(_in_memory, "sources", {})
+    monkeypatch.setattr(in_memory, "held", loading.held)  # Both names refer to one dict.
+    monkeypatch.setattr(in_memory, "sources", {})
     return tmp_path / "cache"

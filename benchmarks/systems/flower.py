@@ -12,7 +12,7 @@ import numpy as np
 import workload
 from flwr.simulation import run_simulation
 
-from fedscale.placement.ray_internals import isolated_nodes
+from fedscale.cluster.ray_internals import isolated_nodes
 
 
 def simulate(server, client, clients, cpus):

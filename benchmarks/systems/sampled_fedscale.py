@@ -14,8 +14,8 @@ from lockstep import Case, Meter, peak_gb, serve
 import fedscale as fs
 from fedscale.config import RunConfig
 from fedscale.engine import memory, orchestrator
-from fedscale.engine.execution import PendingStep, StepExecutor
 from fedscale.engine.problems import load_problem
+from fedscale.engine.rounds.execution import PendingStep, StepExecutor
 
 
 def configuration(case: Case, train: Any) -> RunConfig:

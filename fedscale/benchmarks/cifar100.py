@@ -1,6 +1,6 @@
 """CIFAR-100 on many small clients, as in Adaptive Federated Optimization."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "cifar100",

@@ -1,6 +1,6 @@
 """A leaderboard of server methods on CIFAR-10, with a CNN that a CPU can train."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "cifar10-server",

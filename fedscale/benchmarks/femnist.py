@@ -1,6 +1,6 @@
 """Handwritten characters with writers as clients, as in Adaptive Federated Optimization."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "femnist",

@@ -1,6 +1,6 @@
 """A leaderboard of personalized methods for a CPU, which all weight clients alike."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "fmnist-personal-v3",

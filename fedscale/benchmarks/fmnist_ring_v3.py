@@ -1,6 +1,6 @@
 """A leaderboard of gossip methods on a ring for a CPU, which is tuned by a race."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "fmnist-ring-v3",

@@ -1,6 +1,6 @@
 """A leaderboard of server methods for a CPU, which all clip gradients and weight clients alike."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "fmnist-server-v3",

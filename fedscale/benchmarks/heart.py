@@ -1,6 +1,6 @@
 """Heart disease in four hospitals, as in FLamby."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "heart",

@@ -1,6 +1,6 @@
 """MNIST as in the paper that introduced FedAvg."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "mnist",

@@ -1,6 +1,6 @@
 """CIFAR-10 with label skew, as in NIID-Bench."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 from fedscale.benchmarks.niid_fmnist import BENCHMARK as FMNIST
 
 BENCHMARK = BuiltInBenchmark(

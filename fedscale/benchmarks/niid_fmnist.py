@@ -1,6 +1,6 @@
 """Fashion-MNIST with label skew, as in NIID-Bench."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "niid-fmnist",

@@ -1,6 +1,6 @@
 """Feature shift with one client per domain of PACS, trained as in FedBN."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "pacs",

@@ -1,6 +1,6 @@
 """CIFAR-100 with a test set per client, as in PFLlib's leaderboard."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "personal-cifar100",

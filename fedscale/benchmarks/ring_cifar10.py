@@ -1,6 +1,6 @@
 """CIFAR-10 on a ring that mixes after every mini-batch, as in Quasi-Global Momentum."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "ring-cifar10",

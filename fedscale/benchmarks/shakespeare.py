@@ -1,6 +1,6 @@
 """Next-character prediction with roles as clients, as in LEAF."""
 
-from fedscale.benchmarks._base import BuiltInBenchmark
+from fedscale.benchmarks.definition.base import BuiltInBenchmark
 
 BENCHMARK = BuiltInBenchmark(
     "shakespeare",

@@ -3,7 +3,7 @@
 This package imports the component definitions, but neither PyTorch nor Ray.
 """
 
-from fedscale.lazy import quick_imports
+from fedscale.core.lazy import quick_imports
 
 with quick_imports():
     from fedscale.config.overrides import parse_overrides
@@ -12,7 +12,7 @@ with quick_imports():
     from fedscale.config.run import RunConfig, build, check_key
     from fedscale.config.settings import ConfigError, gpu_share
     from fedscale.config.slots import BASES, fill_slot
-    from fedscale.records.keys import LAYOUT_KEYS
+    from fedscale.core.keys import LAYOUT_KEYS
 
 __all__ = [
     "BASES",

@@ -18,15 +18,15 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
-from fedscale.algorithms._runtime.base import Algorithm
+from fedscale.algorithms.runtime.base import Algorithm
+from fedscale.config.methods import METHODS
 from fedscale.config.presets import preset
 from fedscale.config.run import RunConfig
-from fedscale.config.settings import _literal_values, documented_choices, inherited_settings
+from fedscale.config.settings import documented_choices, inherited_settings, literal_values
 from fedscale.config.slots import BASES, DEFAULTS
-from fedscale.methods import METHODS
+from fedscale.core.keys import OPTIONAL_SLOTS, selector_key
+from fedscale.core.part import Part
 from fedscale.models.full.custom import FactoryBackbone
-from fedscale.part import Part
-from fedscale.records.keys import OPTIONAL_SLOTS, selector_key
 
 START = """# Settings
 
@@ -107,7 +107,7 @@ def _run_section(runs: dict[str, RunConfig]) -> list[str]:
         if key not in omitted:
             values = {method: getattr(runs[method], key) for method in MAIN_METHODS}
             setting = _format_defaults(key, values["fedavg"], values)
-            lines.append(f"- {setting}: {_description(RunConfig, key)}")
+            lines.append(f"- {setting}: {describe_setting(RunConfig, key)}")
     return lines
 
 
@@ -202,7 +202,10 @@ def _documented_classes(slot: str) -> dict[str, type[Part]]:
     if slot == "backbone":
         # At the top of the file, these imports would slow down the start of every command.
         from fedscale.models.language.component import Language
-        from fedscale.models.named import HuggingFaceVisionBackbone, PretrainedVisionBackbone
+        from fedscale.models.pretrained.named import (
+            HuggingFaceVisionBackbone,
+            PretrainedVisionBackbone,
+        )
 
         classes |= {
             "timm:NAME": PretrainedVisionBackbone,
@@ -249,7 +252,7 @@ def _settings_of(cls: type[Part], default_component: Part | None) -> list[_Setti
     # example, `local.lr` is kept after `local.name=fedprox`. They replace the class's defaults.
     kept = inherited_settings(default_component, cls, {}) if default_component else {}
     return [
-        _Setting(name, kept.get(name, field.default), _description(cls, name))
+        _Setting(name, kept.get(name, field.default), describe_setting(cls, name))
         for name, field in cls.model_fields.items()
         if name not in cls.derived  # Derived settings are computed, so users do not set them.
     ]
@@ -288,19 +291,19 @@ def _format_defaults(key: str, default: Any, by_method: dict[str, Any]) -> str:
     exceptions: dict[str, list[str]] = {}
     for method, value in by_method.items():
         if value != default:
-            exceptions.setdefault(_format(value), []).append(method)
-    setting = f"`{key}={_format(default)}`"
+            exceptions.setdefault(format_setting(value), []).append(method)
+    setting = f"`{key}={format_setting(default)}`"
     if not exceptions:
         return setting
     others = "; ".join(f"{', '.join(methods)}: {value}" for value, methods in exceptions.items())
     return f"{setting} ({others})"
 
 
-def _description(kind: type[BaseModel], key: str) -> str:
+def describe_setting(kind: type[BaseModel], key: str) -> str:
     """Return a setting's docstring, followed by its allowed values unless it already names them."""
     text = field_help(kind)[key]
     field = kind.model_fields[key]
-    values = _literal_values(field.annotation)
+    values = literal_values(field.annotation)
     # The docstring need not name the default, which is shown beside the key.
     alternatives = [value for value in values if value != field.default]
     if all(f"`{value}`" in text for value in alternatives):
@@ -309,7 +312,7 @@ def _description(kind: type[BaseModel], key: str) -> str:
     return f"{text} Values: {listed}."
 
 
-def _format(value: Any) -> str:
+def format_setting(value: Any) -> str:
     """Write a value as the command line accepts it."""
     if isinstance(value, bool):
         return str(value).lower()

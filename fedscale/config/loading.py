@@ -20,12 +20,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fedscale._introspection.bytecode import names_used
-from fedscale._introspection.classes import is_builtin_class
 from fedscale.config.user_errors import locate_user_error
+from fedscale.core.introspection.bytecode import names_used
+from fedscale.core.introspection.classes import is_builtin_class
+from fedscale.core.part import ConfigError, Origin, Part
 from fedscale.identity import modules
-from fedscale.identity._sources import remember_source
-from fedscale.part import ConfigError, Origin, Part
+from fedscale.identity.sources import remember_source
 
 # Silence the notices about missing notebook widgets that Ray and tqdm print on import.
 logging.getLogger("ray.widgets.util").setLevel(logging.ERROR)

@@ -6,9 +6,9 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 
+from fedscale.config.methods import METHODS
 from fedscale.config.run import check_key
-from fedscale.config.settings import ConfigError, _expand_integer
-from fedscale.methods import METHODS
+from fedscale.config.settings import ConfigError, expand_integer
 
 DASHES = "‐‑‒–—−－"
 TO_ASCII = str.maketrans({**dict.fromkeys(DASHES, "-"), **dict.fromkeys("，‚､、", ","), "＝": "="})
@@ -164,7 +164,7 @@ def _normalize_numbers(text: str) -> str:
     plain = re.sub(r"\s*(,|:|\.\.)\s*", r"\1", text.translate(TO_ASCII))
     if not NUMBERS.fullmatch(plain):
         return text
-    return ",".join(_expand_integer(word) for word in plain.split(","))
+    return ",".join(expand_integer(word) for word in plain.split(","))
 
 
 def _check(key: str, value: str) -> None:

@@ -11,21 +11,21 @@ import re
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from fedscale.algorithms._runtime.base import Algorithm
-from fedscale.algorithms._runtime.declarations import protocol
-from fedscale.benchmarks._base import Benchmark
-from fedscale.config import _benchmarks
-from fedscale.config._benchmark_values import starting_values
-from fedscale.config._custom_methods import custom_method, missing_class
-from fedscale.config._stated import record_preset_settings
+from fedscale.algorithms.runtime.base import Algorithm
+from fedscale.algorithms.runtime.declarations import protocol
+from fedscale.benchmarks.definition.base import Benchmark
+from fedscale.config import benchmarks
+from fedscale.config.benchmark_values import starting_values
+from fedscale.config.custom_methods import custom_method, missing_class
+from fedscale.config.methods import METHODS, SCALES, Method
 from fedscale.config.run import BASES, RunConfig, build
 from fedscale.config.settings import ConfigError, combine
 from fedscale.config.slots import DEFAULTS
-from fedscale.methods import METHODS, SCALES, Method
+from fedscale.config.stated import record_preset_settings
+from fedscale.core.keys import selector_key
+from fedscale.core.part import Part
 from fedscale.models.base import Frozen
 from fedscale.models.full.custom import ModuleBackbone
-from fedscale.part import Part
-from fedscale.records.keys import selector_key
 
 
 def scales(method: str = "dfrost") -> tuple[str, ...]:
@@ -112,7 +112,7 @@ def preset(
     """
     user_overrides = {**(overrides or {}), **more}
     # `scale` may also be the name of a benchmark. The result is None for an ordinary scale.
-    chosen_benchmark = _benchmarks.choose(scale, benchmark)
+    chosen_benchmark = benchmarks.choose(scale, benchmark)
     for key in ("method", "scale"):
         if key in user_overrides:
             raise ConfigError(

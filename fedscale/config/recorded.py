@@ -16,14 +16,14 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from fedscale._containers.mappings import without
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError, choices, format_validation_error, make_component
 from fedscale.config.slots import BASES, DEFAULTS, resolve_component
-from fedscale.identity._source_hash import has_same_source
-from fedscale.part import CORRECTION_PREFIX, Part
-from fedscale.records import _old_clustering, _old_settings
-from fedscale.records.keys import LATER, fill_added_settings, selector_key
+from fedscale.core.containers.mappings import without
+from fedscale.core.keys import LATER, fill_added_settings, selector_key
+from fedscale.core.part import CORRECTION_PREFIX, Part
+from fedscale.identity.source_hash import has_same_source
+from fedscale.store.migrations import old_clustering, old_settings
 
 
 def restore_component(slot: str, written: Any, own: Any = None) -> Part:
@@ -40,9 +40,9 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     if (
         slot == "regime"
         and isinstance(written, Mapping)
-        and {*_old_clustering.OLD_SETTINGS} <= {*written}
+        and {*old_clustering.OLD_SETTINGS} <= {*written}
     ):
-        written = _old_clustering.translate_overrides(_old_clustering.DEFAULT_CLUSTERING, written)
+        written = old_clustering.translate_overrides(old_clustering.DEFAULT_CLUSTERING, written)
     base = BASES[slot]  # The base class of all components of this kind, such as `Optimizer`
     if not isinstance(written, Mapping):
         raise ConfigError(
@@ -119,7 +119,7 @@ def from_json(text: str, **own: Any) -> RunConfig:
     Raises:
         ConfigError: the text is not a valid configuration, or a custom component is missing.
     """
-    if not own and _old_settings.is_first_release(stored := _old_settings.parse_config(text)):
+    if not own and old_settings.is_first_release(stored := old_settings.parse_config(text)):
         return upgrade_configuration(stored)
     try:
         tree = json.loads(text)
@@ -175,16 +175,16 @@ def upgrade_configuration(tree: Mapping[str, Any]) -> RunConfig:
 
     # The method and the scale are passed to `preset` separately, and the other two are dropped.
     skipped = ("method", "scale", "cpus_per_worker", "backbone.sha256")
-    flat = dict(_old_settings.leaves(tree))  # the settings by dotted key
-    translated = _old_settings.translate_keys(without(flat, *skipped))
+    flat = dict(old_settings.leaves(tree))  # the settings by dotted key
+    translated = old_settings.translate_keys(without(flat, *skipped))
     # Current presets may evaluate on a subset of the test set, decay the learning rate, or limit
     # the number of local steps. These values turn all three off, unless the old settings use them.
     complete = {"data.eval_size": 0, "local.decay": 1.0, "local.steps": 0} | translated
     method = str(flat.get("method", "dfrost"))
-    method = _old_settings.METHODS.get(method, method)  # the current name of a renamed method
+    method = old_settings.METHODS.get(method, method)  # the current name of a renamed method
     # With a `spare` list as its last argument, `preset` skips the settings that the method lacks.
-    if not complete.keys().isdisjoint(_old_clustering.REMOVED_KEYS):
-        old = {name: complete.pop(f"regime.{name}") for name in _old_clustering.OLD_SETTINGS}
-        current = _old_clustering.to_current_settings(old) or old
+    if not complete.keys().isdisjoint(old_clustering.REMOVED_KEYS):
+        old = {name: complete.pop(f"regime.{name}") for name in old_clustering.OLD_SETTINGS}
+        current = old_clustering.to_current_settings(old) or old
         complete |= {f"regime.{name}": value for name, value in current.items()}
     return preset(method, str(flat.get("scale", "paper")), complete, [])

@@ -20,27 +20,23 @@ from typing import Annotated, Any, Literal, NamedTuple
 import numpy as np
 from pydantic import ConfigDict, Field, SkipValidation, ValidationError, model_validator
 
-from fedscale import seeds
-from fedscale._containers.mappings import without
-from fedscale.algorithms._runtime import features
-from fedscale.algorithms._runtime.base import Algorithm
-from fedscale.benchmarks._base import NAME as SCALE_NAME
-from fedscale.config._benchmark_changes import overridden_keys
-from fedscale.config._early_stopping import EarlyStopping
-from fedscale.config._exits import exit_as_error
-from fedscale.config._kept_classifier import with_classifier_corrections
-from fedscale.config._known_keys import known_keys
-from fedscale.config._needs import check_needs
-from fedscale.config._optional_slots import switch_optional_slots, without_unsupported_additions
-from fedscale.config._personalization import is_personalized
-from fedscale.config._run_id_keys import keys_outside_run_id
-from fedscale.config._stated import record_preset_settings
-from fedscale.config._warm_start import WarmStart
+from fedscale.algorithms.runtime import features
+from fedscale.algorithms.runtime.base import Algorithm
+from fedscale.benchmarks.definition.base import NAME as SCALE_NAME
+from fedscale.config.benchmark_changes import overridden_keys
+from fedscale.config.early_stopping import EarlyStopping
+from fedscale.config.exits import exit_as_error
+from fedscale.config.kept_classifier import with_classifier_corrections
+from fedscale.config.known_keys import known_keys
+from fedscale.config.needs import check_needs
+from fedscale.config.optional_slots import switch_optional_slots, without_unsupported_additions
+from fedscale.config.personalization import is_personalized
+from fedscale.config.run_id_keys import keys_outside_run_id
 from fedscale.config.settings import (
     ConfigError,
     Leaf,
-    _expand_integer,
     apply_overrides,
+    expand_integer,
     find_component_class,
     format_validation_error,
     gpu_share,
@@ -48,7 +44,6 @@ from fedscale.config.settings import (
 )
 from fedscale.config.slots import (
     BASES,
-    _with_labels_for_task,
     call_config_hook,
     check_columns,
     component_settings,
@@ -57,36 +52,41 @@ from fedscale.config.slots import (
     requested_task,
     resolve_component,
     with_defaults,
+    with_labels_for_task,
 )
+from fedscale.config.stated import record_preset_settings
+from fedscale.config.warm_start import WarmStart
+from fedscale.core import seeds
+from fedscale.core.containers.mappings import without
+from fedscale.core.keys import ALWAYS_CONNECTED, selector_key
+from fedscale.core.keys import LATER as NEUTRAL_VALUES
+from fedscale.core.part import Part, overrides_hook
 from fedscale.data.base import Data
-from fedscale.graphs.base import Graph
-from fedscale.graphs.rounds import uses_custom_weights
 from fedscale.heads.base import Head
 from fedscale.identity.portable import PortableModel
 from fedscale.local.base import Local
 from fedscale.local.optimizers import Optimizer
-from fedscale.merge._complete_graph import labelled_merge
 from fedscale.merge.base import Merge
-from fedscale.metrics._component import Metric
-from fedscale.models._prompt_advice import how_to_get_prompts
+from fedscale.merge.complete_graph import labelled_merge
+from fedscale.merge.server_optimizers.base import ServerOptimizer
 from fedscale.models.base import Backbone, Prompts
 from fedscale.models.lora import LoRA
-from fedscale.part import Part, overrides_hook
-from fedscale.records import _old_clustering
-from fedscale.records._run_ids import hash_settings
-from fedscale.records.keys import ALWAYS_CONNECTED, selector_key
-from fedscale.records.keys import LATER as NEUTRAL_VALUES
+from fedscale.models.prompt_advice import how_to_get_prompts
 from fedscale.regimes.base import Regime
+from fedscale.regimes.graphs.base import Graph
+from fedscale.regimes.graphs.rounds import uses_custom_weights
 from fedscale.regimes.ssdfl.cycles import SSDFL
-from fedscale.server_optimizers.base import ServerOptimizer
+from fedscale.regimes.timing.devices import Devices
+from fedscale.store.migrations import old_clustering
+from fedscale.store.run_ids import hash_settings
 from fedscale.tasks.base import Task
 from fedscale.tasks.causal_lm import Tokens
 from fedscale.tasks.classification import CLASSES
-from fedscale.timing.devices import Devices
-from fedscale.updates._transform import Transform
+from fedscale.tasks.metrics.component import Metric
 from fedscale.updates.attacks import Attack
 from fedscale.updates.compression import Compression
 from fedscale.updates.privacy import Privacy
+from fedscale.updates.transform import Transform
 
 METHOD_NAME = r"^[A-Za-z][A-Za-z0-9_]{0,63}$"
 MAX_STEPS = 99_999
@@ -378,9 +378,9 @@ class RunConfig(PortableModel):
         omitted = keys_outside_run_id(self, settings)
         content = without(settings, *omitted)
         if isinstance(self.regime, SSDFL):  # Its run IDs spell the clustering in an earlier form.
-            now = {name: content[f"regime.{name}"] for name in _old_clustering.CURRENT_SETTINGS}
+            now = {name: content[f"regime.{name}"] for name in old_clustering.CURRENT_SETTINGS}
             del content["regime.clustering"]
-            content |= {f"regime.{k}": v for k, v in _old_clustering.to_old_settings(now).items()}
+            content |= {f"regime.{k}": v for k, v in old_clustering.to_old_settings(now).items()}
         return content
 
     @property
@@ -569,7 +569,7 @@ def _create_run(
     `base_values` are its fields from before that, and serve only to find out what has changed.
     """
     task = requested_task(overrides)  # It is None unless the overrides select a task.
-    initial_parts = _with_labels_for_task(with_defaults(switched_values), task)
+    initial_parts = with_labels_for_task(with_defaults(switched_values), task)
     grouped = _group_overrides(overrides, initial_parts)
     parts = _overridden_components(initial_parts, grouped, inapplicable_keys)
     is_sweep = inapplicable_keys is not None
@@ -625,7 +625,7 @@ def _group_overrides(overrides: Mapping[str, Any], parts: Mapping[str, Part]) ->
 def _as_typed(model: type, name: str, value: Any) -> Any:
     """Let an integer setting take a text such as "3e6", which is how YAML loads that number."""
     field = getattr(model, "model_fields", {}).get(name) if isinstance(value, str) else None
-    return _expand_integer(value) if field and field.annotation is int else value
+    return expand_integer(value) if field and field.annotation is int else value
 
 
 def _overridden_components(

@@ -21,16 +21,21 @@ from typing import Any, Literal, get_args, get_origin
 
 from pydantic import ValidationError
 
-from fedscale import methods
-from fedscale._introspection.classes import is_builtin_class, subclasses
-from fedscale.config import loading
-from fedscale.config._bounds import within_bounds
-from fedscale.config._similarity import key_similarity
-from fedscale.data import _flower
+from fedscale.config import loading, methods
+from fedscale.config.bounds import within_bounds
+from fedscale.config.similarity import key_similarity
+from fedscale.core.factories import unsettable_reason, uses_function_default
+from fedscale.core.introspection.classes import is_builtin_class, subclasses
+from fedscale.core.keys import SPELLINGS
+from fedscale.core.part import (
+    CORRECTION_PREFIX,
+    ConfigError,
+    Part,
+    declaring_class,
+    slot_base_class,
+)
 from fedscale.data.component import Data
-from fedscale.models.factories import unsettable_reason, uses_function_default
-from fedscale.part import CORRECTION_PREFIX, ConfigError, Part, declaring_class, slot_base_class
-from fedscale.records.keys import SPELLINGS
+from fedscale.data.partition import flower
 
 Leaf = int | float | str | bool
 _MAX_LISTED_SETTINGS = 8
@@ -83,7 +88,7 @@ def find_component_class(base: type[Part], name: Any) -> type[Part]:
     if isinstance(name, type) and issubclass(name, base):
         return name
     # `data.partition` may also be one of Flower's partitioner objects, which gets a wrapper class.
-    if base is Data and (wrapper := _flower.class_for(name)):
+    if base is Data and (wrapper := flower.class_for(name)):
         return wrapper
     setting = f"{base.slot}.{base.selector}={name}"
     built_in = choices(base)
@@ -154,11 +159,11 @@ def _literal_option(cls: type[Part], name: str, value: Any) -> Any:
 
     Any other value is returned unchanged.
     """
-    options = _literal_values(cls.model_fields[name].annotation)
+    options = literal_values(cls.model_fields[name].annotation)
     return next((option for option in options if str(option) == value), value)
 
 
-def _literal_values(annotation: Any) -> tuple[Any, ...]:
+def literal_values(annotation: Any) -> tuple[Any, ...]:
     """Return the values that a `Literal` annotation allows, or () for any other annotation."""
     return get_args(annotation) if get_origin(annotation) is Literal else ()
 
@@ -308,7 +313,7 @@ def gpu_share(text: str) -> float:
     return math.floor(1e4 / workers_per_gpu) / 1e4
 
 
-def _expand_integer(word: str) -> str:
+def expand_integer(word: str) -> str:
     """Rewrite 1e3 as 1000 so that integer settings accept it."""
     # The exponent must be between 0 and 99, as in 1e3 or 2.5E+4.
     is_scientific = re.fullmatch(r"\d+(\.\d*)?[eE]\+?\d{1,2}", word)

@@ -11,12 +11,10 @@ import os
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from fedscale._introspection.classes import is_builtin_class
-from fedscale.algorithms._runtime.base import Algorithm
+from fedscale.algorithms.runtime.base import Algorithm
 from fedscale.config import loading
-from fedscale.config._early_stopping import EarlyStopping
-from fedscale.config._exits import exit_as_error
-from fedscale.config._warm_start import WarmStart
+from fedscale.config.early_stopping import EarlyStopping
+from fedscale.config.exits import exit_as_error
 from fedscale.config.settings import (
     ConfigError,
     Leaf,
@@ -28,9 +26,13 @@ from fedscale.config.settings import (
     make_component,
 )
 from fedscale.config.user_errors import wrap_component_error
+from fedscale.config.warm_start import WarmStart
+from fedscale.core.credentials import without_credentials
+from fedscale.core.introspection.classes import is_builtin_class
+from fedscale.core.keys import OPTIONAL_SLOTS
+from fedscale.core.part import Part
 from fedscale.data.base import Data, Dirichlet
 from fedscale.data.catalogue import CATALOGUE
-from fedscale.graphs.base import Graph, Regular
 from fedscale.heads.base import Head, Trained
 from fedscale.local import hetlora  # noqa: F401  (importing registers the component)
 from fedscale.local.base import Local, Train
@@ -41,29 +43,27 @@ from fedscale.merge import (
 )
 from fedscale.merge.base import Merge
 from fedscale.merge.ot import OT
-from fedscale.metrics._component import Metric
+from fedscale.merge.server_optimizers.base import ServerOptimizer
+from fedscale.merge.server_optimizers.fedopt import ServerSGD
 from fedscale.models import resolve  # noqa: F401  (registers timm:, hf: and custom models)
 from fedscale.models.base import Backbone, Prompts, VitB32
-from fedscale.models.full import _standard, lstm  # noqa: F401  (to register them)
+from fedscale.models.builtin import lstm, standard  # noqa: F401  (to register them)
 from fedscale.models.lora import LoRA
-from fedscale.part import Part
-from fedscale.records._credentials import without_credentials
-from fedscale.records.keys import OPTIONAL_SLOTS
 from fedscale.regimes.base import Regime
 from fedscale.regimes.gossip import Gossip
-from fedscale.server_optimizers.base import ServerOptimizer
-from fedscale.server_optimizers.fedopt import ServerSGD
-from fedscale.tasks import _segmentation, causal_lm, generation  # noqa: F401  (to register them)
+from fedscale.regimes.graphs.base import Graph, Regular
+from fedscale.regimes.timing import device_table  # noqa: F401  (importing registers the component)
+from fedscale.regimes.timing.devices import Devices, Uniform
+from fedscale.tasks import causal_lm, generation, segmentation  # noqa: F401  (to register them)
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
+from fedscale.tasks.metrics.component import Metric
 from fedscale.tasks.regression import Regression
-from fedscale.timing import device_table  # noqa: F401  (importing registers the component)
-from fedscale.timing.devices import Devices, Uniform
-from fedscale.updates import _adaptive_clipping, _backdoor, _dp_sgd  # noqa: F401  (components)
-from fedscale.updates._transform import Transform
+from fedscale.updates import adaptive_clipping, backdoor, dp_sgd  # noqa: F401  (components)
 from fedscale.updates.attacks import Attack, SignFlip
 from fedscale.updates.compression import Compression, TopK
 from fedscale.updates.privacy import GaussianPrivacy, Privacy
+from fedscale.updates.transform import Transform
 
 DEFAULTS: dict[str, Part] = {
     "task": CLASSES,
@@ -187,7 +187,7 @@ def requested_task(typed: Mapping[str, Any]) -> Task | None:
     return resolve_component("task", DEFAULTS["task"], choice)  # type: ignore[return-value]
 
 
-def _with_labels_for_task(parts: dict[str, Any], task: Task | None) -> dict[str, Any]:
+def with_labels_for_task(parts: dict[str, Any], task: Task | None) -> dict[str, Any]:
     """Return `parts` with data whose labels are parsed for the requested `task`, if any."""
     if not task:
         return parts
@@ -245,7 +245,7 @@ def resolve_component(
     try:
         if isinstance(value, str):
             return _replace(slot, old, _component_by_name(slot, value))
-        if _is_plain_object(slot, value):
+        if is_plain_object(slot, value):
             # In `backbone=module`, for example, the module is not a component itself.
             # `settings_for` returns the overrides that make the slot's component use it.
             overrides = BASES[slot].settings_for(value)
@@ -276,7 +276,7 @@ def _component_by_name(slot: str, name: str) -> Part:
     return make_component(find_component_class(BASES[slot], name), {})
 
 
-def _is_plain_object(slot: str, value: Any) -> bool:
+def is_plain_object(slot: str, value: Any) -> bool:
     """Return whether a value is an object such as a model, and not a component or its settings."""
     if slot == "data" and _contains_data(value):
         return True
@@ -343,7 +343,7 @@ def check_columns(part: Part, settings: Iterable[str]) -> None:
 
 def _reserved_columns(settings: Iterable[str]) -> set[str]:
     """Return the names of the built-in result columns, including the top-level `settings`."""
-    from fedscale.records.schemas import SCHEMAS, UNRESERVED_COLUMNS
+    from fedscale.store.parquet.schemas import SCHEMAS, UNRESERVED_COLUMNS
 
     # `SCHEMAS` has the built-in columns of each result table.
     built_in = {*settings, *(name for schema in SCHEMAS.values() for name in schema.names)}

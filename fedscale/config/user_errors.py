@@ -7,8 +7,8 @@ from pathlib import Path
 
 from pydantic.errors import PydanticUserError
 
+from fedscale.core.part import ConfigError, Part
 from fedscale.identity.modules import is_users_file
-from fedscale.part import ConfigError, Part
 
 
 def wrap_component_error(part: Part, error: Exception) -> ConfigError:

@@ -18,13 +18,14 @@ from typing import Annotated, Any, ClassVar
 import numpy as np
 from pydantic import Field, model_validator
 
-from fedscale import seeds
-from fedscale.data import catalogue, partitioning
+from fedscale.core import seeds
+from fedscale.core.part import Count, NotNegative, Part, Positive
+from fedscale.data import catalogue
 from fedscale.data.component import Data, Rows
-from fedscale.data.custom._layout import as_settings
+from fedscale.data.custom.folders.layout import as_settings
 from fedscale.data.custom.metadata import ARRAYS_PREFIX
-from fedscale.data.partitioning import Partition
-from fedscale.part import Count, NotNegative, Part, Positive
+from fedscale.data.partition import partitioning
+from fedscale.data.partition.partitioning import Partition
 
 __all__ = [
     "IID",

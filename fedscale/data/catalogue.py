@@ -17,16 +17,17 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fedscale.data import offline, scenes, sources
-from fedscale.data._groups import hold_out_groups, with_every_class
-from fedscale.data.custom import _float_images
+from fedscale.data import scenes
+from fedscale.data.builtin import offline, sources
+from fedscale.data.builtin.formats import RawSplit
+from fedscale.data.builtin.layouts import SOURCES
+from fedscale.data.builtin.sources import DataUnavailableError
+from fedscale.data.custom.images import float_images
 from fedscale.data.custom.mapped import stored_channels
 from fedscale.data.custom.values import UINT8_RANGE, PixelRange, resize_to_square
-from fedscale.data.formats import RawSplit
-from fedscale.data.layouts import SOURCES
-from fedscale.data.partitioning import Partition, balanced_subset, stratified_holdout
+from fedscale.data.partition.groups import hold_out_groups, with_every_class
+from fedscale.data.partition.partitioning import Partition, balanced_subset, stratified_holdout
 from fedscale.data.scaling import FeatureStatistics, Scale
-from fedscale.data.sources import DataUnavailableError
 
 __all__ = ["CATALOGUE", "DataUnavailableError", "Dataset", "Domain", "Split", "available", "load"]
 
@@ -325,8 +326,8 @@ class Dataset:
         """Return a dataset whose standardized float images are converted back to pixels."""
         arrays = {id(array): array for split in (self.train, self.test) for array in split.images}
         # `bounds` has the values that become black and white.
-        bounds: Any = _float_images.channel_range(list(arrays.values()))
-        pixels = self._map_inputs(lambda images: _float_images.to_pixels(images, *bounds))
+        bounds: Any = float_images.channel_range(list(arrays.values()))
+        pixels = self._map_inputs(lambda images: float_images.to_pixels(images, *bounds))
         return replace(pixels._with_splits(scale=None), black_white=bounds)
 
     def resized(self, side: int) -> Dataset:

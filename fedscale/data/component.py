@@ -22,32 +22,28 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NamedTuple
 import numpy as np
 from pydantic import BeforeValidator, Field, model_validator
 
-from fedscale import seeds
-from fedscale._containers.mappings import without
-from fedscale._introspection.signatures import own_annotations
-from fedscale.data import (
-    _groups,
-    _image_range,
-    _sample_checks,
-    _setting_checks,
-    _stored_runs,
-    catalogue,
-    partitioning,
-    synthetic,
-)
-from fedscale.data._client_names import NameIndex
-from fedscale.data._folds import Fold
-from fedscale.data._run_overlap import with_overlap_warnings
-from fedscale.data._shifts import Shift
-from fedscale.data._split_result import checked_partition
-from fedscale.data.custom import _in_memory, _named, hashing, loading
-from fedscale.data.custom._layout import CLIENT as CLIENT_PLACEHOLDER
-from fedscale.data.custom._layout import has_field
-from fedscale.data.custom._mask_encoding import as_setting
-from fedscale.data.custom._per_client import lacks_dataset
-from fedscale.data.custom.table import _COLUMN_SETTINGS, NO_CLIENTS
-from fedscale.data.partitioning import Partition
-from fedscale.part import Part, RunSettings, get_hook
+from fedscale.core import seeds
+from fedscale.core.containers.mappings import without
+from fedscale.core.introspection.signatures import own_annotations
+from fedscale.core.part import Part, RunSettings, get_hook
+from fedscale.data import catalogue, stored_runs
+from fedscale.data.builtin import synthetic
+from fedscale.data.checks import image_range, sample_checks, setting_checks
+from fedscale.data.checks.run_overlap import with_overlap_warnings
+from fedscale.data.custom import hashing, loading, named
+from fedscale.data.custom.folders.layout import CLIENT as CLIENT_PLACEHOLDER
+from fedscale.data.custom.folders.layout import has_field
+from fedscale.data.custom.masks.mask_encoding import as_setting
+from fedscale.data.custom.python import in_memory
+from fedscale.data.custom.python.per_client import lacks_dataset
+from fedscale.data.custom.table import COLUMN_SETTINGS, NO_CLIENTS
+from fedscale.data.partition import partitioning
+from fedscale.data.partition.client_names import NameIndex
+from fedscale.data.partition.folds import Fold
+from fedscale.data.partition.groups import hold_out_groups, representatives, with_whole_groups
+from fedscale.data.partition.partitioning import Partition
+from fedscale.data.partition.shifts import Shift
+from fedscale.data.partition.split_result import checked_partition
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -65,7 +61,7 @@ _VALIDATION_FILES_NOTE = (
 
 _SYNTHETIC_SETTINGS = ("synthetic_alpha", "synthetic_beta", "synthetic_iid", "synthetic_samples")
 _READ_SETTINGS = (
-    *_COLUMN_SETTINGS, "image_size", "amounts", "masks", "mask_classes", "mask_ignore", "layout",
+    *COLUMN_SETTINGS, "image_size", "amounts", "masks", "mask_classes", "mask_ignore", "layout",
     "use_validation", "folds",
 )  # fmt: skip
 """The settings that affect how a custom dataset is parsed, and thus its content hash."""
@@ -394,7 +390,7 @@ class Data(Part):
 
     @model_validator(mode="after")
     def _derive_hash_and_scale(self) -> Data:
-        _setting_checks.check_mask_syntax(self.read_options)
+        setting_checks.check_mask_syntax(self.read_options)
         self._check_folds()
         metadata = self._record_hash()
         if self.scale == "auto":
@@ -429,12 +425,12 @@ class Data(Part):
 
         # A local folder named `synthetic` takes precedence over the generated dataset.
         if self.name == synthetic.NAME and not has_hash and not loading.exists(self.name):
-            _setting_checks.reject_custom_data_settings(self.read_options)
+            setting_checks.reject_custom_data_settings(self.read_options)
             self._record_synthetic_clients_and_hash()
             return self.dataset_metadata
 
         if self.name in catalogue.CATALOGUE:  # built-in images
-            _setting_checks.reject_custom_data_settings(self.read_options)
+            setting_checks.reject_custom_data_settings(self.read_options)
             if has_hash:
                 raise ValueError(
                     f"data.sha256={self.sha256}: this hash identifies a custom dataset, but "
@@ -452,9 +448,9 @@ class Data(Part):
     def _read_pinned_data(self) -> loading.DatasetMetadata | None:
         """Read uncached data whose hash is given, if `split_sha256` may depend on its metadata."""
         options = self.read_options
-        may_validate = options.layout or options.use_validation or self.name in _in_memory.sources
+        may_validate = options.layout or options.use_validation or self.name in in_memory.sources
         may_change_split = may_validate or self.client_splits.test_client or options.group_by
-        if not may_change_split or self.split_sha256 or _stored_runs.is_restoring.get():
+        if not may_change_split or self.split_sha256 or stored_runs.is_restoring.get():
             return None
         # The data may be on another machine. Otherwise, `load` reports what is wrong with it.
         with suppress(ValueError, catalogue.DataUnavailableError):
@@ -465,7 +461,7 @@ class Data(Part):
         """Return the metadata of the custom dataset as its files are now."""
         options = self.read_options._replace(validation=validation_files)
         is_natural = self._keeps_natural_clients
-        return _setting_checks.inspect_custom_dataset(self.name, options, is_natural)
+        return setting_checks.inspect_custom_dataset(self.name, options, is_natural)
 
     def _record_synthetic_clients_and_hash(self) -> None:
         if image_size := self.read_options.side:
@@ -494,7 +490,7 @@ class Data(Part):
         name = self.client_splits.public_dataset
         is_custom_dataset = bool(name) and name not in catalogue.CATALOGUE
         if is_custom_dataset and not self.public_sha256:
-            self.__dict__["public_sha256"] = _setting_checks.inspect_public_dataset(name).sha256
+            self.__dict__["public_sha256"] = setting_checks.inspect_public_dataset(name).sha256
         return self
 
     @model_validator(mode="after")
@@ -505,7 +501,7 @@ class Data(Part):
         client_names = self._names_in_data()
         if client_names is None:  # The data is not on this machine, so nothing can be checked.
             return self
-        _setting_checks.check_test_names(splits._test_names, client_names, self.name)
+        setting_checks.check_test_names(splits._test_names, client_names, self.name)
         if splits.local_test:
             raise ValueError(
                 f"data.test_client={splits.test_client}: data.local_test would score the training "
@@ -517,7 +513,7 @@ class Data(Part):
         """Return the names of all natural clients, or None if the data is not on this machine."""
         if not self.sha256 or self._synthetic:  # Only custom data has named clients.
             return []
-        return loading._client_names(*self._reading)
+        return loading.client_names(*self._reading)
 
     # 4. Overriding settings, and deriving other settings from these
 
@@ -603,7 +599,7 @@ class Data(Part):
     def _with_column_settings(self, overrides: Mapping[str, Any]) -> Self:
         """Return an unvalidated copy with the column settings among a run's dotted `overrides`."""
         names = [
-            name for name in self._base_settings(_COLUMN_SETTINGS) if f"data.{name}" in overrides
+            name for name in self._base_settings(COLUMN_SETTINGS) if f"data.{name}" in overrides
         ]
         values = {name: _column_names(overrides[f"data.{name}"]) for name in names}
         if "split_column" in values and "data.folds" in overrides:  # The column may number them.
@@ -632,7 +628,7 @@ class Data(Part):
 
     def _for_run(self, stops_early: bool) -> Self:
         """Return these settings with the `split_sha256` of a run with or without early stopping."""
-        if _stored_runs.is_restoring.get():
+        if stored_runs.is_restoring.get():
             return self
         split_hash = self._split_hash(stops_early)
         if split_hash == self.split_sha256:
@@ -656,7 +652,7 @@ class Data(Part):
         if not (validates and metadata._has_validation_files and loading.exists(self.name)):
             return ""
         if self.sha256 not in self._inspect()._hashes:  # Edited files must not evade the hash.
-            raise ValueError(loading._CHANGED.format(name=self.name, sha=self.sha256))
+            raise ValueError(loading.CHANGED.format(name=self.name, sha=self.sha256))
         extended = self._inspect(validation_files=True)
         loading.report_once(self.name, extended, _VALIDATION_FILES_NOTE)
         return extended.sha256
@@ -678,7 +674,7 @@ class Data(Part):
                 return False
             groups = dataset.train._groups
             assert groups is not None and validation._groups is not None
-            is_drawn = _groups.hold_out_groups(groups, dataset.train.labels, self.validation)
+            is_drawn = hold_out_groups(groups, dataset.train.labels, self.validation)
             _repairs[key] = not np.array_equal(groups[is_drawn], validation._groups)
         return _repairs[key]
 
@@ -702,7 +698,7 @@ class Data(Part):
         if self.scale == "center":
             return dataset._centered()
         if self.scale == "keep":
-            return replace(dataset, _kept_range=_image_range.original_range(dataset))
+            return replace(dataset, _kept_range=image_range.original_range(dataset))
         return dataset.standardised() if self.scale == "standard" else dataset
 
     def _load_unprocessed(self) -> catalogue.Dataset:
@@ -763,7 +759,7 @@ class Data(Part):
         def divide(train: catalogue.Split) -> Partition:
             if train._groups is None or self._keeps_natural_clients:
                 return Partition.of(partition_split(train, seed))
-            chosen = _groups.representatives(train._groups, train.labels)
+            chosen = representatives(train._groups, train.labels)
             try:
                 parts = Partition.of(partition_split(train.at(chosen), seed))
             except ValueError as error:
@@ -772,7 +768,7 @@ class Data(Part):
                     f"training groups counts as one sample in the partition: {error}"
                 ) from None
             parts = Partition(chosen[parts.indices], parts.offsets)
-            return _groups.with_whole_groups(parts, train._groups)
+            return with_whole_groups(parts, train._groups)
 
         # For most data, this is simply `divide(split)`. A split of tokenized texts calls `divide`
         # with its original texts instead, so that all sequences of a text stay on one client.
@@ -896,12 +892,12 @@ class Data(Part):
         metadata = self.dataset_metadata
         is_available = not self._is_on_another_machine(metadata)
         if is_available:
-            _sample_checks.check_model_input(run, self.name, metadata)
+            sample_checks.check_model_input(run, self.name, metadata)
         if is_available and self.scale == "standard":
-            _sample_checks.check_standardization(self.name, metadata)
+            sample_checks.check_standardization(self.name, metadata)
         if self.scale in ("center", "keep"):
-            _sample_checks.check_pixel_scaling(run, self.name, metadata)
-        _sample_checks.check_augmentation(run, self.name, metadata)
+            sample_checks.check_pixel_scaling(run, self.name, metadata)
+        sample_checks.check_augmentation(run, self.name, metadata)
         if self.eval_size == 1:
             raise ValueError(
                 "data.eval_size=1: evaluating on one sample gives no confidence interval; use 0 "
@@ -952,7 +948,7 @@ class Data(Part):
 
     def _check_mask_settings(self) -> None:
         """Raise a ValueError if masks have ambiguous classes, or mask settings have no masks."""
-        loading._check_masks(self.name, self.sha256)  # This rejects ambiguous classes.
+        loading.check_masks(self.name, self.sha256)  # This rejects ambiguous classes.
         if self.labels_are in ("masks", None):  # None means that the data is not on this machine.
             return
         for key in ("mask_classes", "mask_ignore"):
@@ -1034,9 +1030,9 @@ def source_domains(data: Data) -> tuple[catalogue.Domain, ...]:
 
 def _defines_clients(name: str) -> bool:
     """Return whether the dataset that `data.name` selects is known to have clients of its own."""
-    # `_named.find` returns the description of a built-in dataset that is read like custom data,
+    # `named.find` returns the description of a built-in dataset that is read like custom data,
     # such as `femnist`, and None for any other name.
-    if named_dataset := _named.find(name):
+    if named_dataset := named.find(name):
         is_built_in_with_clients = named_dataset.reading.natural
     else:
         is_built_in_with_clients = name == synthetic.NAME and not loading.exists(name)

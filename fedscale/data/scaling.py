@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale._containers.slicing import batch_slices
+from fedscale.core.containers.slicing import batch_slices
 
 CLIP_LIMIT = 10.0
 """Standardized values are clipped to this magnitude, so that one outlier cannot ruin a run."""

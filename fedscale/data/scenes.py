@@ -14,9 +14,9 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from fedscale import seeds
-from fedscale.data import offline
-from fedscale.data.formats import Images, Labels
+from fedscale.core import seeds
+from fedscale.data.builtin import offline
+from fedscale.data.builtin.formats import Images, Labels
 
 DOMAINS: dict[str, Callable[[bool], tuple[Images, Labels]]] = {
     "blue_fashion": offline.fashion,

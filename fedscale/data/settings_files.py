@@ -12,7 +12,7 @@ import unicodedata
 from collections.abc import Mapping
 from typing import Any
 
-from fedscale.data._text_tables import COMMENT, Line
+from fedscale.data.text_tables import COMMENT, Line
 from fedscale.identity import modules
 
 
@@ -24,7 +24,7 @@ def read_lines(path: str, comments: bool = False) -> list[Line]:
     Raises:
         ValueError: the file cannot be read, is empty, or is a spreadsheet workbook.
     """
-    from fedscale.data.custom.delimited import read_text
+    from fedscale.data.custom.tables.delimited import read_text
 
     if path.lower().endswith((".xlsx", ".xls", ".ods", ".numbers")):
         raise ValueError("spreadsheet workbooks are not supported; save the sheet as CSV")

@@ -13,24 +13,30 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedscale.data import _shadowing, partitioning
-from fedscale.data._client_splits import (
+from fedscale.data.base import Data, Natural
+from fedscale.data.builtin import shadowing
+from fedscale.data.catalogue import Dataset
+from fedscale.data.checks.run_overlap import overlap_warnings
+from fedscale.data.checks.unused_samples import unused_sample_warnings
+from fedscale.data.custom import loading, named
+from fedscale.data.custom.text.conversations import example_columns
+from fedscale.data.custom.text.texts import Texts
+from fedscale.data.partition import partitioning
+from fedscale.data.partition.client_splits import (
     ClientPartition,
     client_names,
     partition_clients,
     shift_training_set,
 )
-from fedscale.data._partition_plots import draw_bubbles, draw_heat_map, label_clients, label_groups
-from fedscale.data._partition_warnings import sample_warnings
-from fedscale.data._run_overlap import overlap_warnings
-from fedscale.data._split_checks import achieved_split_warnings
-from fedscale.data._unused_samples import unused_sample_warnings
-from fedscale.data.base import Data, Natural
-from fedscale.data.catalogue import Dataset
-from fedscale.data.custom import _named, loading
-from fedscale.data.custom.conversations import example_columns
-from fedscale.data.custom.texts import Texts
-from fedscale.records._warning_kinds import prefixed
+from fedscale.data.partition.partition_plots import (
+    draw_bubbles,
+    draw_heat_map,
+    label_clients,
+    label_groups,
+)
+from fedscale.data.partition.partition_warnings import sample_warnings
+from fedscale.data.partition.split_checks import achieved_split_warnings
+from fedscale.store.warning_kinds import prefixed
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -181,7 +187,7 @@ class PartitionSummary:
                 f"{len(np.unique(train)):,} for training, {len(np.unique(test)):,} held out"
             ]
         metadata = self.data.dataset_metadata
-        if not (metadata and metadata._has_drawn_test_set) or _named.find(self.data.name):
+        if not (metadata and metadata._has_drawn_test_set) or named.find(self.data.name):
             return []
         is_folder_of_samples = metadata.layout and not metadata.about
         remedy = (
@@ -316,7 +322,7 @@ def partition_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> lis
     warnings = data.dataset_metadata.warnings if data.dataset_metadata else ()
     prefix = f"data.name={loading.short_name(data.name)}"
     return [
-        *_shadowing.warnings(data.name),  # It warns if a local path hides a built-in dataset.
+        *shadowing.warnings(data.name),  # It warns if a local path hides a built-in dataset.
         *(prefixed(prefix, text) for text in warnings),
         *sample_warnings(data, dataset, samples),
     ]

@@ -20,30 +20,32 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedscale.algorithms._runtime.entries import CLIENT, SERVER
+from fedscale.algorithms.runtime.entries import CLIENT, SERVER
+from fedscale.cluster import capacity, sessions
+from fedscale.cluster.deaths import take_last_output
+from fedscale.cluster.node_check import enter_folder
+from fedscale.cluster.stacks import ActorProcess, this_process
+from fedscale.cluster.unattended import NO_TERMINAL, OutputCapture
 from fedscale.config import ConfigError, RunConfig
-from fedscale.config._bundled_model import bundled_model_note
-from fedscale.config._other_pythons import stored_hashes
-from fedscale.config._recording import recording
-from fedscale.config._rerun import rerun_advice
-from fedscale.config._subsets import log_note, log_subset, message_writer
+from fedscale.config.bundled_model import bundled_model_note
+from fedscale.config.other_pythons import stored_hashes
+from fedscale.config.recording import recording
+from fedscale.config.rerun import rerun_advice
+from fedscale.config.subsets import log_note, log_subset, message_writer
+from fedscale.core.lazy import with_float32_default
+from fedscale.core.payload import ClientStats
 from fedscale.data.catalogue import Dataset
 from fedscale.data.custom.loading import omit_reported
-from fedscale.engine import pools
-from fedscale.engine._preflight import check_model
+from fedscale.engine import client_actors
 from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.orchestrator import RUN_ERRORS, RoundOrchestrator, Sink
+from fedscale.engine.preflight import check_model
 from fedscale.engine.problems import Problem, check_partition, load_problem
 from fedscale.identity import fingerprint
-from fedscale.lazy import with_float32_default
-from fedscale.payload import ClientStats
-from fedscale.placement import capacity, sessions
-from fedscale.placement._deaths import take_last_output
-from fedscale.placement._node_check import enter_folder
-from fedscale.placement._stacks import ActorProcess, this_process
-from fedscale.placement._unattended import NO_TERMINAL, OutputCapture
-from fedscale.records import checkpoint, files, packs
-from fedscale.records.state import PopulationPayload
+from fedscale.store.checkpoints import checkpoint
+from fedscale.store.checkpoints.state import PopulationPayload
+from fedscale.store.io import files
+from fedscale.store.parquet import packs
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -97,7 +99,7 @@ class Run:
 
     def _state(self, name: str, client: int) -> dict[Any, Any]:
         """Decode the state dictionary that the payload entry `name` stores for one client."""
-        from fedscale.algorithms._runtime.values import decode  # This imports torch.
+        from fedscale.algorithms.runtime.values import decode  # This imports torch.
 
         if name not in self.payload or not 0 <= client < self.config.data.clients:
             raise ConfigError(
@@ -174,7 +176,7 @@ def _run(
     if config.uses_ray:
         sessions.import_ray()
     else:
-        pools.import_worker()
+        client_actors.import_worker()
     problem = load_problem(config)
     check_partition(config, problem.dataset)
     # A `Sink` says where results are written. Its `root` is the results folder, or "" to keep them
@@ -211,19 +213,23 @@ def _saving(config: RunConfig, sink: Sink) -> Iterator[None]:
 
 def _check_model_and_make_inline_pool(
     config: RunConfig, problem: Problem, gpu_share: float
-) -> pools.InlinePool | None:
+) -> client_actors.InlinePool | None:
     """Check the model, and return an in-process pool that reuses it; None if the run uses Ray."""
     learner = check_model(config, problem)
     if config.uses_ray:
         return None
     cpus = config.cpus_per_worker or min(sessions.cpu_count(), MAX_DEFAULT_CPUS)
-    pool = pools.InlinePool(cpus, "cuda" if gpu_share else "cpu")
+    pool = client_actors.InlinePool(cpus, "cuda" if gpu_share else "cpu")
     pool.workers[0].reuse_learner(config, learner)
     return pool
 
 
 def _run_inline(
-    config: RunConfig, problem: Problem, pool: pools.InlinePool, sink: Sink, on_measure: _OnMeasure
+    config: RunConfig,
+    problem: Problem,
+    pool: client_actors.InlinePool,
+    sink: Sink,
+    on_measure: _OnMeasure,
 ) -> Run:
     """Train in this process, and return the result with the clients' final parameters and state."""
     with ExitStack() as stack:
@@ -256,7 +262,7 @@ def _run_on_ray(
     actor = ray.remote(_Session).options(num_cpus=0, scheduling_strategy=strategy)
     # The workers start in the background. The pool waits up to `GROWTH_S` seconds for the
     # replacement of a lost worker, since the cluster may have to start a new node.
-    pool = pools.make_pool(config, gpu_share, capacity.GROWTH_S)
+    pool = client_actors.make_pool(config, gpu_share, capacity.GROWTH_S)
     # If the cluster may have several nodes, `sent` includes the contents of files on this machine.
     problem_ref = ray.put(problem.sent(capacity.max_node_count(address)))
     # `problem.labels` is the dataset without its inputs, which suffices to partition it.
@@ -279,8 +285,8 @@ def _run_on_ray(
             with suppress(ray.exceptions.RayError):  # It may have died while it started.
                 (last_output,) = take_last_output([ray.get(process)])
             print(last_output, end="", flush=True)
-            cause = pools.summarize_ray_error(error, last_output)
-            raise pools.WorkerLostError(f"the run's process died with {cause}") from None
+            cause = client_actors.summarize_ray_error(error, last_output)
+            raise client_actors.WorkerLostError(f"the run's process died with {cause}") from None
         finally:
             # After Ctrl-C the actor is still training, so a request for its output would block.
             if sys.exc_info()[0] is not KeyboardInterrupt:
@@ -339,7 +345,12 @@ class _Session:
     """A wrapper that starts, advances and finishes one run, in this process or as a Ray actor."""
 
     def __init__(
-        self, config: RunConfig, problem: tuple[Any], dataset: Dataset, pool: pools.Pool, sink: Sink
+        self,
+        config: RunConfig,
+        problem: tuple[Any],
+        dataset: Dataset,
+        pool: client_actors.Pool,
+        sink: Sink,
     ) -> None:
         self.config = config
         # The tuple holds the `Problem` or a Ray object reference to it. Ray would fetch a reference
@@ -348,7 +359,9 @@ class _Session:
         self.dataset = dataset
         self.pool = pool
         output_file = ""
-        if isinstance(pool, pools.RayPool):  # This is an actor, which may run on another node.
+        if isinstance(
+            pool, client_actors.RayPool
+        ):  # This is an actor, which may run on another node.
             enter_folder(pool._folder)
             output_file = this_process().output_file
         self.sink = sink

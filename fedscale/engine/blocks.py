@@ -16,12 +16,12 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.lazy import torch
-from fedscale.models._transfers import to_host, transfer_groups
-from fedscale.part import Part
-from fedscale.payload import BUFFERS, KEPT, PROMPT_COUNTS, ROWS, SENT, Payload
-from fedscale.records.row_tables import pad_rows
-from fedscale.records.state import Block
+from fedscale.core.lazy import torch
+from fedscale.core.part import Part
+from fedscale.core.payload import BUFFERS, KEPT, PROMPT_COUNTS, ROWS, SENT, Payload
+from fedscale.models.transfers import to_host, transfer_groups
+from fedscale.store.checkpoints.row_tables import pad_rows
+from fedscale.store.checkpoints.state import Block
 
 Entries = dict[str, Any]
 """Stored arrays and computed tensors by name; `views` and `arrays` convert them to one kind."""

@@ -14,10 +14,10 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from fedscale.records import _verified_checkpoint, checkpoint, files
-from fedscale.records._checkpoint_files import CheckpointFiles
-from fedscale.records.checkpoint import Checkpoint, Shards
-from fedscale.records.state import (
+from fedscale.store.checkpoints import checkpoint, verified_checkpoint
+from fedscale.store.checkpoints.checkpoint import Checkpoint, Shards
+from fedscale.store.checkpoints.checkpoint_files import CheckpointFiles
+from fedscale.store.checkpoints.state import (
     Block,
     ClientStore,
     PopulationPayload,
@@ -25,6 +25,7 @@ from fedscale.records.state import (
     select,
     split_into_shards,
 )
+from fedscale.store.io import files
 
 
 class Workers(Protocol):
@@ -184,7 +185,7 @@ class Checkpointer:
     def latest(self) -> Checkpoint | None:
         """Read the attempt's checkpoint, if it has one."""
         has_folder = bool(self.location[0])
-        return _verified_checkpoint.of_attempt(self._files) if has_folder else None
+        return verified_checkpoint.of_attempt(self._files) if has_folder else None
 
     def restore(self, saved: Checkpoint | None) -> None:
         """Reset the workers to a checkpoint, or to the initial state if `saved` is None."""

@@ -16,27 +16,28 @@ import numpy as np
 import torch
 
 from fedscale.config import RunConfig
-from fedscale.data._client_splits import ClientPartition
+from fedscale.core.part import Part
+from fedscale.core.payload import ClientStats, Payload
+from fedscale.core.steps.step import Step
 from fedscale.data.catalogue import Split
-from fedscale.data.partitioning import Partition
-from fedscale.engine import blocks, devices, hooks, scheduling
-from fedscale.engine._privacy_history import PrivacyHistory
-from fedscale.engine._stored_features import load_features
-from fedscale.engine._warm_start import StartingWeights
-from fedscale.engine.messages import sent_entries
+from fedscale.data.partition.client_splits import ClientPartition
+from fedscale.data.partition.partitioning import Partition
+from fedscale.engine import blocks, devices, scheduling
+from fedscale.engine.hooks import calls
 from fedscale.engine.problems import Problem, precomputes_features, shifted_problem
+from fedscale.engine.rounds.messages import sent_entries
+from fedscale.engine.stored_features import load_features
+from fedscale.engine.warm_start.loading import StartingWeights
+from fedscale.engine.warm_start.privacy_history import PrivacyHistory
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import CohortData
 from fedscale.local.ondemand import OnDemand, load_inputs
 from fedscale.models.learner import Learner
 from fedscale.models.side_effects import StateWatcher
-from fedscale.part import Part
-from fedscale.payload import ClientStats, Payload
-from fedscale.records.state import Block
 from fedscale.regimes.base import cohort_size
-from fedscale.steps.step import Step
-from fedscale.timing._flops import flops_per_sample
-from fedscale.updates._transform import active_transforms, transforms
+from fedscale.regimes.timing.flops import flops_per_sample
+from fedscale.store.checkpoints.state import Block
+from fedscale.updates.transform import active_transforms, transforms
 
 CACHED_SAMPLES = 2**17
 """With client sampling, a worker preprocesses its data in advance only up to this many samples."""
@@ -213,7 +214,7 @@ class RunContext:
         share = devices.reserved_share(self.device)  # this worker's fraction of its GPU
         # Only one cache can have the spare memory, and training reads its inputs most often.
         is_for_training = split is self.problem.dataset.train
-        spare_bytes = devices._spare_bytes(self.device) if is_for_training else 0.0
+        spare_bytes = devices.spare_bytes(self.device) if is_for_training else 0.0
         # `learner.inputs` is the function that preprocesses samples.
         return load_inputs(split, rows, self.learner.inputs, share, self.warnings.add, spare_bytes)
 
@@ -244,7 +245,7 @@ class RunContext:
             num_classes = self.problem.dataset.num_classes
             # An attack such as label flipping changes the attackers' `labels` in place. It uses the
             # module `hooks` to add its own name to any error from custom code.
-            transform._change_labels(self.run, labels, client_of_sample, num_classes, hooks)
+            transform._change_labels(self.run, labels, client_of_sample, num_classes, calls)
         return labels
 
     def _load(self, ids: np.ndarray, group_partition: Partition, preprocess: bool) -> CohortData:

@@ -15,8 +15,8 @@ from contextlib import contextmanager
 
 import torch
 
-from fedscale.models import _memory
-from fedscale.placement import _gpu_software
+from fedscale.cluster import gpu_software
+from fedscale.models import memory
 
 # The numbers of two parameters of `mallopt`, from glibc's malloc.h
 M_TRIM_THRESHOLD = -1
@@ -36,7 +36,7 @@ def configure_process(device: str = "cpu") -> None:
     """
     keep_freed_memory()
     if device.startswith("cuda"):
-        _gpu_software.prepare_process()
+        gpu_software.prepare_process()
     with warnings.catch_warnings():
         # Only PyTorch 2.9 warns about this flag. After its successor `fp32_precision` has been set,
         # libraries that read the flag would fail.
@@ -85,10 +85,10 @@ def memory_scale(device: str) -> float:
     """Return the factor for pass sizes, which depends only on the card and the reserved share."""
     if not device.startswith("cuda"):
         return 1.0
-    return _memory.scale_for(reserved_share(device) * _total_memory(device))
+    return memory.scale_for(reserved_share(device) * _total_memory(device))
 
 
-def _spare_bytes(device: str) -> float:
+def spare_bytes(device: str) -> float:
     """Return the reserved GPU memory beyond the amount for which the passes are sized.
 
     On a card with 24 GB, for example, the passes are sized for 14 GB.
@@ -96,7 +96,7 @@ def _spare_bytes(device: str) -> float:
     if not device.startswith("cuda"):
         return 0.0
     reserved_bytes = reserved_share(device) * _total_memory(device)
-    return reserved_bytes - memory_scale(device) * _memory.REFERENCE_BYTES
+    return reserved_bytes - memory_scale(device) * memory.REFERENCE_BYTES
 
 
 def _total_memory(device: str) -> int:
@@ -106,7 +106,7 @@ def _total_memory(device: str) -> int:
 
 def configure_memory(device: str) -> None:
     """Size a run's passes for this process's share of the GPU, and limit it to that share."""
-    _memory.use_scale(memory_scale(device))
+    memory.use_scale(memory_scale(device))
     share = reserved_share(device)
     if share < 1:
         context_share = CONTEXT_BYTES / _total_memory(device)

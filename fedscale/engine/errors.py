@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
-from fedscale.config._exits import exit_as_error
+from fedscale.config.exits import exit_as_error
 from fedscale.config.user_errors import locate_user_error
-from fedscale.machine import is_out_of_memory
-from fedscale.part import ConfigError
-from fedscale.records.files import describe_error
+from fedscale.core.machine import is_out_of_memory
+from fedscale.core.part import ConfigError
+from fedscale.store.io.files import describe_error
 
 
 class ComponentError(ValueError):
@@ -59,7 +59,7 @@ def error_context(activity: str, clients: Any) -> Iterator[None]:
         ClientFailedError: any other exception was raised.
     """
     try:
-        with _failing_on_exit(activity, clients):
+        with failing_on_exit(activity, clients):
             yield
     except WORKER_ERRORS:
         raise
@@ -69,7 +69,7 @@ def error_context(activity: str, clients: Any) -> Iterator[None]:
         raise ClientFailedError(failure_text(activity, clients, error)) from error
 
 
-def _failing_on_exit(activity: str, clients: Any) -> AbstractContextManager[None]:
+def failing_on_exit(activity: str, clients: Any) -> AbstractContextManager[None]:
     """Return a context in which `sys.exit` raises a ClientFailedError that names the clients."""
 
     def make_error(text: str) -> ClientFailedError:

@@ -18,13 +18,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from fedscale.config import ConfigError, RunConfig
+from fedscale.core.part import has_custom_hook, overrides_hook
 from fedscale.engine import blocks, scheduling
-from fedscale.engine._exchange import aggregates_alone
-from fedscale.part import has_custom_hook, overrides_hook
-from fedscale.records import state
-from fedscale.records.state import Block
+from fedscale.engine.rounds.exchange import aggregates_alone
+from fedscale.merge.server_optimizers.base import SERVER_STATE
 from fedscale.regimes.base import cohort_size
-from fedscale.server_optimizers.base import SERVER_STATE
+from fedscale.store.checkpoints import state
+from fedscale.store.checkpoints.state import Block
 
 if TYPE_CHECKING:
     from fedscale.models.learner import Learner

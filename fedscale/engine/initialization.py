@@ -19,16 +19,16 @@ from typing import Any
 
 import numpy as np
 
-from fedscale._containers.mappings import without
+from fedscale.core.containers.mappings import without
+from fedscale.core.part import Part, has_custom_hook
+from fedscale.core.payload import Payload
 from fedscale.engine import blocks, scheduling
 from fedscale.engine.context import RunContext
 from fedscale.engine.errors import ComponentError, DenseLayoutError
-from fedscale.engine.hooks import Guard, NewEntries, call_hook
+from fedscale.engine.hooks.calls import Guard, NewEntries, call_hook
 from fedscale.local.clients import Clients
-from fedscale.models._entries import is_model_entry
-from fedscale.part import Part, has_custom_hook
-from fedscale.payload import Payload
-from fedscale.records.state import Block, ClientStore, as_rows
+from fedscale.models.entries import is_model_entry
+from fedscale.store.checkpoints.state import Block, ClientStore, as_rows
 
 
 @dataclass(frozen=True)

@@ -9,13 +9,13 @@ from __future__ import annotations
 import numpy as np
 
 from fedscale.config import RunConfig
+from fedscale.core.lazy import with_float32_default
 from fedscale.data.catalogue import Dataset
-from fedscale.engine._measured_sizes import architecture_key, measured
-from fedscale.engine._preflight import set_up_temporary_worker
 from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.footprint import MemoryEstimate, PayloadSizes, dense_reason, footprint
+from fedscale.engine.measured_sizes import architecture_key, measured
+from fedscale.engine.preflight import set_up_temporary_worker
 from fedscale.engine.problems import Problem
-from fedscale.lazy import with_float32_default
 
 
 def estimate(run: RunConfig, problem: Problem) -> MemoryEstimate:

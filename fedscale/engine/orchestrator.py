@@ -22,27 +22,34 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
-from fedscale.algorithms._runtime.effort import Effort, condition_warnings
+from fedscale.algorithms.runtime.effort import Effort, condition_warnings
 from fedscale.config import RunConfig
-from fedscale.config._early_stopping import Best
-from fedscale.config._exits import exit_as_error
-from fedscale.data import partitioning, show
-from fedscale.data._client_names import MAX_SAVED_NAMES, with_names
-from fedscale.data._client_splits import client_names
-from fedscale.data._split_checks import achieved_split_warnings
-from fedscale.data._unused_samples import unused_sample_warnings
+from fedscale.config.early_stopping import Best
+from fedscale.config.exits import exit_as_error
+from fedscale.core.keys import RUNS
+from fedscale.core.part import has_custom_hook, overrides_hook
+from fedscale.core.steps.step import Step
+from fedscale.data import show
 from fedscale.data.catalogue import Dataset
-from fedscale.engine import (
-    _privacy_budget,
-    _privacy_history,
-    _stopping,
-    blocks,
-    problems,
-    rows,
-    scheduling,
+from fedscale.data.checks.unused_samples import unused_sample_warnings
+from fedscale.data.partition import partitioning
+from fedscale.data.partition.client_names import MAX_SAVED_NAMES, with_names
+from fedscale.data.partition.client_splits import client_names
+from fedscale.data.partition.split_checks import achieved_split_warnings
+from fedscale.engine import blocks, privacy_budget, problems, rows, scheduling
+from fedscale.engine.checkpointing import Checkpointer
+from fedscale.engine.client_actors import Pool, WorkerLostError, WorkerStartError
+from fedscale.engine.errors import ClientFailedError, DenseLayoutError, DivergedError
+from fedscale.engine.evaluation.evaluation_reports import PopulationReport, WorkerReport
+from fedscale.engine.evaluation.stopping import (
+    START_EXCLUDED,
+    choice_warnings,
+    reason_to_exclude_start,
+    split_warnings,
+    start_row,
 )
-from fedscale.engine._evaluation_reports import PopulationReport, WorkerReport
-from fedscale.engine._history import (
+from fedscale.engine.footprint import dense_reason, footprint
+from fedscale.engine.history import (
     History,
     HistoryUpdate,
     list_ignored_conditions,
@@ -51,37 +58,27 @@ from fedscale.engine._history import (
     recorded_effort,
     saved_history,
 )
-from fedscale.engine.checkpointing import Checkpointer
-from fedscale.engine.errors import ClientFailedError, DenseLayoutError, DivergedError
-from fedscale.engine.execution import PendingStep, StepExecutor
-from fedscale.engine.footprint import dense_reason, footprint
-from fedscale.engine.pools import Pool, WorkerLostError, WorkerStartError
-from fedscale.engine.simulation import TimedExecutor
-from fedscale.engine.steps import protocol_error_context, steps
+from fedscale.engine.rounds.execution import PendingStep, StepExecutor
+from fedscale.engine.rounds.simulation import TimedExecutor
+from fedscale.engine.rounds.steps import protocol_error_context, steps
+from fedscale.engine.warm_start import privacy_history
 from fedscale.engine.worker_group import WorkerGroup
-from fedscale.graphs.rounds import topology_warnings
-from fedscale.graphs.topology import NotConnectedError
-from fedscale.local._poisson import uses_dp_sgd
-from fedscale.part import has_custom_hook, overrides_hook
-from fedscale.records import (
-    _trained_samples,
-    _warning_kinds,
-    checkpoint,
-    files,
-    provenance,
-    reading,
-    schemas,
-)
-from fedscale.records._attempt import Attempt
-from fedscale.records.answers import write_answers
-from fedscale.records.files import StoreError
-from fedscale.records.keys import RUNS
-from fedscale.records.state import PopulationPayload
-from fedscale.steps.step import Step
+from fedscale.local.poisson import uses_dp_sgd
+from fedscale.regimes.graphs.rounds import topology_warnings
+from fedscale.regimes.graphs.topology import NotConnectedError
+from fedscale.regimes.timing.clocks import timing_warnings
+from fedscale.regimes.timing.devices import effective_devices
+from fedscale.regimes.timing.fleet import SimulationError
+from fedscale.store import warning_kinds
+from fedscale.store.answers import write_answers
+from fedscale.store.checkpoints import checkpoint, trained_samples
+from fedscale.store.checkpoints.state import PopulationPayload
+from fedscale.store.history import provenance
+from fedscale.store.io import files
+from fedscale.store.io.files import StoreError
+from fedscale.store.parquet import reading, schemas
+from fedscale.store.parquet.attempt import Attempt
 from fedscale.tasks.measures import BEST_ROUND, VALIDATION_VALUE
-from fedscale.timing._clocks import timing_warnings
-from fedscale.timing.devices import effective_devices
-from fedscale.timing.fleet import SimulationError
 
 WINDOW = 4
 """The number of submitted rounds after which the orchestrator waits for the oldest."""
@@ -259,7 +256,7 @@ class RoundOrchestrator:
         )
         self.warnings += [with_names(text, self.client_names) for text in topology_warnings(run)]
         self.warnings += timing_warnings(run)
-        self.warnings += _stopping.split_warnings(run, self._client_partition)
+        self.warnings += split_warnings(run, self._client_partition)
         for component in components:
             self.warnings += component._warnings(run, dataset)
 
@@ -281,9 +278,9 @@ class RoundOrchestrator:
         self._fresh_seed: int | None = None
         if uses_dp_sgd(self.config) or self.config.warm_start:
             trainings, self._fresh_seed = self.workers.guarded(
-                lambda: self.pool.get(self.pool.call(0, _privacy_budget.describe_privacy))
+                lambda: self.pool.get(self.pool.call(0, privacy_budget.describe_privacy))
             )
-            self._dataset_description[_privacy_history.ENTRY] = _privacy_history.to_entry(trainings)
+            self._dataset_description[privacy_history.ENTRY] = privacy_history.to_entry(trainings)
         self.warnings += rows.new_warnings(self.machines, self.warnings)
         if len({machine["precision"] for machine in self.machines}) > 1:
             self._warn("workers compute at different precisions; set precision=float32 or bfloat16")
@@ -334,7 +331,7 @@ class RoundOrchestrator:
         if run.total_steps and not run.privacy:  # The hashes would reveal the private samples.
             samples = self.pool.get(self.pool.call(0, "_trained_samples"))
             folder = files.join(self.sink.root, self.sink.sweep)
-            self._history.update(cast(HistoryUpdate, _trained_samples.write(folder, samples)))
+            self._history.update(cast(HistoryUpdate, trained_samples.write(folder, samples)))
 
     def _create_executor(self) -> None:
         """Check that the run fits in memory, and create the executor, which submits its rounds."""
@@ -522,7 +519,7 @@ class RoundOrchestrator:
 
     def _complete(self) -> None:
         if "best" in self._history:
-            self._warn(*_stopping.choice_warnings(self.config, self._best))
+            self._warn(*choice_warnings(self.config, self._best))
         with self._record_failure():
             self.checkpoints._finalize()
         self._record("completed")
@@ -564,8 +561,8 @@ class RoundOrchestrator:
         if not (run.warm_start and run.early_stopping):
             return {}
         self._history.pop("best", None)  # An interrupted attempt may have left it.
-        row = _stopping.start_row(run)
-        reason = _stopping.reason_to_exclude_start(run)
+        row = start_row(run)
+        reason = reason_to_exclude_start(run)
         if not reason:
             try:
                 history_update = self._validate(row)
@@ -574,7 +571,7 @@ class RoundOrchestrator:
                 # A method may evaluate its models with state that only its first round creates.
                 reason = f"the method cannot evaluate it ({error})"
         if reason:
-            note = _stopping.START_EXCLUDED.format(reason)
+            note = START_EXCLUDED.format(reason)
             self._history["notes"] = [*self._history["notes"], note]
             self._warn(note)
             return {}
@@ -668,7 +665,7 @@ class RoundOrchestrator:
             task = self.config.task
             names = task.measures.split() if has_custom_hook(task, "pooled_measures") else []
             names += self.config.metric.columns if self.config.metric else ()
-            self._warn(*rows._undefined_site_warnings(reports, names))
+            self._warn(*rows.undefined_site_warnings(reports, names))
         return reports, overall_metrics
 
     def _add_privacy_budget(
@@ -676,14 +673,14 @@ class RoundOrchestrator:
     ) -> HistoryUpdate:
         """Write the largest ε of any client to the rows, and return any entry for the history."""
         if uses_dp_sgd(self.config):
-            _privacy_budget.add_sample_level_budget(self.pool, round_rows, client_rows)
+            privacy_budget.add_sample_level_budget(self.pool, round_rows, client_rows)
         if self.config.privacy is not None:
             return {}
         earlier = self._history.get("logged_epsilon")
-        largest = _privacy_budget.accumulate_logged_budget(earlier, round_rows, client_rows)
+        largest = privacy_budget.accumulate_logged_budget(earlier, round_rows, client_rows)
         if largest is None:
             return {}
-        self._warn(_privacy_budget.UNVERIFIED)
+        self._warn(privacy_budget.UNVERIFIED)
         return {"logged_epsilon": largest}
 
     def _save_checkpoint(self, round: int, history_update: HistoryUpdate, is_best: bool) -> None:
@@ -807,7 +804,7 @@ class RoundOrchestrator:
             "status": status,
             "reason": reason,
             "warnings": "; ".join(self.warnings),
-            _warning_kinds.COLUMN: _warning_kinds.to_text(self.warnings),
+            warning_kinds.COLUMN: warning_kinds.to_text(self.warnings),
             "ignored_conditions": list_ignored_conditions(self.config, self._history),
             "data_layout": self.data_layout,
             "steps": self.last_round,

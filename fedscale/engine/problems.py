@@ -14,19 +14,26 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedscale.config import ConfigError, RunConfig
-from fedscale.config._exits import exit_as_error
-from fedscale.data import _client_splits, _image_range, _saved_format, catalogue, partitioning
+from fedscale.config.exits import exit_as_error
+from fedscale.core.lazy import with_float32_default
+from fedscale.core.payload import ClientStats
+from fedscale.data import catalogue
 from fedscale.data.catalogue import Dataset, Split
+from fedscale.data.checks import image_range
 from fedscale.data.custom import loading
-from fedscale.engine._inherited_weights import load_source, with_inherited_weights, with_sources
-from fedscale.engine._public_data import load_public_dataset
-from fedscale.lazy import with_float32_default
-from fedscale.models._saved_weights import SavedWeights
+from fedscale.data.partition import client_splits, partitioning
+from fedscale.data.saved_format import InputFormat, check_target_scale, conform, without_outputs
+from fedscale.engine.public_data import load_public_dataset
+from fedscale.engine.warm_start.inherited_weights import (
+    load_source,
+    with_inherited_weights,
+    with_sources,
+)
 from fedscale.models.problem import Problem
-from fedscale.payload import ClientStats
-from fedscale.records import files
+from fedscale.models.saved_weights import SavedWeights
+from fedscale.store.io import files
 from fedscale.tasks.regression import Regression
-from fedscale.updates._transform import active_transforms, is_faulty, transforms
+from fedscale.updates.transform import active_transforms, is_faulty, transforms
 
 EVALUATED_CLIENTS = 1000
 """The size of the evaluated sample of clients unless `data.eval_clients` is set."""
@@ -50,7 +57,7 @@ _grey_datasets: dict[tuple[Any, ...], bool] = {}
 def load_problem(
     run: RunConfig,
     saved_weights: tuple[SavedWeights, ...] = (),
-    input_format: _saved_format.InputFormat | None = None,
+    input_format: InputFormat | None = None,
 ) -> Problem:
     """Load a run's data and the pretrained weights of its backbone.
 
@@ -72,19 +79,19 @@ def load_problem(
         saved_weights = with_sources(run.warm_start._load(test_client, fold))
     saved_format = saved_weights[0].input_format
     if run.warm_start.head == "new":
-        saved_format = _saved_format.without_outputs(saved_format)
+        saved_format = without_outputs(saved_format)
     problem = replace(_load_in_format(run, saved_format), saved_weights=saved_weights)
     if type(run.task).unit is not Regression.unit:
         return problem
     saved_label = saved_weights[0].settings.get("data.label", "")
-    dataset, texts = _saved_format.check_target_scale(problem.dataset, run.data.label, saved_label)
+    dataset, texts = check_target_scale(problem.dataset, run.data.label, saved_label)
     return replace(problem, dataset=dataset, format_warnings=(*problem.format_warnings, *texts))
 
 
-def _load_in_format(run: RunConfig, input_format: _saved_format.InputFormat) -> Problem:
+def _load_in_format(run: RunConfig, input_format: InputFormat) -> Problem:
     """Load a run's problem in the input format of a saved model, unless that format is empty."""
-    from fedscale.models.registry import UnknownModelError
-    from fedscale.models.weights import WeightsUnavailableError
+    from fedscale.models.pretrained.registry import UnknownModelError
+    from fedscale.models.pretrained.weights import WeightsUnavailableError
 
     try:
         dataset = run.data.load()
@@ -97,7 +104,7 @@ def _load_in_format(run: RunConfig, input_format: _saved_format.InputFormat) -> 
         # The backbone converts the samples to the form that it needs, for example by tokenizing.
         # `note` is a message about this conversion for the user, or "".
         dataset, note = run.backbone.read(run, dataset)
-        dataset, format_warnings = _saved_format.conform(run.data, dataset, input_format)
+        dataset, format_warnings = conform(run.data, dataset, input_format)
         run.task.check_data(dataset)
     except WeightsUnavailableError as error:
         raise ConfigError(str(error)) from None
@@ -106,7 +113,7 @@ def _load_in_format(run: RunConfig, input_format: _saved_format.InputFormat) -> 
     # Custom and synthetic datasets have metadata, by which the note is logged once per dataset.
     if note and run.data.dataset_metadata:
         loading.report_once(run.data.name, run.data.dataset_metadata, note)
-    _image_range.report_rescaling(run, dataset)
+    image_range.report_rescaling(run, dataset)
     grey = input_format.get("grey", True) and _is_grey(run, dataset)
     public = load_public_dataset(run, dataset, grey)
     problem = Problem(dataset, weights, grey, model_files, public, (), tuple(format_warnings))
@@ -136,7 +143,7 @@ def public_samples(run: RunConfig, problem: Problem) -> tuple[Split, np.ndarray]
     if not run.data.client_splits.public_size:
         return None
     train = problem.dataset.train
-    return train, _client_splits.public_rows(run.data, train, run.seed)
+    return train, client_splits.public_rows(run.data, train, run.seed)
 
 
 def shifted_problem(
@@ -147,7 +154,7 @@ def shifted_problem(
     `parts` is the partition of the training set among the clients.
     """
     # A shift changes the distribution of some clients' data, for example by label noise.
-    dataset = _client_splits.shift_training_set(run.data, problem.dataset, parts, run.seed)
+    dataset = client_splits.shift_training_set(run.data, problem.dataset, parts, run.seed)
     # Transforms are the components for privacy, compression and attacks. An attack that is active
     # in this round may poison the samples.
     active = active_transforms(run, round)
@@ -270,9 +277,9 @@ def partition_data(run: RunConfig, dataset: Dataset) -> tuple[partitioning.Parti
         # The entry must be removed when the training set is freed, since another may get its `id`.
         weakref.finalize(train, _partitions.pop, id(train), None)
     if cached is None or cached.settings != settings:
-        partition = _client_splits.partition_clients(run.data, train, run.seed, validation_fraction)
+        partition = client_splits.partition_clients(run.data, train, run.seed, validation_fraction)
         # A shift may change labels, so they are counted after it.
-        shifted = _client_splits.shift_training_set(run.data, dataset, partition, run.seed).train
+        shifted = client_splits.shift_training_set(run.data, dataset, partition, run.seed).train
         label_counts = partitioning.count_labels(shifted.labels, partition, dataset.num_classes)
         cached = _CachedPartition(settings, partition, label_counts)
         _partitions[id(train)] = cached
@@ -290,9 +297,9 @@ def check_partition(run: RunConfig, dataset: Dataset) -> None:
     try:
         partition, client_stats = partition_data(run, dataset)
         # If clients hold out test or validation samples, at least one evaluated client needs some.
-        _client_splits.check_evaluated(run.data, partition, evaluated_clients(run))
+        client_splits.check_evaluated(run.data, partition, evaluated_clients(run))
         if run.early_stopping:
-            _client_splits.check_validated(partition, evaluated_clients(run))
+            client_splits.check_validated(partition, evaluated_clients(run))
         for transform in transforms(run):
             transform._check_samples(run, dataset, partition)
         for component in run.parts:

@@ -18,17 +18,21 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fedscale import metrics
-from fedscale._containers.mappings import without
-from fedscale.algorithms._runtime.effort import Effort
-from fedscale.engine._evaluation_reports import GroupReport, PopulationReport, WorkerReport
-from fedscale.engine.traffic import Traffic
-from fedscale.graphs import mixing
-from fedscale.records import _warning_kinds
-from fedscale.records._caveats import EXPLODED_LOSS
-from fedscale.records.schemas import SCHEMAS
-from fedscale.steps.step import Step
-from fedscale.tasks._column_names import SITE_STATISTICS
+from fedscale.algorithms.runtime.effort import Effort
+from fedscale.core.containers.mappings import without
+from fedscale.core.steps.step import Step
+from fedscale.engine.evaluation.evaluation_reports import (
+    GroupReport,
+    PopulationReport,
+    WorkerReport,
+)
+from fedscale.engine.rounds.traffic import Traffic
+from fedscale.regimes.graphs import mixing
+from fedscale.store import warning_kinds
+from fedscale.store.parquet.schemas import SCHEMAS
+from fedscale.store.searches.caveats import EXPLODED_LOSS
+from fedscale.tasks.column_names import SITE_STATISTICS
+from fedscale.tasks.metrics.population import confidence_half_width
 
 COLUMNS = tuple(name for name in SCHEMAS["rounds"].names if name != "run_id")
 CLIENT_COLUMNS = tuple(name for name in SCHEMAS["clients"].names if name != "run_id")
@@ -41,7 +45,7 @@ RHO_EVERY_ROUND = 512
 ρ is the worst-case fraction of the disagreement between clients that remains after they have
 averaged their models once with the round's mixing matrix.
 """
-_SCALAR_BYTES = 4
+SCALAR_BYTES = 4
 
 _ArrayKey = Literal["score", "score_own", "loss", "prompts", "weight", "weight_own"]
 _ColumnsKey = Literal["notes", "own", "own_failures", "note_weights", "columns", "latest"]
@@ -177,7 +181,7 @@ def _scalar_bytes(exchanges: Sequence[tuple[Step, Sequence[StageReport]]]) -> fl
         if per_message := extra_scalars(step, reports):
             num_messages = step.message_counts.values.sum()  # `values` has a count per sender.
             num_scalars += per_message * num_messages
-    return _SCALAR_BYTES * float(num_scalars)
+    return SCALAR_BYTES * float(num_scalars)
 
 
 def extra_scalars(step: Step, reports: Sequence[StageReport]) -> int:
@@ -307,7 +311,7 @@ def _failed_metrics(chunks: Sequence[GroupReport]) -> set[str]:
     return {name for name, has_failed in failures.items() if (has_failed == 1).any()}
 
 
-def _undefined_site_warnings(reports: Sequence[WorkerReport], names: Sequence[str]) -> list[str]:
+def undefined_site_warnings(reports: Sequence[WorkerReport], names: Sequence[str]) -> list[str]:
     """Warn about the metrics `names` that lack a value on some client's own test samples."""
     chunks = _chunks_of(reports)
     failed = _failed_metrics(chunks)
@@ -319,7 +323,7 @@ def _undefined_site_warnings(reports: Sequence[WorkerReport], names: Sequence[st
                 f"{name}_own_mean and the other local statistics are null; let the metric return "
                 "its worst value in that case"
             )
-            texts.append(_warning_kinds.tagged(_warning_kinds.UNSCORED_SITES, text))
+            texts.append(warning_kinds.tagged(warning_kinds.UNSCORED_SITES, text))
         elif name in names and np.isnan(values[_own_weights(name, chunks) > 0]).any():
             texts.append(
                 f"{name} is undefined for the labels of some clients, so {name}_own_mean and the "
@@ -341,7 +345,7 @@ def _shared_test_columns(
     per_sample = score_sums / num_clients
     test_size = population["images"]
     columns: dict[str, float | None] = {
-        f"{metric}_ci": metrics.confidence_half_width(per_sample, test_size)
+        f"{metric}_ci": confidence_half_width(per_sample, test_size)
     }
     columns |= _mean_metrics([chunk["notes"] for chunk in chunks])
     if "weight_own" in chunks[0]:

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import numpy as np
 
-from fedscale.steps.mixing import Mixing
+from fedscale.core.steps.mixing import Mixing
 
 CHUNK_BYTES = {"cpu": 2**25, "cuda": 2**29}
 """The usual size of a chunk: the bytes of the parameters and state of all its clients."""

@@ -22,50 +22,50 @@ from typing import Any
 import numpy as np
 import torch
 
-from fedscale import machine
-from fedscale.algorithms._runtime import backward
-from fedscale.algorithms._runtime.entries import WEIGHTS
+from fedscale.algorithms.runtime import backward
+from fedscale.algorithms.runtime.entries import WEIGHTS
 from fedscale.config import RunConfig
-from fedscale.data._run_overlap import overlap_warnings
-from fedscale.data.partitioning import Partition
+from fedscale.core import machine
+from fedscale.core.part import get_hook, overrides_hook
+from fedscale.core.payload import ClientStats, Payload
+from fedscale.core.steps.step import Step
+from fedscale.data.checks.run_overlap import overlap_warnings
+from fedscale.data.partition.partitioning import Partition
 from fedscale.engine import blocks, devices
-from fedscale.engine._algorithms import batched_training
-from fedscale.engine._algorithms.client_updates import ClientUpdates
-from fedscale.engine._algorithms.custom_aggregation import aggregate_updates
-from fedscale.engine._algorithms.initial_state import initial_state
-from fedscale.engine._algorithms.live_mixing import LiveMixing
-from fedscale.engine._algorithms.live_nodes import LiveNodes, Parcel
-from fedscale.engine._algorithms.live_training import LiveTraining
-from fedscale.engine._algorithms.runner import AlgorithmRunner, Inbox
-from fedscale.engine._evaluation_reports import PopulationReport, WorkerReport
-from fedscale.engine._exchange import Exchange
-from fedscale.engine._inherited_weights import describe_source, with_inherited_weights
-from fedscale.engine._leakage import LeakCheck, trained_samples
-from fedscale.engine._local_result import LocalResult
-from fedscale.engine._validation import Validator
-from fedscale.engine.aggregation import aggregate
+from fedscale.engine.algorithm import batched_training
+from fedscale.engine.algorithm.client_updates import ClientUpdates
+from fedscale.engine.algorithm.custom_aggregation import aggregate_updates
+from fedscale.engine.algorithm.initial_state import initial_state
+from fedscale.engine.algorithm.live_mixing import LiveMixing
+from fedscale.engine.algorithm.live_nodes import LiveNodes, Parcel
+from fedscale.engine.algorithm.live_training import LiveTraining
+from fedscale.engine.algorithm.runner import AlgorithmRunner, Inbox
 from fedscale.engine.checkpointing import Inventory
 from fedscale.engine.context import NO_STEP, RunContext
-from fedscale.engine.deployment import ModelReader, model_entries
 from fedscale.engine.errors import error_context
-from fedscale.engine.evaluation import Evaluator, Summary
+from fedscale.engine.evaluation.deployment import ModelReader, model_entries
+from fedscale.engine.evaluation.evaluation_reports import PopulationReport, WorkerReport
+from fedscale.engine.evaluation.evaluator import Evaluator, Summary
+from fedscale.engine.evaluation.validation import Validator
 from fedscale.engine.footprint import PayloadSizes, spills
-from fedscale.engine.hooks import call_hook, seed_hook
+from fedscale.engine.hooks.calls import call_hook, seed_hook
 from fedscale.engine.initialization import InitialState
 from fedscale.engine.problems import Problem, describe_dataset, learner_key, precision_of
+from fedscale.engine.rounds.aggregation import aggregate
+from fedscale.engine.rounds.exchange import Exchange
+from fedscale.engine.rounds.local_result import LocalResult
+from fedscale.engine.rounds.training import LocalTrainer
 from fedscale.engine.rows import StageReport
-from fedscale.engine.training import LocalTrainer
-from fedscale.local._compiler import configure_compiler
-from fedscale.local._epochs import tiny_batch_warnings
+from fedscale.engine.warm_start.inherited_weights import describe_source, with_inherited_weights
+from fedscale.engine.warm_start.leakage import LeakCheck, trained_samples
 from fedscale.local.clients import MOMENTS
-from fedscale.models import _memory, passes
+from fedscale.local.compiler import configure_compiler
+from fedscale.local.epochs import tiny_batch_warnings
+from fedscale.models import memory, passes
 from fedscale.models.learner import Learner
-from fedscale.part import get_hook, overrides_hook
-from fedscale.payload import ClientStats, Payload
-from fedscale.records._trained_samples import TrainedSamples
-from fedscale.records.state import Block, ClientStore, Rows, as_rows, assemble
-from fedscale.steps.step import Step
-from fedscale.updates._transform import transforms
+from fedscale.store.checkpoints.state import Block, ClientStore, Rows, as_rows, assemble
+from fedscale.store.checkpoints.trained_samples import TrainedSamples
+from fedscale.updates.transform import transforms
 
 
 class ClientWorker:
@@ -89,7 +89,7 @@ class ClientWorker:
     outbox: ClientStore
     """The state that the clients offer to their neighbours in a gossip round; otherwise empty.
 
-    The gossip protocol's training function, in the module `_gossip`, fills it.
+    The gossip protocol's training function, in the module `gossip`, fills it.
     """
 
     def __init__(self, threads: int = 1, device: str = "cpu") -> None:
@@ -116,7 +116,7 @@ class ClientWorker:
         # This describes the clients' state before round 1. `probe` sets it, and `reset` uses it.
         self.initial: InitialState | None = None
 
-        # In gossip, training and aggregation are separate calls to functions of `_gossip`. The
+        # In gossip, training and aggregation are separate calls to functions of `gossip`. The
         # training call sets the next two attributes, and the later calls of that round read them.
         # `step` is the plan of the round: who trains, and with which weights models are averaged.
         self.step = NO_STEP
@@ -603,7 +603,7 @@ class ClientWorker:
             group_reports, summary = self.evaluator(round).clients(ids)
         # When the GPU runs out of memory, the engine retries with fewer clients at a time, which
         # sets `max_clients`, or with fewer samples at a time, which `was_reduced` reports.
-        if self.device != "cpu" and (context.max_clients or _memory.was_reduced()):
+        if self.device != "cpu" and (context.max_clients or memory.was_reduced()):
             context.warnings.add("the GPU ran out of memory, so the run used smaller passes")
         # `remarks` warns about custom components that keep state in their own variables, which
         # workers do not share and checkpoints do not save.

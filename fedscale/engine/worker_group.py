@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from fedscale.engine._diagnosis import Diagnosis, attach, crashed_nodes
-from fedscale.engine.pools import Pool, WorkerLostError
+from fedscale.engine.client_actors import Pool, WorkerLostError
+from fedscale.engine.diagnosis import Diagnosis, attach, crashed_nodes
 
 log = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ import torch
 from scipy.linalg.lapack import dpocon
 from torch import Tensor
 
-from fedscale.heads._warnings import run_warnings
+from fedscale.heads.warnings import run_warnings
 
 log = logging.getLogger(__name__)
 

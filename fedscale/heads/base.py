@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
-from fedscale.part import Clients, Part, RunSettings, Step, overrides_hook
-from fedscale.payload import Payload
+from fedscale.core.part import Clients, Part, RunSettings, Step, overrides_hook
+from fedscale.core.payload import Payload
 
 STATS = "sent.stats"
 """The prefix of the feature statistics that clients send."""

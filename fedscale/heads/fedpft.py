@@ -12,11 +12,11 @@ from typing import ClassVar
 
 import numpy as np
 
-from fedscale.heads._warnings import collect_warnings
+from fedscale.core.lazy import torch
+from fedscale.core.part import Clients, RunSettings, Step
+from fedscale.core.payload import Payload
 from fedscale.heads.base import Head
-from fedscale.lazy import torch
-from fedscale.part import Clients, RunSettings, Step
-from fedscale.payload import Payload
+from fedscale.heads.warnings import collect_warnings
 
 MIXTURES = "sent.mixtures"
 """The name of the tensor of mixtures. The prefix "sent." marks it as uploaded but not trained."""

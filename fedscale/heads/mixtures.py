@@ -18,8 +18,8 @@ import torch.nn.functional as F
 from numpy.typing import NDArray
 from torch import Tensor
 
-from fedscale import seeds
-from fedscale.heads._warnings import run_warnings
+from fedscale.core import seeds
+from fedscale.heads.warnings import run_warnings
 from fedscale.local.optimizers import SGD
 
 _log = logging.getLogger(__name__)

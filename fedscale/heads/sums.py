@@ -17,11 +17,11 @@ from typing import ClassVar
 
 import numpy as np
 
-from fedscale.heads._prompt_drift import drift_warnings
+from fedscale.core.lazy import torch
+from fedscale.core.part import Clients, NotNegative, RunSettings
+from fedscale.core.payload import Payload, find_distinct_models
 from fedscale.heads.base import STATS, Head
-from fedscale.lazy import torch
-from fedscale.part import Clients, NotNegative, RunSettings
-from fedscale.payload import Payload, find_distinct_models
+from fedscale.heads.prompt_drift import drift_warnings
 
 
 class Sums(Head):

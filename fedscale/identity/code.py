@@ -22,8 +22,8 @@ from itertools import pairwise, takewhile
 from types import CodeType
 from typing import Any, NamedTuple
 
-from fedscale._introspection.bytecode import referenced_names
-from fedscale._introspection.instructions import disassemble, unknown_instruction
+from fedscale.core.introspection.bytecode import referenced_names
+from fedscale.core.introspection.instructions import disassemble, unknown_instruction
 
 NO_OPS = {"CACHE", "EXTENDED_ARG", "NOP", "NOT_TAKEN", "PRECALL", "PUSH_NULL", "RESUME"}
 """Instructions without an effect. Whether they appear can depend on line breaks."""
@@ -308,14 +308,14 @@ def _with_assertions(code: CodeType) -> CodeType:
     source = "".join(linecache.getlines(code.co_filename))
     position = (code.co_name, code.co_firstlineno)
     future = code.co_flags & FUTURE
-    optimized = _compile_file(source, code.co_filename, future, sys.flags.optimize).get(position)
+    optimized = compile_file(source, code.co_filename, future, sys.flags.optimize).get(position)
     if optimized != code:  # the file was edited after it was imported
         return code
-    return _compile_file(source, code.co_filename, future, optimize=0).get(position, code)
+    return compile_file(source, code.co_filename, future, optimize=0).get(position, code)
 
 
 @lru_cache(maxsize=64)
-def _compile_file(
+def compile_file(
     source: str, file: str, future: int, optimize: int
 ) -> dict[tuple[str, int], CodeType]:
     """Compile a file, and return all its code objects by name and first line."""

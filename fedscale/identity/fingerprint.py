@@ -13,11 +13,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from types import FunctionType, ModuleType
 
+from fedscale.core.part import ConfigError, Part
 from fedscale.identity import modules
-from fedscale.identity._graph import hashes_before_runs
-from fedscale.identity._translation import translated
+from fedscale.identity.graph import hashes_before_runs
+from fedscale.identity.translation import translated
 from fedscale.identity.walk import Walk
-from fedscale.part import ConfigError, Part
 
 log = logging.getLogger(__name__)
 
@@ -129,7 +129,7 @@ def pin_fingerprints(parts: Iterable[Part]) -> Iterator[None]:
     # Only custom components have an `origin`, and those of installed packages are not hashed.
     kinds = {type(part) for part in parts if part.origin and not part.origin.installed}
     # Each class is walked before and after the run, to find the variables that the run changes.
-    initial_walks = {kind: _walked(kind) for kind in kinds}
+    initial_walks = {kind: walked(kind) for kind in kinds}
     reached = [node.value for walk in initial_walks.values() for node in walk.nodes]
     functions = [value for value in reached if isinstance(value, FunctionType)]
     try:
@@ -137,7 +137,7 @@ def pin_fingerprints(parts: Iterable[Part]) -> Iterator[None]:
         with (
             cache_fingerprints(),
             modules.register_modules(_late_imports(initial_walks.values())),
-            modules._computed_imports(functions),
+            modules.computed_imports(functions),
         ):
             # Fill the cache before the run can change any variable. A hyperparameter search may
             # plan further runs inside this block, and these must get the same fingerprints.
@@ -146,7 +146,7 @@ def pin_fingerprints(parts: Iterable[Part]) -> Iterator[None]:
             yield
     finally:
         for kind, initial_walk in initial_walks.items():
-            _record_changed_variables(initial_walk, final_walk=_walked(kind))
+            _record_changed_variables(initial_walk, final_walk=walked(kind))
 
 
 def _record_changed_variables(initial_walk: Walk, final_walk: Walk) -> None:
@@ -164,7 +164,7 @@ def _record_changed_variables(initial_walk: Walk, final_walk: Walk) -> None:
             original_hashes[final_hash] = original_hashes.get(initial_hash, initial_hash)
 
 
-def _walked(kind: type) -> Walk:
+def walked(kind: type) -> Walk:
     """Return a finished walk of a class, whose attributes describe what it has found."""
     walk = Walk()
     walk.hash(kind)

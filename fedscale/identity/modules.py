@@ -25,10 +25,11 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
-from fedscale._introspection.bytecode import referenced_names
-from fedscale._introspection.classes import PACKAGE
-from fedscale.identity._files import hash_file
+from fedscale.core.install import PACKAGE_FOLDER
+from fedscale.core.introspection.bytecode import referenced_names
+from fedscale.core.introspection.classes import PACKAGE
 from fedscale.identity.code import IMPORTS
+from fedscale.identity.files import hash_file
 
 SIBLINGS = "__fedscale_beside__"
 """The name of an attribute that fedscale adds to each module that it loads from a user's folder.
@@ -93,7 +94,7 @@ def is_users_file(file: str) -> bool:
     """Return whether a file is user code rather than part of Python or an installed package."""
     if file.startswith("<"):  # Code without a file has a placeholder such as "<string>".
         return False
-    fedscale_folder = os.path.join(str(Path(__file__).parent.parent), "")
+    fedscale_folder = os.path.join(PACKAGE_FOLDER, "")
     if file.startswith(fedscale_folder):
         return False
     return not _installed("", file)
@@ -279,7 +280,7 @@ def _has_module(folder: Path, name: str) -> bool:
 
 
 @contextmanager
-def _computed_imports(functions: Iterable[FunctionType]) -> Iterator[None]:
+def computed_imports(functions: Iterable[FunctionType]) -> Iterator[None]:
     """Let the functions of loaded files import their siblings by names computed at run time."""
     folders = {
         folder_of(function.__globals__)

@@ -14,8 +14,8 @@ from typing import Any
 
 from pydantic import BaseModel, PrivateAttr
 
+from fedscale.core.part import Part
 from fedscale.identity.fingerprint import Identity, identify
-from fedscale.part import Part
 
 
 class PortableModel(BaseModel):

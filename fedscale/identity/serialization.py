@@ -19,10 +19,10 @@ from functools import lru_cache
 from types import ModuleType
 from typing import Any
 
+from fedscale.core.part import ConfigError, Part
 from fedscale.identity import modules
 from fedscale.identity.fingerprint import Identity, identify
 from fedscale.identity.walk import PROCESS
-from fedscale.part import ConfigError, Part
 
 _instances: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
 """Objects that this process has sent or received, by their unique ID."""

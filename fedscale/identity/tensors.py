@@ -74,7 +74,7 @@ def _of_module(value: nn.Module) -> Description:
     """Return what to hash for an `nn.Module`: class, attributes, tensors, hooks and mode."""
     import torch
 
-    from fedscale._torch_internals import original_of_compiled
+    from fedscale.core.torch_internals import original_of_compiled
 
     if isinstance(value, torch.jit.ScriptModule):
         return Description(

@@ -30,9 +30,9 @@ from typing import Any, NamedTuple
 import numpy as np
 import pydantic
 
-from fedscale.identity._hashed_names import stable_name
+from fedscale.core.keys import is_neutral_addition
+from fedscale.identity.hashed_names import stable_name
 from fedscale.identity.modules import is_installed_module
-from fedscale.records.keys import is_neutral_addition
 
 STATELESS_PACKAGES = (
     "tqdm",

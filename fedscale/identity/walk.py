@@ -24,10 +24,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fedscale.identity import code, modules, tensors, values
-from fedscale.identity._classes import hashed_members, hashed_metaclass, pydantic_fields
-from fedscale.identity._graph import Node, Variable, hash_graph
-from fedscale.identity._hashed_names import stable_name
+from fedscale.identity.classes import hashed_members, hashed_metaclass, pydantic_fields
 from fedscale.identity.code import Reference
+from fedscale.identity.graph import Node, Variable, hash_graph
+from fedscale.identity.hashed_names import stable_name
 from fedscale.identity.values import Description, Name, UnhashableValueError
 
 _CODE_TYPES = (type, types.FunctionType)
@@ -42,7 +42,7 @@ _UNDEFINED = Name("nothing")
 
 
 @dataclass(frozen=True)
-class _Global:
+class Global:
     """A global variable's value, with the `id` of the namespace that holds it."""
 
     owner_id: int
@@ -184,7 +184,7 @@ class Walk:
             return Description(f"installed {module.__name__}")
         self._record_access(module, "*")
         names = sorted(name for name in vars(module) if not name.startswith("__"))
-        children = [(name, _Global(id(vars(module)), vars(module)[name])) for name in names]
+        children = [(name, Global(id(vars(module)), vars(module)[name])) for name in names]
         return Description(f"module {names}", children)
 
     def _record_access(self, module: types.ModuleType, name: str) -> None:
@@ -196,7 +196,7 @@ class Walk:
         """Describe a function by its name if it is installed, or else by its code and values."""
         namespace = function.__globals__
         is_user_code = not modules.is_installed_module(namespace)
-        if _is_importable_from_package(function):
+        if is_importable_from_package(function):
             return Description(
                 f"installed {stable_name(function.__module__, function.__qualname__)}"
             )
@@ -245,7 +245,7 @@ class Walk:
             owner_id = id(value)
             name = attribute
             value = getattr(value, attribute, _UNDEFINED)
-        return name, _Global(owner_id, value)
+        return name, Global(owner_id, value)
 
     def _resolve_root(self, reference: Reference, namespace: Mapping[str, Any]) -> Any:
         """Return the global variable or module at which a chain of attribute accesses starts."""
@@ -290,7 +290,7 @@ class Walk:
 
     def _describe_class(self, cls: type) -> Description:
         """Describe a class by its name if it is installed, or else by its bases and members."""
-        if _is_importable_from_package(cls):
+        if is_importable_from_package(cls):
             return Description(f"installed {stable_name(cls.__module__, cls.__qualname__)}")
         defining_module = cls.__module__
         self.homes.add(defining_module)
@@ -311,14 +311,14 @@ def _child_and_variable(
     parent: Any, name: str, described_value: Any
 ) -> tuple[Any, Variable | None]:
     """Return a child's value, and the variable that holds it, which a run may later modify."""
-    if type(described_value) is _Global:  # For example, `my_loss` reads the global variable TABLE.
+    if type(described_value) is Global:  # For example, `my_loss` reads the global variable TABLE.
         return described_value.value, (described_value.owner_id, name)
     if isinstance(parent, _CODE_TYPES):  # For example, the child is a class attribute.
         return described_value, (id(parent), name)
     return described_value, None  # For example, an item of TABLE is no variable of its own.
 
 
-def _is_importable_from_package(definition: Any) -> bool:
+def is_importable_from_package(definition: Any) -> bool:
     """Return whether a function or class is importable by name from an installed package.
 
     The import must give this very object, because a decorator's wrapper copies the name of the

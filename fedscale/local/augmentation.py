@@ -16,11 +16,11 @@ from functools import partial
 import numpy as np
 from torch import Tensor
 
-from fedscale import seeds
-from fedscale.data.custom import _float_images
+from fedscale.core import seeds
+from fedscale.core.part import Clients
+from fedscale.data.custom.images import float_images
 from fedscale.models.learner import Learner
 from fedscale.models.passes import to_device
-from fedscale.part import Clients
 
 _FLIP_PROBABILITY = 0.5
 
@@ -79,7 +79,7 @@ def _input_height_axis(clients: Clients) -> int | None:
         return None
     first = arrays[0]
     # Byte images become channels-first, and float images keep their layout.
-    if first.dtype == np.uint8 or _float_images.channel_axis(first.dtype, first.shape[1:]) == 1:
+    if first.dtype == np.uint8 or float_images.channel_axis(first.dtype, first.shape[1:]) == 1:
         return 2  # (N, channels, H, W)
     return 1  # (N, H, W, …)
 
@@ -171,7 +171,7 @@ class Augmenter:
                 augmented = augment(images)
             else:
                 # `transform` applies `augment` to a channels-last view, and restores the layout.
-                augmented = _float_images.transform(images, augment)
+                augmented = float_images.transform(images, augment)
             preprocessed = self.clients.model.inputs(augmented)
             if len(preprocessed) == len(positions):  # The group is the whole batch.
                 return preprocessed.contiguous()

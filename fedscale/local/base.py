@@ -14,8 +14,16 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, ValidationError, ValidatorFunctionWrapHandler, WrapValidator
 
-from fedscale.part import Clients, Near, NotNegative, Part, Positive, RunSettings, declaring_class
-from fedscale.payload import Payload
+from fedscale.core.part import (
+    Clients,
+    Near,
+    NotNegative,
+    Part,
+    Positive,
+    RunSettings,
+    declaring_class,
+)
+from fedscale.core.payload import Payload
 
 _MAX_BATCH_SIZE = 1_000_000
 

@@ -14,12 +14,12 @@ from typing import Any
 
 import numpy as np
 
-from fedscale import seeds
-from fedscale.local._epochs import epoch_size
-from fedscale.local._seed_sequence import PrecomputedSeed, generator_states
+from fedscale.core import seeds
+from fedscale.core.part import RunSettings, Step
+from fedscale.core.steps.position import seed_round
 from fedscale.local.base import Local
-from fedscale.part import RunSettings, Step
-from fedscale.steps._position import seed_round
+from fedscale.local.epochs import epoch_size
+from fedscale.local.seed_sequence import PrecomputedSeed, generator_states
 
 
 class BatchSchedule:

@@ -3,7 +3,7 @@
 A component, such as a local update rule or an aggregation rule, processes a group of clients at
 once. Its training hooks receive that group as a `Clients` object. Its aggregation hooks receive a
 `Near`, which also has the models that the group has received. The classes of the same names in
-`fedscale.part` declare the public interface, and this file implements it.
+`fedscale.core.part` declare the public interface, and this file implements it.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale import part as protocols
-from fedscale import seeds
-from fedscale._containers.mappings import without
-from fedscale.data.partitioning import Partition
+from fedscale.core import part as protocols
+from fedscale.core import seeds
+from fedscale.core.containers.mappings import without
+from fedscale.core.part import Part, RunSettings, Step, overrides_hook
+from fedscale.core.payload import BUFFERS, KEPT, ROWS, ClientStats, Payload, mean_merge
+from fedscale.data.partition.partitioning import Partition
 from fedscale.local import cohort, personal
-from fedscale.local._training_data import TrainingData
 from fedscale.local.custom_loss import CustomLoss, Loss
 from fedscale.local.ondemand import ON_DEMAND_BATCH, OnDemand
-from fedscale.models._group_loss import GroupLoss
+from fedscale.local.training_data import TrainingData
+from fedscale.models.group_loss import GroupLoss
 from fedscale.models.learner import Learner
 from fedscale.models.side_effects import StateWatcher
-from fedscale.part import Part, RunSettings, Step, overrides_hook
-from fedscale.payload import BUFFERS, KEPT, ROWS, ClientStats, Payload, mean_merge
 
 MOMENTS = f"{KEPT}moments"
 """The name prefix of the optimizer state that clients save for the next round.

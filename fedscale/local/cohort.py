@@ -21,22 +21,22 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale import seeds
-from fedscale._containers.slicing import batch_slices
-from fedscale.local._batch_loading import CohortData, plan_batches
-from fedscale.local._batched import BatchedTraining, select_clients
-from fedscale.local._plain import PlainTraining
-from fedscale.local._poisson import PoissonSchedule, uses_dp_sgd
-from fedscale.local._private_gradients import PrivateGradients
-from fedscale.local._sgd import learning_rates
+from fedscale.core import seeds
+from fedscale.core.containers.slicing import batch_slices
+from fedscale.core.part import Clients, get_hook
+from fedscale.core.payload import BUFFERS, DRAWS, Payload
 from fedscale.local.base import Local
+from fedscale.local.batch_loading import CohortData, plan_batches
+from fedscale.local.batched import BatchedTraining, select_clients
 from fedscale.local.batching import BatchSchedule, client_streams
 from fedscale.local.custom_loss import CustomLoss
 from fedscale.local.optimizers import Optimizer
-from fedscale.models._group_loss import GroupLoss
+from fedscale.local.plain import PlainTraining
+from fedscale.local.poisson import PoissonSchedule, uses_dp_sgd
+from fedscale.local.private_gradients import PrivateGradients
+from fedscale.local.sgd import learning_rates
+from fedscale.models.group_loss import GroupLoss
 from fedscale.models.learner import Learner
-from fedscale.part import Clients, get_hook
-from fedscale.payload import BUFFERS, DRAWS, Payload
 
 GradientCorrection = Callable[..., Mapping[str, Tensor]]
 """A gradient correction applied at every step: (grads, params, **aligned) → new gradients."""

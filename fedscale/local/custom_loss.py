@@ -13,11 +13,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from fedscale.core.payload import DRAWS, KEPT, Outputs, Payload
 from fedscale.models import passes
-from fedscale.models._group_loss import GroupLoss
+from fedscale.models.group_loss import GroupLoss
 from fedscale.models.learner import Learner
 from fedscale.models.passes import CLIENTS_PER_PASS, group_adjacent_batches
-from fedscale.payload import DRAWS, KEPT, Outputs, Payload
 
 Loss = Callable[..., Tensor]
 """A custom loss: (outputs, labels (n,), **outputs of reference models) → per-sample losses (n,)."""
@@ -112,24 +112,24 @@ def _mean_losses(
     """Run the reference models in `state`, and call `loss` for each client of a forward pass."""
     with torch.no_grad():
         reference_outputs = {
-            name: _unbind(learner.outputs(state.inside(f"{MODELS}.{name}"), x))
+            name: unbind(learner.outputs(state.inside(f"{MODELS}.{name}"), x))
             for name in loss.models
         }
     sample_losses = []
-    for row, (client_outputs, targets) in enumerate(zip(_unbind(outputs), y, strict=True)):
+    for row, (client_outputs, targets) in enumerate(zip(unbind(outputs), y, strict=True)):
         references = {name: by_client[row] for name, by_client in reference_outputs.items()}
         result = loss.function(client_outputs, targets, **references)
-        sample_losses.append(_checked(result, samples=len(targets)))
+        sample_losses.append(checked(result, samples=len(targets)))
     return torch.stack(sample_losses).mean(1)
 
 
-def _unbind(outputs: Outputs) -> list[Outputs]:
+def unbind(outputs: Outputs) -> list[Outputs]:
     """Split outputs with a leading client axis into each client's outputs."""
     pairs = zip(outputs.logits.unbind(), outputs.features.unbind(), strict=False)
     return [Outputs(logits, features) for logits, features in pairs]
 
 
-def _checked(losses: object, samples: int) -> Tensor:
+def checked(losses: object, samples: int) -> Tensor:
     """Return the result of a custom loss, or raise a ValueError unless it is one per sample."""
     if isinstance(losses, Tensor) and losses.shape == (samples,):
         return losses

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import ClassVar
 
+from fedscale.core.part import Clients
+from fedscale.core.payload import Payload
 from fedscale.local.base import Local
-from fedscale.part import Clients
-from fedscale.payload import Payload
 
 
 class D2(Local):

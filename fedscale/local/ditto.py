@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from fedscale.core.part import Clients, NotNegative, RunSettings
+from fedscale.core.payload import Payload
 from fedscale.local.base import Local
-from fedscale.part import Clients, NotNegative, RunSettings
-from fedscale.payload import Payload
 
 
 class Ditto(Local):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import ClassVar, Literal
 
+from fedscale.core.part import Clients, NotNegative, RunSettings
+from fedscale.core.payload import Payload
 from fedscale.local.base import Local
-from fedscale.models._prompt_advice import how_to_get_prompts
-from fedscale.part import Clients, NotNegative, RunSettings
-from fedscale.payload import Payload
+from fedscale.models.prompt_advice import how_to_get_prompts
 
 
 class FedProx(Local):

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 import numpy as np
 from pydantic import BeforeValidator, Field
 
-from fedscale.lazy import torch
+from fedscale.core.lazy import torch
+from fedscale.core.part import Clients, RunSettings
+from fedscale.core.payload import Payload
 from fedscale.local.base import Local
-from fedscale.part import Clients, RunSettings
-from fedscale.payload import Payload
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset

@@ -18,15 +18,15 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale import machine
-from fedscale._containers.slicing import batch_slices
-from fedscale._introspection import signatures
+from fedscale.core import machine
+from fedscale.core.containers.slicing import batch_slices
+from fedscale.core.introspection import signatures
+from fedscale.core.payload import Payload
 from fedscale.data.catalogue import Split
-from fedscale.models._client_axis import count_clients
-from fedscale.models._own_losses import OwnLosses
+from fedscale.models.client_axis import count_clients
 from fedscale.models.learner import Learner
+from fedscale.models.own_losses import OwnLosses
 from fedscale.models.passes import collect_scores
-from fedscale.payload import Payload
 
 MAX_CACHE_BYTES = 2**30
 """CPU workers cache a split's inputs if these, or its raw samples, fit in this many bytes."""

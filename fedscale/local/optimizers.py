@@ -12,10 +12,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence, Set
 from typing import ClassVar, Union
 
-from fedscale import seeds
-from fedscale.lazy import torch
-from fedscale.local._write_back import write_back
-from fedscale.part import (
+from fedscale.core import seeds
+from fedscale.core.lazy import torch
+from fedscale.core.part import (
     Clients,
     NotNegative,
     Part,
@@ -24,7 +23,8 @@ from fedscale.part import (
     RunSettings,
     declaring_class,
 )
-from fedscale.payload import Payload, per_client
+from fedscale.core.payload import Payload, per_client
+from fedscale.local.write_back import write_back
 
 PROXIMAL = (5e-5, 1e-4)
 """The proximal coefficients μ from which `Mixed` samples a client's value (SSD-FL, section VI)."""

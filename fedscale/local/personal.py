@@ -15,8 +15,8 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
+from fedscale.core.payload import BUFFERS, KEPT, Payload, per_client
 from fedscale.local.cohort import Fit
-from fedscale.payload import BUFFERS, KEPT, Payload, per_client
 
 PERSONAL = f"{KEPT}<personal>"
 """The name prefix of a personal model's buffers. `KEPT` ("kept.") marks state that is never sent.

@@ -2,7 +2,7 @@
 
 Each client trains a set of prompt vectors, whose order has no meaning. The barycenter is the set
 with the lowest weighted transport cost to the senders' sets, so it needs no common order. The
-solver finds only a local minimum, which can cost more than the index-wise mean; see `_matched.py`.
+solver finds only a local minimum, which can cost more than the index-wise mean; see `matched.py`.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from typing import Annotated, ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedscale.lazy import torch
+from fedscale.core.lazy import torch
+from fedscale.core.part import Near, NotNegative, RunSettings
+from fedscale.core.payload import Payload
 from fedscale.merge.base import Merge, require_prompts
-from fedscale.part import Near, NotNegative, RunSettings
-from fedscale.payload import Payload
 
 SINKHORN_STEPS = 100
 """The most Sinkhorn iterations per transport plan."""
@@ -59,7 +59,7 @@ class Barycenter(Merge):
                 )
             return prompts
 
-        return _merge_each_neighbourhood(neighbourhood, solve)
+        return merge_each_neighbourhood(neighbourhood, solve)
 
 
 def _misplaces_mass(prompts: np.ndarray, sets: np.ndarray, weights: np.ndarray) -> bool:
@@ -77,7 +77,7 @@ def _misplaces_mass(prompts: np.ndarray, sets: np.ndarray, weights: np.ndarray) 
     return bool(shift > _TOLERATED_MASS * spread / len(prompts) + rounding)
 
 
-def _merge_each_neighbourhood(
+def merge_each_neighbourhood(
     neighbourhood: Near, solve: Callable[[np.ndarray, np.ndarray], np.ndarray]
 ) -> Payload:
     """Give each receiver the prompts that `solve` computes from its senders' sets and weights."""

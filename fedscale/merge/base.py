@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import ClassVar, Literal
 
-from fedscale.models._prompt_advice import how_to_get_prompts
-from fedscale.part import Near, Part, RunSettings, Step
-from fedscale.payload import Payload
+from fedscale.core.part import Near, Part, RunSettings, Step
+from fedscale.core.payload import Payload
+from fedscale.models.prompt_advice import how_to_get_prompts
 
 
 class Merge(Part):
@@ -46,7 +46,7 @@ class Merge(Part):
     @property
     def correction(self) -> str:
         """A label for a bug fix that changed this built-in rule's results in its run, or ""."""
-        label: str = vars(self).get("_correction", "")  # `_complete_graph.py` sets it.
+        label: str = vars(self).get("_correction", "")  # `complete_graph.py` sets it.
         return label
 
     def not_sent(self, step: Step) -> tuple[str, ...]:

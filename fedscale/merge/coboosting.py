@@ -16,10 +16,10 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from fedscale import seeds
+from fedscale.core import seeds
 from fedscale.merge import dense
 from fedscale.merge.dense import Params
-from fedscale.models.full.cnn import Cnn
+from fedscale.models.builtin.cnn import Cnn
 from fedscale.tasks.classification import CLASSES
 
 TEMPERATURE = 4.0
@@ -67,7 +67,7 @@ def update_ensemble_weights(logits: Tensor, labels: Tensor, weights: Tensor, epo
         epoch: the server epoch, from 0. The step size is 0.01 · 0.99^epoch.
     """
     w = weights.detach().requires_grad_()
-    ensemble_logits = dense._weighted_mean(logits, w)
+    ensemble_logits = dense.weighted_mean(logits, w)
     loss = CLASSES.total(ensemble_logits, labels) / len(labels)  # `total` sums the cross-entropy.
     (gradient,) = torch.autograd.grad(loss, w)
     updated = (weights - WEIGHT_RATE * DECAY**epoch * gradient.sign()).clamp(0, 1)

@@ -18,10 +18,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale import seeds
+from fedscale.core import seeds
+from fedscale.core.payload import Payload
 from fedscale.local.optimizers import SGD, Adam
-from fedscale.models.full.cnn import Cnn
-from fedscale.payload import Payload
+from fedscale.models.builtin.cnn import Cnn
 from fedscale.tasks.classification import CLASSES
 
 Params = dict[str, Tensor]
@@ -240,10 +240,10 @@ def _norm(x: Tensor, generator: Params, name: str) -> Tensor:
 
 def ensemble(cnn: Cnn, payload: Params, images: Tensor, weights: Tensor) -> Tensor:
     """Return the weighted mean of the client models' logits for `images`, as (images, classes)."""
-    return _weighted_mean(cnn.logits(payload, images), weights)
+    return weighted_mean(cnn.logits(payload, images), weights)
 
 
-def _weighted_mean(logits: Tensor, weights: Tensor) -> Tensor:
+def weighted_mean(logits: Tensor, weights: Tensor) -> Tensor:
     """Average (clients, images, classes) logits over the clients, with weights of any sum."""
     # In float32, ten weights of 0.1 would not sum to exactly 1.
     total = weights.sum(dtype=torch.float64)

@@ -11,9 +11,9 @@ from typing import Annotated, Any, ClassVar
 
 from pydantic import Field
 
+from fedscale.core.part import Clients, Positive, RunSettings
+from fedscale.core.payload import Payload
 from fedscale.merge.base import Merge
-from fedscale.part import Clients, Positive, RunSettings
-from fedscale.payload import Payload
 
 
 class Distilled(Merge):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from fedscale.core.payload import BATCH_NORM
+from fedscale.core.steps.step import Step
 from fedscale.merge.base import Merge
-from fedscale.payload import BATCH_NORM
-from fedscale.steps.step import Step
 
 
 class FedBN(Merge):

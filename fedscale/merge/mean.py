@@ -14,10 +14,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fedscale.lazy import torch
+from fedscale.core.lazy import torch
+from fedscale.core.part import Clients, Near, RunSettings, Step
+from fedscale.core.payload import BUFFERS, SENT, Payload, mean_merge
 from fedscale.merge.base import Merge
-from fedscale.part import Clients, Near, RunSettings, Step
-from fedscale.payload import BUFFERS, SENT, Payload, mean_merge
 
 LORA = "lora."
 """The prefix of LoRA's factors. A weight matrix NAME has "lora.NAME.b" and "lora.NAME.a"."""

@@ -31,10 +31,10 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
-from fedscale.lazy import F, no_grad, torch
+from fedscale.core.lazy import F, no_grad, torch
+from fedscale.core.part import Clients, Near, Positive, RunSettings
+from fedscale.core.payload import Payload
 from fedscale.merge.base import Merge
-from fedscale.part import Clients, Near, Positive, RunSettings
-from fedscale.payload import Payload
 from fedscale.tasks.classification import CLASSES
 
 SENT = "sent.jacobian"

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, cast
 import numpy as np
 from pydantic import Field
 
-from fedscale import seeds
-from fedscale.lazy import no_grad, torch
+from fedscale.core import seeds
+from fedscale.core.lazy import no_grad, torch
+from fedscale.core.part import Near, NotNegative, Positive, RunSettings
+from fedscale.core.payload import Payload
 from fedscale.merge.base import Merge, require_prompts
 from fedscale.merge.transport import OTMerge, ot_merge
-from fedscale.part import Near, NotNegative, Positive, RunSettings
-from fedscale.payload import Payload
 
 if TYPE_CHECKING:
     from fedscale.local.clients import Clients

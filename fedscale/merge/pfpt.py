@@ -7,7 +7,7 @@ number of prompts can change in every round. Three steps lead to the result:
 
 1. The component `PFPT` and its helpers take the prompts out of the engine's data structures.
 2. `merge_neighbourhoods` loops over the receiving clients and collects each one's prompt sets.
-3. The function `merge`, from `_pfpt_matching`, matches the prompt sets of one receiver.
+3. The function `merge`, from `pfpt_matching`, matches the prompt sets of one receiver.
 """
 
 from __future__ import annotations
@@ -17,8 +17,11 @@ from typing import Annotated, Any, ClassVar
 
 from pydantic import Field
 
-from fedscale.lazy import torch
-from fedscale.merge._pfpt_matching import (
+from fedscale.core.lazy import torch
+from fedscale.core.part import Clients, Near, RunSettings
+from fedscale.core.payload import PROMPT_COUNTS, Payload
+from fedscale.merge.base import Merge, require_prompts, require_stateless_training
+from fedscale.merge.pfpt_matching import (
     HIDDEN,
     LEARNING_RATE,
     Layers,
@@ -28,11 +31,8 @@ from fedscale.merge._pfpt_matching import (
     merge,
     scores,
 )
-from fedscale.merge.base import Merge, require_prompts, require_stateless_training
-from fedscale.part import Clients, Near, RunSettings
-from fedscale.payload import PROMPT_COUNTS, Payload
 
-# The definitions from `_pfpt_matching` are part of this module's public interface.
+# The definitions from `pfpt_matching` are part of this module's public interface.
 __all__ = [
     "HIDDEN",
     "LEARNING_RATE",

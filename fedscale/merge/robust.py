@@ -17,14 +17,14 @@ from typing import Annotated, ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedscale._containers.mappings import without
-from fedscale.lazy import torch
-from fedscale.merge._stalled_gossip import STALLED_ROUNDS, is_stalled
+from fedscale.core.containers.mappings import without
+from fedscale.core.feature_checks import refuse, require_communication
+from fedscale.core.lazy import torch
+from fedscale.core.part import Clients, Count, Near, Positive, RunSettings
+from fedscale.core.payload import BUFFERS, Payload, mean_merge
+from fedscale.core.vectors import checked_vector, flatten, unflatten
 from fedscale.merge.base import Merge
-from fedscale.part import Clients, Count, Near, Positive, RunSettings
-from fedscale.payload import BUFFERS, Payload, mean_merge
-from fedscale.updates.checks import refuse, require_communication
-from fedscale.updates.vectors import checked_vector, flatten, unflatten
+from fedscale.merge.stalled_gossip import STALLED_ROUNDS, is_stalled
 
 LAST_UPDATE = "kept.last_update"
 """The prefix of the entries in which centered clipping stores the last aggregated update."""

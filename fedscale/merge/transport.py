@@ -13,7 +13,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from fedscale.lazy import F, no_grad, torch
+from fedscale.core.lazy import F, no_grad, torch
 
 
 @dataclass(frozen=True, eq=False)

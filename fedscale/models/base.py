@@ -21,14 +21,14 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import Field, model_validator
 
-from fedscale.models import registry, sizes
-from fedscale.models._feature_storage import stores_features
-from fedscale.models.checksums import file_sha256
+from fedscale.core.part import Clients, NotNegative, Part, RunSettings
+from fedscale.core.payload import Payload
 from fedscale.models.errors import WeightsUnavailableError
+from fedscale.models.feature_storage import stores_features
+from fedscale.models.pretrained import registry, sizes
+from fedscale.models.pretrained.checksums import file_sha256
+from fedscale.models.pretrained.specs import BackboneSpec, ModelSpec, VisionModelSpec, Weights
 from fedscale.models.problem import ModelFiles, Problem
-from fedscale.models.specs import BackboneSpec, ModelSpec, VisionModelSpec, Weights
-from fedscale.part import Clients, NotNegative, Part, RunSettings
-from fedscale.payload import Payload
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
@@ -410,7 +410,7 @@ class Frozen(BackboneWithWeights):
     images_only: ClassVar[bool] = True
     # Each concrete subclass sets `source`, for example to ("fedscale:nano",).
     source: ClassVar[tuple[Any, ...]] = ()
-    """A one-element tuple with the model's name in `models.registry`, or its description."""
+    """A one-element tuple with the model's name in `registry`, or its description."""
 
     @property
     def frozen(self) -> bool:
@@ -454,14 +454,14 @@ class Frozen(BackboneWithWeights):
 
         Its parameters share memory with the arrays in `weights`, which are loaded if omitted.
         """
-        from fedscale.models import weights as weight_loading
+        from fedscale.models.pretrained import weights as weight_loading
 
         arrays = self.arrays() if weights is None else weights
         return weight_loading.build_frozen(self.network, arrays, self.side)
 
     def arrays(self) -> Weights:
         """Verify and load the weights as NumPy arrays."""
-        from fedscale.models import weights
+        from fedscale.models.pretrained import weights
 
         self.unchanged()  # This raises an error if the weights file has changed.
         return weights.load(self.network, self.weights, self.sha256)
@@ -500,7 +500,7 @@ class Frozen(BackboneWithWeights):
             seed=clients.run.seed,
         )
         if prompts.head_init == "uniform":
-            from fedscale.models.prompted._head_init import uniform_head
+            from fedscale.models.prompted.head_init import uniform_head
 
             params = params | uniform_head(params, clients.run.seed)
         if prompts.start == "patches" and prompts.held:
@@ -520,7 +520,7 @@ def register_frozen(name: str, source: str, text: str) -> type[Frozen]:
     Args:
         name: the value of `backbone.name`. `a_b1` creates the class `AB1`, which must be assigned
             to that name in this module.
-        source: the model as LIBRARY:NAME; see `models.registry`.
+        source: the model as LIBRARY:NAME; see `models.pretrained.registry`.
         text: the class docstring.
     """
     # The result is that of a statement such as `class VitB32(Frozen)` with these attributes. Its
@@ -558,7 +558,7 @@ _HE_GAIN = 6**0.5
 
 
 class CNN(Backbone):
-    """A small convolutional network that clients train from scratch; see `models.full.cnn`."""
+    """A small convolutional network that clients train from scratch; see `models.builtin.cnn`."""
 
     key: ClassVar[str] = "cnn"
     images_only: ClassVar[bool] = True
@@ -592,7 +592,7 @@ class CNN(Backbone):
     def learner_key(self, run: RunSettings) -> tuple[Any, ...]:
         """Return the key under which workers cache the model: its name and settings."""
         # A learner on the plain path cannot be reused for a run on a fast path, or vice versa.
-        return self.key, self.channels, self.conv_init, _plain_reason(run)
+        return self.key, self.channels, self.conv_init, plain_path_reason(run)
 
     def width_arguments(self, ratio: float) -> dict[str, Any]:
         """Return the `channels` of a CNN in which every layer is `ratio` times as wide."""
@@ -605,7 +605,7 @@ class CNN(Backbone):
         """Create the `Learner` that computes gradients and predictions of the clients' CNNs."""
         import torch
 
-        from fedscale.models.full.cnn import Cnn
+        from fedscale.models.builtin.cnn import Cnn
 
         image_size = _cnn_image_size(problem.dataset)
         return Cnn(
@@ -616,7 +616,7 @@ class CNN(Backbone):
             device=torch.device(device),
             half=precision == "bfloat16",
             task=run.task,
-            plain_reason=_plain_reason(run),
+            plain_reason=plain_path_reason(run),
             _conv_gain=_HE_GAIN if self.conv_init == "he" else 1.0,
         )
 
@@ -644,7 +644,7 @@ def _scaled(width: int, ratio: float) -> int:
     return max(1, math.ceil(round(width * ratio, 6)))
 
 
-def _plain_reason(run: RunSettings) -> str:
+def plain_path_reason(run: RunSettings) -> str:
     """Return why every model of a run must take the plain path, or "" if it need not.
 
     The plain path runs one client at a time on an ordinary module. Fast paths are optimized
@@ -654,6 +654,6 @@ def _plain_reason(run: RunSettings) -> str:
         return "fast_paths=false"
     if "torch" not in sys.modules:  # then no hook can have been registered
         return ""
-    from fedscale._torch_internals import describe_global_hooks
+    from fedscale.core.torch_internals import describe_global_hooks
 
     return describe_global_hooks()

@@ -14,16 +14,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale._containers.slicing import batch_slices
-from fedscale.models._client_axis import count_clients
-from fedscale.models._fused_sgd import FusedSGD
-from fedscale.models._group_loss import GroupLoss
-from fedscale.models._memory import retry_with_smaller_passes
-from fedscale.models._modules import ModuleFactory
-from fedscale.models._own_losses import OwnLosses
-from fedscale.models._plain import PlainPath
+from fedscale.core.containers.slicing import batch_slices
+from fedscale.core.payload import Outputs, Payload
+from fedscale.models.client_axis import count_clients
+from fedscale.models.fast.fused_sgd import FusedSGD
+from fedscale.models.group_loss import GroupLoss
+from fedscale.models.memory import retry_with_smaller_passes
+from fedscale.models.modules import ModuleFactory
+from fedscale.models.own_losses import OwnLosses
 from fedscale.models.passes import CLIENTS_PER_PASS, UNLIMITED_AHEAD, score
-from fedscale.payload import Outputs, Payload
+from fedscale.models.plain_path import PlainPath
 from fedscale.tasks.base import Task
 
 Batch = tuple[Tensor, Tensor, Sequence[int]]

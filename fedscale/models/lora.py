@@ -14,8 +14,8 @@ from typing import Annotated, Any, ClassVar, NamedTuple
 
 from pydantic import BeforeValidator
 
-from fedscale.models._lora_targets import PATTERN_SYNTAX
-from fedscale.part import NotNegative, Part, Probability, RunSettings
+from fedscale.core.part import NotNegative, Part, Probability, RunSettings
+from fedscale.models.lora_targets import PATTERN_SYNTAX
 
 ALL_LINEAR = "all-linear"
 _EXPERT_LAYERS = ("gate_proj", "up_proj", "down_proj", "w1", "w2", "w3")
@@ -24,7 +24,7 @@ _ALWAYS_ALLOWED_RANK = 1024
 """Ranks up to this one are accepted even if they exceed every layer's full rank, as PEFT allows."""
 
 
-def _check_rank(rank: int, shapes: Iterable[Sequence[int]]) -> None:
+def check_rank(rank: int, shapes: Iterable[Sequence[int]]) -> None:
     """Raise a ValueError if a LoRA rank is far too large for weights of the given shapes."""
     # A weight of shape (out, in, …) is a matrix with `out` rows and all other axes as its columns.
     # Its rank is at most the smaller side, and `full_rank` is the highest such bound of any weight.

@@ -28,10 +28,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale._containers.slicing import batch_slices
-from fedscale.models._client_axis import count_clients
-from fedscale.models._own_losses import OwnLosses
-from fedscale.payload import Payload
+from fedscale.core.containers.slicing import batch_slices
+from fedscale.core.payload import Payload
+from fedscale.models.client_axis import count_clients
+from fedscale.models.own_losses import OwnLosses
 from fedscale.tasks.base import padding_label
 
 CLIENTS_PER_PASS = 4
@@ -42,15 +42,15 @@ UNLIMITED_AHEAD = 1024
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 _THREAD_PREFIX = "fedscale-pass"
-_threads = 1
+thread_count = 1
 
 
 def use_threads(count: int) -> int:
     """Run up to `count` single-threaded passes in parallel, and return the previous count."""
-    global _threads
+    global thread_count
     torch.set_num_threads(1)
-    previous = _threads
-    _threads = count
+    previous = thread_count
+    thread_count = count
     return previous
 
 
@@ -74,7 +74,7 @@ def parallel_map(
     # A call from one of the pool's threads runs serially, because waiting for the pool there could
     # deadlock.
     nested = threading.current_thread().name.startswith(_THREAD_PREFIX)
-    if _threads == 1 or not ahead or nested or device.type != "cpu":
+    if thread_count == 1 or not ahead or nested or device.type != "cpu":
         yield from map(work, items)
         return
     # The gradient mode is thread-local, so each pool thread must be given the caller's mode.
@@ -93,8 +93,8 @@ def parallel_map(
 
     try:
         for item in items:
-            pending.append(_pool(os.getpid(), _threads).submit(with_grad_mode, item))
-            if len(pending) > min(ahead, _threads):
+            pending.append(_pool(os.getpid(), thread_count).submit(with_grad_mode, item))
+            if len(pending) > min(ahead, thread_count):
                 yield pop_oldest_result()
         while pending:
             yield pop_oldest_result()
@@ -318,7 +318,7 @@ def to_device(values: Sequence[float] | np.ndarray, device: torch.device) -> Ten
     return torch.from_numpy(np.asarray(values)).to(device, non_blocking=True)
 
 
-class _AdjacentBatches(NamedTuple):
+class AdjacentBatches(NamedTuple):
     """One forward pass over the batches of consecutive clients, without padding.
 
     The pass has either whole batches, which all have the same size, or a part of one client's
@@ -331,7 +331,7 @@ class _AdjacentBatches(NamedTuple):
     samples_per_client: int
 
 
-def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[_AdjacentBatches]:
+def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[AdjacentBatches]:
     """Group consecutive clients that have equal batch sizes into shared forward passes.
 
     `counts` gives each client's batch size. Yield (client slice, sample slice, samples per client)
@@ -358,7 +358,7 @@ def group_adjacent_batches(counts: Sequence[int], chunk: int) -> Iterator[_Adjac
         for start in range(first_sample, stop_sample, chunk):
             stop = min(start + chunk, stop_sample)
             samples_per_client = (stop - start) // num_clients
-            yield _AdjacentBatches(
+            yield AdjacentBatches(
                 slice(first_client, stop_client), slice(start, stop), samples_per_client
             )
         first_client = stop_client

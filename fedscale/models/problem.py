@@ -14,8 +14,8 @@ import numpy as np
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset, Split
-    from fedscale.models._inherited import InheritedWeights
-    from fedscale.models._saved_weights import SavedWeights
+    from fedscale.models.inherited import InheritedWeights
+    from fedscale.models.saved_weights import SavedWeights
 
 
 @dataclass(frozen=True)

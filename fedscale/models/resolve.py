@@ -9,13 +9,13 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Any
 
-from fedscale.models import hub, registry
+from fedscale.core.factories import make_component_class
+from fedscale.core.part import ConfigError, Origin
 from fedscale.models.base import RESOLVERS, Backbone
 from fedscale.models.errors import UnknownModelError
-from fedscale.models.factories import make_component_class
 from fedscale.models.full import custom
-from fedscale.models.specs import VisionModelSpec
-from fedscale.part import ConfigError, Origin
+from fedscale.models.pretrained import hub, registry
+from fedscale.models.pretrained.specs import VisionModelSpec
 
 
 @lru_cache(maxsize=256)
@@ -28,8 +28,8 @@ def resolve_name(name: str) -> type[Backbone] | None:
     if not name.startswith((registry.TIMM_PREFIX, hub.HUB_PREFIX)):
         return None
     # Defining these Pydantic classes would slow down the start of every other command.
-    from fedscale.models import named
     from fedscale.models.language.component import Language
+    from fedscale.models.pretrained import named
 
     # `make_component_class` returns a new subclass of its first argument. The subclass stores
     # `source`, from which it later builds the model. Its `origin` gives the name that results show,

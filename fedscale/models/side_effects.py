@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedscale._introspection.bytecode import referenced_names
+from fedscale.core.introspection.bytecode import referenced_names
 
 LIBRARIES = {"builtins", "fedscale", "pydantic", "timm", "torch", "torchvision", "typing"}
 """Packages whose classes are not inspected for hidden state."""

@@ -1,6 +1,6 @@
 """Asynchronous protocols: FedBuff, FedAsync and AD-PSGD.
 
-This module defines their settings; `fedscale.timing` simulates the order of client updates.
+This module defines their settings; `fedscale.regimes.timing` simulates the order of client updates.
 
 A user selects a protocol by setting `regime.name` to the `key` of its class.
 
@@ -16,11 +16,11 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field
 
-from fedscale.graphs.directed import require_undirected
-from fedscale.part import Clients, Fraction, NotNegative, RunSettings, overrides_hook
-from fedscale.payload import Payload
+from fedscale.core.part import Clients, Fraction, NotNegative, RunSettings, overrides_hook
+from fedscale.core.payload import Payload
+from fedscale.core.steps.waves import START
 from fedscale.regimes.base import ClientsPerRound, Regime, require_plain_updates
-from fedscale.steps.waves import START
+from fedscale.regimes.graphs.directed import require_undirected
 
 
 def _replaces_mean(run: RunSettings) -> bool:

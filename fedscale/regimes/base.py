@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedscale.part import Clients, Part, RunSettings, Step, overrides_hook
-from fedscale.payload import ClientStats, Payload
-from fedscale.steps.mixing import SparseVector
+from fedscale.core.part import Clients, Part, RunSettings, Step, overrides_hook
+from fedscale.core.payload import ClientStats, Payload
+from fedscale.core.steps.mixing import SparseVector
 
 
 @dataclass(frozen=True)

@@ -12,10 +12,10 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fedscale.part import RunSettings, Step, overrides_hook
-from fedscale.payload import ClientStats
+from fedscale.core.part import RunSettings, Step, overrides_hook
+from fedscale.core.payload import ClientStats
+from fedscale.core.steps.mixing import Mixing, SparseVector
 from fedscale.regimes.base import Regime
-from fedscale.steps.mixing import Mixing, SparseVector
 
 
 class Centralized(Regime):

@@ -11,14 +11,14 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import BeforeValidator, Field
 
-from fedscale.graphs import topology
-from fedscale.graphs.directed import require_undirected
-from fedscale.graphs.rounds import gossip_matrix
-from fedscale.lazy import nx
-from fedscale.local._epochs import count_steps, epoch_size
-from fedscale.part import Fraction, RunSettings, Step, overrides_hook
-from fedscale.payload import ClientStats
+from fedscale.core.lazy import nx
+from fedscale.core.part import Fraction, RunSettings, Step, overrides_hook
+from fedscale.core.payload import ClientStats
+from fedscale.local.epochs import count_steps, epoch_size
 from fedscale.regimes.base import ClientsPerRound, SamplingRegime
+from fedscale.regimes.graphs import topology
+from fedscale.regimes.graphs.directed import require_undirected
+from fedscale.regimes.graphs.rounds import gossip_matrix
 
 
 def _stored_name(mix_after: Any) -> Any:

@@ -11,11 +11,11 @@ from typing import Annotated, Any, ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedscale.graphs.directed import push_matrix, require_strongly_connected
-from fedscale.part import RunSettings, Step, overrides_hook
-from fedscale.payload import ClientStats
+from fedscale.core.part import RunSettings, Step, overrides_hook
+from fedscale.core.payload import ClientStats
+from fedscale.core.steps.mixing import SparseVector
 from fedscale.regimes.base import Regime, require_plain_updates
-from fedscale.steps.mixing import SparseVector
+from fedscale.regimes.graphs.directed import push_matrix, require_strongly_connected
 
 
 class PushSum(Regime):

@@ -11,12 +11,12 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 
+from fedscale.core.part import Fraction, RunSettings, Step
+from fedscale.core.payload import ClientStats
+from fedscale.core.steps.mixing import Mixing, SparseVector
 from fedscale.heads.sums import STATS
-from fedscale.local._poisson import hides_sample_counts
-from fedscale.part import Fraction, RunSettings, Step
-from fedscale.payload import ClientStats
+from fedscale.local.poisson import hides_sample_counts
 from fedscale.regimes.base import ClientsPerRound, SamplingRegime
-from fedscale.steps.mixing import Mixing, SparseVector
 
 
 class Server(SamplingRegime):

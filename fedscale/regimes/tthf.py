@@ -11,11 +11,11 @@ from typing import ClassVar
 
 import numpy as np
 
-from fedscale._containers.mappings import without
-from fedscale.part import Count, RunSettings, Step
-from fedscale.payload import ClientStats
+from fedscale.core.containers.mappings import without
+from fedscale.core.part import Count, RunSettings, Step
+from fedscale.core.payload import ClientStats
+from fedscale.core.steps.mixing import Mixing
 from fedscale.regimes.ssdfl.cycles import SSDFL
-from fedscale.steps.mixing import Mixing
 
 
 class TTHF(SSDFL):

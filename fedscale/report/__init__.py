@@ -8,7 +8,7 @@ from importlib import import_module
 from typing import Any
 
 _PAPERS = ("costs", "cycles", "leads", "networks", "perplexity", "tradeoffs")
-_MODULES = ("build", "figures", "progress", *(f"_papers.{name}" for name in _PAPERS))
+_MODULES = ("build", "figures.curves", "progress", *(f"sweep_figures.{name}" for name in _PAPERS))
 """The submodules in which `declare` looks up report and figure functions by name."""
 _CURVES = ("", "epsilon_curve", "one_shot_curve")
 """The figures that have the key on their x axis. The others give each of its values a line."""
@@ -29,22 +29,23 @@ def declare(
     """
 
     def write(results: str, sweep: str) -> list[str]:
-        from fedscale.records import files, tuning
-        from fedscale.report import _scales
+        from fedscale.report import scales
+        from fedscale.store.io import files
+        from fedscale.store.searches import tuning
 
         keys = [key] if isinstance(key, str) else [*key]
         folder = files.join(results, sweep)
         if any(search.chosen.keys() & keys for search in tuning.read(folder)):
             # A tuned setting is no axis: its column would show the untuned value.
             return list(_find("report")(results, sweep))
-        return _scales.each(folder, partial(write_scale, results, sweep, keys))
+        return scales.each(folder, partial(write_scale, results, sweep, keys))
 
     def write_scale(results: str, sweep: str, keys: Sequence[str]) -> list[str]:
-        from fedscale.report import _axis_that_ran
+        from fedscale.report import axis_that_ran
 
         figure_option = {"figure": _find(figure)} if figure else {}
         is_curve = function == "report" and figure in _CURVES
-        new_keys = _axis_that_ran.replacement(results, sweep, keys, or_method=is_curve)
+        new_keys = axis_that_ran.replacement(results, sweep, keys, or_method=is_curve)
         if not new_keys or figure == "rule_table":  # Its rows already name any other setting.
             return list(_find(function)(results, sweep, key, **figure_option, **options))
         if function in ("report", "lead_report"):  # The lead's figure needs a numeric axis.

@@ -15,33 +15,32 @@ import pandas as pd
 from matplotlib.figure import Figure
 from rich.console import Console
 
-from fedscale.records import _trials, files, reading
-from fedscale.records.keys import RUNS
-from fedscale.report import (
-    _fold_means,
-    _scales,
-    _steps,
-    claims,
-    legends,
-    scores,
-    tuning,
-)
-from fedscale.report._effects.api import for_report
-from fedscale.report._effects.figure import effects_figure
-from fedscale.report._notes import _subsets
-from fedscale.report._saving import save_text_table
-from fedscale.report._search.study import has_several_settings, searched_in
-from fedscale.report._summary import _personalization, _terminal, _worst_case
-from fedscale.report._summary._layout import summary_table, with_remarks
-from fedscale.report._summary._ranking import ranked
-from fedscale.report._summary._shortening import shorten
-from fedscale.report._table import _fitting, typesetting
-from fedscale.report._table.model import TextTable
-from fedscale.report._view import SweepView
-from fedscale.report.canvas import save
+from fedscale.core.keys import RUNS
+from fedscale.papers import claims
+from fedscale.report import fold_means_table, scales, steps
+from fedscale.report.effects.api import for_report
+from fedscale.report.effects.figure import effects_figure
 from fedscale.report.escaping import csv_text
-from fedscale.report.figures import rounds_curve, sweep_curve
-from fedscale.report.titles import describe
+from fedscale.report.figures import legends
+from fedscale.report.figures.canvas import save
+from fedscale.report.figures.curves import rounds_curve, sweep_curve
+from fedscale.report.figures.titles import describe
+from fedscale.report.notes import subsets
+from fedscale.report.results import scores
+from fedscale.report.results.view import SweepView
+from fedscale.report.saving import save_text_table
+from fedscale.report.search import tuning
+from fedscale.report.search.study import has_several_settings, searched_in
+from fedscale.report.summary import personalization, worst_case
+from fedscale.report.summary.layout import summary_table, with_remarks
+from fedscale.report.summary.ranking import ranked
+from fedscale.report.summary.shortening import shorten
+from fedscale.report.summary.terminal import print_comparison
+from fedscale.report.table import fitting, typesetting
+from fedscale.report.table.model import TextTable
+from fedscale.store.io import files
+from fedscale.store.parquet import reading
+from fedscale.store.searches import trials
 
 if TYPE_CHECKING:
     import optuna
@@ -81,11 +80,13 @@ def report(
         ValueError: A key is unknown.
     """
     folder = files.join(results, sweep)
-    if legends._legend.get() is legends.AS_RECORDED:  # The caller is a program, and not a command.
+    if (
+        legends.current_legend.get() is legends.AS_RECORDED
+    ):  # The caller is a program, and not a command.
         with legends.use_legend(folder, reading.load(folder, "runs")):
             return report(results, sweep, key, figure, order, over_rounds, by_fold=by_fold)
     write = partial(_report_scale, results, sweep, key, figure, order)
-    return _scales.each(folder, partial(write, over_rounds=over_rounds, by_fold=by_fold))
+    return scales.each(folder, partial(write, over_rounds=over_rounds, by_fold=by_fold))
 
 
 def _report_scale(
@@ -106,13 +107,13 @@ def _report_scale(
     rounds = view.rounds
     runs = view.runs
 
-    _steps.announce("computing the table", len(runs))
+    steps.announce("computing the table", len(runs))
     summary = view.summary
     displayed, title_suffix = shorten(summary, sweep, ROWS)
     displayed = view.ranked(displayed)
-    title = f"{_scales.titled(sweep)}: {describe(runs)}{title_suffix}"
+    title = f"{scales.titled(sweep)}: {describe(runs)}{title_suffix}"
     console = terminal()
-    _terminal.print_comparison(console, displayed, title)
+    print_comparison(console, displayed, title)
     all_rows = with_remarks(summary.rows, summary.stored_remarks)  # A CSV file is never shortened.
     paths = save_text_table(
         results, sweep, replace(summary_table(displayed, title, PAGE), data=all_rows)
@@ -124,7 +125,7 @@ def _report_scale(
     if not (runs["status"] == "completed").any():
         console.print("no figure: no run has completed yet")
         return paths
-    _steps.announce("drawing the figures", len(runs))
+    steps.announce("drawing the figures", len(runs))
     paths += _show_effects(results, sweep, view)
     paths += _show_worst_cases_and_claims(results, sweep, view)
 
@@ -143,18 +144,18 @@ def _report_scale(
         draw = partial(figure or sweep_curve, curve_rounds, x_key, runs=curve_runs, order=x_order)
         paths += draw_figure(results, sweep, draw)
     if study:
-        from fedscale.report._search.figure import search_figure  # It imports Optuna.
+        from fedscale.report.search.figure import search_figure  # It imports Optuna.
 
         name = f"{sweep}_search" if has_curve else sweep
         paths += draw_figure(results, name, partial(search_figure, study, rounds, runs))
     # Runs whose clients have their own test samples get a figure of the clients' scores.
-    if len(_personalization.with_local_test(rounds)):
-        draw = partial(_personalization.client_figure, folder, rounds, view.keys, runs)
+    if len(personalization.with_local_test(rounds)):
+        draw = partial(personalization.client_figure, folder, rounds, view.keys, runs)
         paths += draw_figure(results, f"{sweep}_clients", draw)
     if over_rounds and _has_learning_curves(rounds):
-        _steps.announce("drawing the learning curves", len(runs))
+        steps.announce("drawing the learning curves", len(runs))
         learning_curves = rounds_curve(rounds, view.keys, runs=runs)
-        paths += _save_figure(results, f"{sweep}_rounds", learning_curves)
+        paths += save_figure(results, f"{sweep}_rounds", learning_curves)
     return paths
 
 
@@ -164,8 +165,8 @@ def _save_folds(results: files.Place, sweep: str, view: SweepView) -> list[str]:
     name = f"{sweep}_by_fold.csv"
     print(f"one row per fold: {name}, or table(by_fold=True) in Python")
     text = csv_text(rows)
-    paths = [files.write_bytes(_scales.figures_folder(results), name, text.encode())]
-    if fold_means := _fold_means.table(results, sweep, view.summary.swept_keys):
+    paths = [files.write_bytes(scales.figures_folder(results), name, text.encode())]
+    if fold_means := fold_means_table.table(results, sweep, view.summary.swept_keys):
         paths += save_text_table(results, f"{sweep}_fold_means", fold_means)
     return paths
 
@@ -178,9 +179,9 @@ def _show_effects(results: files.Place, sweep: str, view: SweepView) -> list[str
         return []
     runs = view.runs
     name = f"{sweep}_effects"
-    title = f"{_scales.titled(sweep)}: effects of the settings"
-    _fitting.print_table(terminal(), found.brief(title))
-    paths = save_text_table(results, name, _subsets.stated_in(found.table(title), runs))
+    title = f"{scales.titled(sweep)}: effects of the settings"
+    fitting.print_table(terminal(), found.brief(title))
+    paths = save_text_table(results, name, subsets.stated_in(found.table(title), runs))
     return paths + draw_figure(results, name, partial(effects_figure, found, describe(runs)))
 
 
@@ -190,7 +191,7 @@ def _runs_along_one_axis(
     """Leave out a search over several settings, where a built-in figure has a line per trial."""
     if not (study and _is_built_in(figure) and has_several_settings(study)):
         return runs
-    others = runs[runs[_trials.COLUMN].isna()]
+    others = runs[runs[trials.COLUMN].isna()]
     return others if others["label"].eq("").any() else others[:0]
 
 
@@ -209,10 +210,10 @@ def _show_worst_cases_and_claims(results: files.Place, sweep: str, view: SweepVi
     """Print and save the two tables that only some sweeps have, and return the paths."""
     paths = []
     # A sweep over attack strengths gets a table of each configuration at its most harmful strength.
-    if worst_cases := _worst_case.table(view.evidence):
-        title = f"{sweep}: {_worst_case.TITLE}"
+    if worst_cases := worst_case.table(view.evidence):
+        title = f"{sweep}: {worst_case.TITLE}"
         displayed = ranked(worst_cases, ordered_key="attack.name")
-        _terminal.print_comparison(terminal(), displayed, title)
+        print_comparison(terminal(), displayed, title)
         table = replace(summary_table(displayed, title, PAGE), data=worst_cases.rows)
         paths += save_text_table(results, f"{sweep}_worst_case", table)
 
@@ -222,8 +223,8 @@ def _show_worst_cases_and_claims(results: files.Place, sweep: str, view: SweepVi
     if len(claim_rows):
         scales = ", ".join(sorted(set(rounds["scale"])))  # such as "offline" or "paper"
         split = scores.split_name(rounds)  # such as "test" or "validation"
-        table = claims._table(claim_rows, scales, split)
-        paths += _show(results, f"{sweep}_claims", table, view.runs)
+        table = claims.claims_table(claim_rows, scales, split)
+        paths += show(results, f"{sweep}_claims", table, view.runs)
     return paths
 
 
@@ -232,9 +233,9 @@ def terminal() -> Console:
     return Console(width=None if sys.stdout.isatty() else 150, highlight=False)
 
 
-def _show(results: files.Place, name: str, table: TextTable, runs: pd.DataFrame) -> list[str]:
+def show(results: files.Place, name: str, table: TextTable, runs: pd.DataFrame) -> list[str]:
     """Print and save a table of `runs`, with the sample counts of any subsets."""
-    table = _subsets.stated_in(replace(table, title=_scales.titled(table.title)), runs)
+    table = subsets.stated_in(replace(table, title=scales.titled(table.title)), runs)
     terminal().print(typesetting.for_terminal(table))
     return save_text_table(results, name, table)
 
@@ -249,8 +250,9 @@ def draw_figure(results: files.Place, name: str, draw: Callable[[], Figure]) -> 
     except ValueError as error:
         terminal().print(f"no figure: {error}", markup=False, emoji=False)
         return []
-    return _save_figure(results, name, figure)
+    return save_figure(results, name, figure)
 
 
-def _save_figure(results: files.Place, name: str, figure: Figure) -> list[str]:
-    return save(figure, files.join(_scales.figures_folder(results), name))
+def save_figure(results: files.Place, name: str, figure: Figure) -> list[str]:
+    """Save a figure in the report's folder, and return the paths of its files."""
+    return save(figure, files.join(scales.figures_folder(results), name))

@@ -9,12 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from fedscale.records import _current, store
-from fedscale.report import _objective, _scales, _steps, _written, legends
-from fedscale.report._declared import declared_report
-from fedscale.report._notes import _subsets
-from fedscale.report._sweep_names import recorded_sweeps
+from fedscale.report import scales, steps
+from fedscale.report.declared import declared_report
+from fedscale.report.figures import legends
+from fedscale.report.notes import subsets
+from fedscale.report.results import objective
 from fedscale.report.simulated_time import has_clock, time_report
+from fedscale.report.sweep_names import recorded_sweeps
+from fedscale.report.written import print_paths
+from fedscale.store import current
+from fedscale.store.parquet import store
 
 
 def report_of(
@@ -37,23 +41,23 @@ def report_of(
         all_runs = store.load(folder, "runs").drop(columns="config")
         # Inside this block, all tables and figures use the sweep's saved labels and its objective,
         # the column by which it ranks runs.
-        with legends.use_legend(folder, all_runs), _objective.use(folder=folder):
-            _steps.announce("reading the rounds", len(all_runs))
+        with legends.use_legend(folder, all_runs), objective.use(folder=folder):
+            steps.announce("reading the rounds", len(all_runs))
             write_report = own or declared_report(sweep)
             written = write_report(results, name)
             if has_clock(all_runs):  # The runs simulated the speeds of their devices.
-                written = [*written, *_scales.each(folder, partial(_timed, results, name))]
-            if _objective.pair():
-                from fedscale.report._pareto import table  # It imports Matplotlib.
+                written = [*written, *scales.each(folder, partial(_timed, results, name))]
+            if objective.pair():
+                from fedscale.report.search.pareto import table  # It imports Matplotlib.
 
-                written = [*written, *_scales.each(folder, partial(table.report, results, name))]
+                written = [*written, *scales.each(folder, partial(table.report, results, name))]
         return written
 
     return run_report
 
 
 def _timed(results: str, sweep: str) -> list[str]:
-    runs = _scales.load(store.join(results, sweep), "runs")
+    runs = scales.load(store.join(results, sweep), "runs")
     return time_report(results, sweep) if has_clock(runs) else []
 
 
@@ -69,8 +73,8 @@ def report_all(results: str, sweep: str | None = None) -> list[str]:
         write_report = report_of(name)
         paths = write_report(results, name)
         # A sweep gives this advice when it starts, so its own report does not repeat it.
-        if advice := _subsets.advice(_current.load(store.join(results, name), "runs")):
+        if advice := subsets.advice(current.load(store.join(results, name), "runs")):
             print(advice)
-        _written.print_paths(paths)
+        print_paths(paths)
         written += paths
     return written

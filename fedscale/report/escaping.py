@@ -7,7 +7,7 @@ import unicodedata
 
 import pandas as pd
 
-from fedscale.report._table import _latex
+from fedscale.report.table import latex
 
 _FORMULA = re.compile(r"\s*[=+\-@]|[\t\r]")
 """The beginnings of a cell that a spreadsheet evaluates."""
@@ -46,7 +46,7 @@ def latex_text(text: str) -> str:
     # LaTeX would join "--" into a dash, which an empty group after the first hyphen prevents.
     # `translate` returns the LaTeX source of any other character, such as "\%" for "%".
     escaped = "".join(
-        "-{}" if text.startswith("--", index) else _latex.translate(character)
+        "-{}" if text.startswith("--", index) else latex.translate(character)
         for index, character in enumerate(text)
     )
     return _MINUS_SIGN.sub("$-$", escaped)

@@ -13,15 +13,13 @@ import pandas as pd
 from rich.table import Table
 from rich.text import Text
 
-from fedscale.report._summary._layout import NARROW as NARROW
-from fedscale.report._summary._layout import WIDE as WIDE
-from fedscale.report._summary._layout import summary_table
-from fedscale.report._summary._model import SweepSummary
-from fedscale.report._summary._table_caption import (
-    SEQUENTIAL_NOTE as SEQUENTIAL_NOTE,  # a released name
-)
-from fedscale.report._table import typesetting
-from fedscale.report._table._from_rich import from_rich
+from fedscale.report.summary.layout import NARROW as NARROW
+from fedscale.report.summary.layout import WIDE as WIDE
+from fedscale.report.summary.layout import summary_table
+from fedscale.report.summary.model import SweepSummary
+from fedscale.report.summary.table_caption import SEQUENTIAL_NOTE as SEQUENTIAL_NOTE
+from fedscale.report.table import typesetting
+from fedscale.report.table.from_rich import from_rich
 
 
 def render(table: pd.DataFrame, title: str = "", width: int = 140) -> Table:

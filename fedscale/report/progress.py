@@ -13,25 +13,26 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from fedscale.records import files
-from fedscale.report import legends, scores
-from fedscale.report._table.cells import reached_note
-from fedscale.report._table.model import Cell, TextTable
-from fedscale.report._view import SweepView
-from fedscale.report.axes import LOG_SPAN, set_integer_axis, split_label
-from fedscale.report.build import _show, report
-from fedscale.report.canvas import canvas, finish
-from fedscale.report.lines import line_styles
+from fedscale.report.build import report, show
+from fedscale.report.figures import legends
+from fedscale.report.figures.axes import LOG_SPAN, set_integer_axis, split_label
+from fedscale.report.figures.canvas import canvas, finish
+from fedscale.report.figures.lines import line_styles
+from fedscale.report.figures.titles import describe
+from fedscale.report.results import scores
+from fedscale.report.results.view import SweepView
+from fedscale.report.table.cells import reached_note
+from fedscale.report.table.model import Cell, TextTable
 from fedscale.report.tables import (
-    _NOTHING_TO_DRAW,
-    _method_title,
-    _setting_cell,
+    NOTHING_TO_DRAW,
     finished_rounds,
     format_cell,
     group_by_settings,
+    method_title,
+    setting_cell,
     varying_keys,
 )
-from fedscale.report.titles import describe
+from fedscale.store.io import files
 from fedscale.tasks.measures import Measure
 
 TARGET_FRACTION = 0.95
@@ -78,7 +79,7 @@ def _compare_methods(finished: pd.DataFrame) -> list[dict[str, object]]:
     finals = evaluated.groupby("run_id", observed=True).tail(1)
     metric_name = scores.primary_metrics(finished)[0].name  # such as "accuracy"
     weakest_score = finals.groupby("method", observed=True)["score"].mean().min()
-    target = scores._target_below(weakest_score, TARGET_FRACTION)
+    target = scores.target_below(weakest_score, TARGET_FRACTION)
     budget_megabytes = finals["sent"].min()
 
     rows: list[dict[str, object]] = []
@@ -120,7 +121,7 @@ def progress_curve(
     """
     evaluated = progress(rounds)
     if evaluated.empty:
-        raise ValueError(_NOTHING_TO_DRAW)
+        raise ValueError(NOTHING_TO_DRAW)
     score = scores.primary_metrics(evaluated)[0]
     # `canvas` creates a figure with two panels. `describe` gives its title.
     figure, panels = canvas(describe(evaluated), shared=False)
@@ -130,7 +131,7 @@ def progress_curve(
     styles = line_styles(evaluated[line_keys].drop_duplicates().rename(columns={"method": "name"}))
     for (default_color, style), (values, line_rounds) in zip(styles, groups, strict=True):
         means = line_rounds.groupby("round")[["score", "sent"]].mean().reset_index()
-        label = ", ".join(map(_setting_cell, line_keys, values))
+        label = ", ".join(map(setting_cell, line_keys, values))
         color = legends.color([label, str(values[0])], default_color)
         for axes, x in zip(panels, ("round", "sent"), strict=True):
             y = score.factor * means["score"]  # The factor is 100 for percentages.
@@ -147,7 +148,7 @@ def progress_curve(
 
 def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
     """Write the standard report plus a table and a figure of communication efficiency."""
-    # `report` saves the standard files, with `progress_curve` as its figure. Like `_show`
+    # `report` saves the standard files, with `progress_curve` as its figure. Like `show`
     # below, it returns the paths that it has written.
     paths = report(results, sweep, keys or "method", progress_curve, over_rounds=False)
     view = SweepView.load(files.join(results, sweep))
@@ -159,15 +160,15 @@ def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
     table = progress_table(finished_rounds(rounds, runs), configuration_keys)
     score = scores.primary_metrics(rounds)[0]
     rendered = _render(table, configuration_keys, score, split=scores.split_name(rounds))
-    return paths + _show(results, f"{sweep}_progress", rendered, runs)
+    return paths + show(results, f"{sweep}_progress", rendered, runs)
 
 
 def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure, split: str) -> TextTable:
     """Format the result of `progress_table`."""
     rows = []
     for row in table.to_dict("records"):
-        texts = [_setting_cell(key, row[key]) for key in keys]
-        texts += [_method_title(row["method"]), scores.format_score(score, row[score.name])]
+        texts = [setting_cell(key, row[key]) for key in keys]
+        texts += [method_title(row["method"]), scores.format_score(score, row[score.name])]
         texts.append(format_cell(row["rounds"]) + reached_note(row["reached"], row["runs"]))
         at_budget = score.factor * row[f"{score.name}_then"]
         texts += map(format_cell, (row["sent"], row["budget"], at_budget))

@@ -25,32 +25,33 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatter
 
-from fedscale.records import checkpoint, files
-from fedscale.records._folds import FOLD
-from fedscale.records.timeline import ACTIVITIES, Timeline
-from fedscale.report import legends, scores
-from fedscale.report._notes._evidence import Evidence
-from fedscale.report._results import _components, _folds, _rank
-from fedscale.report._results._varying import _varies_within
-from fedscale.report._saving import save_text_table
-from fedscale.report._summary import _note_columns
-from fedscale.report._table.model import TextTable
-from fedscale.report._times_table import RESULT_COLUMNS, keys_of, times_table
-from fedscale.report._view import SweepView
-from fedscale.report.axes import is_wide, split_label
-from fedscale.report.build import _show, draw_figure
-from fedscale.report.canvas import COLORS, canvas, finish
+from fedscale.core.folds import FOLD
+from fedscale.report.build import draw_figure, show
 from fedscale.report.escaping import plot_text
-from fedscale.report.figures import MAX_LINES
-from fedscale.report.lines import line_styles
+from fedscale.report.figures import legends
+from fedscale.report.figures.axes import is_wide, split_label
+from fedscale.report.figures.canvas import COLORS, canvas, finish
+from fedscale.report.figures.curves import MAX_LINES
+from fedscale.report.figures.lines import line_styles
+from fedscale.report.figures.titles import describe
+from fedscale.report.notes.evidence import Evidence
+from fedscale.report.results import components, cross_validation, rank, scores
+from fedscale.report.results.varying import varies_within
+from fedscale.report.results.view import SweepView
+from fedscale.report.saving import save_text_table
+from fedscale.report.summary import note_columns
+from fedscale.report.table.model import TextTable
 from fedscale.report.tables import (
-    _shown_keys,
     completed_rounds,
     finished_rounds,
     format_value,
     run_names,
+    shown_keys,
 )
-from fedscale.report.titles import describe
+from fedscale.report.times_table import RESULT_COLUMNS, keys_of, times_table
+from fedscale.store.checkpoints import checkpoint
+from fedscale.store.checkpoints.timeline import ACTIVITIES, Timeline
+from fedscale.store.io import files
 
 TARGET_SHARES = (0.5, 0.75, 0.95)
 """The default targets, as fractions of the best configuration's final score."""
@@ -78,12 +79,12 @@ def time_report(results: files.Place, sweep: str) -> list[str]:
     rounds = view.rounds
     runs = view.runs
     evidence = view.evidence
-    table = _annotated_table(evidence)
-    if _folds.are_swept(runs):
-        paths = save_text_table(results, f"{sweep}_time", _annotated_table(evidence, by_fold=True))
-        paths += _show(results, f"{sweep}_time_fold_means", table, runs)
+    table = annotated_table(evidence)
+    if cross_validation.are_swept(runs):
+        paths = save_text_table(results, f"{sweep}_time", annotated_table(evidence, by_fold=True))
+        paths += show(results, f"{sweep}_time_fold_means", table, runs)
     else:
-        paths = _show(results, f"{sweep}_time", table, runs)
+        paths = show(results, f"{sweep}_time", table, runs)
     paths += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))
     run_ids = _timeline_runs(rounds)
     paths += draw_figure(results, f"{sweep}_activity", partial(activity_figure, folder, run_ids))
@@ -123,8 +124,8 @@ def time_to_target(
     # each such run in `runs` that stored no round.
     finished = finished_rounds(rounds, rounds if runs is None else runs)
     if by_fold is None:
-        _folds.warn_of_default("time_to_target", finished, averages=False)
-    folds = _folds.of_runs(rounds if runs is None else runs) if by_fold is False else {}
+        cross_validation.warn_of_default("time_to_target", finished, averages=False)
+    folds = cross_validation.of_runs(rounds if runs is None else runs) if by_fold is False else {}
     timed, keys = _timed_rounds(finished, folds)
     target_scores = np.atleast_1d(targets).tolist() or _default_targets(timed, keys)
     rows = []
@@ -135,13 +136,15 @@ def time_to_target(
             # The rows are sorted by round, so `first` gives each run's earliest time.
             reached = group[group["score"] >= target].groupby("run_id")["sim_seconds"].first()
             by_run = by_run.assign(time=by_run["run_id"].map(reached))
-            times = _folds.seed_means(by_run, [], ["time"], folds, ["time"])["time"].dropna()
+            times = cross_validation.seed_means(by_run, [], ["time"], folds, ["time"])[
+                "time"
+            ].dropna()
             rows.append((*values, target, times.mean(), times.std(), len(times), num_runs))
     return pd.DataFrame(rows, columns=[*keys, *RESULT_COLUMNS])
 
 
 def _timed_rounds(
-    rounds: pd.DataFrame, folds: _folds.FoldsByDataset
+    rounds: pd.DataFrame, folds: cross_validation.FoldsByDataset
 ) -> tuple[pd.DataFrame, list[str]]:
     """Return the rounds of runs with simulated time, and the columns that identify a configuration.
 
@@ -153,7 +156,7 @@ def _timed_rounds(
             "the speed of each client"
         )
     timed = rounds[rounds["devices.name"].notna()]
-    varying = _shown_keys(timed.drop_duplicates("run_id"), ())
+    varying = shown_keys(timed.drop_duplicates("run_id"), ())
     settings = [key for key in varying if key != FOLD or not folds]
     timed = timed.assign(name=run_names(timed), score=scores.round_scores(timed))
     keys = _necessary_keys(timed, settings)
@@ -169,7 +172,7 @@ def _necessary_keys(timed: pd.DataFrame, settings: list[str]) -> list[str]:
     keys = ["name", *settings]
     for setting in reversed(settings):
         others = [key for key in keys if key != setting]
-        if not _varies_within(timed, others, setting):
+        if not varies_within(timed, others, setting):
             keys = others
     return keys
 
@@ -177,7 +180,7 @@ def _necessary_keys(timed: pd.DataFrame, settings: list[str]) -> list[str]:
 def _default_targets(timed: pd.DataFrame, keys: list[str]) -> list[float]:
     """Return the `TARGET_SHARES` of the best final score, rounded to two significant digits."""
     best = _ranked_configurations(timed, keys)["score"].iloc[0]
-    exact = [scores._target_below(best, share) for share in TARGET_SHARES]
+    exact = [scores.target_below(best, share) for share in TARGET_SHARES]
     return sorted({float(f"{level:.2g}") for level in exact})
 
 
@@ -186,19 +189,19 @@ def _ranked_configurations(timed: pd.DataFrame, keys: list[str]) -> pd.DataFrame
     # `completed_rounds` keeps only the evaluated rounds of the runs that completed.
     finals = completed_rounds(timed).groupby("run_id", observed=True)["score"].last()
     runs = timed.drop_duplicates("run_id")
-    runs = runs.assign(score=runs["run_id"].map(finals), lost=runs["status"].isin(_rank.LOST))
+    runs = runs.assign(score=runs["run_id"].map(finals), lost=runs["status"].isin(rank.LOST))
     rows = runs.groupby(keys, dropna=False).agg({"score": "mean", "lost": "any"}).reset_index()
-    return rows.loc[_rank.best_first(rows["score"], rows["lost"])]
+    return rows.loc[rank.best_first(rows["score"], rows["lost"])]
 
 
-def _annotated_table(evidence: Evidence, *, by_fold: bool = False) -> TextTable:
+def annotated_table(evidence: Evidence, *, by_fold: bool = False) -> TextTable:
     """Return the table of times to the default targets, with its rows' notes and caveats."""
     table = time_to_target(evidence.rounds, runs=evidence.runs, by_fold=by_fold)
     keys = keys_of(table)
     rounds = evidence.rounds.dropna(subset="devices.name")
     runs = evidence.runs.dropna(subset="devices.name")
     folds = [FOLD] if FOLD in keys else []  # Each fold has its own row.
-    summary = _note_columns.annotated_summary(replace(evidence, rounds=rounds, runs=runs), folds)
+    summary = note_columns.annotated_summary(replace(evidence, rounds=rounds, runs=runs), folds)
     # The summary clears a reference's fixed settings, so each row is identified by one of its runs.
     run_ids = [cell.runs[0].run_id for cell in summary.cells]
     identities = runs.assign(name=run_names(runs)).set_index("run_id").loc[run_ids, keys]
@@ -218,13 +221,15 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
     Raises:
         ValueError: No completed run has simulated time.
     """
-    folds = _folds.of_runs(rounds)
+    folds = cross_validation.of_runs(rounds)
     all_timed, configuration_keys = _timed_rounds(rounds, folds)
     score = scores.primary_metrics(all_timed)[0]
     timed = completed_rounds(all_timed)
     if folds:  # All seeds that remain have equally many runs, and so the same weight.
         seed = [*configuration_keys, "seed"]
-        complete = _folds.seed_means(timed.drop_duplicates("run_id"), configuration_keys, [], folds)
+        complete = cross_validation.seed_means(
+            timed.drop_duplicates("run_id"), configuration_keys, [], folds
+        )
         timed = timed.merge(complete[seed].drop_duplicates(), on=seed)
     panel_key = _panel_key(timed, configuration_keys)
     line_keys = [key for key in configuration_keys if key != panel_key]
@@ -309,7 +314,7 @@ def _configuration_label(keys: Sequence[str], values: Sequence[object]) -> str:
     """Return a text such as "fedavg, local.lr=0.1", without the settings that have no value."""
     parts = []
     for key, value in zip(keys, values, strict=True):
-        if text := format_value(_components.shown_value(key, value)):
+        if text := format_value(components.shown_value(key, value)):
             # The column "case" holds the name of a scenario that the sweep defines.
             is_name = key in ("name", "case")
             parts.append(text if is_name else f"{legends.name(key)}={text}")
@@ -318,7 +323,7 @@ def _configuration_label(keys: Sequence[str], values: Sequence[object]) -> str:
 
 def _timeline_runs(rounds: pd.DataFrame) -> dict[str, str]:
     """Return the run ID of each configuration's first seed, by the title of its activity panel."""
-    timed, keys = _timed_rounds(rounds, _folds.of_runs(rounds))
+    timed, keys = _timed_rounds(rounds, cross_validation.of_runs(rounds))
     # Sorting by the settings before the name puts methods with equal settings next to each other.
     ordered = completed_rounds(timed).sort_values([*keys[1:], "name", "seed"])
     first_seeds = ordered.drop_duplicates(keys).head(MAX_TIMELINES)

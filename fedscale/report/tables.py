@@ -9,7 +9,7 @@ The main function is `sweep_table`, which works in three steps:
 
 1. `summarize_runs` reduces each run to its final metrics.
 2. `compared_runs` adds the settings that vary, and each run's difference from the baseline.
-3. `_summarize` averages over the seeds, and takes the intervals from the rows' cells.
+3. `summarize` averages over the seeds, and takes the intervals from the rows' cells.
 
 The file ends with helpers for other reports, which select rounds, name runs and format values.
 """
@@ -25,20 +25,36 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 
-from fedscale._containers.context import set_temporarily
 from fedscale.config import ConfigError
-from fedscale.records import _trials
-from fedscale.records._folds import FOLD
-from fedscale.records._rounding import PRINTED_DIGITS
-from fedscale.records.files import StoreError
-from fedscale.records.schemas import SCHEMAS, STATUSES
-from fedscale.report import _objective, legends, scores
-from fedscale.report._notes import _experiment, _subsets
-from fedscale.report._notes._evidence import Evidence
-from fedscale.report._results import _components, _finals, _folds, _problems
-from fedscale.report._results._varying import differing_conditions, varying_keys
-from fedscale.report._summary import _cells
-from fedscale.report._summary._column_names import (
+from fedscale.core.containers.context import set_temporarily
+from fedscale.core.folds import FOLD
+from fedscale.core.rounding import PRINTED_DIGITS
+from fedscale.report.figures import legends
+from fedscale.report.notes import experiment, subsets
+from fedscale.report.notes.evidence import Evidence
+from fedscale.report.results import components, cross_validation, problems, scores
+from fedscale.report.results.differences import (
+    SEED_SCORE,
+    TRIAL,
+    count_comparisons,
+    describe_baseline,
+    differences,
+    unpaired,
+)
+from fedscale.report.results.finals import (
+    completed_metrics,
+    costs_to_target,
+    final_values,
+    reported_round,
+    target_suffixes,
+    until_best,
+    values_at,
+)
+from fedscale.report.results.objective import VALUE, Objective, current
+from fedscale.report.results.sequential import WORST_CLIENT, verdicts_by_run
+from fedscale.report.results.varying import differing_conditions, varying_keys
+from fedscale.report.summary import cells as summary_cells
+from fedscale.report.summary.column_names import (
     COSTS,
     TO_TARGET,
     columns,
@@ -48,23 +64,17 @@ from fedscale.report._summary._column_names import (
     summary_column,
     with_std,
 )
-from fedscale.report._summary._model import SweepSummary
-from fedscale.report.differences import (
-    _TRIAL,
-    SEED_SCORE,
-    count_comparisons,
-    describe_baseline,
-    differences,
-    unpaired,
-)
-from fedscale.report.sequential import WORST_CLIENT, verdicts_by_run
+from fedscale.report.summary.model import SweepSummary
+from fedscale.store.io.files import StoreError
+from fedscale.store.parquet.schemas import SCHEMAS, STATUSES
+from fedscale.store.searches import trials
 
 
 class InvalidResultsError(StoreError, ValueError):
     """The results are inconsistent, or lack a requested column."""
 
 
-_NOTHING_TO_DRAW = (
+NOTHING_TO_DRAW = (
     "no run has completed, so there is nothing to draw; see the columns `status` and `reason` of "
     "the runs table"
 )
@@ -80,8 +90,8 @@ class _Options(NamedTuple):
     at: Sequence[int] = ()
 
 
-_DEFAULT_OPTIONS = _Options()
-_options = ContextVar("summary", default=_DEFAULT_OPTIONS)
+DEFAULT_OPTIONS = _Options()
+table_options = ContextVar("summary", default=DEFAULT_OPTIONS)
 """The options of the enclosing `summary_options` block. Functions below read them with `get`."""
 
 
@@ -128,14 +138,14 @@ def sweep_table(
     all_runs = rounds if runs is None else runs
     keys = _checked_keys(all_runs, key)
     if by_fold is None and FOLD not in keys:
-        _folds.warn_of_default("sweep_table", all_runs, averages=True)
+        cross_validation.warn_of_default("sweep_table", all_runs, averages=True)
     if by_fold:
-        keys = _shown_keys(all_runs.drop_duplicates("run_id"), keys)
+        keys = shown_keys(all_runs.drop_duplicates("run_id"), keys)
     by_run, keys = compared_runs(rounds, keys, runs)
-    return _summarize(rounds, all_runs, by_run, keys, order=order, until=until).to_frame()
+    return summarize(rounds, all_runs, by_run, keys, order=order, until=until).to_frame()
 
 
-def _summarize(
+def summarize(
     rounds: pd.DataFrame,
     runs: pd.DataFrame,
     by_run: pd.DataFrame,
@@ -146,9 +156,9 @@ def _summarize(
     evidence: Evidence | None = None,
 ) -> SweepSummary:
     """Average the result of `compared_runs` over seeds; see `sweep_table`."""
-    options = _options.get()
+    options = table_options.get()
     keys_without_method = setting_keys(keys)
-    objective = _objective.current(rounds)  # It is None if the runs are ranked by their score.
+    objective = current(rounds)  # It is None if the runs are ranked by their score.
     primary_metrics = scores.primary_metrics(runs)
     if until is not None:
         # `until` is in percentage points, whereas the scores are fractions.
@@ -160,16 +170,20 @@ def _summarize(
     standard_metrics = metrics_among(standard_columns)
     extra_columns = [summary_column(name, rounds) for name in extra_metrics(rounds)]
     # `_objective.VALUE` is the name of the column that holds the objective.
-    added_metrics = [*extra_columns, _objective.VALUE] if objective else extra_columns
+    added_metrics = [*extra_columns, VALUE] if objective else extra_columns
     added_metrics = [*added_metrics, *(f"at.{number}" for number in options.at)]
     configurations = by_run.groupby(["reference", "name", *keys], dropna=False).ngroup()
-    by_run = by_run.assign(**{_cells.ROW: configurations})
-    folds = _folds.of_table(by_run)
+    by_run = by_run.assign(**{summary_cells.ROW: configurations})
+    folds = cross_validation.of_table(by_run)
     table = _statistics(by_run, keys, [*standard_metrics, *added_metrics], folds)
-    table = _sort_rows(table, keys, order)
-    by_run[_cells.ROW] = pd.Index(table[_cells.ROW]).get_indexer(pd.Index(configurations))
-    groups = _cells.groups(by_run, keys_without_method)
-    cells = _cells.scores(by_run, groups, evidence, num_comparisons, is_adaptive=until is not None)
+    table = sort_rows(table, keys, order)
+    by_run[summary_cells.ROW] = pd.Index(table[summary_cells.ROW]).get_indexer(
+        pd.Index(configurations)
+    )
+    groups = summary_cells.groups(by_run, keys_without_method)
+    cells = summary_cells.scores(
+        by_run, groups, evidence, num_comparisons, is_adaptive=until is not None
+    )
     # The cells negate an objective that is minimized. The table shows the original direction, so a
     # loss of 0.3 against 0.5 has the difference −0.2.
     sign = objective.sign if objective else 1
@@ -179,10 +193,10 @@ def _summarize(
     optional_columns = [*table.filter(["verdict"]), *_target_columns(by_run)]
     if folds:
         optional_columns.append(FOLD)
-    is_search = scores._has_values(runs, _trials.COLUMN)
+    is_search = scores.has_values(runs, trials.COLUMN)
     if is_search:
-        table[_trials.COLUMN] = by_run.groupby(_cells.ROW)[_TRIAL].min().astype("Int64").array
-        optional_columns.append(_trials.COLUMN)
+        table[trials.COLUMN] = by_run.groupby(summary_cells.ROW)[TRIAL].min().astype("Int64").array
+        optional_columns.append(trials.COLUMN)
     column_order = [
         "name",
         "reference",
@@ -206,10 +220,10 @@ def _summarize(
         target=options.target,
         at=options.at,
         split=scores.split_name(rounds),
-        reported_round=_finals.reported_round(rounds, options.last),
+        reported_round=reported_round(rounds, options.last),
         client_sample=scores.client_sample_note(rounds),
-        subset=_subsets.caption(runs),
-        experiment=_experiment.phrases(runs, rounds=rounds),
+        subset=subsets.caption(runs),
+        experiment=experiment.phrases(runs, rounds=rounds),
         folds=[*folds.values()],
         is_search=is_search,
     )
@@ -252,7 +266,7 @@ def summary_options(
         if not isinstance(number, int) or number < 1:
             raise ConfigError(f"at={number}: this is not a round; use an integer of at least 1")
     options = _Options(last, np.asarray(target).tolist() if targets else None, numbers)
-    with set_temporarily(_options, options):
+    with set_temporarily(table_options, options):
         yield
 
 
@@ -268,26 +282,26 @@ def compared_runs(
     The arguments are those of `sweep_table`.
     """
     distinct_runs = (rounds if runs is None else runs).drop_duplicates("run_id")
-    keys = _shown_keys(distinct_runs, key)
+    keys = shown_keys(distinct_runs, key)
     names_fold = FOLD in _checked_keys(distinct_runs, key)
-    averages_folds = not names_fold and _folds.are_swept(distinct_runs)
+    averages_folds = not names_fold and cross_validation.are_swept(distinct_runs)
     if averages_folds:
         keys.remove(FOLD)
-    options = _options.get()
+    options = table_options.get()
     extra_columns = {name: summary_column(name, rounds) for name in extra_metrics(rounds)}
     finals = summarize_runs(rounds)
     by_run = _one_row_per_run(distinct_runs, finals, keys, extra_columns)
-    if objective := _objective.current(rounds):
+    if objective := current(rounds):
         by_run = _with_objective_as_score(by_run, finals, objective)
-    for target, suffix in _finals.target_suffixes(options.target).items():
-        costs = _finals.costs_to_target(rounds, target)
+    for target, suffix in target_suffixes(options.target).items():
+        costs = costs_to_target(rounds, target)
         by_run = by_run.join(costs.add_suffix(suffix), on="run_id")
     for number in options.at:
         ranked = rounds.get(objective.column) if objective else scores.round_scores(rounds)
-        values = _finals.values_at(rounds.assign(ranked=ranked), "ranked", number)
+        values = values_at(rounds.assign(ranked=ranked), "ranked", number)
         by_run = by_run.join(values.rename(f"at.{number}"), on="run_id")
     if averages_folds:
-        by_run = _with_seed_scores(by_run.assign(**_folds.columns(distinct_runs)), keys)
+        by_run = _with_seed_scores(by_run.assign(**cross_validation.columns(distinct_runs)), keys)
     by_run["difference"] = differences(by_run, setting_keys(keys))
     return by_run, keys
 
@@ -295,13 +309,15 @@ def compared_runs(
 def _with_seed_scores(by_run: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
     """Add the column `SEED_SCORE`, by which the best configuration is chosen."""
     configuration = ["reference", "name", *keys]
-    by_seed = _folds.seed_means(by_run, configuration, ["score"], _folds.of_table(by_run))
+    by_seed = cross_validation.seed_means(
+        by_run, configuration, ["score"], cross_validation.of_table(by_run)
+    )
     first_runs = by_run.assign(**{SEED_SCORE: by_seed["score"]})
     seeds = first_runs.groupby([*configuration, "seed"], dropna=False)
     return by_run.assign(**{SEED_SCORE: seeds[SEED_SCORE].transform("first")})
 
 
-def _shown_keys(runs: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
+def shown_keys(runs: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
     """Return the settings that the summary shows, so that no row mixes different configurations.
 
     They come from four sources:
@@ -342,7 +358,7 @@ def _needs_evaluation_interval(runs: pd.DataFrame, keys: list[str]) -> bool:
     matters if `summary_options` averages several evaluations, or looks for the first one that
     reaches a target. Runs with different intervals must then not share a row.
     """
-    has_default_options = _options.get() == _DEFAULT_OPTIONS
+    has_default_options = table_options.get() == DEFAULT_OPTIONS
     if has_default_options or "eval_every" not in runs or "eval_every" in keys:
         return False
     row_columns = list(dict.fromkeys(["label", "method", *keys]))
@@ -366,7 +382,7 @@ def summarize_runs(rounds: pd.DataFrame) -> pd.DataFrame:
         return finals
     # Replace the metrics of the last evaluation by their means over the last evaluations.
     names = _metric_columns(rounds)
-    values = _finals.final_values(rounds, names, last=_options.get().last)
+    values = final_values(rounds, names, last=table_options.get().last)
     return finals.drop(columns=names).join(values, on="run_id")
 
 
@@ -380,7 +396,7 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
         ValueError: A completed run has no evaluated round.
     """
     rounds = rounds.reset_index(drop=True)
-    completed = _finals.completed_metrics(rounds, COSTS)
+    completed = completed_metrics(rounds, COSTS)
     # A round without an evaluation has NaN as its score.
     evaluated = completed[scores.round_scores(completed).notna()]
     if unevaluated_ids := {*completed["run_id"].unique()} - {*evaluated["run_id"].unique()}:
@@ -389,9 +405,9 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
             f"{', '.join(sorted(unevaluated_ids))}; rerun with --fresh"
         )
     # Under early stopping, `until_best` drops the rounds after each run's best one.
-    last_evaluations = _finals.until_best(evaluated).groupby("run_id", sort=False).tail(1)
+    last_evaluations = until_best(evaluated).groupby("run_id", sort=False).tail(1)
     last_rounds = rounds.loc[last_evaluations.index]
-    costs = _finals.final_values(completed, COSTS)  # These are means over all rounds, by run ID.
+    costs = final_values(completed, COSTS)  # These are means over all rounds, by run ID.
     return last_rounds.drop(columns=[*COSTS]).join(costs, on="run_id").reset_index(drop=True)
 
 
@@ -405,7 +421,7 @@ def _metric_columns(rounds: pd.DataFrame) -> list[str]:
     names += [name for name in rounds.columns if is_breakdown(name, rounds)]
     # The objective is a column that the user has chosen to rank the runs in place of their score.
     # It is None if there is no such choice.
-    if objective := _objective.current(rounds):
+    if objective := current(rounds):
         names.append(objective.column)
     return [name for name in dict.fromkeys(names) if name in rounds]
 
@@ -437,9 +453,9 @@ def _one_row_per_run(
     run_columns = dict.fromkeys(["run_id", "label", "method", "status", "seed", *keys])
     by_run = runs[list(run_columns)].join(values, on="run_id")
     by_run["measure"] = scores.metric_names(runs)  # the name of the score, such as "accuracy"
-    by_run = by_run.assign(**_problems.columns(runs))
-    if _trials.COLUMN in runs:
-        by_run[_TRIAL] = runs[_trials.COLUMN]
+    by_run = by_run.assign(**problems.columns(runs))
+    if trials.COLUMN in runs:
+        by_run[TRIAL] = runs[trials.COLUMN]
     by_run["reference"] = by_run["label"] != ""
     by_run["name"] = run_names(by_run)
     by_run = _without_fixed_settings_of_references(by_run, keys)
@@ -467,7 +483,7 @@ def _without_fixed_settings_of_references(
 
 
 def _with_objective_as_score(
-    by_run: pd.DataFrame, finals: pd.DataFrame, objective: _objective.Objective
+    by_run: pd.DataFrame, finals: pd.DataFrame, objective: Objective
 ) -> pd.DataFrame:
     """Return `by_run` with the objective's final values, which also replace the runs' scores.
 
@@ -475,8 +491,8 @@ def _with_objective_as_score(
     For example, a run with a loss of 0.3 gets 0.3 in `_objective.VALUE` and the score −0.3.
     """
     values = finals.set_index("run_id").reindex(columns=[objective.column]).astype(float)
-    joined = by_run.join(values.set_axis([_objective.VALUE], axis=1), on="run_id")
-    signed_values = objective.sign * joined[_objective.VALUE]  # `sign` is −1 or 1.
+    joined = by_run.join(values.set_axis([VALUE], axis=1), on="run_id")
+    signed_values = objective.sign * joined[VALUE]  # `sign` is −1 or 1.
     joined["score"] = signed_values
     # The test of `--until` also reads the score of each run's worst client. An objective has only
     # one value per run, so that value serves for both.
@@ -485,15 +501,20 @@ def _with_objective_as_score(
 
 
 def _statistics(
-    by_run: pd.DataFrame, keys: Sequence[str], metrics: list[str], folds: _folds.FoldsByDataset
+    by_run: pd.DataFrame,
+    keys: Sequence[str],
+    metrics: list[str],
+    folds: cross_validation.FoldsByDataset,
 ) -> pd.DataFrame:
     """Return each row's settings, run counts, and the means and deviations of its `metrics`."""
     at_rounds = [name for name in metrics if name.startswith("at.")]
     targets = _target_columns(by_run)
     must_be_defined = [*COSTS, *at_rounds, *targets]
     averaged = [*dict.fromkeys([*metrics, *must_be_defined])]
-    by_seed = _folds.seed_means(by_run, [_cells.ROW], averaged, folds, must_be_defined)
-    seeds = by_seed.groupby(_cells.ROW)
+    by_seed = cross_validation.seed_means(
+        by_run, [summary_cells.ROW], averaged, folds, must_be_defined
+    )
+    seeds = by_seed.groupby(summary_cells.ROW)
     table = seeds[[*metrics, *COSTS]].mean().join(seeds[metrics].std(ddof=1).add_suffix("_std"))
     counts = seeds["completed"].sum().to_frame("runs")
     for name in targets:
@@ -508,20 +529,22 @@ def _statistics(
 
     runs = by_run.groupby(["reference", "name", *keys], dropna=False)
     rows = runs[[status for status in STATUSES if status != "completed"]].sum()
-    for name in by_run.filter([_cells.ROW, "verdict"]).columns:  # A row's runs agree in these.
+    for name in by_run.filter(
+        [summary_cells.ROW, "verdict"]
+    ).columns:  # A row's runs agree in these.
         rows[name] = runs[name].first()
     if folds:
-        rows[FOLD] = runs[_problems.AVERAGED_FOLD].agg(_fold_list).to_numpy()
+        rows[FOLD] = runs[problems.AVERAGED_FOLD].agg(_fold_list).to_numpy()
     rows = rows.reset_index()
-    counts = counts.reindex(rows[_cells.ROW], fill_value=0)
-    return rows.join(counts, on=_cells.ROW).join(table, on=_cells.ROW)
+    counts = counts.reindex(rows[summary_cells.ROW], fill_value=0)
+    return rows.join(counts, on=summary_cells.ROW).join(table, on=summary_cells.ROW)
 
 
 def _fold_list(folds: pd.Series) -> str:
     return ",".join(f"{fold:.0f}" for fold in sorted(folds.dropna().unique()))
 
 
-def _sort_rows(table: pd.DataFrame, keys: Sequence[str], order: Sequence[Any]) -> pd.DataFrame:
+def sort_rows(table: pd.DataFrame, keys: Sequence[str], order: Sequence[Any]) -> pd.DataFrame:
     """Sort by method and settings, with references last and the first key's values in `order`."""
     position = {value: index for index, value in enumerate(order)}
 
@@ -583,7 +606,7 @@ def completed_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
     """Return the evaluated rounds of completed runs. Raise ValueError if there are none."""
     completed = rounds[(rounds["status"] == "completed") & scores.round_scores(rounds).notna()]
     if completed.empty:
-        raise ValueError(_NOTHING_TO_DRAW)
+        raise ValueError(NOTHING_TO_DRAW)
     return completed
 
 
@@ -623,9 +646,9 @@ def format_value(value: Any) -> str:
     return legends.name(shown)  # The user may have chosen another name for it.
 
 
-def _method_title(name: object) -> str:
+def method_title(name: object) -> str:
     """Return the printed name of a method or reference, such as "FedAvg"."""
-    return legends._printed(format_value(name))
+    return legends.printed(format_value(name))
 
 
 def format_cell(value: Any) -> str:
@@ -633,9 +656,9 @@ def format_cell(value: Any) -> str:
     return format_value(value) or "–"
 
 
-def _setting_cell(key: str, value: Any) -> str:
+def setting_cell(key: str, value: Any) -> str:
     """Like `format_cell`, given a run's value of `key`. A component that it lacks is "none"."""
-    return format_cell(_components.shown_value(key, value))
+    return format_cell(components.shown_value(key, value))
 
 
 def format_statuses(runs: pd.DataFrame) -> str:

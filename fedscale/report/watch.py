@@ -18,17 +18,20 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from fedscale.records import _activity, files, lock, reading
-from fedscale.records._commands import COMMANDS
-from fedscale.records._current import COLUMN, IN_TABLES, STALE
-from fedscale.records._read_cache import ReadCache
-from fedscale.records._snapshot import runs_and_rounds
-from fedscale.records.keys import RUNS
-from fedscale.report import _objective, scores
-from fedscale.report._notes import _subsets
-from fedscale.report._results import _finals, _roles
+from fedscale.core.keys import RUNS
 from fedscale.report.layout import add_row
-from fedscale.report.tables import _setting_cell, format_statuses
+from fedscale.report.notes import subsets
+from fedscale.report.results import objective as results_objective
+from fedscale.report.results import roles, scores
+from fedscale.report.results.finals import SCORE_SETTINGS, until_best
+from fedscale.report.tables import format_statuses, setting_cell
+from fedscale.store import activity as store_activity
+from fedscale.store.current import COLUMN, IN_TABLES, STALE
+from fedscale.store.history.commands import COMMANDS
+from fedscale.store.io import files, lock
+from fedscale.store.io.read_cache import ReadCache
+from fedscale.store.parquet import reading
+from fedscale.store.snapshot import runs_and_rounds
 from fedscale.tasks import measures
 
 BARS = "▁▂▃▄▅▆▇█"
@@ -71,11 +74,11 @@ def render_status(results: files.Place, names: Sequence[str]) -> RenderableType:
 
 def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     """Return a sweep's run counts and its running, best and failed runs, ready to print."""
-    activity = _activity.read(place)
+    activity = store_activity.read(place)
     if activity and not reading.is_sweep(place):
         return [Text(f"{name}: no run yet; {_describe(activity)}")]
     # These tables also include the runs that a rerun has superseded.
-    all_runs, rounds = runs_and_rounds(place, _finals.SCORE_SETTINGS)
+    all_runs, rounds = runs_and_rounds(place, SCORE_SETTINGS)
     runs = all_runs[all_runs[COLUMN].isin(IN_TABLES)]
     current = runs[runs[COLUMN] != STALE]
     plan = _plan(place)
@@ -104,7 +107,7 @@ def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     if (current["status"] == "completed").any():
         runs_by_title |= _best_runs(place, current, rounds, evaluated)
     # Unlike a summary, these tables show the values that tuning has chosen.
-    keys = _roles.swept_keys(runs, _roles.swept_references(place, runs))
+    keys = roles.swept_keys(runs, roles.swept_references(place, runs))
     parts += _run_tables(runs_by_title, keys, runs, rounds, evaluated)
 
     failures = current[current["status"].isin(["failed", "diverged"])]
@@ -113,7 +116,7 @@ def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     return parts
 
 
-def _describe(activity: _activity.Activity) -> str:
+def _describe(activity: store_activity.Activity) -> str:
     """Return a text such as "waiting (since 2026-01-31 12:00 UTC): the cluster has no GPU"."""
     minute = activity.since[: len("2026-01-31T12:00")].replace("T", " ")
     state = f"{activity.state} ({'after' if activity.is_lost else 'since'} {minute} UTC)"
@@ -204,7 +207,7 @@ def _run_tables(
         more = f" ({len(shown_runs) - MAX_ROWS} more)" if len(shown_runs) > MAX_ROWS else ""
         headings = ["run", *setting_keys, "round", score_heading, "curve"]
         # The caption notes if the runs use only a subset of their dataset.
-        table = Table(*headings, title=title + more, caption=Text(_subsets.caption(shown_runs)))
+        table = Table(*headings, title=title + more, caption=Text(subsets.caption(shown_runs)))
         for _, run in shown_runs.head(MAX_ROWS).iterrows():
             curve = curves.get(run["run_id"], [])  # The run's score at each evaluation
             last_round = last_rounds.get(run["run_id"], 0)
@@ -217,7 +220,7 @@ def _run_tables(
             add_row(
                 table,
                 run["run_id"],
-                *(_setting_cell(key, run[key]) for key in setting_keys),
+                *(setting_cell(key, run[key]) for key in setting_keys),
                 f"{last_round}/{total_rounds}",
                 latest_score,
                 sparkline(curve),
@@ -235,16 +238,16 @@ def _best_runs(
     """
     # A sweep may have stored an objective in its folder: a result column, such as a loss, that
     # ranks its runs in place of the score. Without one, `objective` is None.
-    with _objective.use(folder=place):
-        objective = _objective.current(evaluated if len(evaluated) else rounds)
+    with results_objective.use(folder=place):
+        objective = results_objective.current(evaluated if len(evaluated) else rounds)
     # `merits` has each run's final result, signed so that higher is better. With early stopping,
     # the final result is that of the best round, so `until_best` drops the rounds after it.
     if objective and objective.column in rounds:
-        finals = _finals.until_best(rounds).groupby("run_id")[objective.column].last()
+        finals = until_best(rounds).groupby("run_id")[objective.column].last()
         merits = objective.sign * finals
         suffix = f" by {objective.column}"
     else:
-        merits = _finals.until_best(evaluated).groupby("run_id")["score"].last()
+        merits = until_best(evaluated).groupby("run_id")["score"].last()
         suffix = ""
     # From here on, the column `score` holds the merit, by which the runs are only sorted.
     completed = runs.assign(score=runs["run_id"].map(merits))[runs["status"] == "completed"]

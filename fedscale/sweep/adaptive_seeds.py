@@ -14,7 +14,7 @@ from itertools import count, islice, product
 from typing import TYPE_CHECKING
 
 from fedscale.config import RunConfig
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -35,7 +35,7 @@ class AdaptiveSeeds:
             within: Target confidence-interval half-width in percentage points; with 0, seeds are
                 added until the sign of each score difference is known.
         """
-        from fedscale.report.sequential import MAX_SEEDS
+        from fedscale.report.results.sequential import MAX_SEEDS
 
         self.plan = plan
         self.within = within
@@ -89,13 +89,13 @@ class AdaptiveSeeds:
 
         Return the new runs of those configurations and of their baselines.
         """
-        from fedscale.report import _objective, sequential
+        from fedscale.report.results import objective, sequential
         from fedscale.report.tables import compared_runs, setting_keys
 
         rounds = self._load_planned("rounds")
         runs = self._load_planned("runs")
         # Runs are compared by the metric that is saved with the sweep.
-        with _objective.use(folder=self.plan.folder):
+        with objective.use(folder=self.plan.folder):
             compared_table, varying_keys = compared_runs(rounds, (), runs)
         # A standing is the statistical test of one configuration against its baseline. Its verdict
         # is "open" if it needs more seeds.
@@ -120,8 +120,8 @@ class AdaptiveSeeds:
 
     def _load_planned(self, table: str) -> pd.DataFrame:
         """Return the rows of the planned runs in one of the sweep's result tables."""
-        from fedscale.records._current import load
-        from fedscale.report import tuning
+        from fedscale.report.search import tuning
+        from fedscale.store.current import load
 
         # In a tuned sweep, `as_grid` keeps only the runs with the selected hyperparameters, and
         # resets their columns so that they do not count as swept settings.

@@ -23,17 +23,17 @@ from itertools import islice, product
 from typing import Any
 
 from fedscale.config import BASES, LAYOUT_KEYS, ConfigError, RunConfig
-from fedscale.part import Part
-from fedscale.records._credentials import without_credentials
-from fedscale.records._folds import FOLD
-from fedscale.records.keys import OPTIONAL_SLOTS, RUNS
-from fedscale.records.schemas import check_names
-from fedscale.sweep._planning import foreign_axes
-from fedscale.sweep.request import MAX_RUNS
+from fedscale.core.credentials import without_credentials
+from fedscale.core.folds import FOLD
+from fedscale.core.keys import OPTIONAL_SLOTS, RUNS
+from fedscale.core.part import Part
+from fedscale.store.parquet.schemas import check_names
+from fedscale.sweep.planning import foreign_axes
+from fedscale.sweep.planning.request import MAX_RUNS
 
 MAX_COUNTED_POINTS = 200
 """Searches with up to this many samples count their distinct points before they start."""
-_Plain = bool | int | float | str | None
+Plain = bool | int | float | str | None
 """The values that Optuna can store."""
 _Builder = Callable[[str, Mapping[str, Any]], RunConfig]
 
@@ -119,7 +119,7 @@ class Axis:
             )
         if not self.values and not search:
             remedy = "--search optuna (in Python: search=20)"
-            if _is_tunable(key):
+            if is_tunable(key):
                 remedy = "--tune 16 or --search optuna (in Python: tune=16 or search=20)"
             raise ConfigError(
                 f"{key}={self.text(search=True)}: a range needs a search, but this sweep is a "
@@ -156,7 +156,7 @@ class Axis:
         for position, value in enumerate(self.values, 1):
             name = label(value)
             earlier = choices.get(name, value)
-            is_same = earlier == value if isinstance(value, _Plain | Part) else earlier is value
+            is_same = earlier == value if isinstance(value, Plain | Part) else earlier is value
             choices[name if is_same else f"{name} #{position}"] = value
         return choices
 
@@ -260,7 +260,7 @@ def label(value: Any) -> Any:
     A component object becomes text such as `Trimmed(trim=1)`, a class or function becomes its
     name, and a URI loses its credentials. The result is the same in every process.
     """
-    if isinstance(value, _Plain):
+    if isinstance(value, Plain):
         return without_credentials(value)
     if not isinstance(value, Part):
         text = getattr(value, "__name__", None) or str(value)
@@ -313,7 +313,7 @@ class Space:
     def _build(self, method: str, changes: Mapping[str, Any]) -> RunConfig:
         if self._builder:
             return self._builder(method, changes)
-        return _replace_if_used(self.bases[method], changes)
+        return replace_if_used(self.bases[method], changes)
 
     def error(self, point: Mapping[str, Any]) -> str:
         """Return why the hyperparameter values in `point` are invalid, or "" if they are valid."""
@@ -331,9 +331,11 @@ class Space:
         if key == "method":
             return True
         # Only the method and the components that were selected so far decide which settings exist.
-        selectors = {name: value for name, value in point.items() if _is_selector(name)}
+        selectors = {name: value for name, value in point.items() if is_selector(name)}
         run = self.run(selectors)
-        is_component_chosen = any(_slot(name) == _slot(key) for name in selectors if name != key)
+        is_component_chosen = any(
+            slot_of(name) == slot_of(key) for name in selectors if name != key
+        )
         if is_component_chosen:
             # The trial's choice for this slot is final. For example, once it has sampled
             # server.name=none, `server.lr` must not add a server optimizer.
@@ -342,7 +344,7 @@ class Space:
 
     def _can_assign(self, run: RunConfig, key: str) -> bool:
         """Return whether `run` has the setting `key`, or would gain it by being given a value."""
-        slot = _slot(key)
+        slot = slot_of(key)
         axis = self.axes[key]
         # The slots in `OPTIONAL_SLOTS`, such as `lora`, stay empty until a setting fills them.
         is_slot_empty = slot in OPTIONAL_SLOTS and getattr(run, slot) is None
@@ -353,7 +355,7 @@ class Space:
     @property
     def _sampling_order(self) -> list[str]:
         """The keys of the axes, beginning with the selectors."""
-        return sorted(self.axes, key=lambda key: not _is_selector(key))
+        return sorted(self.axes, key=lambda key: not is_selector(key))
 
     def distributions(self) -> dict[str, Any]:
         """Return the Optuna distribution of each searched setting, in sampling order.
@@ -378,7 +380,7 @@ class Space:
 
     def _is_integer(self, key: str) -> bool:
         """Return whether the hyperparameter named `key` takes integer values."""
-        runs = self._candidate_runs(_slot(key))
+        runs = self._candidate_runs(slot_of(key))
         with_integer = [run for run in runs if type(setting_value(run, key)) is int]
         axis = self.axes[key]
         fractions = [bound for bound in (axis.low, axis.high) if isinstance(bound, float)]
@@ -398,14 +400,14 @@ class Space:
         for method, base in self.bases.items():
             yield base
             for name, axis in self.axes.items():
-                selects_component = _is_selector(name) and _slot(name) == slot
+                selects_component = is_selector(name) and slot_of(name) == slot
                 if selects_component and self._can_assign(base, name):
                     for value in axis.values:
                         yield self._build(method, {name: value})
 
     def size(self, most: int) -> int:
         """Return the number of distinct hyperparameter combinations, capped at `most`."""
-        from fedscale.sweep.suggestions import combinations
+        from fedscale.sweep.search.suggestions import combinations
 
         if most > MAX_COUNTED_POINTS:
             return most  # Counting is skipped, and the space is assumed to be large enough.
@@ -433,7 +435,7 @@ class Space:
             {key: name}
             for key, axis in self.axes.items()
             # An example for each dataset would load them all, although few may be sampled.
-            if _is_selector(key) or not (axis.searched or _slot(key) == "data")
+            if is_selector(key) or not (axis.searched or slot_of(key) == "data")
             for name in islice(axis.choices, MAX_COUNTED_POINTS)
         ]
         examples = []
@@ -475,7 +477,7 @@ class Space:
         lists = {
             key: list(islice(axis.choices, MAX_COUNTED_POINTS))
             for key, axis in self.axes.items()
-            if key in lowest and not (axis.searched or _is_selector(key))
+            if key in lowest and not (axis.searched or is_selector(key))
         }
         last = {key: names[-1] for key, names in lists.items()}
         highest = {**lowest, **self._highest_values(lowest), **last}
@@ -486,7 +488,7 @@ class Space:
 
     def _uses(self, key: str) -> bool:
         """Return whether any trial can have the searched setting `key`."""
-        return any(self._can_assign(run, key) for run in self._candidate_runs(_slot(key)))
+        return any(self._can_assign(run, key) for run in self._candidate_runs(slot_of(key)))
 
     def _check_keys_are_used(self) -> None:
         """Raise ConfigError if no run in the search has one of the searched settings."""
@@ -582,28 +584,28 @@ def _adds_component(run: RunConfig, key: str, axis: Axis) -> bool:
     values = (axis.low, axis.high) if axis.searched else axis.values
     for value in values:
         with suppress(ConfigError):
-            if has_setting(_replace_if_used(run, {key: value}), key):
+            if has_setting(replace_if_used(run, {key: value}), key):
                 return True
     return False
 
 
-def _replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
+def replace_if_used(run: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
     """Return a validated copy of `run` with `changes`, ignoring the settings that it lacks."""
     ignored: list[str] = []  # Given a list, `replace` collects them instead of raising an error.
     return run.replace(changes, ignored)
 
 
-def _slot(key: str) -> str:
+def slot_of(key: str) -> str:
     """Return the slot to which a setting belongs, such as "merge" for "merge.epsilon"."""
     return key.partition(".")[0]
 
 
-def _is_tunable(key: str) -> bool:
+def is_tunable(key: str) -> bool:
     """Return whether `--tune` may choose a setting, which must not define the problem itself."""
-    return _slot(key) not in ("data", "task", "metric")
+    return slot_of(key) not in ("data", "task", "metric")
 
 
-def _is_selector(key: str) -> bool:
+def is_selector(key: str) -> bool:
     """Return whether the setting `key` chooses a method or component, as `optimizer.name` does."""
     slot, _, name = key.partition(".")
     # A base class's `selector` is the setting that chooses the component, and is usually "name".

@@ -16,9 +16,9 @@ import click
 from click.core import ParameterSource
 
 from fedscale.config import ConfigError
-from fedscale.methods import METHODS
+from fedscale.config.methods import METHODS
 from fedscale.sweep import script, shipped
-from fedscale.sweep.interrupt import qualify_commands
+from fedscale.sweep.execution.interrupt import qualify_commands
 from fedscale.sweep.options import shared_options
 from fedscale.sweep.parse import parse_sweep
 
@@ -116,7 +116,7 @@ def _run_or_copy_builtin(
     sweep = shipped.load(builtin_script)
     # The script's seeds and kind of search apply unless the user has typed these options.
     defaults = {"seeds": sweep.seeds, "search": "optuna" if sweep.search else "grid"}
-    flags |= {option: value for option, value in defaults.items() if not _is_typed(option)}
+    flags |= {option: value for option, value in defaults.items() if not is_typed(option)}
     if save is None:
         return sweep.from_flags(list(words), name=name, **flags)
     _copy_script(builtin_script, save, words)
@@ -128,7 +128,7 @@ def _run_or_save_new(
     methods: str, words: Sequence[str], flags: dict[str, Any], *, name: str, save: str | None
 ) -> int:
     """Run a sweep of `methods`, or write it to the script `save`; return the exit status."""
-    from fedscale.sweep.plan import Plan
+    from fedscale.sweep.planning.plan import Plan
 
     # Words with several values or a range become the sweep's axes. The words with a single value
     # are returned as `fixed_settings`, which apply to all runs.
@@ -138,7 +138,7 @@ def _run_or_save_new(
     # `Sweep` may append a benchmark's name to its own. This prevents that if the user gave --name.
     sweep._keeps_name = bool(name)
     # --baselines adds the benchmark's stored results, so the new runs default to the same seeds.
-    if flags["baselines"] and not _is_typed("seeds"):
+    if flags["baselines"] and not is_typed("seeds"):
         flags["seeds"] = sweep._stored_seeds(flags["benchmark"])
     if save is None:
         return sweep.from_flags(fixed_settings, **flags)
@@ -168,7 +168,7 @@ def _copy_script(source: Path, save: str, settings: Sequence[str]) -> None:
     script.write(source.read_text(encoding="utf-8"), save)
 
 
-def _is_typed(name: str) -> bool:
+def is_typed(name: str) -> bool:
     """Return whether the user gave the option `name` on the command line."""
     source = click.get_current_context().get_parameter_source(name)
     return source == ParameterSource.COMMANDLINE
@@ -183,7 +183,7 @@ def _typed_options(names: Sequence[str]) -> list[str]:
     spellings = {param.name: param.opts[0] for param in context.command.params}
     arguments = []
     for name in names:
-        if _is_typed(name):
+        if is_typed(name):
             arguments += _option_arguments(name, spellings[name], context.params[name])
     return arguments
 

@@ -10,15 +10,15 @@ from typing import Any
 
 import click
 
-from fedscale.benchmarks._base import TUNERS
+from fedscale.benchmarks.definition.base import TUNERS
+from fedscale.cluster import output
+from fedscale.cluster.warning_filters import show_own_warnings
 from fedscale.config import ConfigError, scales
 from fedscale.config.overrides import COMMON_KEY_NAMES, normalize_flag, normalize_value
-from fedscale.placement import output
-from fedscale.placement._warning_filters import show_own_warnings
-from fedscale.records._credentials import without_credentials
-from fedscale.records.files import StoreError
-from fedscale.sweep.interrupt import STOPPED, build_resume_command, qualify_commands
-from fedscale.sweep.request import MAX_RUNS, MAX_SEEDS, PRUNING_RULES
+from fedscale.core.credentials import without_credentials
+from fedscale.store.io.files import StoreError
+from fedscale.sweep.execution.interrupt import STOPPED, build_resume_command, qualify_commands
+from fedscale.sweep.planning.request import MAX_RUNS, MAX_SEEDS, PRUNING_RULES
 
 DEFAULT_SAMPLES = 16
 """Default number of trials in a hyperparameter search."""
@@ -372,6 +372,6 @@ def _with_download_advice(message: str, command: click.Command, words: Sequence[
     can_download = any(option.name == "download" for option in command.params)
     if "--download" in words or not can_download:
         return message
-    from fedscale.sweep import downloads
+    from fedscale.sweep.estimates import downloads
 
-    return downloads._with_advice(message, f"{build_resume_command(fresh=False)} --download")
+    return downloads.with_advice(message, f"{build_resume_command(fresh=False)} --download")

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 from fedscale.config import ConfigError
 from fedscale.sweep.axes import Axis
-from fedscale.sweep.request import DECIDED, Request
+from fedscale.sweep.planning.request import DECIDED, Request
 
 if TYPE_CHECKING:
-    from fedscale.sweep.plan import Plan
+    from fedscale.sweep.planning.plan import Plan
 
 
 def write(written: str, path: str) -> None:

@@ -13,9 +13,9 @@ from collections.abc import Collection
 from pathlib import Path
 
 from fedscale.config import ConfigError
-from fedscale.install import shipped_scripts as scripts
-from fedscale.methods import METHODS
-from fedscale.sweep.interrupt import qualify_commands
+from fedscale.config.methods import METHODS
+from fedscale.core.install import shipped_scripts as scripts
+from fedscale.sweep.execution.interrupt import qualify_commands
 from fedscale.sweep.sweep import Sweep
 
 _GENERAL = "Baselines, benchmarks and features"

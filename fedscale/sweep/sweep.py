@@ -23,16 +23,19 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from fedscale._containers.mappings import without
-from fedscale.benchmarks._base import Benchmark
+from fedscale.benchmarks.definition.base import Benchmark
 from fedscale.config import ConfigError, RunConfig, parse_overrides, preset
-from fedscale.config._benchmarks import find as find_benchmark
-from fedscale.config._custom_methods import custom_method
-from fedscale.part import Part
-from fedscale.records import _current, schemas
-from fedscale.records.tuning import read as read_selections
-from fedscale.sweep._boards import stored_baselines
-from fedscale.sweep._planning import (
+from fedscale.config.benchmarks import find as find_benchmark
+from fedscale.config.custom_methods import custom_method
+from fedscale.core.containers.mappings import without
+from fedscale.core.part import Part
+from fedscale.store import current
+from fedscale.store.parquet import schemas
+from fedscale.store.searches.tuning import read as read_selections
+from fedscale.sweep.axes import Axis
+from fedscale.sweep.leaderboards import stored_baselines
+from fedscale.sweep.options import run_command, sweep_options
+from fedscale.sweep.planning import (
     definition_checks,
     nested_grids,
     request_fields,
@@ -40,19 +43,17 @@ from fedscale.sweep._planning import (
     selection,
     sources,
 )
-from fedscale.sweep._planning.winners import Winners
-from fedscale.sweep.axes import Axis
-from fedscale.sweep.options import run_command, sweep_options
-from fedscale.sweep.request import MAX_SEEDS, PRUNING_RULES, Point, Request, half_width
-from fedscale.sweep.spec import Report
+from fedscale.sweep.planning.request import MAX_SEEDS, PRUNING_RULES, Point, Request, half_width
+from fedscale.sweep.planning.spec import Report
+from fedscale.sweep.planning.winners import Winners
 
 if TYPE_CHECKING:
     import pandas as pd
     from matplotlib.figure import Figure
 
-    from fedscale.report._effects.table import SweepEffects
-    from fedscale.report._view import SweepView
-    from fedscale.sweep.plan import Plan
+    from fedscale.report.effects.table import SweepEffects
+    from fedscale.report.results.view import SweepView
+    from fedscale.sweep.planning.plan import Plan
 
 _DEFAULT_SEEDS = 3
 """The number of seeds if the user gives none, as on the command line."""
@@ -305,8 +306,9 @@ class Sweep:
         )
 
     def _run(self, request: Request) -> None:
-        from fedscale.sweep import downloads, running
-        from fedscale.sweep.plan import Plan
+        from fedscale.sweep.estimates import downloads
+        from fedscale.sweep.execution import running
+        from fedscale.sweep.planning.plan import Plan
 
         try:
             self._plan = Plan.make(self._named_for(request), request)
@@ -315,7 +317,7 @@ class Sweep:
             # If the error is about a failed download, `_with_advice` appends the advice to download
             # in advance. It leaves other messages unchanged.
             if not request.download:
-                error.args = (downloads._with_advice(str(error), "run(download=True)"),)
+                error.args = (downloads.with_advice(str(error), "run(download=True)"),)
             raise
         # After an interruption, the rest of a script must not continue with partial results.
         if status == running.STOPPED and not running.in_notebook():
@@ -341,19 +343,19 @@ class Sweep:
             by_fold: True gives each fold of a cross-validation its own row, and False averages
                 the folds. Without this argument, they are averaged with a warning.
         """
-        from fedscale.report import _objective
-        from fedscale.report._results import _folds
+        from fedscale.report.results import cross_validation
+        from fedscale.report.results.objective import use
         from fedscale.report.tables import summary_options
 
         view = self._view(self.rounds)
         if by_fold is None:
-            _folds.warn_of_default("table", view.runs, averages=True)
+            cross_validation.warn_of_default("table", view.runs, averages=True)
         # The two context managers set the options that the view reads inside the block.
         # Without an `objective` argument, the table uses the sweep's own objective. The plan holds
         # it together with its direction in `ranking`, as in "loss:min".
         with (
             summary_options(last, target, at),
-            _objective.use(objective, default=self._plan.ranking),
+            use(objective, default=self._plan.ranking),
         ):
             table = view.to_frame(by_fold=bool(by_fold))
         # The columns of baseline labels and of run counts by status are dropped if they are empty.
@@ -363,7 +365,7 @@ class Sweep:
 
     def _view(self, rounds: pd.DataFrame) -> SweepView:
         """Describe this sweep's own runs, given their `rounds`."""
-        from fedscale.report._view import SweepView
+        from fedscale.report.results.view import SweepView
 
         return SweepView(self._plan.folder, self.runs, rounds)
 
@@ -373,16 +375,16 @@ class Sweep:
         Args:
             objective: A result column to use instead of the sweep's objective.
         """
-        from fedscale.report import _objective
-        from fedscale.report._effects import api
+        from fedscale.report.effects import api
+        from fedscale.report.results.objective import use
 
         rounds = self.rounds
-        with _objective.use(objective, default=self._plan.ranking):
+        with use(objective, default=self._plan.ranking):
             return api.to_frame([("", self._effects(rounds, self.runs))])
 
     def _effects(self, rounds: pd.DataFrame, runs: pd.DataFrame) -> SweepEffects:
         """Leave out the references that only an earlier sweep in the folder had in its grid."""
-        from fedscale.report._effects.api import of_results
+        from fedscale.report.effects.api import of_results
 
         labels = ["", *self._plan.progress.swept_references]
         rounds, runs = (table[table["label"].isin(labels)] for table in (rounds, runs))
@@ -402,14 +404,14 @@ class Sweep:
             by_fold: True gives each fold of a cross-validation its own front, and False averages
                 the folds. Without this argument, they are kept apart with a warning.
         """
-        from fedscale.report import _objective
-        from fedscale.report._pareto.front import trade_off
-        from fedscale.report._results import _folds
+        from fedscale.report.results import cross_validation
+        from fedscale.report.results.objective import use
+        from fedscale.report.search.pareto.front import trade_off
 
         view = self._view(self.rounds)
         if by_fold is None:
-            _folds.warn_of_default("pareto_front", view.runs, averages=False)
-        with _objective.use(_objective_text(objective), default=self._plan.ranking):
+            cross_validation.warn_of_default("pareto_front", view.runs, averages=False)
+        with use(_objective_text(objective), default=self._plan.ranking):
             compared = trade_off(
                 view.rounds, view.runs, view.swept_keys, by_fold=by_fold is not False
             )
@@ -427,14 +429,16 @@ class Sweep:
             y: Any numeric column of `rounds` or `clients` (averaged over clients), such as a value
                 that custom code logged. It is plotted beside the score, by default against rounds.
         """
-        from fedscale.report import _objective, legends, tuning
-        from fedscale.report._effects.figure import effects_figure
-        from fedscale.report._pareto.figure import pareto_figure
-        from fedscale.report._pareto.front import trade_off
-        from fedscale.report._search.figure import search_figure
-        from fedscale.report._search.study import has_several_settings, searched_in
-        from fedscale.report.figures import rounds_curve, sweep_curve
-        from fedscale.report.titles import describe
+        from fedscale.report.effects.figure import effects_figure
+        from fedscale.report.figures import legends
+        from fedscale.report.figures.curves import rounds_curve, sweep_curve
+        from fedscale.report.figures.titles import describe
+        from fedscale.report.results.objective import use
+        from fedscale.report.search import tuning
+        from fedscale.report.search.figure import search_figure
+        from fedscale.report.search.pareto.figure import pareto_figure
+        from fedscale.report.search.pareto.front import trade_off
+        from fedscale.report.search.study import has_several_settings, searched_in
 
         view = self._view(self._rounds_with(y) if y else self.rounds)
         if y and key == "trials":
@@ -455,7 +459,7 @@ class Sweep:
         # Inside this block, the plotting functions use the sweep's labels, colours and objective.
         with (
             legends.use_legend(self._plan.folder, runs),
-            _objective.use(default=self._plan.ranking),
+            use(default=self._plan.ranking),
         ):
             if key == "trials" and self.tune:
                 return tuning.budget_curve(read_selections(self._plan.folder))
@@ -525,12 +529,12 @@ class Sweep:
             self._plan = self._plan_of_saved_runs()
         # Even if a later command has superseded them, these are the runs of this sweep.
         own_runs = {"run_id": self._plan.run_ids}
-        return _current.load(self._plan.folder, table, own_runs, replaced=True)
+        return current.load(self._plan.folder, table, own_runs, replaced=True)
 
     def _plan_of_saved_runs(self) -> Plan:
         """Find the runs that an equal sweep has saved with the default options of `run`."""
-        from fedscale.sweep._planning import code_record
-        from fedscale.sweep.plan import Plan
+        from fedscale.sweep.planning import code_record
+        from fedscale.sweep.planning.plan import Plan
 
         for results in dict.fromkeys([_default_results(), Request.results]):
             request = replace(self._request(), address="local", train=False, results=results)
@@ -564,8 +568,8 @@ class Sweep:
         Raises:
             ConfigError: The input is invalid; no run has started.
         """
-        from fedscale.sweep import running
-        from fedscale.sweep.plan import Plan
+        from fedscale.sweep.execution import running
+        from fedscale.sweep.planning.plan import Plan
 
         sweep, request = self._with_arguments(overrides, **flags)
         return running.run(Plan.make(sweep._named_for(request), request))

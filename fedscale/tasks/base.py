@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
-from fedscale.part import Part, RunSettings, get_hook
-from fedscale.records.keys import TARGET_TYPES
+from fedscale.core.keys import TARGET_TYPES
+from fedscale.core.part import Part, RunSettings, get_hook
 from fedscale.tasks.measures import Measure, check_direction, score
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 
-from fedscale.lazy import F
-from fedscale.part import RunSettings
+from fedscale.core.lazy import F
+from fedscale.core.part import RunSettings
 from fedscale.tasks.base import NO_LABEL, Task
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import TYPE_CHECKING, ClassVar, Literal
 
-from fedscale.lazy import F
+from fedscale.core.lazy import F
 from fedscale.tasks.base import Task
 
 if TYPE_CHECKING:

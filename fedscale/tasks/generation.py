@@ -7,10 +7,10 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 
-from fedscale.install import install_command
-from fedscale.part import Count, RunSettings
-from fedscale.payload import Payload
-from fedscale.tasks._answer_scores import answer_scores
+from fedscale.core.install import install_command
+from fedscale.core.part import Count, RunSettings
+from fedscale.core.payload import Payload
+from fedscale.tasks.answer_scores import answer_scores
 from fedscale.tasks.causal_lm import Tokens
 
 SAVED_ANSWERS = 3

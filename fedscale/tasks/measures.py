@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from fedscale.tasks._column_names import split_statistic, split_target
+from fedscale.tasks.column_names import split_statistic, split_target
 
 Direction = Literal["max", "min"]
 

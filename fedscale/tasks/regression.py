@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 
-from fedscale.tasks._column_names import target_columns
 from fedscale.tasks.base import Task
+from fedscale.tasks.column_names import target_columns
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 
-from fedscale.updates._gaussian_steps import GaussianSteps
+from fedscale.updates.gaussian_steps import GaussianSteps
 
 ORDERS = [*(1 + x / 10 for x in range(1, 100)), *range(12, 64), 80, 128, 256, 512, 1024]
 """Opacus's default Rényi orders, and larger ones for small budgets."""
@@ -60,12 +60,12 @@ def spent_epsilon(noise: float, rate: float, releases: int, delta: float) -> flo
 
     `noise` is the noise multiplier, and `rate` is the Poisson sampling rate of clients or samples.
     """
-    return _composed_epsilon(GaussianSteps(noise, rate, releases), (), delta)
+    return composed_epsilon(GaussianSteps(noise, rate, releases), (), delta)
 
 
 @lru_cache(_CACHE_SIZE)
 @_quiet_opacus()
-def _composed_epsilon(own: GaussianSteps, earlier: _Runs, delta: float) -> float:
+def composed_epsilon(own: GaussianSteps, earlier: _Runs, delta: float) -> float:
     """Return the ε of a client's steps together with those of `earlier` runs on the same data."""
     from opacus.accountants.analysis.rdp import get_privacy_spent
 

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
-from fedscale.lazy import torch
-from fedscale.part import (
+from fedscale.core.feature_checks import refuse, require_communication, require_updates
+from fedscale.core.lazy import torch
+from fedscale.core.part import (
     Clients,
     ConfigError,
     Near,
@@ -29,11 +30,10 @@ from fedscale.part import (
     RunSettings,
     overrides_hook,
 )
-from fedscale.payload import Payload
-from fedscale.updates._faulty import faulty_mask
-from fedscale.updates._transform import Hooks, Outgoing, UpdateTransform, parameters
-from fedscale.updates.checks import refuse, require_communication, require_updates
-from fedscale.updates.vectors import checked_vector, flatten, unflatten
+from fedscale.core.payload import Payload
+from fedscale.core.vectors import checked_vector, flatten, unflatten
+from fedscale.updates.faulty import faulty_mask
+from fedscale.updates.transform import Hooks, Outgoing, UpdateTransform, parameters
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset, Split

@@ -24,12 +24,14 @@ from typing import Annotated, Any, ClassVar
 import numpy as np
 from pydantic import Field
 
-from fedscale.data.partitioning import select_largest
-from fedscale.lazy import torch
-from fedscale.part import Clients, Fraction, Near, RunSettings, Step, overrides_hook
-from fedscale.payload import Payload
-from fedscale.updates._audience import count_possible_neighbours
-from fedscale.updates._transform import (
+from fedscale.core.feature_checks import require_updates
+from fedscale.core.lazy import torch
+from fedscale.core.part import Clients, Fraction, Near, RunSettings, Step, overrides_hook
+from fedscale.core.payload import Payload
+from fedscale.core.vectors import flatten, sparse_bytes, unflatten
+from fedscale.data.partition.partitioning import select_largest
+from fedscale.updates.audience import count_possible_neighbours
+from fedscale.updates.transform import (
     Hooks,
     Outgoing,
     UpdateTransform,
@@ -37,8 +39,6 @@ from fedscale.updates._transform import (
     has_server,
     parameters,
 )
-from fedscale.updates.checks import require_updates
-from fedscale.updates.vectors import flatten, sparse_bytes, unflatten
 
 RESIDUAL = "kept.compression.residual"
 """The name prefix of the error-feedback residual: what a client's earlier uploads left out.

@@ -19,26 +19,26 @@ from typing import Annotated, Any, ClassVar, Literal, cast
 import numpy as np
 from pydantic import Field
 
-from fedscale.lazy import torch
-from fedscale.part import Near, NotNegative, Positive, RunSettings, Step
-from fedscale.payload import Payload
+from fedscale.core.feature_checks import custom_hooks
+from fedscale.core.lazy import torch
+from fedscale.core.part import Near, NotNegative, Positive, RunSettings, Step
+from fedscale.core.payload import Payload
+from fedscale.core.steps.mixing import SparseVector
+from fedscale.core.vectors import flatten, unflatten
 from fedscale.regimes.base import Regime, cohort_size
 from fedscale.regimes.server import Server
-from fedscale.steps.mixing import SparseVector
 from fedscale.updates import accounting
-from fedscale.updates._guarantee import (
+from fedscale.updates.guarantee import (
     hide_client_data,
     local_remedy,
     require_guarantee,
     require_public_schedule,
 )
-from fedscale.updates._leaks import require_fixed_personalized_layers, require_protected_message
-from fedscale.updates._mechanism import ROUNDING as ROUNDING  # a released name
-from fedscale.updates._mechanism import UNBOUNDED as UNBOUNDED  # a released name
-from fedscale.updates._mechanism import Mechanism, clip_to_norm, l2_norm
-from fedscale.updates._transform import Hooks, Outgoing, UpdateTransform, parameters, statistics
-from fedscale.updates.checks import custom_hooks
-from fedscale.updates.vectors import flatten, unflatten
+from fedscale.updates.leaks import require_fixed_personalized_layers, require_protected_message
+from fedscale.updates.mechanism import ROUNDING as ROUNDING  # a released name
+from fedscale.updates.mechanism import UNBOUNDED as UNBOUNDED  # a released name
+from fedscale.updates.mechanism import Mechanism, clip_to_norm, l2_norm
+from fedscale.updates.transform import Hooks, Outgoing, UpdateTransform, parameters, statistics
 
 # These are the texts of warnings.
 TOO_MUCH_NOISE = (

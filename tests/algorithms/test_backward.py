@@ -11,9 +11,9 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import fedscale as fs
-from fedscale.algorithms._runtime import backward
-from fedscale.algorithms._runtime.effort import Effort
-from fedscale.report._notes import _effort
+from fedscale.algorithms.runtime import backward
+from fedscale.algorithms.runtime.effort import Effort
+from fedscale.report.notes import effort
 from tests.algorithms.examples import OwnLoop, Plain
 from tests.algorithms.test_effort import KEYS, SAMPLES, WEIGHTS
 from tests.algorithms.test_results import column, run
@@ -158,7 +158,7 @@ class UnknownFineTuning(Plain):
 
 def check_not_measured(method):
     result = fs.run(tabular.config(method, **KEYS))
-    (totals,) = _effort._totals(result.rounds.assign(status="completed")).itertuples()
+    (totals,) = effort._totals(result.rounds.assign(status="completed")).itertuples()
     assert math.isnan(totals.gradients) and totals.trained_weights == WEIGHTS
     assert result.rounds["gradient_steps"].tolist() == [12, 12]
 

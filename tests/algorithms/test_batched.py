@@ -12,9 +12,9 @@ import fedscale as fs
 from fedscale.algorithms.fedlc import FedLC
 from fedscale.algorithms.fedper import FedPer
 from fedscale.algorithms.fedsam import FedSAM
-from fedscale.engine._algorithms import batched_loss, batched_training
-from fedscale.engine._algorithms.batched_loss import BatchedLoss
-from fedscale.engine._algorithms.training_path import describe_training_path
+from fedscale.engine.algorithm import batched_loss, batched_training
+from fedscale.engine.algorithm.batched_loss import BatchedLoss
+from fedscale.engine.algorithm.training_path import describe_training_path
 from fedscale.engine.problems import load_problem
 from tests.algorithms.examples import OwnLoop, network
 from tests.support import tabular

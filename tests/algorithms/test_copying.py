@@ -4,7 +4,7 @@ import pytest
 from torch import nn
 from torch.nn.utils.parametrizations import weight_norm
 
-from fedscale.algorithms._runtime.copying import copies_directly
+from fedscale.algorithms.runtime.copying import copies_directly
 
 
 class Doubling(nn.Linear):

@@ -8,8 +8,8 @@ import torch
 import torch.nn.functional as F
 
 import fedscale as fs
-from fedscale._torch_internals import tree_map
 from fedscale.algorithms.fedgen import Generator
+from fedscale.core.torch_internals import tree_map
 from tests.support.recorded import PLANTED, assert_close, config, record, stepped
 
 PUBLIC = {"data.public": 20}

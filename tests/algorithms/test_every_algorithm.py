@@ -11,8 +11,8 @@ import pytest
 from torch import cat, nn
 
 import fedscale as fs
-from fedscale.methods import MECHANISMS, METHODS
-from fedscale.part import overrides_hook
+from fedscale.config.methods import MECHANISMS, METHODS
+from fedscale.core.part import overrides_hook
 from tests.support import tabular
 from tests.support.fake_gpu import simulated_gpu
 from tests.support.tiny_run import finish, same, untimed
@@ -92,7 +92,7 @@ def test_the_file_declares_a_method_and_uses_only_the_public_api(name):
 @pytest.mark.slow
 def test_only_the_chosen_algorithm_is_imported():
     code = (
-        "import sys, fedscale as fs, fedscale.cli\n"
+        "import sys, fedscale as fs, fedscale.cli.main\n"
         "fs.preset('fedavg').run_id\n"
         "assert 'torch' not in sys.modules\n"
         "fs.preset('fedrep').run_id\n"

@@ -10,9 +10,10 @@ import torch.nn.functional as F
 from torch import nn
 
 import fedscale as fs
-from fedscale import seeds
-from fedscale.engine import _exchange, _gossip, scheduling
+from fedscale.core import seeds
+from fedscale.engine import scheduling
 from fedscale.engine.errors import ClientFailedError
+from fedscale.engine.rounds import exchange, gossip
 from tests.algorithms.examples import Delegating, Explicit, OwnLoop, Picky, Plain, network
 from tests.algorithms.test_results import assert_equivalent, column, model, run, tables
 from tests.support import tabular
@@ -188,8 +189,8 @@ def test_large_models_are_mixed_in_place_with_the_same_result(algorithm, monkeyp
     # Another chunk size changes the shapes of the matrix products, and with them the rounding.
     monkeypatch.setattr(scheduling, "MAX_RECEIVERS", 2)
     tabular.assert_close(model(run("dpsgd", **keys)), model(whole))
-    monkeypatch.setattr(_gossip, "_avoids_copies", lambda worker, step: False)
-    monkeypatch.setattr(_exchange, "MAX_ROW_SENDERS", 0)
+    monkeypatch.setattr(gossip, "_avoids_copies", lambda worker, step: False)
+    monkeypatch.setattr(exchange, "MAX_ROW_SENDERS", 0)
     tabular.assert_close(model(run("dpsgd", **keys)), model(whole))
 
 

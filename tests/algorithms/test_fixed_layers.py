@@ -3,7 +3,7 @@
 import pytest
 from torch import nn
 
-from fedscale.algorithms._runtime import parties
+from fedscale.algorithms.runtime import parties
 from tests.algorithms.test_results import model, run
 from tests.support import tabular
 

@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import fedscale as fs
-from fedscale.algorithms._runtime.loader import Loader, Samples
+from fedscale.algorithms.runtime.loader import Loader, Samples
 from tests.algorithms.examples import Delegating, OwnLoop, Plain
 from tests.support import tabular
 from tests.support.tiny_run import finish

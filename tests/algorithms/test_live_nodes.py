@@ -9,10 +9,10 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import fedscale as fs
-from fedscale.algorithms._runtime.entries import CLIENT, LOGS, SERVER
-from fedscale.algorithms._runtime.models import Models
-from fedscale.algorithms._runtime.values import decode
-from fedscale.engine._algorithms import live_nodes
+from fedscale.algorithms.runtime.entries import CLIENT, LOGS, SERVER
+from fedscale.algorithms.runtime.models import Models
+from fedscale.algorithms.runtime.values import decode
+from fedscale.engine.algorithm import live_nodes
 from fedscale.engine.errors import ClientFailedError, DivergedError
 from tests.algorithms.examples import Delegating, OwnLoop, Picky, Plain, network
 from tests.algorithms.test_deferred_steps import MixThenStep

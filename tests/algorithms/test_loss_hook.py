@@ -8,13 +8,13 @@ import torch
 import torch.nn.functional as F
 
 import fedscale as fs
-from fedscale.algorithms._runtime.loss_hook import custom_loss
 from fedscale.algorithms.fedlc import FedLC
 from fedscale.algorithms.fedper import FedPer
 from fedscale.algorithms.fedsam import FedSAM
+from fedscale.algorithms.runtime.loss_hook import custom_loss
 from fedscale.engine.errors import ClientFailedError
-from fedscale.records import provenance
-from fedscale.sweep._stored.suspect_runs import reuse_warnings
+from fedscale.store.history import provenance
+from fedscale.sweep.migrations.suspect_runs import reuse_warnings
 from tests.algorithms.test_batched import LIVE, assert_same_results, config, trained, with_loss
 from tests.support import tabular
 from tests.support.fake_gpu import simulated_gpu

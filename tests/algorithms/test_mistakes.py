@@ -9,7 +9,7 @@ from click.testing import CliRunner
 
 import fedscale as fs
 from fedscale.algorithms.fedavg import FedAvg
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.engine.errors import ClientFailedError, DivergedError
 from tests.algorithms.examples import Delegating, Explicit, OwnLoop, Plain
 from tests.support import tabular
@@ -175,7 +175,9 @@ def test_privacy_hides_the_cohort_and_the_clients_without_data():
     keys = {"privacy.noise": 1, "privacy.mode": "local", "regime.participation": 1, "rounds": 1}
     keys |= {"data.partition": "iid", "data.allow_empty": True, "data": tabular.dataset(9)}
     run = fs.run(tabular.config(Counting, **keys))
-    assert (run.facts["samples"] == 0).any() and run.server_state()["senders"] == [*range(12)]
+    assert (run.client_stats["samples"] == 0).any() and run.server_state()["senders"] == [
+        *range(12)
+    ]
 
 
 def test_fedbuff_refuses_personal_starting_models():

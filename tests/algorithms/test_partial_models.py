@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.algorithms._runtime import advice
+from fedscale.algorithms.runtime import advice
 from tests.algorithms.examples import network
 from tests.algorithms.test_exchanges import BATCH, RING
 from tests.algorithms.test_results import model, run

@@ -24,9 +24,9 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from analysis.manual import method_table
 from fedscale.algorithms.fedem import FedEM
 from fedscale.algorithms.ifca import IFCA
+from tools.manual import method_table
 
 CASES = json.loads(method_table.PEER_CASES.read_text(encoding="utf-8"))["cases"]
 ARRAYS = dict(np.load(method_table.PEER_CASES.with_name("arrays.npz")))
@@ -168,7 +168,7 @@ def test_a_known_difference_has_its_recorded_size(name):
 @pytest.mark.slow
 def test_the_method_table_names_the_checked_methods():
     page = method_table.PAGE.read_text(encoding="utf-8")
-    assert method_table.render() in page, "Run: python -m analysis.method_table"
+    assert method_table.render() in page, "Run: python -m tools.manual.method_table"
     assert f"{len(method_table.reproduced())} methods reproduce" in page
 
 

@@ -8,10 +8,10 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.algorithms._runtime import features
 from fedscale.algorithms.ccvr import CCVR
-from fedscale.records import provenance
-from fedscale.sweep._stored.suspect_runs import reuse_warnings
+from fedscale.algorithms.runtime import features
+from fedscale.store.history import provenance
+from fedscale.sweep.migrations.suspect_runs import reuse_warnings
 from tests.support import edited_project, tabular
 from tests.support.tiny_run import untimed
 

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from fedscale.records import state
+from fedscale.store.checkpoints import state
 from tests.algorithms import examples
 from tests.algorithms.examples import Delegating, Explicit, Narrow, Noisy, OwnLoop, Plain, network
 from tests.support import tabular

@@ -5,13 +5,13 @@ import math
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.config import _benchmarks
-from fedscale.data import sources
+from fedscale.cli.main import cli
+from fedscale.config import benchmarks
+from fedscale.data.builtin import sources
 from fedscale.sweep.options import run_command
 from tests.support import named_datasets, tiny_datasets
 
-NAMES = _benchmarks.names()
+NAMES = benchmarks.names()
 SMALL = {"data.train_size": 100, "data.test_size": 100}
 FEW = {"data.clients": 4, "data.min_size": 4, "local.epochs": 1}
 SMALLER = {
@@ -48,11 +48,11 @@ def write_miniature(root, name):
 def test_a_round_on_a_miniature(name, cache, tmp_path, monkeypatch):
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path))
     monkeypatch.setattr(sources, "size_problem", lambda *_: "")  # true only of the miniature
-    benchmark = _benchmarks.find(name)
+    benchmark = benchmarks.find(name)
     write_miniature(tmp_path, benchmark.settings["data.name"])
     runs = [fs.preset(method, benchmark=name) for method in benchmark.baselines]
     for run in runs:
-        assert _benchmarks.conditions(run) == _benchmarks.conditions(runs[0]), run.method
+        assert benchmarks.conditions(run) == benchmarks.conditions(runs[0]), run.method
         assert not (run.data.train_size or run.data.test_size or run.overridden)
         assert not benchmark.settings.keys() & run.ignored_settings.keys()
     result = fs.run(runs[0].replace({**SMALLER[name], "rounds": 1, "cpus_per_worker": 1}))
@@ -65,7 +65,7 @@ def test_a_round_on_a_miniature(name, cache, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name.startswith("fmnist-")])
 def test_a_leaderboard_has_at_least_eight_methods(name):
-    assert len({*_benchmarks.find(name).baselines}) >= 8
+    assert len({*benchmarks.find(name).baselines}) >= 8
 
 
 @pytest.mark.slow
@@ -73,7 +73,7 @@ def test_the_list_and_the_details_need_no_data(capsys, monkeypatch):
     monkeypatch.setattr(fs.RunConfig, "__init__", None)  # A configuration may start a download.
     assert run_command(cli, ["benchmarks"]) == 0
     rows = {line.split()[0]: line for line in capsys.readouterr().out.splitlines() if line}
-    for benchmark in map(_benchmarks.find, NAMES):
+    for benchmark in map(benchmarks.find, NAMES):
         assert run_command(cli, ["benchmarks", benchmark.name]) == 0
         details = capsys.readouterr().out
         if successor := SUCCESSORS.get(benchmark.name):

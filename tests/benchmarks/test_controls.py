@@ -8,17 +8,23 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from analysis.manual import leaderboards
-from fedscale.config import _benchmarks
-from fedscale.sweep import tuning_stage
-from fedscale.sweep._boards import board_table, board_text, control_rows, leaderboard, second_search
-from fedscale.sweep.request import Request
-from fedscale.sweep.tuning_space import TuningSpace
+from fedscale.config import benchmarks
+from fedscale.sweep.leaderboards import (
+    board_table,
+    board_text,
+    control_rows,
+    leaderboard,
+    second_search,
+)
+from fedscale.sweep.planning.request import Request
+from fedscale.sweep.tuning import tuning_stage
+from fedscale.sweep.tuning.tuning_space import TuningSpace
 from tests.benchmarks.test_stored import command, score, store
+from tools.manual import leaderboards
 
 LAB = """
 import fedscale as fs
-from fedscale.report._notes import _footnotes
+from fedscale.report.notes import footnotes
 
 SETTINGS = {
     "data.name": "fashion",
@@ -66,7 +72,7 @@ def lab(stored_folder, tmp_path, monkeypatch, without_ray):
     for name in ("lab.py", "ours.baselines.jsonl"):
         shutil.copy(stored_folder / name, tmp_path)
     monkeypatch.chdir(tmp_path)
-    return _benchmarks.find("lab.py:OURS")
+    return benchmarks.find("lab.py:OURS")
 
 
 @pytest.mark.slow
@@ -133,12 +139,12 @@ def test_a_control_that_the_method_does_not_allow_is_named(monkeypatch):
     momentum = next(control_rows.controls(simplest, "accuracy_mean"))
     monkeypatch.setattr(control_rows, "controls", lambda *_: [momentum])
     checks = leaderboard._Checks(benchmark, {"mime": "mime"}, Request(tune=2), simplest)
-    stored = checks.add_controls(_benchmarks.find("fmnist-server-v3")._stored(with_runs=True))
+    stored = checks.add_controls(benchmarks.find("fmnist-server-v3")._stored(with_runs=True))
     assert not stored.controls and "'mime with momentum' cannot run here" in stored.notes[0]
 
 
 def test_a_second_search_is_reported_from_half_a_point():
-    stored = _benchmarks.find("fmnist-ring-v3")._stored()
+    stored = benchmarks.find("fmnist-ring-v3")._stored()
     simplest, *others = second_search.checked_methods(stored)
     assert simplest == "dpsgd" and len(others) == 2
     stored = replace(stored, second_gains={"dpsgd": 0.0049, "d2": 0.0051, "tracking": -0.02})
@@ -148,7 +154,7 @@ def test_a_second_search_is_reported_from_half_a_point():
 
 @pytest.mark.slow
 def test_a_row_whose_loss_exploded_is_named():
-    stable = _benchmarks.find("fmnist-server-v3")._stored(with_runs=True).rows(["fedadam"])
+    stable = benchmarks.find("fmnist-server-v3")._stored(with_runs=True).rows(["fedadam"])
     assert "unstable" not in " ".join(board_table.table(stable).printed().notes)
     _, output = command("benchmarks fmnist-personal-v3")
     assert "spiked or diverged in 5 of 5 test runs" in " ".join(output.split())
@@ -157,7 +163,7 @@ def test_a_row_whose_loss_exploded_is_named():
 @pytest.mark.slow_except("fmnist-ring-v3")
 @pytest.mark.parametrize("name", ["fmnist-ring-v3", "fmnist-server-v3", "fmnist-personal-v3"])
 def test_every_row_of_a_successor_searches_the_learning_rate_and_a_momentum(name):
-    benchmark = _benchmarks.find(f"{name}-v2")._without_stored()
+    benchmark = benchmarks.find(f"{name}-v2")._without_stored()
     runs = [fs.preset(method, benchmark=benchmark) for method in benchmark.baselines]
     for control in control_rows.controls(runs[0], "accuracy_mean"):
         changes = {**control.changes, **control.start}

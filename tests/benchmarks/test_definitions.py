@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.config import _benchmarks
-from fedscale.config._benchmark_methods import check_methods
+from fedscale.cli.main import cli
+from fedscale.config import benchmarks
+from fedscale.config.benchmark_methods import check_methods
 from fedscale.sweep.options import run_command
 
 SETTINGS = {"data.name": "fashion", "backbone.name": "linear", "local.lr": 0.1, "rounds": 1}
@@ -50,8 +50,8 @@ def test_known_methods_get_their_values_without_a_warning():
     benchmark = fs.Benchmark("ours", SETTINGS, baselines="b.py:Elsewhere", hyperparameters=values)
     rates = [fs.preset(m, benchmark=benchmark).local.lr for m in ("fedprox", Damped, "fedavg")]
     assert rates == [0.5, 0.5, 0.1]
-    for name in _benchmarks.names():
-        check_methods(_benchmarks.find(name), "fedavg")
+    for name in benchmarks.names():
+        check_methods(benchmarks.find(name), "fedavg")
 
 
 LAB = """
@@ -79,21 +79,21 @@ def lab(cache, tmp_path):
 
 
 def test_paths_are_found_beside_the_benchmark(lab, monkeypatch):
-    benchmark = _benchmarks.find("lab/lab.py:OURS")
+    benchmark = benchmarks.find("lab/lab.py:OURS")
     assert benchmark.baselines == (f"{lab}/mine.py:Mine",) and benchmark.file == lab / "kept.jsonl"
-    assert _benchmarks.find("lab/lab.py:BUILT_IN").settings["data.name"] == "fashion"
+    assert benchmarks.find("lab/lab.py:BUILT_IN").settings["data.name"] == "fashion"
     (lab / "kept.jsonl").unlink()
     outside = fs.preset("sgp", benchmark=benchmark).run_id
     monkeypatch.chdir(lab)
     monkeypatch.setattr("fedscale.config.loading._files", {})
-    assert _benchmarks.find("lab.py:OURS").settings["data.name"] == "table.npz"
+    assert benchmarks.find("lab.py:OURS").settings["data.name"] == "table.npz"
     assert fs.preset("sgp", benchmark="lab.py:OURS").run_id == outside
 
 
 def test_the_working_folder_takes_precedence_with_a_warning(lab, tmp_path):
     (tmp_path / "edges.txt").write_text("0 2\n2 1\n1 0\n")
     with pytest.warns(UserWarning, match="edges.txt is read from the working folder"):
-        assert _benchmarks.find("lab/lab.py:OURS").settings["graph.file"] == "edges.txt"
+        assert benchmarks.find("lab/lab.py:OURS").settings["graph.file"] == "edges.txt"
 
 
 @pytest.mark.slow

@@ -9,9 +9,9 @@ from fedscale.benchmarks.cifar10_server import BENCHMARK as CIFAR
 from fedscale.benchmarks.fmnist_personal_v3 import BENCHMARK as PERSONAL
 from fedscale.benchmarks.fmnist_ring_v3 import BENCHMARK as RING
 from fedscale.benchmarks.fmnist_server_v3 import BENCHMARK as SERVER
-from fedscale.records import tuning
+from fedscale.store.searches import tuning
 from fedscale.sweep import Request
-from fedscale.sweep._boards import leaderboard
+from fedscale.sweep.leaderboards import leaderboard
 
 
 @pytest.mark.slow

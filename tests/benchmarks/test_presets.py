@@ -6,16 +6,16 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.config import _benchmarks, from_json
-from fedscale.config._rerun import rerun_advice
+from fedscale.cli.main import cli
+from fedscale.config import benchmarks, from_json
+from fedscale.config.methods import METHODS
+from fedscale.config.rerun import rerun_advice
 from fedscale.local.base import Train
 from fedscale.local.optimizers import Adam
-from fedscale.methods import METHODS
-from fedscale.report.titles import describe
+from fedscale.report.figures.titles import describe
 from fedscale.sweep.options import run_command
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.tuning_space import TuningSpace
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.tuning.tuning_space import TuningSpace
 
 SETTINGS = {"data.name": "fashion", "data.clients": 6, "backbone.name": "mlp", "rounds": 3}
 SETTINGS |= {"local.lr": 0.07}
@@ -69,11 +69,11 @@ def test_no_method_brings_settings_of_the_experiment(benchmark, included, refuse
         "precision": "auto",
         **benchmark.settings,
     }
-    first = _benchmarks.conditions(runs[included.split()[0]])
+    first = benchmarks.conditions(runs[included.split()[0]])
     for method, run in runs.items():
         if method not in ("centralized", "ntkdfl"):  # They lack a protocol or local steps.
             assert {key: run.flat()[key] for key in expected} == expected, method
-            assert _benchmarks.conditions(run) == first and run.overridden == "", method
+            assert benchmarks.conditions(run) == first and run.overridden == "", method
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_the_experiments_conditions_are_those_that_the_manual_lists(key, value, 
     """Stored baselines are shown only beside runs that have the same conditions."""
     usual = fs.preset("fedavg", benchmark=SERVER)
     changed = fs.preset("fedavg", benchmark=SERVER, **{key: value})
-    assert (_benchmarks.conditions(changed) != _benchmarks.conditions(usual)) == is_condition
+    assert (benchmarks.conditions(changed) != benchmarks.conditions(usual)) == is_condition
 
 
 def test_an_algorithm_brings_its_protocol_but_not_its_graph_or_learning_rate():

@@ -14,18 +14,21 @@ import pytest
 from PIL import Image
 
 import fedscale as fs
-from analysis.manual import leaderboards
-from fedscale.cli import cli
-from fedscale.config import _benchmarks
+from fedscale.cli.main import cli
+from fedscale.config import benchmarks
 from fedscale.data import catalogue
-from fedscale.records import _baselines, _caveats
-from fedscale.records.store import write_rows, write_run
-from fedscale.report import build, dispatch, html_report, legends, tuning
-from fedscale.sweep._boards import kept_baselines, leaderboard, stored_baselines
+from fedscale.report import build, dispatch
+from fedscale.report.figures import legends
+from fedscale.report.html import html_report
+from fedscale.report.search import tuning
+from fedscale.store.parquet.store import write_rows, write_run
+from fedscale.store.searches import baselines, caveats
+from fedscale.sweep.leaderboards import kept_baselines, leaderboard, stored_baselines
 from fedscale.sweep.options import run_command
-from fedscale.sweep.request import Request
+from fedscale.sweep.planning.request import Request
 from tests.support import records
 from tests.support.inline_tune import inline_tune
+from tools.manual import leaderboards
 
 LAB = """
 import fedscale as fs
@@ -93,7 +96,7 @@ def lab(stored_folder, tmp_path, monkeypatch, without_ray):
     for name in ("lab.py", "ours.baselines.jsonl"):
         shutil.copy(stored_folder / name, tmp_path)
     monkeypatch.chdir(tmp_path)
-    return _benchmarks.find("lab.py:OURS")
+    return benchmarks.find("lab.py:OURS")
 
 
 def score(run):
@@ -221,7 +224,7 @@ def test_baselines_that_the_full_command_would_not_give_are_not_kept(lab, argume
 def test_only_the_own_method_is_trained_and_paired_with_the_stored_ones(lab, monkeypatch):
     for module in (build, tuning):  # The figures are drawn, but rendering them takes seconds.
         monkeypatch.setattr(module, "save", lambda *_: [])
-    monkeypatch.setitem(_caveats._REMARKS, "ours", _caveats._EXTRA_TRIALS)
+    monkeypatch.setitem(caveats._REMARKS, "ours", caveats._EXTRA_TRIALS)
     status, output = command(f"sweep lab.py:Mine {OURS} --tune 3 --baselines stored")
     assert status == 0, output
     assert "benchmark ours ·" in output and "FedAvg (stored)" in output and "favours" in output
@@ -330,8 +333,8 @@ def test_a_refusal_says_that_the_data_has_changed(tmp_path, monkeypatch, cache):
     )
     config = fs.preset("fedavg", benchmark=old)
     runs = [{"method": "fedavg", "seed": 0, "run_id": config.run_id}]
-    about = _benchmarks.conditions(config), "accuracy_mean", "max", 0, {}, [0], {"fedavg": [0.5]}
-    _baselines.write(".", "f", _baselines.Baselines("store", "0", *about, {}, {}, runs))
+    about = benchmarks.conditions(config), "accuracy_mean", "max", 0, {}, [0], {"fedavg": [0.5]}
+    baselines.write(".", "f", baselines.Baselines("store", "0", *about, {}, {}, runs))
     with pytest.raises(fs.ConfigError, match="the data has changed since the results of fedavg"):
         fs.Sweep("fedprox", benchmark=new, baselines="stored").run()
 
@@ -416,10 +419,10 @@ def assert_follows_from_its_command(benchmark):
     assert "--methods" in stored.command or [*stored.scores] == [*benchmark.baselines], advice
     replayed = {}
     for run in stored.runs:
-        method, rows = run["method"], _baselines._decode(run["rounds"])
+        method, rows = run["method"], baselines.decode(run["rounds"])
         config = fs.preset(method, benchmark=benchmark, seed=run["seed"])
         assert config.run_id == run["run_id"], f"{method}: {advice}"
-        assert _benchmarks.conditions(config) == stored.conditions, f"{method}: {advice}"
+        assert benchmarks.conditions(config) == stored.conditions, f"{method}: {advice}"
         assert config.eval_every == run["config"]["eval_every"], f"{method}: {advice}"
         if run["status"] == "completed":
             final = stored.scores[method][stored.seeds.index(run["seed"])]
@@ -442,7 +445,7 @@ def test_a_changed_result_no_longer_follows_from_its_command(lab, column):
     assert_follows_from_its_command(lab)
     *lines, last = lab.file.read_text().splitlines()
     run = json.loads(last)
-    run["rounds"][column] = (1.03 * _baselines._decode(run["rounds"])[column]).tolist()
+    run["rounds"][column] = (1.03 * baselines.decode(run["rounds"])[column]).tolist()
     lab.file.write_text("\n".join([*lines, json.dumps(run)]))
     with pytest.raises(AssertionError, match="fedavg"):
         assert_follows_from_its_command(lab)
@@ -467,7 +470,7 @@ def test_the_leaderboard_shows_the_stored_results(lab):
 @pytest.mark.slow
 def test_the_page_of_leaderboards_is_current():
     shown, text = leaderboards.load(), leaderboards.PAGE.read_text()
-    advice = "Run: python -m analysis.leaderboards"
+    advice = "Run: python -m tools.manual.leaderboards"
     assert leaderboards.BLOCK.search(text) and leaderboards.render_page(text, shown) == text, advice
     if shown:
         with Image.open(leaderboards.PAGE.with_name(leaderboards.FIGURE)) as image:
@@ -475,10 +478,10 @@ def test_the_page_of_leaderboards_is_current():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", _benchmarks.names())
+@pytest.mark.parametrize("name", benchmarks.names())
 def test_shipped_baselines_follow_from_their_command(name, monkeypatch):
     monkeypatch.setattr(catalogue, "load", lru_cache(catalogue.load))  # once for all methods
-    benchmark = _benchmarks.find(name)
+    benchmark = benchmarks.find(name)
     if (stored := benchmark._stored(with_runs=True)) is None:
         status, output = command(f"sweep fedavg --benchmark {name} --baselines stored")
         assert status == 2 and "has no stored baselines" in output

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from fedscale.config import _benchmarks, preset
-from fedscale.data import sources
-from fedscale.records import _baselines
-from fedscale.sweep._boards import stored_images
+from fedscale.config import benchmarks, preset
+from fedscale.data.builtin import sources
+from fedscale.store.searches import baselines
+from fedscale.sweep.leaderboards import stored_images
 from tests.benchmarks.test_stored import command, store
 from tests.support import tiny_datasets
 
@@ -84,12 +84,12 @@ def test_the_same_images_in_other_files_pair_until_they_change(batches, caplog):
         repack(path)
     assert command(f"{SWEEP} --baselines stored")[0] == 0
     assert command(SWEEP)[0] == 0
-    assert [*_baselines.read("results/main").scores] == ["fedavg", "fedprox"]
+    assert [*baselines.read("results/main").scores] == ["fedavg", "fedprox"]
 
     repack(batches / "test_batch", change_a_pixel)
     status, output = command(SWEEP.replace("scaffold", "fedavg,fednova"))
     assert status == 0 and DIFFERENCE in caplog.text + output
-    assert _baselines.read("results/main") is None
+    assert baselines.read("results/main") is None
 
 
 def test_results_on_other_images_are_not_kept_beside_new_ones(batches):
@@ -99,13 +99,13 @@ def test_results_on_other_images_are_not_kept_beside_new_ones(batches):
 
 
 def test_baselines_of_earlier_releases_have_no_hash_and_still_pair(batches):
-    benchmark = _benchmarks.find("lab.py:OURS")
+    benchmark = benchmarks.find("lab.py:OURS")
     unhashed = replace(benchmark._stored(with_runs=True), images_sha256="")
-    _baselines.write(".", benchmark.file.name, unhashed)
+    baselines.write(".", benchmark.file.name, unhashed)
     benchmark.file.write_text(benchmark.file.read_text().replace(',"images_sha256":""', ""))
     repack(batches / "test_batch", change_a_pixel)
     assert command(f"{SWEEP} --baselines stored")[0] == 0
-    assert [*_baselines.read("results/main").scores] == ["fedavg", "fedprox"]
+    assert [*baselines.read("results/main").scores] == ["fedavg", "fedprox"]
 
 
 def test_only_a_command_that_trains_downloads_the_images_to_compare_them(batches, monkeypatch):
@@ -126,7 +126,7 @@ def test_bundled_and_generated_data_have_no_hash(name):
 
 def test_every_shipped_board_states_its_images():
     hashes = {}
-    for benchmark in map(_benchmarks.find, _benchmarks.names()):
+    for benchmark in map(benchmarks.find, benchmarks.names()):
         if stored := benchmark._stored():
             hashes.setdefault(benchmark.settings["data.name"], set()).add(stored.images_sha256)
     assert all(len(of_dataset) == 1 and all(of_dataset) for of_dataset in hashes.values())

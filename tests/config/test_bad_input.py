@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import ConfigError
-from fedscale.sweep._execution import admission
+from fedscale.sweep.execution import admission
 from fedscale.sweep.options import BAD_INPUT, run_command
 from tests.support import records
 
@@ -357,7 +357,8 @@ def test_at_least_thirty_invalid_inputs_are_covered():
 @pytest.mark.slow
 def test_bad_input_as_a_user_types_it_starts_no_ray():
     code = (
-        "import sys; from fedscale.cli import cli; from fedscale.sweep.options import run_command;"
+        "import sys; from fedscale.cli.main import cli;"
+        "from fedscale.sweep.options import run_command;"
         "status = run_command(cli, ['run', 'dfrost', 'merge.epsilon=0', 'workers=2']);"
         "print('ray' in sys.modules, 'torch' in sys.modules, status)"
     )
@@ -380,7 +381,7 @@ def test_a_local_results_folder_is_refused_on_a_cluster():
 
 @pytest.mark.slow
 def test_a_full_output_device_gives_one_line():
-    code = "from fedscale.cli import main; main()"
+    code = "from fedscale.cli.main import main; main()"
     with open("/dev/full", "w") as full:
         done = subprocess.run(
             [sys.executable, "-c", code, "run", "dfrost", "--dry-run"],

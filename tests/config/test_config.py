@@ -22,14 +22,14 @@ from fedscale.config import (
     parse_overrides,
     preset,
 )
+from fedscale.config.methods import METHODS
 from fedscale.config.settings import choices, find_component_class
+from fedscale.core.keys import ALWAYS_CONNECTED, OPTIONAL_SLOTS
 from fedscale.data import catalogue
 from fedscale.engine.problems import load_problem
 from fedscale.local.base import Train
 from fedscale.local.fedprox import FedProx
-from fedscale.methods import METHODS
 from fedscale.models.base import FROZEN_BACKBONES
-from fedscale.records.keys import ALWAYS_CONNECTED, OPTIONAL_SLOTS
 
 MODULES = ("linear", "mlp", "2nn", "fedavg_cnn", "lenet", "emnist_cnn", "resnet20", "resnet18")
 
@@ -351,7 +351,7 @@ def test_ten_thousand_runs_are_planned_without_torch_or_ray():
     code = """if True:
         import sys
         from fedscale.sweep import Axis, Request, Sweep
-        from fedscale.sweep.plan import Plan
+        from fedscale.sweep.planning.plan import Plan
 
         space = {
             "merge.epsilon": Axis(tuple(0.01 + k / 1000 for k in range(100))),

@@ -11,10 +11,10 @@ from functools import cache
 import pytest
 
 import fedscale as fs
+from fedscale.core.keys import LAYOUT_KEYS
 from fedscale.data import catalogue
 from fedscale.engine import api
-from fedscale.models import registry
-from fedscale.records.keys import LAYOUT_KEYS
+from fedscale.models.pretrained import registry
 from tests.config import setting_cases as cases
 
 CASES = list(cases.documented_cases())

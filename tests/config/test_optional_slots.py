@@ -5,7 +5,7 @@ import pytest
 import fedscale as fs
 from fedscale.config import from_json
 from fedscale.sweep import Request
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
 
 
 def test_an_empty_slot_leaves_no_trace():

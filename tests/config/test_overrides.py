@@ -4,13 +4,13 @@ import re
 
 import pytest
 
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import ConfigError, parse_overrides, preset
 from fedscale.config.overrides import normalize_flag
 from fedscale.config.presets import check_method
 from fedscale.sweep.options import BAD_INPUT, Seeds, run_command
 from fedscale.sweep.parse import parse_sweep
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
 
 LIST = {"local.lr": "0.1,0.2"}
 

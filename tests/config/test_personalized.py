@@ -13,7 +13,7 @@ class Private(fs.Merge):
 
 
 class Deploying(fs.Local):
-    def deploy(self, me):
+    def eval_parameters(self, me):
         return me.trained
 
 

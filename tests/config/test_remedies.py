@@ -5,7 +5,7 @@ import re
 import pytest
 
 import fedscale as fs
-from fedscale.config._subsets import subset_note
+from fedscale.config.subsets import subset_note
 from tests.support import records
 
 

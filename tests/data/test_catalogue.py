@@ -8,7 +8,8 @@ import numpy as np
 import pytest
 
 from fedscale.config import from_json, preset
-from fedscale.data import catalogue, sources
+from fedscale.data import catalogue
+from fedscale.data.builtin import sources
 from fedscale.data.catalogue import CATALOGUE, DataUnavailableError, Domain, available, load
 from tests.support import tiny_datasets as tiny
 
@@ -236,7 +237,7 @@ def test_fashion_mnist_in_full():
 @pytest.mark.slow
 def test_importing_the_catalogue_is_light():
     code = (
-        "import sys, fedscale.data.check, fedscale.data.partitioning; "
+        "import sys, fedscale.data.builtin.check, fedscale.data.partition.partitioning; "
         "print([m for m in ('torch','torchvision','sklearn','scipy','PIL','matplotlib','filelock')"
         " if m in sys.modules])"
     )

@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from fedscale import cli
-from fedscale.data import catalogue, check, download, formats, layouts, sources
+from fedscale.cli import main
+from fedscale.data import catalogue
+from fedscale.data.builtin import check, download, formats, layouts, sources
 from fedscale.sweep.options import run_command
 from tests.support import tiny_datasets as tiny
 
@@ -44,7 +45,7 @@ def published(monkeypatch):
 @pytest.fixture
 def fedscale(capsys):
     def run(*words):
-        status = run_command(cli.cli, ["data", *words])
+        status = run_command(main.cli, ["data", *words])
         captured = capsys.readouterr()
         return status, captured.out.splitlines(), captured.err.splitlines()
 

@@ -8,11 +8,11 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.data._client_names import NameIndex
 from fedscale.data.custom import conversion
+from fedscale.data.partition.client_names import NameIndex
 from fedscale.data.show import PartitionSummary
-from fedscale.report.html_report import sweep_data
-from fedscale.sweep._tuning import validation_split
+from fedscale.report.html.html_report import sweep_data
+from fedscale.sweep.tuning import validation_split
 
 SIZES = {"New York": 30, "client_10": 40, "client_2": 50, "saint-malo": 60}
 

@@ -5,9 +5,9 @@ import pytest
 
 import fedscale as fs
 from fedscale.config import ConfigError
-from fedscale.data import partitioning
 from fedscale.data.catalogue import Split
-from fedscale.data.partitioning import Partition, hold_out_rows
+from fedscale.data.partition import partitioning
+from fedscale.data.partition.partitioning import Partition, hold_out_rows
 from fedscale.data.show import PartitionSummary
 from fedscale.engine import problems
 
@@ -133,7 +133,7 @@ def test_a_subclass_keeps_its_own_settings_of_the_same_name():
         rotation: float = 15.0
         public: bool = True
 
-        def share(self, labels, clients, rng):
+        def split(self, labels, clients, rng):
             return np.array_split(np.arange(len(labels)), clients)
 
     _, problem, parts, _ = prepare({"data": Tilted(name="fashion", clients=4, train_size=40)}, {})

@@ -20,10 +20,10 @@ import numpy as np
 import pytest
 
 from fedscale import __version__
-from fedscale.data import sources
-from fedscale.data.download import download, unpack
-from fedscale.data.layouts import SOURCES
-from fedscale.data.sources import DataUnavailableError
+from fedscale.data.builtin import sources
+from fedscale.data.builtin.download import download, unpack
+from fedscale.data.builtin.layouts import SOURCES
+from fedscale.data.builtin.sources import DataUnavailableError
 from tests.support import tiny_datasets as tiny
 
 
@@ -93,7 +93,7 @@ def svhn(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     for name in ("no_proxy", "NO_PROXY"):
         monkeypatch.setenv(name, "127.0.0.1")
-    monkeypatch.setattr("fedscale.data.download._RETRY_DELAYS_S", (0, 0, 0))
+    monkeypatch.setattr("fedscale.data.builtin.download._RETRY_DELAYS_S", (0, 0, 0))
     content = tiny.svhn(tmp_path / "origin")
     server = Server(tmp_path / "origin")
     listing = [
@@ -108,7 +108,7 @@ def svhn(tmp_path, monkeypatch):
 
 
 def start(listing, code: str) -> subprocess.Popen:
-    head = f"from fedscale.data import sources; sources.remote = lambda kind: {listing!r}\n"
+    head = f"from fedscale.data.builtin import sources; sources.remote = lambda kind: {listing!r}\n"
     return subprocess.Popen(
         [sys.executable, "-c", head + code], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     )
@@ -163,7 +163,9 @@ def test_only_transient_failures_are_retried(svhn, tmp_path):
 def waits(monkeypatch):
     """The seconds for which downloads would have slept."""
     seconds = []
-    monkeypatch.setattr("fedscale.data.download.time", SimpleNamespace(sleep=seconds.append))
+    monkeypatch.setattr(
+        "fedscale.data.builtin.download.time", SimpleNamespace(sleep=seconds.append)
+    )
     return seconds
 
 

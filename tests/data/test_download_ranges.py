@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from fedscale.data.download import download
+from fedscale.data.builtin.download import download
 
 OLD, NEW = (random.Random(seed).randbytes(1000) for seed in (0, 1))
 MD5 = hashlib.md5(NEW).hexdigest()
@@ -52,7 +52,7 @@ CASES = {
 def test_a_retry_requests_only_what_is_missing(case, tmp_path, monkeypatch):
     digest, has_etag, responses, starts = CASES[case]
     monkeypatch.setenv("no_proxy", "127.0.0.1")
-    monkeypatch.setattr("fedscale.data.download._RETRY_DELAYS_S", (0, 0, 0))
+    monkeypatch.setattr("fedscale.data.builtin.download._RETRY_DELAYS_S", (0, 0, 0))
     with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.responses, server.starts, server.has_etag = list(responses), [], has_etag
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()

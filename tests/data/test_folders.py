@@ -10,9 +10,9 @@ import pytest
 from PIL import Image
 from torchvision import datasets, transforms
 
-from fedscale.data import _legacy_tensors, folders, layouts, mnist_m, sources
-from fedscale.data.partitioning import balanced_subset
-from fedscale.data.sources import DataUnavailableError
+from fedscale.data.builtin import folders, layouts, legacy_tensors, mnist_m, sources
+from fedscale.data.builtin.sources import DataUnavailableError
+from fedscale.data.partition.partitioning import balanced_subset
 from tests.support import tiny_datasets as tiny
 
 
@@ -216,12 +216,12 @@ def test_legacy_tensors_keep_their_strides_offsets_and_types(tmp_path):
     tensors += [torch.arange(-4, 5, dtype=dtype)[1::2] for dtype in (torch.int16, torch.int64)]
     path = tmp_path / "tensors.pt"
     torch.save(tensors, path, _use_new_zipfile_serialization=False)
-    for array, tensor in zip(_legacy_tensors.load(path), tensors, strict=True):
+    for array, tensor in zip(legacy_tensors.load(path), tensors, strict=True):
         np.testing.assert_array_equal(array, tensor.numpy(), strict=True)
 
     path.write_bytes(path.read_bytes()[:-1])
     with pytest.raises(EOFError):
-        _legacy_tensors.load(path)
+        legacy_tensors.load(path)
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 import fedscale as fs
-from fedscale.data._client_splits import partition_clients
-from fedscale.data._folds import assign_folds
+from fedscale.data.partition.client_splits import partition_clients
+from fedscale.data.partition.folds import assign_folds
 from fedscale.engine.problems import problem_key
 
 pytestmark = pytest.mark.usefixtures("cache")

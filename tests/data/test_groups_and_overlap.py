@@ -7,14 +7,14 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.data._client_splits import partition_clients, public_rows
-from fedscale.data._groups import hold_out_per_client
-from fedscale.data._overlap import overlap
-from fedscale.data._run_overlap import overlap_warnings
-from fedscale.data._sample_hashes import sorted_hashes
 from fedscale.data.catalogue import Split
-from fedscale.data.partitioning import Partition
-from fedscale.report._notes._overlap import _caveats
+from fedscale.data.checks.overlap import overlap
+from fedscale.data.checks.run_overlap import overlap_warnings
+from fedscale.data.checks.sample_hashes import sorted_hashes
+from fedscale.data.partition.client_splits import partition_clients, public_rows
+from fedscale.data.partition.groups import hold_out_per_client
+from fedscale.data.partition.partitioning import Partition
+from fedscale.report.notes.overlap import _caveats
 
 pytestmark = pytest.mark.usefixtures("cache")
 KEYS = {"backbone.name": "linear", "data.partition": "iid", "data.clients": 3, "rounds": 1}

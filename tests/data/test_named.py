@@ -14,10 +14,10 @@ import pytest
 from PIL import Image
 
 import fedscale as fs
-from fedscale.data import check, download, sources
-from fedscale.data._origins import HubRepository
-from fedscale.data.custom._named import NAMED
-from fedscale.data.layouts import SOURCES
+from fedscale.data.builtin import check, download, sources
+from fedscale.data.builtin.layouts import SOURCES
+from fedscale.data.builtin.origins import HubRepository
+from fedscale.data.custom.named import NAMED
 from tests.support import named_datasets
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedscale.data import offline, sources
+from fedscale.data.builtin import offline, sources
 
 SIZES = {
     offline.fashion: (6000, 1000, 28),

@@ -14,8 +14,8 @@ from scipy.stats import ks_2samp
 
 from fedscale.config import ConfigError, preset
 from fedscale.config.settings import choices
-from fedscale.data import partitioning
 from fedscale.data.base import Data
+from fedscale.data.partition import partitioning
 
 ROOT = Path(__file__).parents[2]
 quick = settings(deadline=None, max_examples=60)

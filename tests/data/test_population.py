@@ -8,11 +8,11 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale import seeds
-from fedscale.data import partitioning
+from fedscale.core import seeds
 from fedscale.data.base import IID, Dirichlet, Extreme, LabelsPerClient, LogNormal, Natural
 from fedscale.data.catalogue import Split
-from fedscale.data.partitioning import Partition
+from fedscale.data.partition import partitioning
+from fedscale.data.partition.partitioning import Partition
 from fedscale.data.show import PartitionSummary
 
 ROWS = [[4, 1], [], [0], [2, 3, 5], []]

@@ -5,9 +5,9 @@ import hashlib
 import numpy as np
 import pytest
 
-from fedscale.data._overlap import overlap
-from fedscale.data._sample_hashes import sorted_hashes
 from fedscale.data.catalogue import Split
+from fedscale.data.checks.overlap import overlap
+from fedscale.data.checks.sample_hashes import sorted_hashes
 
 
 def split(samples):

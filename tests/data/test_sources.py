@@ -15,9 +15,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fedscale.data import download, sources
-from fedscale.data.layouts import SOURCES
-from fedscale.data.sources import DataUnavailableError
+from fedscale.data.builtin import download, sources
+from fedscale.data.builtin.layouts import SOURCES
+from fedscale.data.builtin.sources import DataUnavailableError
 from tests.support import tiny_datasets as tiny
 
 

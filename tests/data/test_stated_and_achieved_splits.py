@@ -6,8 +6,8 @@ import pytest
 from PIL import Image
 
 import fedscale as fs
-from fedscale.data._groups import hold_out_groups, with_every_class
-from fedscale.data.custom import frame
+from fedscale.data.custom.tables import frame
+from fedscale.data.partition.groups import hold_out_groups, with_every_class
 from fedscale.data.show import PartitionSummary
 
 pytestmark = pytest.mark.usefixtures("cache")

@@ -6,8 +6,8 @@ from scipy import stats
 
 import fedscale as fs
 from fedscale.config import from_json
+from fedscale.data.builtin.synthetic import Synthetic, describe
 from fedscale.data.catalogue import DataUnavailableError
-from fedscale.data.synthetic import Synthetic, describe
 from fedscale.engine.problems import problem_key
 
 KEYS = {"data.name": "synthetic", "backbone.name": "mlp"}
@@ -76,7 +76,7 @@ def test_parameters_identify_the_dataset(change):
     assert changed.run_id == fs.preset("fedavg", **KEYS, **change).run_id != base.run_id
     assert problem_key(changed) != problem_key(base)
     assert problem_key(changed.replace({"data.partition": "iid"})) == problem_key(changed)
-    assert len(changed.data.load().train) == changed.data.facts.train
+    assert len(changed.data.load().train) == changed.data.dataset_metadata.train
 
 
 def test_a_local_folder_named_synthetic_takes_precedence(cache, tmp_path):

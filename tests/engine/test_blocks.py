@@ -5,10 +5,10 @@ import pytest
 import torch
 
 from fedscale.config import preset
+from fedscale.core.payload import Payload, find_distinct_models
 from fedscale.engine import blocks
-from fedscale.engine.messages import sent_entries
-from fedscale.payload import Payload, find_distinct_models
-from fedscale.records.state import as_rows, assemble
+from fedscale.engine.rounds.messages import sent_entries
+from fedscale.store.checkpoints.state import as_rows, assemble
 
 
 def test_ragged_blocks_are_padded_and_missing_ones_are_zero():

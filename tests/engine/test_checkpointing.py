@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from fedscale.engine.checkpointing import Checkpointer
-from fedscale.engine.pools import InlinePool
-from fedscale.records import checkpoint, state
+from fedscale.engine.client_actors import InlinePool
+from fedscale.store.checkpoints import checkpoint, state
 from tests.support import tabular
 from tests.support.tiny_run import finish, same
 

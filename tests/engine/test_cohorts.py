@@ -10,11 +10,11 @@ import pytest
 import torch
 
 import fedscale as fs
-from fedscale import machine
+from fedscale.core import machine
+from fedscale.core.steps.step import Step
 from fedscale.engine import memory, orchestrator, scheduling
 from fedscale.engine.problems import load_problem
-from fedscale.records import checkpoint, state
-from fedscale.steps.step import Step
+from fedscale.store.checkpoints import checkpoint, state
 from tests.engine import test_methods
 from tests.support.tabular import assert_close, config, dataset, start
 from tests.support.tiny_run import finish, same, untimed
@@ -104,7 +104,7 @@ class AgesInMerge(fs.Merge):
 
 class SlicingOptimizer(fs.Optimizer):
     def init(self, params, me=None):
-        return fs.Payload(size=torch.tensor(me.facts["samples"][me.ids.start : me.ids.stop]))
+        return fs.Payload(size=torch.tensor(me.client_stats["samples"][me.ids.start : me.ids.stop]))
 
     def update(self, params, grads, moments, rates, step):
         for name, value in params.items():

@@ -9,7 +9,7 @@ import torch
 import fedscale as fs
 from fedscale.config import ConfigError
 from fedscale.engine.errors import ClientFailedError
-from fedscale.graphs.mixing import mixing_factor
+from fedscale.regimes.graphs.mixing import mixing_factor
 from tests.engine.test_methods import config, run
 from tests.support.tiny_run import finish
 
@@ -51,8 +51,8 @@ class ClientProx(fs.Local):
 class MajorityClass(fs.Local):
     """Predict each client's most frequent class."""
 
-    def deploy(self, me):
-        most = torch.from_numpy(me.facts["labels"][list(me.ids)].argmax(1))
+    def eval_parameters(self, me):
+        most = torch.from_numpy(me.client_stats["labels"][list(me.ids)].argmax(1))
         bias = torch.nn.functional.one_hot(most, me.payload["head.bias"].shape[1]).float()
         return fs.Payload({"head.weight": 0 * me.payload["head.weight"], "head.bias": bias})
 
@@ -132,7 +132,7 @@ class Blend(fs.Merge):
 class Greedy(fs.Data):
     """Give all samples to the first client."""
 
-    def share(self, labels, clients, rng):
+    def split(self, labels, clients, rng):
         return [np.arange(len(labels))] + [np.arange(0)] * (clients - 1)
 
 

@@ -12,14 +12,15 @@ import pytest
 import torch
 
 import fedscale
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import ConfigError, help_texts
+from fedscale.engine.client_actors import InlinePool
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.engine.pools import InlinePool
 from fedscale.engine.problems import load_problem
-from fedscale.sweep import Request, reuse
+from fedscale.sweep import Request
 from fedscale.sweep.options import BAD_INPUT, FAILED, run_command
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning import reuse
+from fedscale.sweep.planning.plan import Plan
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
 
@@ -241,7 +242,7 @@ class Empty(fs.Local):
     def train(self, me): return me.fit(me.trained.only("body")).params
 
 class Late(fs.Local):
-    def deploy(self, me): return me.fit().params
+    def eval_parameters(self, me): return me.fit().params
 
 class Again(fs.Local):
     def receive(self, near, merged): return near.fit().params
@@ -354,9 +355,9 @@ class Watched(fs.Merge):
     columns = ("here", "mean", "zero")
     def merge(self, near):
         mean = near.mean()
-        near.note("here", near.losses())
-        near.note("mean", near.losses(mean))
-        near.note("zero", near.losses(0 * mean))
+        near.log("here", near.losses())
+        near.log("mean", near.losses(mean))
+        near.log("zero", near.losses(0 * mean))
         again = near.mean(near.received.trained)
         assert all(torch.equal(again[name], mean[name]) for name in mean)
         return mean
@@ -445,13 +446,13 @@ class Jumps(fs.Regime):
     def steps(self, run, facts, start):
         yield fs.Step(round=start + 1, weights=torch.eye(run.data.clients).numpy())
 class Twice(fs.Data):
-    def share(self, labels, clients, rng): return [[0]] * clients
+    def split(self, labels, clients, rng): return [[0]] * clients
 class Far(fs.Data):
-    def share(self, labels, clients, rng): return [[10**9 + c] for c in range(clients)]
+    def split(self, labels, clients, rng): return [[10**9 + c] for c in range(clients)]
 class Few(fs.Data):
-    def share(self, labels, clients, rng): return []
+    def split(self, labels, clients, rng): return []
 class Falls(fs.Data):
-    def share(self, labels, clients, rng): return labels.nothing
+    def split(self, labels, clients, rng): return labels.nothing
 class NoGraph(fs.Graph):
     def draw(self, clients, rng): return 3
 class Misspelt(fs.Merge):
@@ -620,8 +621,8 @@ def test_package_modules_are_not_treated_as_siblings(workdir):
         "import fedscale as fs, fedscale.engine.orchestrator\nclass Own(fs.Merge): pass\n"
     )
     code = (
-        "import sys, fedscale.config.loading as loading, fedscale.part as part; print(loading);"
-        "module = 'fedscale.engine.orchestrator'; print(module in sys.modules);"
+        "import sys, fedscale.config.loading as loading, fedscale.core.part as part;"
+        "print(loading);module = 'fedscale.engine.orchestrator'; print(module in sys.modules);"
         "loading.load('uses.py:Own', part.Part); print(module in sys.modules)"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=workdir)
@@ -668,7 +669,7 @@ def test_custom_columns_are_recorded(workdir, tmp_path):
         columns = ("listened",)
 
         def merge(self, near):
-            near.note("listened", (near.weights != 0).sum(1))
+            near.log("listened", (near.weights != 0).sum(1))
             return {}
 
     keys = dict(word.split("=") for word in SMALL)

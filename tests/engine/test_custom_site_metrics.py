@@ -54,7 +54,7 @@ def test_a_metrics_state_is_not_changed_by_the_sites(name, monkeypatch):
         return fs.run(config(patients(), metric=globals().get(name) or Smoothed(), eval_every=1))
 
     with_sites = run()
-    monkeypatch.setattr("fedscale.engine.evaluation.Evaluator._measures_sites", False)
+    monkeypatch.setattr("fedscale.engine.evaluation.evaluator.Evaluator._measures_sites", False)
     assert with_sites.rounds[name].tolist() == run().rounds[name].tolist()
     clients = final(with_sites)
     if name == "bootstrapped":

@@ -5,10 +5,12 @@ import pytest
 import torch
 
 import fedscale as fs
-from fedscale.engine import pools, problems
+from fedscale.engine import client_actors, problems
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.records import checkpoint, files, state
-from fedscale.report import html_report, layout, tables
+from fedscale.report import layout, tables
+from fedscale.report.html import html_report
+from fedscale.store.checkpoints import checkpoint, state
+from fedscale.store.io import files
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(360, 20)).astype(np.float32)
@@ -35,7 +37,7 @@ def config(method="fedavg", keys=(), data=DATA):
 def train(run, root):
     """Train or resume a run, and return its summary."""
     problem = problems.load_problem(run)
-    pool = pools.InlinePool(1, "cpu")
+    pool = client_actors.InlinePool(1, "cpu")
     try:
         orchestrator = RoundOrchestrator(run, problem, problem.dataset, pool, Sink(str(root)), True)
         while not orchestrator.done:

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("small_transformers")
 class Greedy(fs.Data):
     """Give all samples to the first client."""
 
-    def share(self, labels, clients, rng):
+    def split(self, labels, clients, rng):
         return [np.arange(len(labels))] + [np.arange(0)] * (clients - 1)
 
 

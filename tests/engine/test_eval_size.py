@@ -5,13 +5,13 @@ import pandas as pd
 import pyarrow.parquet as pq
 import pytest
 
-from fedscale import metrics
 from fedscale.config import ConfigError
 from fedscale.engine import blocks
+from fedscale.engine.client_actors import InlinePool
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.engine.pools import InlinePool
 from fedscale.engine.worker import ClientWorker
-from fedscale.records import reading
+from fedscale.store.parquet import reading
+from fedscale.tasks.metrics import population
 from tests.support import records
 from tests.support.tiny_run import config, finish, orchestrator, problem, untimed
 
@@ -111,15 +111,15 @@ def test_interval_has_95_percent_coverage(alike):
     covered = 0
     for _ in range(2000):
         values = correct[rng.choice(images, 400, replace=False)]
-        covered += abs(values.mean() - correct.mean()) <= metrics.confidence_half_width(
+        covered += abs(values.mean() - correct.mean()) <= population.confidence_half_width(
             values, images
         )
     assert 0.935 < covered / 2000 < 0.965
 
 
 def test_interval_is_not_empty_when_all_predictions_are_wrong():
-    assert metrics.confidence_half_width(np.zeros(10), 160) == pytest.approx(0.3085, abs=1e-4)
-    assert metrics.confidence_half_width(np.zeros(160), 160) == 0
+    assert population.confidence_half_width(np.zeros(10), 160) == pytest.approx(0.3085, abs=1e-4)
+    assert population.confidence_half_width(np.zeros(160), 160) == 0
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from fedscale._containers.mappings import without
+from fedscale.core.containers.mappings import without
 from fedscale.engine.errors import ClientFailedError
 
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4, "rounds": 2}

@@ -10,7 +10,8 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from fedscale import machine
+from fedscale.core import machine
+from fedscale.core.payload import Payload
 from fedscale.data.catalogue import Split
 from fedscale.engine import devices
 from fedscale.engine.problems import load_problem, resolve_precision
@@ -18,10 +19,9 @@ from fedscale.local import cohort, ondemand
 from fedscale.local.base import Train
 from fedscale.local.optimizers import Adam
 from fedscale.models.base import Nano
-from fedscale.models.full.cnn import Cnn
+from fedscale.models.builtin.cnn import Cnn
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.learner import PromptLearner
-from fedscale.payload import Payload
 from tests.support import languages
 from tests.support.fake_gpu import simulated_gpu
 

@@ -11,10 +11,11 @@ from torch import nn
 import fedscale as fs
 from fedscale.engine import devices
 from fedscale.engine.errors import ClientFailedError
-from fedscale.engine.training import LocalTrainer
-from fedscale.models import _memory
-from fedscale.models.full import _vmap, stacked
-from fedscale.models.full.cnn import Cnn
+from fedscale.engine.rounds.training import LocalTrainer
+from fedscale.models import memory
+from fedscale.models.builtin.cnn import Cnn
+from fedscale.models.fast import vmap
+from fedscale.models.full import stacked
 from fedscale.models.full.stacked import Stacked
 from tests.support.fake_gpu import simulated_gpu
 
@@ -43,7 +44,7 @@ def record_calls(monkeypatch):
 
     monkeypatch.setattr(LocalTrainer, "_train", recorded)
     yield
-    _memory.use_scale(1)
+    memory.use_scale(1)
 
 
 def normalized(num_classes):
@@ -84,7 +85,7 @@ def assert_same_models(actual, expected):
 
 
 def test_smaller_passes_keep_the_result_and_call_hooks_once(monkeypatch):
-    expected, forward = run(local=Undeclared()), _vmap._forward
+    expected, forward = run(local=Undeclared()), vmap._forward
     CALLS.clear()
 
     def limited(*args, **options):
@@ -93,7 +94,7 @@ def test_smaller_passes_keep_the_result_and_call_hooks_once(monkeypatch):
             raise torch.OutOfMemoryError(FULL)
         return result
 
-    monkeypatch.setattr(_vmap, "_forward", limited)
+    monkeypatch.setattr(vmap, "_forward", limited)
     monkeypatch.setitem(stacked.CHUNK_VALUES, "cuda", 2**12)
     with simulated_gpu():
         actual = run(local=Undeclared())
@@ -114,7 +115,7 @@ def test_evaluation_retries_with_smaller_passes(monkeypatch):
     monkeypatch.setitem(stacked.CHUNK_VALUES, "cuda", 2**12)
     with simulated_gpu():
         actual = run()
-    assert _memory.was_reduced()
+    assert memory.was_reduced()
     np.testing.assert_allclose(actual.clients["loss"], expected.clients["loss"], rtol=1e-5)
 
 
@@ -126,7 +127,7 @@ def test_fewer_clients_train_together_if_smaller_passes_do_not_help(monkeypatch)
     limit_clients(monkeypatch, Cnn, "gradients", 2)
     with simulated_gpu():
         actual = run(local=Undeclared(), **settings)
-    assert CALLS == [4, 2, 2, 2, 2] and not _memory.was_reduced()
+    assert CALLS == [4, 2, 2, 2, 2] and not memory.was_reduced()
     assert_same_models(actual, expected)
 
 

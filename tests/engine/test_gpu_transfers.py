@@ -8,10 +8,10 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from fedscale.engine import blocks, pools, scheduling
-from fedscale.engine._server import Upload
+from fedscale.engine import blocks, client_actors, scheduling
 from fedscale.engine.context import RunContext
-from fedscale.engine.execution import StepExecutor
+from fedscale.engine.rounds.execution import StepExecutor
+from fedscale.engine.rounds.server import Upload
 from tests.support.fake_gpu import simulated_gpu
 
 SMALL = {"rounds": 1, "data.clients": 2, "data.train_size": 10, "data.test_size": 10}
@@ -20,7 +20,7 @@ FLAGS = []
 
 @pytest.mark.parametrize(("limit", "waits"), [(2**20, 3), (110, 5)])
 def test_arrays_of_one_dtype_share_a_transfer(limit, waits, monkeypatch):
-    monkeypatch.setattr("fedscale.models._transfers.TRANSFER_BYTES", limit)
+    monkeypatch.setattr("fedscale.models.transfers.TRANSFER_BYTES", limit)
     rng = np.random.default_rng(0)
     block = {
         "transposed": rng.random((5, 3, 2), np.float32).T,
@@ -179,10 +179,10 @@ def run(precision):
 
 def test_tf32_applies_only_to_its_own_run(monkeypatch):
     with simulated_gpu():
-        pool = pools.InlinePool(1, "cuda")
+        pool = client_actors.InlinePool(1, "cuda")
         with monkeypatch.context() as patch:  # Both runs use one worker, as in a sweep.
             patch.setattr(pool, "close", lambda: None)
-            patch.setattr(pools, "InlinePool", lambda *_: pool)
+            patch.setattr(client_actors, "InlinePool", lambda *_: pool)
             for precision, enabled in [("tf32", True), ("float32", False)]:
                 assert run(precision).summary["precision"] == precision
                 assert [(enabled, enabled)] == FLAGS and flags() == (False, False)

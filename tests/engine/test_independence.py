@@ -39,8 +39,10 @@ POSITIONAL = {
     "norm": lambda me, u: each(u, lambda v: v / (1 + v.norm(2))),
     "numpy": lambda me, u: each(u, lambda v: torch.tensor(np.roll(v.numpy(), 1, 0))),
     "active": lambda me, u: u * float(me.active.mean()),
-    "aligned": lambda me, u: me.fit(None, lambda g, p, s: g * s, s=torch.arange(12) / 99).slope,
-    "correct": lambda me, u: 0.1 * me.fit(None, lambda g, p: negate(g, 0)).slope,
+    "aligned": lambda me, u: (
+        me.fit(None, lambda g, p, s: g * s, s=torch.arange(12) / 99).mean_gradient
+    ),
+    "correct": lambda me, u: 0.1 * me.fit(None, lambda g, p: negate(g, 0)).mean_gradient,
 }
 ROW_WISE = {
     "sign": lambda me, u: each(u, lambda v: 0.01 * torch.where(v > 0, 1, -1)),

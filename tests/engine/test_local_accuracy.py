@@ -7,8 +7,8 @@ import pytest
 import fedscale
 from fedscale.engine.blocks import tensors
 from fedscale.engine.problems import partition_data
-from fedscale.metrics._local_scores import score_on_local_labels
-from fedscale.records import reading
+from fedscale.store.parquet import reading
+from fedscale.tasks.metrics.local_scores import score_on_local_labels
 from tests.support import records
 from tests.support.tiny_run import config, finish, orchestrator, problem
 

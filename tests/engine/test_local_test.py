@@ -8,8 +8,8 @@ import torch
 
 import fedscale as fs
 from fedscale.engine import problems
+from fedscale.engine.client_actors import InlinePool
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.engine.pools import InlinePool
 from tests.support.tiny_run import finish
 
 KEYS = {

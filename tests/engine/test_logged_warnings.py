@@ -3,7 +3,7 @@
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.sweep.options import run_command
 from tests.support import tabular
 

@@ -4,12 +4,12 @@ import numpy as np
 import pytest
 
 from fedscale.config import ConfigError
+from fedscale.config.methods import METHODS
+from fedscale.engine.client_actors import InlinePool
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.engine.pools import InlinePool
 from fedscale.engine.problems import load_problem, problem_key
 from fedscale.engine.worker import ClientWorker
-from fedscale.methods import METHODS
-from fedscale.records import reading
+from fedscale.store.parquet import reading
 from tests.support import tiny_run
 from tests.support.tiny_run import execute, finish, same
 

@@ -14,10 +14,11 @@ import torch
 import fedscale as fs
 from fedscale.engine import api, blocks
 from fedscale.engine.errors import ClientFailedError, DivergedError
-from fedscale.engine.training import LocalTrainer
+from fedscale.engine.rounds.training import LocalTrainer
 from fedscale.local import cohort
 from fedscale.merge import mean
-from fedscale.records import checkpoint, reading
+from fedscale.store.checkpoints import checkpoint
+from fedscale.store.parquet import reading
 from tests.support import tabular
 from tests.support.tiny_run import (
     config,

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.engine._privacy_history import ENTRY, Training
-from fedscale.local import _poisson
+from fedscale.engine.warm_start.privacy_history import ENTRY, Training
+from fedscale.local import poisson
 from tests.support import tabular
 from tests.updates.test_dp_sgd_budget import ORDERS, divergences
 
@@ -82,9 +82,9 @@ def test_a_warm_start_never_repeats_the_noise(keys, is_indirect, tmp_path):
 @pytest.mark.parametrize("is_private", [False, True])
 def test_batches_and_cohorts_change_only_after_a_private_run(is_private, tmp_path, monkeypatch):
     _, start = saved(export(1, **DP if is_private else {}), tmp_path / "first.safetensors")
-    draw, batches = _poisson._draw_batches, []
+    draw, batches = poisson._draw_batches, []
     monkeypatch.setattr(
-        _poisson, "_draw_batches", lambda *a: batches.append(draw(*a)) or batches[-1]
+        poisson, "_draw_batches", lambda *a: batches.append(draw(*a)) or batches[-1]
     )
     central = {"privacy.noise": 1, "regime.participation": 0.5, "rounds": 8}
     draws = []

@@ -8,11 +8,11 @@ import pytest
 from rich.console import Console
 
 import fedscale as fs
-from fedscale.engine._shared_arrays import DistinctArrays, fetch_arrays, put_problems
 from fedscale.engine.problems import load_problem, problem_key
+from fedscale.engine.shared_arrays import DistinctArrays, fetch_arrays, put_problems
 from fedscale.models.problem import ModelFiles
-from fedscale.sweep._execution.shared_problems import SearchedProblems
-from fedscale.sweep.interrupt import StopHandler
+from fedscale.sweep.execution.interrupt import StopHandler
+from fedscale.sweep.execution.shared_problems import SearchedProblems
 from fedscale.sweep.tune_runner import load_problems
 
 SMALL = {"data.name": "fashion", "data.train_size": 100, "data.clients": 2}

@@ -6,7 +6,7 @@ import pytest
 from sklearn import metrics
 
 import fedscale as fs
-from fedscale.engine import _global_test
+from fedscale.engine.evaluation import global_test
 from fedscale.tasks import measures
 
 AUC = {"metric.name": "sklearn.metrics:roc_auc_score"}
@@ -44,8 +44,8 @@ def own_rows(rows, site):
 @pytest.mark.slow_except("fedavg")
 @pytest.mark.parametrize("case", ["fedavg", "local_only", "centralized", "ditto", "plain"])
 def test_tables_show_each_saved_models_metrics_on_its_own_rows(case, tmp_path, monkeypatch):
-    monkeypatch.setattr(_global_test, "MAX_METRIC_LOGITS", 1)
-    monkeypatch.setattr(_global_test, "CLIENTS_PER_PASS", 2)
+    monkeypatch.setattr(global_test, "MAX_METRIC_LOGITS", 1)
+    monkeypatch.setattr(global_test, "CLIENTS_PER_PASS", 2)
     rows = patients()
     method = "ditto" if case == "plain" else case
     run = fs.run(config(rows, method, fast_paths=case != "plain", **AUC), results=tmp_path)
@@ -119,7 +119,9 @@ def test_each_target_has_a_score_overall_and_at_each_site():
 
 @pytest.mark.slow
 def test_a_shared_models_pooled_metric_is_refused_if_the_sites_have_none(tmp_path, monkeypatch):
-    monkeypatch.setattr("fedscale.engine.evaluation.Evaluator._measures_sites", False)  # as in 0.9
+    monkeypatch.setattr(
+        "fedscale.engine.evaluation.evaluator.Evaluator._measures_sites", False
+    )  # as in 0.9
     fs.run(config(patients(), **AUC), results=tmp_path)
     with pytest.raises(fs.ConfigError, match="not recorded per client"):
         fs.compare(tmp_path, columns="client", values="roc_auc_score")

@@ -8,10 +8,10 @@ import safetensors.torch
 import torch
 
 import fedscale as fs
-from fedscale.data.sources import cache_directory
-from fedscale.engine import _stored_features, context
+from fedscale.data.builtin.sources import cache_directory
+from fedscale.engine import context, stored_features
 from fedscale.local.ondemand import preprocess_rows
-from fedscale.sweep._execution.watchdog import Watchdog
+from fedscale.sweep.execution.watchdog import Watchdog
 
 SMALL = {"data.name": "fashion", "data.train_size": 50, "data.test_size": 10, "data.clients": 2}
 SMALL |= {"data.partition": "iid", "head.lam": 1.0, "precision": "float32"}
@@ -22,10 +22,10 @@ BLOCKS = 7 + 2
 def computed_blocks(cache, small_transformers, monkeypatch, capsys):
     """Return a function that runs a method, checks its features, and counts the new blocks."""
     monkeypatch.setenv("FEDSCALE_STORE_FEATURES", "1")
-    monkeypatch.setattr(_stored_features, "BLOCK_SIZE", 8)
+    monkeypatch.setattr(stored_features, "BLOCK_SIZE", 8)
 
     def checked(run, learner, split, rows):
-        features = _stored_features.load_features(run, learner, split, rows)
+        features = stored_features.load_features(run, learner, split, rows)
         if features is not None:
             expected = preprocess_rows(split, rows, learner.inputs)
             torch.testing.assert_close(features, expected, atol=1e-4, rtol=1e-4)
@@ -80,8 +80,8 @@ def test_a_sweep_prints_the_stored_blocks(cache, one_cpu, monkeypatch, capsys):
 
 def test_blocks_may_arrive_in_any_order(computed_blocks, monkeypatch):
     """A block comes last if another worker is still computing it."""
-    blocks = _stored_features._FeatureStore.blocks
+    blocks = stored_features._FeatureStore.blocks
     monkeypatch.setattr(
-        _stored_features._FeatureStore, "blocks", lambda self, numbers: blocks(self, numbers[::-1])
+        stored_features._FeatureStore, "blocks", lambda self, numbers: blocks(self, numbers[::-1])
     )
     assert computed_blocks() == BLOCKS

@@ -11,7 +11,7 @@ from scipy.special import softmax
 from sklearn.linear_model import Ridge
 
 from fedscale.engine import blocks
-from fedscale.models import registry, weights
+from fedscale.models.pretrained import registry, weights
 from tests.engine.test_orchestrator import train_locally
 from tests.support import reference, tabular
 from tests.support.tiny_run import config, execute, finish, orchestrator
@@ -95,7 +95,7 @@ def test_mu_and_lambda_of_fedopal_match_equations_6_to_9():
         return Ridge(lam, fit_intercept=False).fit(pooled.double().numpy(), targets).coef_
 
     final = finish(session).payload()
-    solved = run.head.deploy(context.view(context.ids, blocks.tensors(final, "cpu")))
+    solved = run.head.eval_parameters(context.view(context.ids, blocks.tensors(final, "cpu")))
     assert_matches_only(final["prompts"][0], prompts.mean(0).numpy(), [tuned(0.02).mean(0).numpy()])
     assert_matches_only(solved["head.weight"][0], head(5.0), [head(2.5)], tolerance=1e-5)
 

@@ -8,7 +8,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.sweep import tune_runner
-from fedscale.sweep._stored.suspect_runs import reuse_warnings
+from fedscale.sweep.migrations.suspect_runs import reuse_warnings
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(180, 5)).astype(np.float32)
@@ -152,7 +152,7 @@ def test_a_huge_file_is_refused_without_being_read(head, monkeypatch):
     with open("huge.safetensors", "wb") as file:
         file.write(head)
         file.truncate(30 * 10**9)  # The file is sparse.
-    monkeypatch.delattr("fedscale.records.files.get")
+    monkeypatch.delattr("fedscale.store.io.files.get")
     with pytest.raises(fs.ConfigError, match="not a complete fedscale model"):
         config(keys={"warm_start.path": "huge.safetensors"})
 

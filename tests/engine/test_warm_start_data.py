@@ -9,7 +9,7 @@ import torch
 
 import fedscale as fs
 from fedscale.engine import problems
-from fedscale.records import _trained_samples, checkpoint
+from fedscale.store.checkpoints import checkpoint, trained_samples
 
 SITES = ("bern", "oslo", "rome")
 KEYS = {
@@ -172,7 +172,7 @@ def test_a_leak_is_found_through_a_chain_whose_first_run_is_gone():
     second = train((table(2), table(1)), START, "second")
     checkpoint.copy("second", "runs", "copy", second.config.run_id)
     assert len(list(Path("second/copy/_samples").iterdir())) == 2
-    _trained_samples.remove_unused("saved/runs", [])
+    trained_samples.remove_unused("saved/runs", [])
     assert "is unknown" in fs.run(first.config.replace(START)).summary["warnings"]
     with pytest.raises(fs.ConfigError, match="150 of this run's 150 test samples"):
         train((table(3), table(0)), {"warm_start.path": "second/runs"})

@@ -9,8 +9,8 @@ import torch
 
 import fedscale as fs
 from fedscale.engine import problems
-from fedscale.records import _warning_kinds
-from fedscale.report._notes._overlap import _caveats
+from fedscale.report.notes.overlap import _caveats
+from fedscale.store import warning_kinds
 
 KEYS = {"cpus_per_worker": 1, "backbone.name": "mlp", "rounds": 1, "regime.participation": 1}
 KEYS |= {"data.partition": "iid", "data.clients": 2}
@@ -116,7 +116,7 @@ def test_a_readers_warning_keeps_its_kind_up_to_the_table():
     assert run.summary["warning_kinds"] == "label_leak"
     assert "One feature determines the label" in fs.compare("results").to_markdown()
     [warning] = pickle.loads(pickle.dumps(run.config.data.dataset_metadata.warnings))
-    assert _warning_kinds.kind_of(warning) == "label_leak"
+    assert warning_kinds.kind_of(warning) == "label_leak"
 
 
 @pytest.mark.parametrize(

@@ -7,14 +7,14 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
+from fedscale.cluster import sessions
 from fedscale.engine import worker_group
-from fedscale.engine._diagnosis import diagnose
+from fedscale.engine.client_actors import RayPool, WorkerLostError
+from fedscale.engine.diagnosis import diagnose
 from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.engine.pools import RayPool, WorkerLostError
 from fedscale.engine.problems import load_problem
-from fedscale.placement import sessions
-from fedscale.records import reading
+from fedscale.store.parquet import reading
 from tests.algorithms.examples import Noisy, network
 from tests.support import tabular
 from tests.support.tiny_run import config, finish, orchestrator, same, untimed
@@ -118,7 +118,7 @@ def test_repeated_losses_fail_the_run_with_the_cause(monkeypatch, tmp_path, repl
 
     monkeypatch.setattr(run.pool, "get", lost)
     monkeypatch.setattr(run.pool, "replace", lambda: replaced)
-    monkeypatch.setattr("fedscale.placement.capacity.live_nodes", list)  # Ray may not be running.
+    monkeypatch.setattr("fedscale.cluster.capacity.live_nodes", list)  # Ray may not be running.
     with pytest.raises(
         WorkerLostError, match=f"{worker_group.MAX_WORKER_LOSSES + 1} times in a row"
     ) as raised:

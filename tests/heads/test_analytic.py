@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sklearn.linear_model import Ridge
 
-from fedscale.graphs import mixing
 from fedscale.heads import analytic
 from fedscale.local.statistics import sufficient_statistics, unpack_symmetric
+from fedscale.regimes.graphs import mixing
 from tests.local.test_statistics import (
     partition_rows,
     partitions,

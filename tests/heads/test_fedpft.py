@@ -6,7 +6,7 @@ import torch
 from sklearn.mixture import GaussianMixture
 from threadpoolctl import threadpool_limits
 
-from fedscale import seeds
+from fedscale.core import seeds
 from fedscale.heads import mixtures
 
 

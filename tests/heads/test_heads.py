@@ -10,10 +10,10 @@ from fedscale.config import ConfigError
 from fedscale.data import catalogue
 from fedscale.engine import blocks
 from fedscale.engine.errors import ClientFailedError
-from fedscale.graphs import mixing
 from fedscale.heads.sums import _denoise
 from fedscale.local.fedprox import FedProx
 from fedscale.local.statistics import pack_symmetric, unpack_symmetric
+from fedscale.regimes.graphs import mixing
 from tests.engine.test_methods import config, finish, run
 
 GRAM = "sent.stats.gram"
@@ -33,7 +33,7 @@ def test_server_head_matches_pooled_ridge():
     clients = worker.context.view(
         np.arange(c.data.clients), blocks.tensors(result.payload(), "cpu")
     )
-    weight = c.head.deploy(clients)["head.weight"][0]
+    weight = c.head.eval_parameters(clients)["head.weight"][0]
     np.testing.assert_allclose(weight, expected, rtol=1e-3, atol=1e-4)
 
 

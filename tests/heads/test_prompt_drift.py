@@ -5,13 +5,13 @@ from unittest.mock import patch
 import pytest
 
 import fedscale as fs
-from fedscale._papers.declaration import FROZEN_ROW
-from fedscale._papers.fedopal import HEADLINE, OURS, PAPER
-from fedscale.cli import cli
-from fedscale.heads import _prompt_drift
-from fedscale.report._reproduction.experiments import Experiments
-from fedscale.sweep._reproduce.training import Reproduction
-from fedscale.sweep.plan import Plan
+from fedscale.cli.main import cli
+from fedscale.heads import prompt_drift
+from fedscale.papers.declaration import FROZEN_ROW
+from fedscale.papers.fedopal import HEADLINE, OURS, PAPER
+from fedscale.papers.report.experiments import Experiments
+from fedscale.papers.reproduce.training import Reproduction
+from fedscale.sweep.planning.plan import Plan
 from tests.support.tiny_run import config
 
 REMEDY = "use prompts.start=patches"
@@ -34,13 +34,13 @@ ONE_CELL = "reproduce fedopal table2 --rows FedOPAL --columns CIFAR-100,alpha=0.
     ],
 )
 def test_only_harmful_settings_have_a_warning(method, settings, count):
-    assert len(_prompt_drift.drift_warnings(fs.preset(method, "paper", **settings))) == count
+    assert len(prompt_drift.drift_warnings(fs.preset(method, "paper", **settings))) == count
 
 
 @pytest.mark.slow
 def test_a_run_reports_the_warning(monkeypatch, caplog):
     run = config("fedopal", **{"local.prompt_lr": 0.001})
-    monkeypatch.setattr(_prompt_drift, "_MEASURED_BACKBONES", [run.backbone.display_name])
+    monkeypatch.setattr(prompt_drift, "_MEASURED_BACKBONES", [run.backbone.display_name])
     fs.run(run)
     assert REMEDY in caplog.text
 

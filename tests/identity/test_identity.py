@@ -22,7 +22,7 @@ from fedscale.engine.worker import ClientWorker
 from fedscale.identity import fingerprint
 from fedscale.identity.walk import Walk
 from fedscale.sweep import Request
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
 
 STUDY = '''
 import argparse
@@ -199,9 +199,9 @@ def python(*words, cwd, **more):
 
 BASES = """
 import hashlib
-import fedscale.methods
+import fedscale.config.methods
 from fedscale.identity.walk import Walk
-from fedscale.part import Part
+from fedscale.core.part import Part
 
 def below(kind):
     for each in kind.__subclasses__():

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import fedscale as fs
-from fedscale.config import _other_pythons
-from fedscale.identity import _portable_hash, _translation, code
+from fedscale.config import other_pythons
+from fedscale.identity import code, portable_hash, translation
 from tests.support.edited_project import SMALL, sweep
 
 METHOD = """
@@ -35,9 +35,9 @@ pytestmark = pytest.mark.usefixtures("project")
 def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("SCALE", "2")
-    monkeypatch.setattr(_translation, "_translate", None)
+    monkeypatch.setattr(translation, "_translate", None)
     yield
-    _portable_hash.foreign_hashes.clear()
+    portable_hash.foreign_hashes.clear()
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def change_python(monkeypatch):
     def change():
         monkeypatch.setitem(code.EQUIVALENT_OPCODES, "RETURN_VALUE", "RETURN")
         monkeypatch.setattr(code, "_cache", {})
-        for module in (_portable_hash, _other_pythons):
+        for module in (portable_hash, other_pythons):
             monkeypatch.setattr(module, "THIS_PYTHON", "3.99")
 
     return change

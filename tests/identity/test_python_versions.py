@@ -10,15 +10,15 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from fedscale._introspection import instructions
-from fedscale.algorithms._runtime import declarations
-from fedscale.algorithms._runtime.side_effects import possible_side_effect
-from fedscale.algorithms._runtime.unread_settings import unread_settings
+from fedscale.algorithms.runtime import declarations
+from fedscale.algorithms.runtime.side_effects import possible_side_effect
+from fedscale.algorithms.runtime.unread_settings import unread_settings
+from fedscale.core.introspection import instructions
+from fedscale.core.part import declaring_class
 from fedscale.engine.api import check_model, load_problem
 from fedscale.identity.code import Reference, normalize_bytecode
-from fedscale.models.full._copies import faithful_copy
-from fedscale.models.full._writes import written_tensors
-from fedscale.part import declaring_class
+from fedscale.models.full.copies import faithful_copy
+from fedscale.models.inspection.writes import written_tensors
 
 SMALL = {"data.name": "synthetic", "data.synthetic_samples": 80, "data.clients": 2, "rounds": 1}
 

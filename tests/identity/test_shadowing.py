@@ -23,8 +23,8 @@ def test_a_user_file_named_analysis_is_not_imported(tmp_path):
     (tmp_path / "analysis.py").write_text("raise SystemExit('it is mine')\n")
     code = """
 import fedscale
-from fedscale.cli import cli
-from fedscale.report.figures import epsilon_curve
+from fedscale.cli.main import cli
+from fedscale.report.figures.curves import epsilon_curve
 
 epsilon_curve(fedscale.load("results/eps"))
 cli(["report"])
@@ -37,12 +37,12 @@ def test_the_analysis_package_merges_with_a_user_folder(tmp_path):
     (tmp_path / "analysis").mkdir()
     (tmp_path / "analysis" / "mine.py").write_text("x = 'mine'\n")
     code = """
-import fedscale.report.canvas
+import fedscale.report.figures.canvas
 from analysis import claims, mine
 from analysis.figures import epsilon_curve, save
 from analysis.tables import describe, render, sweep_table
 
-assert save is fedscale.report.canvas.save
+assert save is fedscale.report.figures.canvas.save
 print(mine.x, len(claims.load()) > 40)
 """
     assert python(tmp_path, code) == "mine True\n"

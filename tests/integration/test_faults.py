@@ -21,8 +21,8 @@ import psutil
 import pytest
 
 import fedscale
-from fedscale.machine import cpu_count, total_memory
-from fedscale.records.files import StoreError
+from fedscale.core.machine import cpu_count, total_memory
+from fedscale.store.io.files import StoreError
 from tests.support.inline_tune import inline_tune
 from tests.support.tiny_run import untimed
 

@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.placement import _gpu_check, local, sessions
+from fedscale.cli import gpu_check
+from fedscale.cli.main import cli
+from fedscale.cluster import local, sessions
 from fedscale.sweep.options import run_command
 from tests.support import gpu_workers
 from tests.support.cluster import SMALL_NODE, private_cluster
@@ -49,13 +50,13 @@ def test_a_sweep_shares_the_gpu_according_to_its_memory(limits, tmp_path, capsys
 
 def test_doctor_checks_sharing_and_bfloat16(limits, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    family = _gpu_check.SHARED["bfloat16"]
-    monkeypatch.setattr(_gpu_check, "FAMILIES", {family: _gpu_check.FAMILIES[family]})
-    monkeypatch.setattr(_gpu_check, "SHARED", {"bfloat16": family})
-    monkeypatch.setitem(_gpu_check.SMALL, "data.train_size", 20)
-    monkeypatch.setitem(_gpu_check.SMALL, "rounds", 1)
-    monkeypatch.setitem(_gpu_check.COMMON, "data.test_size", 10)
-    monkeypatch.setitem(_gpu_check.LOOP, "data.train_size", 40)
+    family = gpu_check.SHARED["bfloat16"]
+    monkeypatch.setattr(gpu_check, "FAMILIES", {family: gpu_check.FAMILIES[family]})
+    monkeypatch.setattr(gpu_check, "SHARED", {"bfloat16": family})
+    monkeypatch.setitem(gpu_check.SMALL, "data.train_size", 20)
+    monkeypatch.setitem(gpu_check.SMALL, "rounds", 1)
+    monkeypatch.setitem(gpu_check.COMMON, "data.test_size", 10)
+    monkeypatch.setitem(gpu_check.LOOP, "data.train_size", 40)
     status = run_command(cli, ["doctor", "--gpu"])
     report = Path("fedscale-gpu-report.txt").read_text()
     assert status == 0, report

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from fedscale.cluster import local, sessions
 from fedscale.config import ConfigError
-from fedscale.placement import local, sessions
 
 TOOLS = ("strace", "unshare", "ip")
 PRIVATE_NETWORK = """

@@ -19,13 +19,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import fedscale
+from fedscale.cluster import capacity, local, sessions
+from fedscale.cluster.capacity import Machine
+from fedscale.cluster.deaths import take_last_output
+from fedscale.cluster.stacks import this_process
+from fedscale.cluster.unattended import OutputCapture
 from fedscale.config import ConfigError
-from fedscale.engine import pools
-from fedscale.placement import capacity, local, sessions
-from fedscale.placement._deaths import take_last_output
-from fedscale.placement._stacks import this_process
-from fedscale.placement._unattended import OutputCapture
-from fedscale.placement.capacity import Machine
+from fedscale.engine import client_actors
 from tests.algorithms.examples import Noisy, Picky, network
 from tests.support import tabular
 from tests.support.cluster import SMALL_NODE, private_cluster
@@ -157,13 +157,13 @@ def stub(monkeypatch):
 
             return ray.get_runtime_context().get_node_id(), ray.get_gpu_ids(), self.arguments
 
-    monkeypatch.setattr(pools, "ClientWorkerActor", Where)
+    monkeypatch.setattr(client_actors, "ClientWorkerActor", Where)
 
 
 @pytest.mark.slow
 def test_gpu_fractions_fill_every_gpu(cluster, stub):
     share = capacity.admit(layout(6, "0.4"), "local")
-    pool = pools.RayPool(6, 1, share, timeout_s=60)
+    pool = client_actors.RayPool(6, 1, share, timeout_s=60)
     try:
         result = [pool.get(pool.call(i, "where")) for i in range(6)]
     finally:
@@ -217,7 +217,7 @@ def test_memory_reservations_limit_the_runs_on_each_node(cluster):
 @pytest.mark.slow
 def test_unplaceable_workers_time_out(cluster, stub):
     with pytest.raises(RuntimeError, match=r"workers \(each 1 CPUs, 0.5 GPUs\) did not start"):
-        pools.RayPool(5, 1, 0.5, timeout_s=2).wait()
+        client_actors.RayPool(5, 1, 0.5, timeout_s=2).wait()
 
 
 @pytest.mark.slow
@@ -360,8 +360,9 @@ def test_foreign_bootstrap_file_is_ignored(cluster, limits, tmp_path):
 
 @pytest.mark.slow
 def test_multi_node_sweep_requires_shared_storage(cluster, tmp_path):
-    from fedscale.sweep import Request, Sweep, running
-    from fedscale.sweep.plan import Plan
+    from fedscale.sweep import Request, Sweep
+    from fedscale.sweep.execution import running
+    from fedscale.sweep.planning.plan import Plan
 
     sweep = Sweep("dfrost", name="none")
     request = Request(address=cluster.address, results=str(tmp_path), seeds=(0,), overrides=KEYS)

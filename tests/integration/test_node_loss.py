@@ -8,11 +8,12 @@ import pandas as pd
 import pytest
 
 import fedscale
-from fedscale.engine import pools
-from fedscale.placement import local, sessions
-from fedscale.sweep import Request, Sweep, running, trial
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.progress import Display
+from fedscale.cluster import local, sessions
+from fedscale.engine import client_actors
+from fedscale.sweep import Request, Sweep, trial
+from fedscale.sweep.execution import running
+from fedscale.sweep.output.progress import Display
+from fedscale.sweep.planning.plan import Plan
 from tests.support import tabular
 from tests.support.cluster import SMALL_NODE, private_cluster
 from tests.support.tiny_run import KEYS, ONE_DOMAIN, config, finish, untimed
@@ -117,10 +118,10 @@ def make_trials_impatient(monkeypatch, marker):
 
     class ImpatientTrial(trial.Trial):
         def step(self):
-            pools.make_pool = partial(pools.make_pool, room_s=REPLACEMENT_TIMEOUT_S)
+            client_actors.make_pool = partial(client_actors.make_pool, room_s=REPLACEMENT_TIMEOUT_S)
             try:
                 return super().step()
-            except pools.WorkerStartError:
+            except client_actors.WorkerStartError:
                 marker.touch()
                 raise
 

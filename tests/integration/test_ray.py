@@ -10,10 +10,10 @@ import pandas as pd
 import pytest
 
 import fedscale
+from fedscale.cluster import capacity, sessions
+from fedscale.cluster.capacity import Machine
 from fedscale.config import ConfigError
-from fedscale.placement import capacity, sessions
-from fedscale.placement.capacity import Machine
-from fedscale.records import reading
+from fedscale.store.parquet import reading
 from tests.support import tabular
 from tests.support.tiny_run import ONE_DOMAIN, config, finish, untimed, words
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from fedscale.placement import sessions
+from fedscale.cluster import sessions
 from tests.support.launcher import (
     Laptop,
     create_machine,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import fedscale
-from fedscale.placement import local
+from fedscale.cluster import local
 from tests.support.tiny_run import ONE_DOMAIN
 
 OVERRIDES = [

@@ -21,8 +21,10 @@ import pandas as pd
 import pytest
 
 from fedscale import load, preset, run
-from fedscale.records import checkpoint, files, lock, packs, reading, schemas, store
-from fedscale.records.files import StoreError
+from fedscale.store.checkpoints import checkpoint
+from fedscale.store.io import files, lock
+from fedscale.store.io.files import StoreError
+from fedscale.store.parquet import packs, reading, schemas, store
 from tests.support import records
 from tests.support.edited_project import SMALL, fedscale, write_method
 from tests.support.tiny_run import ONE_DOMAIN, config, finish, orchestrator, same, untimed, words

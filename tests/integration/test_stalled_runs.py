@@ -6,9 +6,9 @@ import os
 import pytest
 
 import fedscale as fs
-from fedscale.engine import _diagnosis
-from fedscale.records import tuning
-from fedscale.sweep._execution import retries, watchdog
+from fedscale.engine import diagnosis
+from fedscale.store.searches import tuning
+from fedscale.sweep.execution import retries, watchdog
 
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2, "rounds": 2}
 
@@ -38,7 +38,7 @@ class Dies(Hangs):
 def test_every_winner_is_tested(one_cpu, tmp_path, monkeypatch, capsys):
     # Each further death would start another process.
     monkeypatch.setattr(retries, "MAX_WORKER_LOSSES", 1)
-    monkeypatch.setattr(_diagnosis, "MIN_CRASHES", 2)
+    monkeypatch.setattr(diagnosis, "MIN_CRASHES", 2)
     monkeypatch.setattr(watchdog, "START_FACTOR", 100)  # Imports are slow on a busy machine.
     sweep = fs.Sweep([Hangs, Dies], tune=2, seeds=1, name="main", eval_every=1, overrides=SMALL)
     sweep.run(results=str(tmp_path), address="local", workers=0, max_silence=5)

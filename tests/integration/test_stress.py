@@ -16,8 +16,8 @@ import pandas as pd
 import pyarrow.parquet as pq
 import pytest
 
-from fedscale.records import reading
-from fedscale.records.files import StoreError
+from fedscale.store.io.files import StoreError
+from fedscale.store.parquet import reading
 from tests.support import records
 from tests.support.tiny_run import ONE_DOMAIN, config, finish, orchestrator, same, untimed, words
 
@@ -91,7 +91,7 @@ def test_run_resumes_after_a_full_disk(disk, baseline):
 def test_sweep_reports_a_full_disk_and_resumes(disk):
     script = str(ROOT / "sweeps" / "dfrost_eps.py")
     flags = ["--results", str(disk), "--address", "local", "--seeds", "0"]
-    impatient = "from fedscale.sweep._execution import outage; outage.PATIENCE_S = 12"
+    impatient = "from fedscale.sweep.execution import outage; outage.PATIENCE_S = 12"
     program = f"{impatient}; import runpy; runpy.run_path({script!r}, run_name='__main__')"
     command = [sys.executable, "-c", program, *flags, *words(eval_every=1, **ONE_DOMAIN)]
 
@@ -177,7 +177,7 @@ WRITER = """
 import sys, time
 sys.path.insert(0, sys.argv[1])
 from tests.support import records
-from fedscale.records import packs, reading, store
+from fedscale.store.parquet import packs, reading, store
 root, first, limit = sys.argv[2], int(sys.argv[3]), time.monotonic() + float(sys.argv[4])
 turn = 0
 while turn < 4 or time.monotonic() < limit:  # the fourth packs

@@ -8,8 +8,8 @@ import torch
 import torch.nn.functional as F
 
 import fedscale as fs
-from fedscale.models._modules import features
 from fedscale.models.full.preprocessing import InputTransform
+from fedscale.models.modules import features
 from tests.models.test_modules import IMAGES, LABELS, Unusual, convolutional
 from tests.support.fake_gpu import simulated_gpu
 
@@ -28,7 +28,7 @@ def check_members(clients):
         targets = clients.run.task.targets(clients.dataset.train, clients.dataset)
         assert np.array_equal(y, targets[clients.rows[place]])
         assert np.array_equal(clients.rows[place], clients.partition[client])
-        assert clients.facts["samples"][client] == len(y) <= clients.max_samples
+        assert clients.client_stats["samples"][client] == len(y) <= clients.max_samples
 
         outputs = model(x)
         batched = clients.model.outputs(clients.payload.at(slice(place, place + 1)), x[None])
@@ -65,14 +65,14 @@ class CheckedMerge(fs.Merge):
         for name, value in near.trained.items():
             assert torch.equal(near.received[name][near.ids], value)
         assert any(not torch.equal(near.before[name], v) for name, v in near.trained.items())
-        assert near.senders[near.heard(0)].tolist() == [0, 1]
+        assert near.senders[near.sender_indices(0)].tolist() == [0, 1]
         assert (near.loss > 0).all()
-        assert near.share.tolist() == [1, 1]
+        assert near.participation_weight.tolist() == [1, 1]
         mean = {k: v.mean(0, keepdim=True).expand_as(v) for k, v in near.received.trained.items()}
         torch.testing.assert_close(near.each(lambda values: values.mean(0)), mean)
         torch.testing.assert_close(near.choose(lambda _: 1).at(0), near.received.trained.at(1))
         torch.testing.assert_close(near.mean(by=1 / near.weights), mean)
-        near.note("checked", torch.ones(2))
+        near.log("checked", torch.ones(2))
         return near.mean()
 
 
@@ -153,7 +153,7 @@ class Normalized(fs.Local):
 
     def train(self, clients):
         fit = clients.fit()
-        factor = fit.loss / fit.steps / fit.reach
+        factor = fit.loss / fit.steps / fit.effective_steps
         return {k: v * factor.view(-1, *[1] * (v.ndim - 1)) for k, v in fit.params.items()}
 
 

@@ -4,7 +4,8 @@ import torch
 import torch.nn.functional as F
 from timm.models.vision_transformer import VisionTransformer
 
-from fedscale import seeds
+from fedscale.core import seeds
+from fedscale.core.payload import Payload
 from fedscale.engine import devices
 from fedscale.local import cohort
 from fedscale.local.base import Train
@@ -13,7 +14,6 @@ from fedscale.local.optimizers import SGD, Adam
 from fedscale.models.base import Nano
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.learner import PromptLearner
-from fedscale.payload import Payload
 
 SPEC = Nano().spec
 SIZES = [9, 0, 14, 4, 7, 1]
@@ -338,7 +338,7 @@ def test_correction_arguments_are_aligned_with_clients(model):
     order = np.argsort([-2 * -(-size // BATCH) for size in SIZES], kind="stable")
     fit = train(model, start, samples, SGD(), correct=correct, aligned={"weights": Payload(start)})
     assert len(seen) == 8 and all(all(each.values()) for each in seen)
-    for k, value in fit.slope.items():
+    for k, value in fit.mean_gradient.items():
         selected = fit.steps > 0
         torch.testing.assert_close(value[selected], start[k][selected], rtol=1e-3, atol=1e-3)
 

@@ -9,9 +9,9 @@ import torch.nn.functional as F
 
 import fedscale as fs
 from fedscale.local import cohort
-from fedscale.local._batched import BatchedTraining
+from fedscale.local.batched import BatchedTraining
 from fedscale.local.optimizers import SGD
-from fedscale.models._group_loss import GroupLoss
+from fedscale.models.group_loss import GroupLoss
 from tests.models.full.test_direct import (
     convolutional,
     deep,
@@ -100,7 +100,7 @@ def test_every_combination_of_settings_is_fused(momentum, decay, norm, only_fuse
 def test_fused_steps_of_other_models(
     make, own_loss, samples_per_pass, only_fused_steps, monkeypatch
 ):
-    monkeypatch.setattr("fedscale.models.full._direct.CACHE_BYTES", 160_000)
+    monkeypatch.setattr("fedscale.models.fast.direct.CACHE_BYTES", 160_000)
     prepared = prepare(make)
     prepared[0]._samples_per_training_pass = lambda: samples_per_pass
     check_two_rounds(prepared, ALL_SETTINGS, own_loss)

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 
 import fedscale
 from fedscale.data import catalogue
-from fedscale.models.full.cnn import Cnn
+from fedscale.models.builtin.cnn import Cnn
 
 SMALL = {
     "data.clients": 5,

@@ -4,10 +4,10 @@ import torch
 import torch.nn.functional as F
 
 from fedscale.config import ConfigError, preset
+from fedscale.core.payload import Payload
 from fedscale.local.base import Train
 from fedscale.local.cohort import CohortData, train
 from fedscale.local.optimizers import SGD, Adam
-from fedscale.payload import Payload
 
 RULES = {
     "adam": (Adam(), lambda p, lr: torch.optim.Adam(p, lr=lr)),
@@ -56,7 +56,7 @@ def test_reach_is_the_distance_under_a_constant_gradient(momentum):
         rows = slice(3 - live, 3)
         weights = {k: v[rows] for k, v in params.items()}
         rule.update(weights, {"w": grads["w"][rows]}, moments.at(rows), {"w": 0.1}, step + 1)
-    expected = -0.1 * 2.0 * rule.reach(steps)[:, None].expand(3, 4)
+    expected = -0.1 * 2.0 * rule.effective_steps(steps)[:, None].expand(3, 4)
     torch.testing.assert_close(params["w"], expected.to(torch.float64), rtol=1e-5, atol=0)
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from fedscale.config.settings import choices
 from fedscale.data import catalogue
 from fedscale.data.base import Data
-from fedscale.data.partitioning import count_labels
+from fedscale.data.partition.partitioning import count_labels
 from fedscale.local import statistics
 from fedscale.models.prompted.learner import normalise
 

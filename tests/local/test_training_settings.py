@@ -8,7 +8,7 @@ from torch.optim import lr_scheduler
 
 import fedscale as fs
 from fedscale.local.augmentation import crop_and_flip
-from fedscale.sweep._execution.continuation import why_restart
+from fedscale.sweep.execution.continuation import why_restart
 from tests.support import tabular
 
 NAMES = ("head.weight", "head.bias")

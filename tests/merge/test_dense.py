@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from torch import nn
 
 import fedscale as fs
-from fedscale.data import offline
+from fedscale.data.builtin import offline
 from fedscale.local import cohort
 from fedscale.local.base import Train
 from fedscale.local.optimizers import SGD
 from fedscale.merge import coboosting, dense
-from fedscale.models.full.cnn import Cnn
+from fedscale.models.builtin.cnn import Cnn
 
 FAST = settings(max_examples=25, deadline=None)
 CNN = Cnn(5, 8, 1, (6, 7), dtype=torch.float64)
@@ -289,7 +289,7 @@ def test_client_weights_are_those_of_the_authors_code():
                 client_logits[:, batch], labels[batch], weights, epoch
             )
     assert weights.tolist() == pytest.approx([0.67077026, 0.13040701, 0])
-    teacher = dense._weighted_mean(client_logits, weights)
+    teacher = dense.weighted_mean(client_logits, weights)
     assert teacher[0].tolist() == pytest.approx([1.9687034, -0.2059083, 0.3178722, -0.1402988])
 
 

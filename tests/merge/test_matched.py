@@ -7,12 +7,12 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from scipy.spatial.distance import cdist
 
-from analysis.manual.published import resolve_command
-from fedscale._papers import PAPERS
-from fedscale.merge._matched import MatchedMean, matched_mean
-from fedscale.report._reproduction.experiments import Experiments
-from fedscale.report._reproduction.trials import tuned_cell
+from fedscale.merge.matched import MatchedMean, matched_mean
+from fedscale.papers import PAPERS
+from fedscale.papers.report.experiments import Experiments
+from fedscale.papers.report.trials import tuned_cell
 from tests.support.tiny_run import config, finish, orchestrator
+from tools.manual.published import resolve_command
 
 SIZES = {"seed": st.integers(0, 999), "senders": st.integers(1, 7), "count": st.integers(1, 10)}
 

@@ -7,9 +7,9 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fedscale.graphs import mixing, topology
+from fedscale.core.payload import Payload, mean_merge
 from fedscale.merge.mean import SEQUENTIAL_SUM, Mean
-from fedscale.payload import Payload, mean_merge
+from fedscale.regimes.graphs import mixing, topology
 from tests.support import tabular
 from tests.support.tiny_run import finish
 

@@ -8,9 +8,9 @@ import torch
 import torch.nn.functional as F
 
 import fedscale as fs
+from fedscale.core.payload import PROMPT_COUNTS, Payload
 from fedscale.local.cohort import batches
 from fedscale.merge import pfpt
-from fedscale.payload import PROMPT_COUNTS, Payload
 from tests.algorithms.examples import Plain
 from tests.support import tiny_run
 

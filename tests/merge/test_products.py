@@ -7,8 +7,8 @@ import pytest
 import torch
 
 import fedscale as fs
+from fedscale.core.payload import mean_merge
 from fedscale.merge.mean import Products
-from fedscale.payload import mean_merge
 
 KEYS = {"data.name": "fashion", "data.train_size": 60, "data.test_size": 20, "data.clients": 3}
 KEYS |= {"backbone.name": "mlp", "backbone.width": 8, "backbone.train": "lora", "rounds": 3}

@@ -6,10 +6,10 @@ import pytest
 from scipy.special import softmax
 
 import fedscale as fs
-from analysis.manual.published import resolve_command
 from fedscale.merge.ot import OT
-from fedscale.report._notes._transport import notes
+from fedscale.report.notes.transport import notes
 from tests.support.tiny_run import KEYS, ONE_DOMAIN, config, finish, orchestrator
+from tools.manual.published import resolve_command
 
 pytestmark = pytest.mark.usefixtures("small_transformers")
 

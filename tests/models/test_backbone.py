@@ -15,10 +15,11 @@ from timm.layers import QuickGELU
 from timm.models.convit import GPSA, MHSA, ConVit
 from timm.models.vision_transformer import VisionTransformer
 
-from fedscale.models import base, weights
+from fedscale.models import base
 from fedscale.models.base import FROZEN_BACKBONES, Nano
+from fedscale.models.pretrained import weights
+from fedscale.models.pretrained.weights import WeightsUnavailableError
 from fedscale.models.prompted.bundled import ConvStem
-from fedscale.models.weights import WeightsUnavailableError
 
 PRETRAINED = [name for name, kind in FROZEN_BACKBONES.items() if kind().network.repo]
 

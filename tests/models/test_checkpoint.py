@@ -8,9 +8,9 @@ import torch
 from safetensors.torch import save_file
 
 import fedscale as fs
-from fedscale.models import weights
-from fedscale.models.registry import find
-from fedscale.models.weights import WeightsUnavailableError
+from fedscale.models.pretrained import weights
+from fedscale.models.pretrained.registry import find
+from fedscale.models.pretrained.weights import WeightsUnavailableError
 
 MODELS = ("timm:test_resnet", "timm:test_vit", "timm:test_convnext")
 

@@ -12,9 +12,10 @@ import torch
 from safetensors.torch import save_file
 
 import fedscale as fs
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import from_json
-from fedscale.models import hub, registry, resolve, weights
+from fedscale.models import resolve
+from fedscale.models.pretrained import hub, registry, weights
 from fedscale.sweep.options import run_command
 
 KNOWN = json.loads((Path(__file__).parent / "transformers.json").read_text())

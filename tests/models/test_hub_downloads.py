@@ -18,9 +18,10 @@ from timm.models._hub import save_for_hf
 
 import fedscale as fs
 from fedscale.config import from_json
-from fedscale.models import hub, registry, resolve, weights
+from fedscale.models import resolve
 from fedscale.models.base import ClipB16
 from fedscale.models.language import library
+from fedscale.models.pretrained import hub, registry, weights
 from tests.models.test_backbone import open_clip_state, same, shrunk  # noqa: F401
 from tests.models.test_hub import KNOWN, TINY, drawn
 from tests.support import languages

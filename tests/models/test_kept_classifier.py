@@ -10,8 +10,8 @@ import torch
 from safetensors.torch import load_file, save_file
 
 import fedscale as fs
-from fedscale.models._class_names import names_in_config
-from fedscale.sweep._stored.suspect_runs import reuse_warnings
+from fedscale.models.pretrained.class_names import names_in_config
+from fedscale.sweep.migrations.suspect_runs import reuse_warnings
 
 IMAGES = np.random.default_rng(0).integers(256, size=(6, 16, 16, 3), dtype=np.uint8)
 SORTED = ["cat", "dog", "fox"]

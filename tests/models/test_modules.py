@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from fedscale.models._modules import features, output_layer
+from fedscale.models.modules import features, output_layer
 from tests.support.fake_gpu import simulated_gpu
 from tests.support.modules import assert_module_matches_learner, setup
 

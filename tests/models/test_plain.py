@@ -2,7 +2,7 @@
 
 import torch
 
-from fedscale.models._client_module import same_values
+from fedscale.models.client_module import same_values
 
 
 def test_nan_equals_itself_and_no_number():

@@ -7,14 +7,14 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import scales
-from fedscale.data import download
-from fedscale.methods import METHODS, SCALES
-from fedscale.models import hub
+from fedscale.config.methods import METHODS, SCALES
+from fedscale.data.builtin import download
+from fedscale.models.pretrained import hub
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.promptless import Promptless
-from fedscale.sweep import downloads
+from fedscale.sweep.estimates import downloads
 from fedscale.sweep.options import run_command
 from tests.data.test_download import Server
 from tests.models.test_hub import KNOWN, cache, drawn  # noqa: F401

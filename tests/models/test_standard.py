@@ -5,7 +5,7 @@ import torch
 import torchvision
 
 import fedscale as fs
-from fedscale.models.full.lstm import LSTM, _LeafLSTM
+from fedscale.models.builtin.lstm import LSTM, _LeafLSTM
 
 GREY, COLOUR = (1, 28, 28), (3, 32, 32)
 

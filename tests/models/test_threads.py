@@ -14,7 +14,8 @@ from torch import nn
 
 import fedscale as fs
 from fedscale.models import passes
-from fedscale.models.full import cnn, stacked
+from fedscale.models.builtin import cnn
+from fedscale.models.full import stacked
 from fedscale.models.prompted import learner as prompts
 from tests.support.tiny_run import config, same, untimed
 

@@ -12,12 +12,12 @@ from timm.models.vision_transformer import VisionTransformer
 import fedscale as fs
 from fedscale.config.recorded import from_json
 from fedscale.config.run import run_id_of
+from fedscale.core.keys import fill_added_settings
 from fedscale.models.errors import UnknownModelError
+from fedscale.models.pretrained.specs import HALF, BackboneSpec
 from fedscale.models.prompted.dispatch import with_prompts
 from fedscale.models.prompted.general import SlowPrompted
-from fedscale.models.specs import HALF, BackboneSpec
-from fedscale.records.keys import fill_added_settings
-from fedscale.report._notes._overlap import overlapping_splits
+from fedscale.report.notes.overlap import overlapping_splits
 
 VIT = {"img_size": 32, "patch_size": 8, "depth": 1, "embed_dim": 12}
 SHVIT = {"embed_dim": [16, 16, 16], "depth": [1, 1, 1], "partial_dim": [4, 4, 4]}

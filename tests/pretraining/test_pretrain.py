@@ -11,14 +11,14 @@ import torch
 from click.testing import CliRunner
 from safetensors import safe_open
 
-from fedscale._pretraining import formula, pretrain, probe
-from fedscale._pretraining.pretrain import Recipe
-from fedscale.models import weights
+from fedscale.core.seeds import stream
 from fedscale.models.base import Nano
-from fedscale.seeds import stream
+from fedscale.models.pretrained import weights
+from tools.pretraining import formula, pretrain, probe
+from tools.pretraining.pretrain import Recipe
 
 HASH = (
-    "import hashlib; from fedscale._pretraining import formula as f; "
+    "import hashlib; from tools.pretraining import formula as f; "
     "x, y = f.batch(f.shapes(3), 3, 7, 24, 0.2); "
     "print(hashlib.sha256((x * 255).round().byte().numpy().tobytes() + y.numpy().tobytes())"
     ".hexdigest())"
@@ -93,7 +93,7 @@ def test_symbols_exclude_the_evaluation_classes():
 def test_no_dataset_is_read():
     """The generator imports no module that provides datasets."""
     code = (
-        "import sys; from fedscale._pretraining import formula as f; "
+        "import sys; from tools.pretraining import formula as f; "
         "f.batch(f.shapes(0), 0, 1, 4); "
         "other = ('sklearn', 'torchvision', 'fedscale.data'); "
         "print([name for name in sys.modules if name.startswith(other)])"

@@ -8,12 +8,12 @@ import pytest
 import torch
 from click.testing import CliRunner
 
-from fedscale._pretraining import formula, scenes, skills
-from fedscale._pretraining.skills import Recipe, Student
+from fedscale.core.seeds import stream
 from fedscale.data import scenes as catalogued
-from fedscale.models import weights
 from fedscale.models.base import Nano, Skills
-from fedscale.seeds import stream
+from fedscale.models.pretrained import weights
+from tools.pretraining import formula, scenes, skills
+from tools.pretraining.skills import Recipe, Student
 
 TINY = Recipe(steps=2, part=3, objects=40, warmup=1)
 
@@ -69,7 +69,7 @@ def test_scenes_depend_only_on_the_random_stream(objects):
 def test_no_data_set_is_read():
     """Training imports no module that provides datasets."""
     code = (
-        "import sys; from fedscale._pretraining import skills as s; "
+        "import sys; from tools.pretraining import skills as s; "
         "s.train(s.Recipe(steps=1, part=2, objects=10), threads=1); "
         "other = ('sklearn', 'fedscale.data'); "
         "print([name for name in sys.modules if name.startswith(other)])"

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from fedscale.placement import sessions
+from fedscale.cluster import sessions
 
 FOLDER = Path(__file__).parents[2] / "benchmarks"
 

@@ -3,9 +3,9 @@
 import pytest
 
 import fedscale as fs
-from analysis.manual import dfrost_warm_start as experiment
-from analysis.manual import published
-from fedscale._papers.dfrost import CONTROL, OURS
+from fedscale.papers.dfrost import CONTROL, OURS
+from tools.manual import dfrost_warm_start as experiment
+from tools.manual import published
 
 
 @pytest.fixture

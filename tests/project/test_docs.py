@@ -18,8 +18,8 @@ from PIL import Image
 from sklearn.datasets import load_wine
 
 import fedscale
-from fedscale.cli import cli
-from fedscale.records import packs
+from fedscale.cli.main import cli
+from fedscale.store.parquet import packs
 from fedscale.sweep.options import run_command
 from tests.support import languages, records
 
@@ -38,7 +38,7 @@ EXTERNAL = {
     "python -m venv",
     "python benchmarks",
     "python -m fedscale",
-    "python -m analysis.page_figures",
+    "python -m tools.manual.page_figures",
 }
 """Prefixes of commands that install packages, need a cluster, or are covered by other tests."""
 
@@ -143,7 +143,7 @@ def test_documented_command_is_accepted(page, line, reader, monkeypatch, capsys)
     line = re.sub(r"s3://\S+", "results", line)
     line = re.sub(r"--workers \d+", "--workers 1", line)  # the command must fit this machine
     line = re.sub(r"gpus_per_worker=\S+", "gpus_per_worker=0", line)
-    for module in ("data.download", "models.hub"):  # A dry run would ask their servers.
+    for module in ("data.builtin.download", "models.pretrained.hub"):  # A dry run would ask.
         monkeypatch.setattr(f"fedscale.{module}.download_size", lambda *_: 10**6)
     first, *words = shlex.split(line)
     if re.match("fedscale (run|sweep|reproduce)|python", line) and "--dry-run" not in words:
@@ -196,7 +196,7 @@ def test_documented_python_runs(page, reader, monkeypatch):
     script = f"""
 import sys
 sys.path.insert(0, {str(ROOT)!r})
-from fedscale.methods import SCALES
+from fedscale.config.methods import SCALES
 for scales in SCALES.values():
     data = scales["offline"]["data"].model_copy(update={{"train_size": 40, "test_size": 10}})
     scales["offline"] |= {{"data": data, "rounds": 1, "eval_every": 1}}

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from fedscale.cli import cli
-from fedscale.sweep import duration
+from fedscale.cli.main import cli
+from fedscale.sweep.estimates import duration
 from fedscale.sweep.options import run_command
 from tests.project.test_docs import commands
 

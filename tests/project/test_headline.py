@@ -8,14 +8,14 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from analysis.manual import headline
-from fedscale.config import _benchmarks
-from fedscale.data import sources
+from fedscale.config import benchmarks
+from fedscale.data.builtin import sources
+from tools.manual import headline
 
 TEXT = headline.README.read_text()
 RECORD = json.loads(headline.RECORD.read_text(encoding="utf-8"))
 BENCHMARK = re.search(r"mine.py:Mine --benchmark (\S+) --tune 12 --baselines stored", TEXT)[1]
-ADVICE = "repeat the README's commands, then: python -m analysis.headline results"
+ADVICE = "repeat the README's commands, then: python -m tools.manual.headline results"
 
 
 def test_the_readme_has_at_most_150_lines():
@@ -31,7 +31,7 @@ def test_the_cluster_commands_and_their_cost_are_those_of_the_rehearsed_guide():
 
 def test_the_table_shows_the_stored_and_recorded_scores():
     assert RECORD["example"] == headline.example_hash(), ADVICE
-    stored = _benchmarks.find(BENCHMARK)._stored()
+    stored = benchmarks.find(BENCHMARK)._stored()
     rivals = [name for name in stored.scores if stored.controls.get(name, True)]
     rows = [*(stored.scores[name] for name in rivals), RECORD["accuracies"]]
     baseline, *others = 100 * np.array(rows)
@@ -57,7 +57,7 @@ def test_the_example_still_trains_as_recorded(tmp_path):
         pytest.skip("needs Fashion-MNIST")
     path = tmp_path / "mine.py"
     path.write_text(headline.example_code())
-    first_seed = _benchmarks.find(BENCHMARK)._stored().seeds[0]
+    first_seed = benchmarks.find(BENCHMARK)._stored().seeds[0]
     keys = RECORD["tuned"] | {"seed": first_seed, "cpus_per_worker": 1}
     run = fs.run(fs.preset(f"{path}:Mine", benchmark=BENCHMARK, **keys))
     assert not run.summary["warnings"]

@@ -1,4 +1,4 @@
-"""The stacked training of analysis/manual/heads equals a plain PyTorch loop."""
+"""The stacked training of tools/manual/heads equals a plain PyTorch loop."""
 
 import copy
 from dataclasses import replace
@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
-from analysis.manual.heads import training
-from analysis.manual.heads.features import Features
+from tools.manual.heads import training
+from tools.manual.heads.features import Features
 
 
 @pytest.mark.parametrize("is_masked", [False, True])

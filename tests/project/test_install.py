@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fedscale import install
+from fedscale.core import install
 
 ROOT = Path(__file__).parents[2]
 
@@ -32,7 +32,7 @@ def test_an_extra_is_installed_by_its_libraries(dist_info, monkeypatch):
 
 @pytest.mark.slow
 def test_looking_for_pip_leaves_setuptools_importable():
-    code = "from fedscale import install; install._has_pip(); import setuptools"
+    code = "from fedscale.core import install; install._has_pip(); import setuptools"
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0
 
 

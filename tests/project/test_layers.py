@@ -16,56 +16,40 @@ from fedscale.models.learner import Learner
 pytestmark = pytest.mark.slow  # These tests share the syntax trees of all modules.
 
 ROOT = Path(__file__).parents[2]
-PACKAGE = ROOT / "fedscale"
 LAYERS = [
-    {
-        "containers",
-        "introspection",
-        "component_types",
-        "part",
-        "payload",
-        "lazy",
-        "seeds",
-        "records",
-        "machine",
-        "tasks",
-        "steps",
-        "torch_internals",
-        "install",
-        "version",
-    },
-    {"identity"},
-    {"graphs", "data", "models"},
-    {"local", "pretraining"},
-    {"merge", "heads", "metrics", "regimes", "server_optimizers", "updates"},
-    {"timing", "algorithms"},
-    {"methods", "benchmarks", "papers"},
-    {"config"},
-    {"placement", "engine", "report"},
-    {"saved", "sweep"},
-    {"cli"},
-    {"compat"},
+    "core",
+    "store",
+    "tasks",
+    "identity",
+    "data",
+    "benchmarks",
+    "models",
+    "local",
+    "heads",
+    "merge",
+    "regimes",
+    "updates",
+    "algorithms",
+    "config",
+    "cluster",
+    "report",
+    "engine",
+    "saved",
+    "sweep",
+    "papers",
+    "cli",
 ]
-"""The layers from bottom to top. Subpackages in one layer may import each other."""
-LEVEL = {name: level for level, names in enumerate(LAYERS) for name in names}
-COMPAT_LEAVES = {
-    f"fedscale.compat.{name}"
-    for name in ("_member_names", "decorators", "locations", "members", "renames")
+"""The packages from bottom to top. Each imports only from those before it."""
+LEVEL = {name: level for level, name in enumerate(LAYERS)}
+PUBLIC_MODULES = {
+    "fedscale",
+    "fedscale.data.catalogue",
+    "fedscale.data.scenes",
+    "fedscale.merge.ot",
+    "fedscale.report",
+    "fedscale.report.simulated_time",
+    "fedscale.sweep",
 }
-SHARED = {
-    *COMPAT_LEAVES,
-    "fedscale._containers.context",
-    "fedscale._containers.mappings",
-    "fedscale._containers.slicing",
-    "fedscale._introspection.bytecode",
-    "fedscale._introspection.classes",
-    "fedscale._introspection.instructions",
-    "fedscale._introspection.signatures",
-    "fedscale._version",
-    "fedscale.install",
-    "fedscale.records.keys",
-}
-"""Modules that import only each other, so that every layer may use them."""
 
 
 def name_of(path: Path) -> str:
@@ -74,11 +58,15 @@ def name_of(path: Path) -> str:
 
 
 def subpackage(module: str) -> str:
-    """Return a module's top-level module or subpackage, without the underscore of private names."""
-    return module.split(".")[1].lstrip("_") if "." in module else ""
+    """Return a module's top-level subpackage."""
+    return module.split(".")[1] if "." in module else ""
 
 
-MODULES = {name_of(path): path for path in sorted(PACKAGE.rglob("*.py"))}
+def python_files(folder: str) -> list[Path]:
+    return sorted((ROOT / folder).rglob("*.py"))
+
+
+MODULES = {name_of(path): path for path in python_files("fedscale")}
 KNOWN = set(MODULES)
 
 
@@ -115,11 +103,11 @@ def libraries(path: Path) -> set[str]:
 
 
 def internal_imports():
-    """Return (importer, imported) pairs, except for the modules that every layer may use."""
+    """Return (importer, imported) pairs, including the imports for annotations."""
     return [
         (module, name)
         for module, path in MODULES.items()
-        for name in sorted(imports(path, types=True) - SHARED)
+        for name in sorted(imports(path, types=True))
         if subpackage(module) and name.startswith("fedscale.")
     ]
 
@@ -141,17 +129,20 @@ def test_imports_point_down():
     )
 
 
+def test_the_packages_form_no_cycle():
+    """This holds whatever `LAYERS` says. Imports in functions and for annotations count too."""
+    pairs = {(subpackage(module), subpackage(name)) for module, name in internal_imports()}
+    graph = nx.DiGraph(pair for pair in pairs if pair[0] != pair[1])
+    assert {*graph} == {*LAYERS}
+    assert [group for group in nx.strongly_connected_components(graph) if len(group) > 1] == []
+
+
 def test_the_package_imports_no_other_folder_of_the_repository():
-    folders = {"analysis", "sweeps", "tests"}
+    folders = {"analysis", "sweeps", "tests", "tools"}
     assert_none(
         (module for module, path in MODULES.items() if libraries(path) & folders),
         f"User files may shadow {sorted(folders)}, which these modules import",
     )
-
-
-def test_shared_modules_import_only_each_other():
-    for module in SHARED:
-        assert imports(MODULES[module], types=True) & KNOWN <= SHARED, module
 
 
 def test_every_module_has_a_layer():
@@ -174,7 +165,7 @@ def test_there_are_no_import_cycles_at_run_time():
 
 def test_annotations_close_only_one_cycle_of_two_files():
     """A hook's `run` has components, whose hooks take a `run`, so these two need each other."""
-    assert import_cycles(types=True) == [{"fedscale.part", "fedscale._component_types"}]
+    assert import_cycles(types=True) == [{"fedscale.core.part", "fedscale.core.component_types"}]
 
 
 def declared_members(definition: ast.ClassDef) -> dict[str, str]:
@@ -193,7 +184,7 @@ def declared_members(definition: ast.ClassDef) -> dict[str, str]:
 
 def test_the_component_types_declare_members_of_their_namesakes():
     namesakes = {base.__name__: base for base in (*BASES.values(), Learner)}
-    for node in ast.walk(syntax_tree(MODULES["fedscale._component_types"])):
+    for node in ast.walk(syntax_tree(MODULES["fedscale.core.component_types"])):
         if isinstance(node, ast.ClassDef) and node.name != "Component":
             (namesake,) = ast.parse(inspect.getsource(namesakes[node.name])).body
             assert declared_members(node).items() <= declared_members(namesake).items(), node.name
@@ -214,15 +205,37 @@ def borrowed_names(path: Path):
             yield modules[node.value.id], node.attr
 
 
-def test_underscore_definitions_stay_in_their_package():
+def test_an_underscore_marks_a_definition_that_only_its_own_file_uses():
+    scripts = [path for name in ("analysis", "sweeps", "tools") for path in python_files(name)]
     assert_none(
         (
-            f"{module} uses {home}.{name}"
-            for module, path in MODULES.items()
+            f"{name_of(path)} uses {home}.{name}"
+            for path in (*MODULES.values(), *scripts)
             for home, name in borrowed_names(path)
-            if name[0] == "_" and name[:2] != "__" and subpackage(home) != subpackage(module)
+            if name[0] == "_" and name[:2] != "__"
         ),
-        "A definition that packages share belongs in a private module, under a plain name",
+        "A definition that files share has a plain name",
+    )
+
+
+def test_no_file_or_folder_has_a_leading_underscore():
+    assert_none(
+        (module for module in MODULES if "._" in module.removesuffix(".__main__")),
+        "The public interface is what the package exports, so files need no mark",
+    )
+
+
+def test_the_scripts_that_users_copy_import_only_public_names():
+    scripts = [*python_files("sweeps"), *python_files("analysis")]
+    assert_none(
+        (
+            f"{path.name} imports {name}"
+            for path in scripts
+            if path.name != "common.py"
+            for name in sorted(imports(path, types=True) - PUBLIC_MODULES - {"analysis.common"})
+            if name.partition(".")[0] in ("fedscale", "analysis", "tools")
+        ),
+        f"A script imports only analysis.common and {sorted(PUBLIC_MODULES)}",
     )
 
 
@@ -231,33 +244,36 @@ def imports_outside(package, allowed):
     for module, path in MODULES.items():
         if subpackage(module) != package:
             continue
-        for name in sorted(imports(path) - SHARED):
+        for name in sorted(imports(path)):
             library = name.partition(".")[0]
-            forbidden = library == "fedscale" and subpackage(name) not in {"", package, *allowed}
+            forbidden = library == "fedscale" and subpackage(name) not in {
+                "",
+                "core",
+                package,
+                *allowed,
+            }
             if forbidden or library in ("torch", "ray"):
                 yield f"{module} imports {name}"
 
 
-def test_records_stand_alone():
-    assert_none(imports_outside("records", ()), "records/ uses no other subpackage, PyTorch or Ray")
+def test_the_store_stands_alone():
+    assert_none(imports_outside("store", ()), "store/ uses only core/, and neither PyTorch nor Ray")
 
 
-def test_reports_read_records_and_configurations():
-    allowed = ("records", "config", "tasks", "papers")
-    assert_none(imports_outside("report", allowed), f"report/ uses only {allowed}")
+def test_reports_read_the_store_and_configurations():
+    allowed = ("store", "config", "tasks")
+    assert_none(imports_outside("report", allowed), f"report/ uses only core/ and {allowed}")
 
 
 def test_ray_is_imported_in_few_places():
-    allowed = ("identity", "placement", "engine", "sweep")
-    released_searchers = "fedscale.compat._searchers."
+    allowed = ("identity", "cluster", "engine", "sweep")
     assert_none(
         (
             module
             for module, path in MODULES.items()
             if "ray" in libraries(path) and subpackage(module) not in allowed
-            if not module.startswith(released_searchers)
         ),
-        f"Only {allowed} and the released searchers may import Ray",
+        f"Only {allowed} may import Ray",
     )
 
 

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from analysis.manual import combinations
 from fedscale.config import help_texts, preset
+from fedscale.config.methods import METHODS
 from fedscale.config.settings import documented_choices
 from fedscale.config.slots import BASES
-from fedscale.methods import METHODS
+from tools.manual import combinations
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
@@ -36,7 +36,7 @@ def test_each_glossary_term_occurs_on_the_page_that_it_links_to(term, page):
 
 def test_links_lead_to_existing_pages_and_headings():
     broken = []
-    readmes = [*ROOT.glob("[a-z]*/README.md"), *ROOT.glob("analysis/manual/**/README.md")]
+    readmes = [*ROOT.glob("[a-z]*/README.md"), *ROOT.glob("tools/manual/**/README.md")]
     for path in [*ROOT.glob("*.md"), *readmes, *DOCS.rglob("*.md")]:
         for _, name, anchor in LINK.findall(prose(path)):
             target = path.parent / name if name else path
@@ -52,7 +52,7 @@ def test_the_navigation_lists_every_page():
 
 def test_the_table_of_combinations_is_current():
     is_current = combinations.render_page() == combinations.PAGE.read_text(encoding="utf-8")
-    assert is_current, "Run: python -m analysis.combinations"
+    assert is_current, "Run: python -m tools.manual.combinations"
 
 
 def test_every_method_is_documented():

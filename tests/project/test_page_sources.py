@@ -5,7 +5,7 @@ import re
 import pytest
 from PIL import Image
 
-from analysis.manual.page_figures import CHARTS, DOCS
+from tools.manual.page_figures import CHARTS, DOCS
 
 CODE_LINK = re.compile(r"\[`([\w.]+)(?<!\.py)`\]\(\.\./\.\./([\w/]+\.py)\)")
 
@@ -25,4 +25,6 @@ def test_a_link_to_code_leads_to_the_file_that_defines_its_name():
 @pytest.mark.parametrize("chart", CHARTS, ids=lambda chart: chart.page)
 def test_a_chart_shows_the_values_of_its_table(chart):
     with Image.open(chart.path) as image:
-        assert image.info["Comment"] == repr(chart.values()), "Run: python -m analysis.page_figures"
+        assert image.info["Comment"] == repr(chart.values()), (
+            "Run: python -m tools.manual.page_figures"
+        )

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import fedscale
-from analysis.manual import reference
-from fedscale.methods import METHODS
+from fedscale.config.methods import METHODS
+from tools.manual import reference
 
 
 @pytest.mark.slow
@@ -27,7 +27,7 @@ def test_the_docstring_example_runs(name, tmp_path, monkeypatch, without_ray):
 @pytest.mark.parametrize("page", reference.PAGES)
 def test_generated_pages_are_current(page):
     is_current = (reference.DOCS / page).read_text(encoding="utf-8") == reference.PAGES[page]()
-    assert is_current, "Run: python -m analysis.reference"
+    assert is_current, "Run: python -m tools.manual.reference"
 
 
 @pytest.mark.slow

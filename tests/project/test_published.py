@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 
 import fedscale
-from analysis.manual import dfrost_warm_start, headline, leaderboards, published, reproductions
-from analysis.manual.heads import experiment as heads
-from analysis.manual.published import Cell, Summary
-from fedscale.methods import METHODS
+from fedscale.config.methods import METHODS
 from tests.support import named_datasets, records
+from tools.manual import dfrost_warm_start, headline, leaderboards, published, reproductions
+from tools.manual.heads import experiment as heads
+from tools.manual.published import Cell, Summary
 
 NAMES = sorted(path.stem for path in published.SUMMARIES.glob("*.json"))
 PAGES = {path.name: path.read_text() for path in published.pages()}
@@ -82,7 +82,7 @@ def test_a_changed_default_is_detected(monkeypatch):
 @pytest.mark.parametrize("page", PAGES)
 def test_pages_are_up_to_date(page):
     text = PAGES[page]
-    assert published.render_page(text) == text, "Run: python -m analysis.published render"
+    assert published.render_page(text) == text, "Run: python -m tools.manual.published render"
 
 
 def test_the_table_of_heads_shows_the_stored_scores():

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.records._attempt import Attempt
-from fedscale.report.tuning import comparison_table
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.request import Request
+from fedscale.report.search.tuning import comparison_table
+from fedscale.store.parquet.attempt import Attempt
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.planning.request import Request
 from tests.support import grids, records
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache")]

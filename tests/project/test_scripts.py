@@ -11,12 +11,12 @@ import pandas as pd
 import pytest
 from matplotlib.figure import Figure
 
-from analysis.manual.published import resolve_command
 from fedscale.config import ConfigError
 from fedscale.sweep import Request, Sweep
-from fedscale.sweep._output import summary
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.output import summary
+from fedscale.sweep.planning.plan import Plan
 from tests.support import records
+from tools.manual.published import resolve_command
 
 SCRIPTS = sorted((Path(__file__).parents[2] / "sweeps").glob("*.py"))
 EXCLUDED = "dolly", "flamby_heart", "joint", "language_prompts"

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from fedscale import _torch_internals
+from fedscale.core import torch_internals
 from fedscale.engine.errors import ClientFailedError
 from tests.algorithms.examples import Plain
 from tests.support import tabular, tiny_run, torch_names
@@ -217,16 +217,16 @@ def test_a_run_whose_gradients_cannot_be_counted_warns_and_trains_the_same():
 @pytest.mark.parametrize("name", CPU_CHECKS)
 def test_the_precision_is_not_guessed(name):
     with torch_names.hidden(name, "get_capabilities"), pytest.raises(fs.ConfigError, match=name):
-        _torch_internals.cpu_has_bfloat16()
+        torch_internals.cpu_has_bfloat16()
 
 
 def test_the_installed_pytorch_needs_no_fallback():
     layer = nn.Linear(1, 1)
-    assert not _torch_internals.describe_global_hooks()
-    assert not _torch_internals.may_have_hooks(layer)
-    assert not _torch_internals.may_customize_state_dict(layer)
-    assert not _torch_internals.may_be_view(layer.weight)
-    assert _torch_internals.can_wrap_backward()
+    assert not torch_internals.describe_global_hooks()
+    assert not torch_internals.may_have_hooks(layer)
+    assert not torch_internals.may_customize_state_dict(layer)
+    assert not torch_internals.may_be_view(layer.weight)
+    assert torch_internals.can_wrap_backward()
 
 
 def foreign_names(tree):
@@ -248,7 +248,7 @@ def foreign_names(tree):
 @pytest.mark.slow
 def test_no_other_module_uses_a_private_name():
     """Ruff bans the names that a module imports, but cannot tell the type of an object."""
-    home = Path(_torch_internals.__file__)
+    home = Path(torch_internals.__file__)
     uses = [
         f"{path.relative_to(home.parent)}: {name}"
         for path in home.parent.rglob("*.py")

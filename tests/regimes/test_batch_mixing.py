@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import fedscale as fs
-from fedscale import seeds
+from fedscale.core import seeds
 from tests.support import reference, tabular, tiny_run
 
 CLIENTS, TAU_A, STEPS, BATCH, CYCLES, LR, MOMENTUM = 4, 2, 3, 4, 2, 0.1, 0.5

@@ -11,12 +11,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sklearn.metrics import adjusted_rand_score
 
-from fedscale.graphs import mixing
-from fedscale.regimes.ssdfl import _clusters as clusters
-from fedscale.regimes.ssdfl import _conductance as conductance
-from fedscale.regimes.ssdfl import _partitions as partitions
-from fedscale.regimes.ssdfl._clusters import CHOICES, COLUMNS, RULES, form_clusters
-from fedscale.regimes.ssdfl._fiedler import spectrum
+from fedscale.regimes.graphs import mixing
+from fedscale.regimes.ssdfl import clusters, conductance, partitions
+from fedscale.regimes.ssdfl.clusters import CHOICES, COLUMNS, RULES, form_clusters
+from fedscale.regimes.ssdfl.fiedler import spectrum
 
 SEEDS = st.integers(0, 10**6)
 OPTIONS = [

@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.sparse import csr_array
 
-from fedscale.graphs import mixing
-from fedscale.regimes.ssdfl import _conductance as cond
-from fedscale.regimes.ssdfl import _fiedler as fiedler
+from fedscale.regimes.graphs import mixing
+from fedscale.regimes.ssdfl import conductance as cond
+from fedscale.regimes.ssdfl import fiedler
 
 
 def cheeger(A):

@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.graphs import mixing
 from fedscale.local.optimizers import SGD
+from fedscale.regimes.graphs import mixing
 from fedscale.regimes.ssdfl.bounds import Bounds
 from tests.engine.test_methods import config, run
 from tests.support.tiny_run import finish, same

@@ -5,10 +5,10 @@ import pytest
 
 from fedscale.config import ConfigError, preset
 from fedscale.config.settings import choices
-from fedscale.engine import steps
-from fedscale.graphs import mixing
-from fedscale.graphs.base import Graph
-from fedscale.graphs.directed import Directed
+from fedscale.engine.rounds import steps
+from fedscale.regimes.graphs import mixing
+from fedscale.regimes.graphs.base import Graph
+from fedscale.regimes.graphs.directed import Directed
 
 BASE = {"data.clients": 12, "rounds": 7, "eval_every": 3, "graph.degree": 3, "seed": 5}
 LOSSY = {"graph.link_drop": 0.3, "regime.participation": 0.5}

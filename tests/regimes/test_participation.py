@@ -8,8 +8,8 @@ import pytest
 
 import fedscale as fs
 from fedscale.config import from_json, preset
-from fedscale.engine import steps
-from fedscale.graphs import topology
+from fedscale.engine.rounds import steps
+from fedscale.regimes.graphs import topology
 from tests.support import records
 
 

@@ -1,6 +1,6 @@
 """The sweep of SSD-FL's periods uses the calibrated CNN at the paper's scale."""
 
-from fedscale._papers.ssdfl import CALIBRATED, CNN_CONSTANTS
+from fedscale.papers.ssdfl import CALIBRATED, CNN_CONSTANTS
 from fedscale.sweep import Request, shipped
 
 

@@ -5,11 +5,11 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.graphs.directed import push_matrix
-from fedscale.graphs.rounds import topology_warnings
+from fedscale.regimes.graphs.directed import push_matrix
+from fedscale.regimes.graphs.rounds import topology_warnings
+from tests.regimes.timing.support import assert_models, models, train
 from tests.support.tabular import config, start
 from tests.support.tiny_run import finish
-from tests.timing.support import assert_models, models, train
 
 UNBALANCED = nx.DiGraph([(0, 1), (0, 2), (0, 3), (1, 2), (2, 3), (3, 0)])
 PUSH = np.array([[1, 0, 0, 2], [1, 2, 0, 0], [1, 2, 2, 0], [1, 0, 2, 2]]) / 4

@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy.spatial.distance import cdist, jensenshannon
 
-from fedscale.graphs import mixing
-from fedscale.regimes.ssdfl import _heterogeneity as heterogeneity
-from fedscale.regimes.ssdfl._clusters import CHOICES, form_clusters
+from fedscale.regimes.graphs import mixing
+from fedscale.regimes.ssdfl import heterogeneity
+from fedscale.regimes.ssdfl.clusters import CHOICES, form_clusters
 
 
 def barbell(size):

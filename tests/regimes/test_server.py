@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 
 from fedscale.config import ConfigError, preset
-from fedscale.engine import steps
+from fedscale.engine.rounds import steps
 
 SAMPLES = [3, 1, 0, 4]
 

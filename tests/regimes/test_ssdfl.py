@@ -10,13 +10,13 @@ import pytest
 import torch
 
 import fedscale as fs
-from fedscale.engine import steps
+from fedscale.engine.client_actors import InlinePool
 from fedscale.engine.errors import ClientFailedError
 from fedscale.engine.orchestrator import RoundOrchestrator
-from fedscale.engine.pools import InlinePool
 from fedscale.engine.problems import load_problem
-from fedscale.graphs import mixing
+from fedscale.engine.rounds import steps
 from fedscale.local import optimizers
+from fedscale.regimes.graphs import mixing
 from fedscale.regimes.ssdfl import formation
 from fedscale.regimes.ssdfl.cycles import SDFL
 from fedscale.updates.privacy import count_releases
@@ -67,7 +67,7 @@ class Quadratics(fs.Backbone):
 class OneEach(fs.Data):
     """One image for every device, with its number as the label."""
 
-    def share(self, labels, clients, rng):
+    def split(self, labels, clients, rng):
         return [np.flatnonzero(labels == device)[:1] for device in range(clients)]
 
 

@@ -25,9 +25,9 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.identity._hashed_names import stable_name
-from fedscale.records import tuning
+from fedscale.cli.main import cli
+from fedscale.identity.hashed_names import stable_name
+from fedscale.store.searches import tuning
 from fedscale.sweep.options import run_command
 from tests.support.inline_tune import inline_tune
 

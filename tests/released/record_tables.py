@@ -9,7 +9,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 
 if __name__ == "__main__":
     Path("tables").mkdir(exist_ok=True)

@@ -1,6 +1,6 @@
 """A setting that is added to an existing component changes no stored run and no other method.
 
-`records/` must not import the components, so `records/keys.py` repeats what their fields declare.
+`records/` must not import the components, so `core/keys.py` repeats what their fields declare.
 After adding a setting or a component, run `python tests/released/test_added_settings.py`.
 """
 
@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 import fedscale as fs
+from fedscale.config.methods import METHODS
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import choices
 from fedscale.config.slots import BASES
-from fedscale.methods import METHODS
-from fedscale.records import keys
+from fedscale.core import keys
 
 PINS = Path(__file__).with_name("first_settings.json")
 """The settings with which each component was introduced."""

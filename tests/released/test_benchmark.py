@@ -8,7 +8,7 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.sweep.options import run_command
 
 

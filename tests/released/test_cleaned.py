@@ -7,7 +7,7 @@ import pytest
 from record_release import edit_method, run_until, version_statuses
 
 import fedscale as fs
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.sweep.options import run_command
 
 

@@ -13,9 +13,9 @@ from optuna.samplers import TPESampler
 from record_release import COLUMNS, IMAGES, node_state, run_until, stored_rounds
 
 import fedscale as fs
-from fedscale._papers import PAPERS
-from fedscale.records import tuning
-from fedscale.sweep._stored.older_runs import match_older_runs
+from fedscale.papers import PAPERS
+from fedscale.store.searches import tuning
+from fedscale.sweep.migrations.older_runs import match_older_runs
 
 VERSIONS = (
     "ff312ef",

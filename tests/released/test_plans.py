@@ -10,7 +10,7 @@ from pathlib import Path
 
 import fedscale as fs
 from fedscale.sweep import shipped
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
 
 PINS = Path(__file__).with_name("plans.jsonl")
 FLAGS = {"scale": "offline", "num_samples": None, "seeds": (0,), "dry_run": True}

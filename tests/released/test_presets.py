@@ -11,8 +11,8 @@ import pytest
 
 import fedscale as fs
 from fedscale.config import scales
-from fedscale.methods import METHODS, SCALES
-from fedscale.sweep._stored.older_runs import CHANGED_DEFAULTS, match_older_runs
+from fedscale.config.methods import METHODS, SCALES
+from fedscale.sweep.migrations.older_runs import CHANGED_DEFAULTS, match_older_runs
 
 HERE = Path(__file__).parent
 PINS = HERE / "presets.json"

@@ -12,12 +12,13 @@ import pandas as pd
 import pytest
 
 import fedscale
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import from_json
-from fedscale.records import files, packs, store
 from fedscale.regimes.server import Server
 from fedscale.report import dispatch
-from fedscale.sweep._stored import first_release as earlier
+from fedscale.store.io import files
+from fedscale.store.parquet import packs, store
+from fedscale.sweep.migrations import first_release as earlier
 from fedscale.sweep.options import run_command
 from tests.support.inline_tune import inline_tune
 
@@ -129,7 +130,7 @@ def test_documented_queries_still_work(stored, monkeypatch):
     """As docs/records.md, docs/tutorial.md and the notebook of the second version do."""
     import duckdb
 
-    from fedscale.report.figures import epsilon_curve
+    from fedscale.report.figures.curves import epsilon_curve
 
     monkeypatch.chdir(stored / SECOND)
     last = fedscale.load("results/dfrost_eps", where={"round": 24})

@@ -9,10 +9,10 @@ import pytest
 from torch import nn
 
 import fedscale as fs
-from fedscale.records import provenance
-from fedscale.records.schemas import SCHEMAS
-from fedscale.sweep._stored.corrections import CORRECTIONS
-from fedscale.sweep._stored.older_runs import match_older_runs
+from fedscale.store.history import provenance
+from fedscale.store.parquet.schemas import SCHEMAS
+from fedscale.sweep.migrations.corrections import CORRECTIONS
+from fedscale.sweep.migrations.older_runs import match_older_runs
 
 OLD = json.dumps({"fedscale-sweeps": "0.1.0"})
 
@@ -32,7 +32,7 @@ class OwnClipping(fs.Privacy):
         return update.clamp(-bound, bound)
 
 
-class Outputs(fs.Numbers):
+class Outputs(fs.Regression):
     target_type = "multilabel"
 
 
@@ -282,8 +282,8 @@ def test_releases_are_compared_by_number(version, warnings, is_older):
 
 
 def test_a_dry_run_names_the_affected_runs(monkeypatch, tmp_path, capsys):
-    monkeypatch.setattr("fedscale.sweep.duration.BUDGET", 0)
-    monkeypatch.setattr("fedscale.sweep.duration.preview", lambda *args: ())
+    monkeypatch.setattr("fedscale.sweep.estimates.duration.BUDGET", 0)
+    monkeypatch.setattr("fedscale.sweep.estimates.duration.preview", lambda *args: ())
     sweep = fs.Sweep("fedavg", seeds=1, merge=LocalNorm())
     stored = {}
 
@@ -291,7 +291,7 @@ def test_a_dry_run_names_the_affected_runs(monkeypatch, tmp_path, capsys):
         stored["run_id"] = plan.every[0].run_id
         return pd.DataFrame([stored | {"versions": OLD, "status": "running"}])
 
-    monkeypatch.setattr("fedscale.sweep.plan.Plan.recorded", recorded)
+    monkeypatch.setattr("fedscale.sweep.planning.plan.Plan.recorded", recorded)
     for fresh in (False, True):
         sweep.run(results=str(tmp_path), address="local", dry_run=True, fresh=fresh)
         assert (f"0.4.0 ({stored['run_id']})" in capsys.readouterr().out) != fresh

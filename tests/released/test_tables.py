@@ -7,8 +7,8 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.records.keys import LATER
-from fedscale.report.tuning import comparison_table
+from fedscale.core.keys import LATER
+from fedscale.report.search.tuning import comparison_table
 from tests.support.grids import assert_final_matches
 
 KEYS = fs.RunConfig().flat()

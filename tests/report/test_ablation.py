@@ -8,8 +8,9 @@ from matplotlib.figure import Figure
 from scipy import stats
 
 import fedscale as fs
-from fedscale.report import _steps, declare, html_report, tables
+from fedscale.report import declare, steps, tables
 from fedscale.report.build import compare_report
+from fedscale.report.html import html_report
 from tests.support import grids
 
 EPS, LAM, BETA = "merge.epsilon", "merge.lam", "optimizer.beta2"
@@ -147,6 +148,6 @@ def test_only_a_large_report_announces_its_steps(tmp_path, monkeypatch, capsys):
     write(tmp_path, {EPS: 1}, 0.5)
     html_report.write(tmp_path, ["s"])
     assert not capsys.readouterr().err
-    monkeypatch.setattr(_steps, "LARGE", 3)
+    monkeypatch.setattr(steps, "LARGE", 3)
     html_report.write(tmp_path, ["s"])
     assert "report: computing the table of 3 runs ..." in capsys.readouterr().err

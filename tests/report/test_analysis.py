@@ -15,7 +15,7 @@ from analysis.ablation import ablation
 from analysis.client_spread import client_spread
 from analysis.communication import communication
 from analysis.sensitivity import sensitivity
-from fedscale.records import store
+from fedscale.store.parquet import store
 from tests.support import records
 
 CLIENT_SCORES = np.array([0.1, 0.2, 0.4, 0.9])

@@ -8,10 +8,12 @@ from optuna.distributions import FloatDistribution
 from rich.console import Console
 
 import fedscale as fs
-from fedscale.report import _objective, html_report, simulated_time, tuning, watch
-from fedscale.report._pareto.front import trade_off
-from fedscale.report._results import _rank, _swept_references
-from fedscale.report._view import SweepView
+from fedscale.report import simulated_time, watch
+from fedscale.report.html import html_report
+from fedscale.report.results import objective, rank, swept_references
+from fedscale.report.results.view import SweepView
+from fedscale.report.search import tuning
+from fedscale.report.search.pareto.front import trade_off
 from tests.support import grids, shown_tables
 
 EPS = "merge.epsilon"
@@ -21,8 +23,8 @@ def test_lost_runs_rank_last_and_a_tie_goes_to_the_earlier_trial():
     means = pd.Series([0.1 + 0.2, 0.3, 0.9, None, 0.2], index=[*"abcde"])
     has_lost_runs = pd.Series([False, False, True, True, False], index=means.index)
     trials = pd.Series([9, 2, 1, 3, 4], index=means.index)
-    assert [*_rank.best_first(means, has_lost_runs, trials)] == [*"baecd"]
-    assert [*_rank.best_first(means[["b", "a"]])] == [*"ba"]
+    assert [*rank.best_first(means, has_lost_runs, trials)] == [*"baecd"]
+    assert [*rank.best_first(means[["b", "a"]])] == [*"ba"]
 
 
 @pytest.mark.slow
@@ -59,11 +61,11 @@ def test_a_reference_at_one_of_two_values_leaves_the_setting_swept(tmp_path):
     grids.write(tmp_path, {EPS: 0.2}, 0, 0.5)
     folder = tmp_path / "s"
     (run_id,) = fs.load(folder, "runs", {"reference": True})["run_id"]
-    _swept_references.add(folder, {run_id: ""})
+    swept_references.add(folder, {run_id: ""})
     assert EPS in tuning.comparison_table(folder, fs.load(folder), fs.load(folder, "runs"))
     assert EPS in fs.load(folder, "runs", short=True).attrs["keys"]
     view = SweepView.load(folder)
-    with _objective.use("accuracy,total_bytes_sent"):
+    with objective.use("accuracy,total_bytes_sent"):
         assert trade_off(view.rounds, view.runs, view.swept_keys).front[EPS].tolist() == [0.2]
     console = Console(width=200, record=True)
     console.print(watch.render_status(tmp_path, ["s"]))

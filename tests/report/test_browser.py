@@ -16,8 +16,8 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.records import store
+from fedscale.cli.main import cli
+from fedscale.store.parquet import store
 from fedscale.sweep.options import run_command
 from tests.report.test_html_report import write_journal
 from tests.support import grids, records

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 import fedscale as fs
-from fedscale.records import store
-from fedscale.report._export import appendix
-from fedscale.report._export._paper_files import _appendix_files
-from fedscale.report._table import typesetting
+from fedscale.report.compare import appendix
+from fedscale.report.compare.paper_files import _appendix_files
+from fedscale.report.table import typesetting
+from fedscale.store.parquet import store
 from tests.report.test_export import body, write
 from tests.support import records
 

@@ -13,25 +13,28 @@ from rich.console import Console
 from scipy import stats
 
 import fedscale as fs
-from analysis.manual.published import resolve_command
-from fedscale._papers import PAPERS
-from fedscale.records import _baselines, _inherited, packs, store
-from fedscale.records.tuning import Selection
-from fedscale.report import build, figures, layout, legends, tables, tuning
-from fedscale.report._export import appendix
-from fedscale.report._notes import _evidence
-from fedscale.report._reproduction import selection
-from fedscale.report._reproduction import tables as paper_tables
-from fedscale.report._reproduction.experiments import Experiments
-from fedscale.report._reproduction.results import Results
-from fedscale.report._summary._layout import summary_table
-from fedscale.report._table import typesetting
-from fedscale.sweep._boards import board_table
-from fedscale.sweep._output import summary as sweep_output
+from fedscale.papers import PAPERS
+from fedscale.papers.report import selection
+from fedscale.papers.report import tables as paper_tables
+from fedscale.papers.report.experiments import Experiments
+from fedscale.papers.report.results import Results
+from fedscale.report import build, layout, tables
+from fedscale.report.compare import appendix
+from fedscale.report.figures import curves, legends
+from fedscale.report.notes import evidence
+from fedscale.report.search import tuning
+from fedscale.report.summary.layout import summary_table
+from fedscale.report.table import typesetting
+from fedscale.store.parquet import packs, store
+from fedscale.store.searches import baselines, inherited
+from fedscale.store.searches.tuning import Selection
+from fedscale.sweep.leaderboards import board_table
+from fedscale.sweep.output import summary as sweep_output
 from tests.report import test_effort
 from tests.report.test_export import body, write
 from tests.report.test_table_model import terminal
 from tests.support import records
+from tools.manual.published import resolve_command
 
 SCORES = {"fedavg_oneshot": [0.70, 0.74, 0.78], "fedlc": [0.61, 0.63, 0.65]}
 EFFORT = "4.0 times the gradient computations"
@@ -60,11 +63,11 @@ def reproduction(root):
 
 def leaderboard(rounds, runs):
     encoded = [
-        _baselines.encode_run(run, rounds[rounds["run_id"] == run["run_id"]], pd.DataFrame())
+        baselines.encode_run(run, rounds[rounds["run_id"] == run["run_id"]], pd.DataFrame())
         for run in runs.to_dict("records")
     ]
     about = "", "", {}, "accuracy_mean", "max", 0, {}, [0, 1, 2]
-    return _baselines.Baselines(*about, SCORES, {}, {}, encoded)
+    return baselines.Baselines(*about, SCORES, {}, {}, encoded)
 
 
 def formats(table):
@@ -81,11 +84,11 @@ def test_all_four_kinds_of_table_agree_in_every_format(tmp_path, monkeypatch):
         runs = evidence.runs.query("method == 'fedlc' and seed == 0")
         return dict.fromkeys(runs["run_id"], "Odd in {share} runs.")
 
-    monkeypatch.setattr(_evidence, "CHECKS", [*_evidence.CHECKS, check])
+    monkeypatch.setattr(evidence, "CHECKS", [*evidence.CHECKS, check])
     results, item = reproduction(tmp_path)
     rounds, runs = tuning.load_for_report(tmp_path, "s")
     with legends.use_legend(tmp_path / "s", runs):
-        sweep = summary_table(tuning._full_summary(tmp_path / "s", rounds, runs))
+        sweep = summary_table(tuning.full_summary(tmp_path / "s", rounds, runs))
     export = fs.compare(tmp_path, versus="fedavg_oneshot")._table
     board = board_table.table(leaderboard(rounds, runs))
     baseline, other = 100 * np.array([*SCORES.values()])
@@ -119,7 +122,7 @@ def test_an_exact_tie_has_an_interval_and_no_star(tmp_path):
 def test_the_terminal_explains_a_round_without_a_score(tmp_path):
     test_effort.write(tmp_path, "fedavg")
     with tables.summary_options(at=9):
-        summary = tuning._full_summary(tmp_path / "s", *tuning.load_for_report(tmp_path, "s"))
+        summary = tuning.full_summary(tmp_path / "s", *tuning.load_for_report(tmp_path, "s"))
     assert "not evaluated in that round" in terminal(summary_table(summary))
 
 
@@ -138,7 +141,7 @@ def test_a_row_that_changes_an_inherited_value_is_not_tuned(tmp_path):
     test_effort.write(tmp_path, "fedavg", label="plain")
     for lr in (0.1, 0.2):
         test_effort.write(tmp_path, "fedprox", settings=chosen | {"local.lr": lr})
-    _inherited.write(tmp_path / "s", [_inherited.Inherited("fedprox", "the benchmark", winner)])
+    inherited.write(tmp_path / "s", [inherited.Inherited("fedprox", "the benchmark", winner)])
     assert test_effort.summary(tmp_path)["effort.note"].tolist() == ["12 trials against 0", "", ""]
     text = fs.compare(tmp_path, where={"local.lr": 0.2}).to_markdown()
     assert "trials" not in text and "were tuned" not in text and "does not count as tuned" in text
@@ -171,8 +174,8 @@ def test_a_method_has_one_name_position_and_colour_in_all_figures(tmp_path):
     rounds, runs = tuning.load_for_report(tmp_path, "s")
     searches = [Selection(name, "", {}, [], "accuracy_mean", [0.5], {}, {}) for name in names[:2]]
     with legends.use_legend(tmp_path / "s", runs):
-        assert entries(figures.rounds_curve(rounds)) == expected
-        assert entries(figures.sweep_curve(rounds, "method")) == expected
+        assert entries(curves.rounds_curve(rounds)) == expected
+        assert entries(curves.sweep_curve(rounds, "method")) == expected
         assert entries(tuning.budget_curve(searches)) == expected[1:]
 
 

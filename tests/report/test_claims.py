@@ -4,8 +4,11 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedscale.report import _objective, claims, lines, progress, tables
-from fedscale.report._papers import costs, cycles
+from fedscale.papers import claims
+from fedscale.report import progress, tables
+from fedscale.report.figures import lines
+from fedscale.report.results import objective
+from fedscale.report.sweep_figures import costs, cycles
 
 
 def rounds(methods, cases=("",), seeds=2, count=4, **columns):
@@ -132,7 +135,7 @@ def test_a_method_has_one_colour_in_both_panels_of_cycles():
 def test_curves_thresholds_and_claims_follow_the_objective_of_the_average_model():
     records = rounds(("ssdfl", "stc"), ("extreme",), seeds=1, **{"regime.tau_a": 5})
     records["accuracy_averaged"] = 2 * records["accuracy_mean"]
-    with _objective.use("accuracy_averaged"):
+    with objective.use("accuracy_averaged"):
         panel = cycles.cycles_curve(records, "regime.tau_a").axes[0]
         assert max(line.get_ydata()[-1] for line in panel.lines) == pytest.approx(90)
         assert "average model" in panel.get_ylabel()
@@ -140,7 +143,7 @@ def test_curves_thresholds_and_claims_follow_the_objective_of_the_average_model(
         assert cycles.threshold_table(records, ["regime.tau_a"])["threshold"].min() == 0.72
         claim = claims.compare(records, "ssdfl_taua").iloc[0]
         assert claim["measured"] == pytest.approx(80) and "average model" in claim["setting"]
-    with _objective.use("accuracy", default="accuracy_averaged"):
+    with objective.use("accuracy", default="accuracy_averaged"):
         assert claims.compare(records, "ssdfl_taua").iloc[0]["measured"] == pytest.approx(40)
 
 

@@ -10,11 +10,13 @@ import pytest
 from rich.console import Console
 
 import fedscale as fs
-from fedscale.records import packs, store
-from fedscale.records.keys import LATER
-from fedscale.report import escaping, figures, html_report, layout, tables, watch
-from fedscale.report._papers import costs
+from fedscale.core.keys import LATER
+from fedscale.report import escaping, layout, tables, watch
 from fedscale.report.dispatch import report_all
+from fedscale.report.figures import curves
+from fedscale.report.html import html_report
+from fedscale.report.sweep_figures import costs
+from fedscale.store.parquet import packs, store
 from tests.support import records
 
 NAMES = ["=1+1", "[12] prox", "_base", "*new", "[/b] :smile:", "$$", "@a", "-x--y", "+ a\\"]
@@ -35,7 +37,7 @@ def test_labels_and_settings_stay_literal(tmp_path, capsys):
     latex = (tmp_path / "figures/s.tex").read_text()
     for text in ("{}[12] prox &", "{}*new &", r"\_base", ":smile:", "-x-{}-y", r"[/x] \$a\_\$"):
         assert text in latex
-    legend = figures.rounds_curve(fs.load(tmp_path / "s")).legends[0]
+    legend = curves.rounds_curve(fs.load(tmp_path / "s")).legends[0]
     assert {f"{name} (1 run)" for name in NAMES} <= {text.get_text() for text in legend.texts}
     rows = html_report.sweep_data(tmp_path / "s", "s")["comparison"]["rows"]
     assert {row[0]["text"] for row in rows} == {"dfrost", *NAMES}

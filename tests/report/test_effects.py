@@ -9,10 +9,11 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale.report import dispatch, html_report
-from fedscale.report._effects.contrasts import estimate
-from fedscale.report._effects.grids import CompleteGrid, _arrange
-from fedscale.report._table.samples import RunValue, Sample, collect
+from fedscale.report import dispatch
+from fedscale.report.effects.contrasts import estimate
+from fedscale.report.effects.grids import CompleteGrid, _arrange
+from fedscale.report.html import html_report
+from fedscale.report.table.samples import RunValue, Sample, collect
 from tests.support import grids
 
 EPS, LAM = "merge.epsilon", "merge.lam"

@@ -6,11 +6,13 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.records import store, tuning
-from fedscale.report import build, html_report, layout
-from fedscale.report._notes import _footnotes
-from fedscale.report._summary._model import SweepSummary
-from fedscale.report.tuning import comparison_table
+from fedscale.report import build, layout
+from fedscale.report.html import html_report
+from fedscale.report.notes import footnotes
+from fedscale.report.search.tuning import comparison_table
+from fedscale.report.summary.model import SweepSummary
+from fedscale.store.parquet import store
+from fedscale.store.searches import tuning
 from tests.support import records
 
 USUAL = {"gradient_samples": 1000, "trained_weights": 500, "finetuning_samples": 0}
@@ -166,5 +168,5 @@ def test_unequal_tuning_is_marked(tmp_path):
 
 def test_equal_notes_share_a_mark_and_marks_never_run_out():
     texts = ["first", "", "first", *map(str, range(30))]
-    marks, _ = _footnotes.write([*map(_footnotes.Note, texts)], texts)
+    marks, _ = footnotes.write([*map(footnotes.Note, texts)], texts)
     assert marks[:4] == ["ᵃ", "", "ᵃ", "ᵇ"] and len({*marks}) == 32

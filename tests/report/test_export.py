@@ -13,13 +13,14 @@ import pytest
 import yaml
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.methods import METHODS
-from fedscale.records import _baselines, store, tuning
-from fedscale.report import legends
-from fedscale.report._export import _paper_files, citations
-from fedscale.report._table import markup
-from fedscale.report.figures import rounds_curve
+from fedscale.cli.main import cli
+from fedscale.config.methods import METHODS
+from fedscale.report.compare import citations, paper_files
+from fedscale.report.figures import legends
+from fedscale.report.figures.curves import rounds_curve
+from fedscale.report.table import markup
+from fedscale.store.parquet import store
+from fedscale.store.searches import baselines, tuning
 from fedscale.sweep.options import run_command
 from tests.support import records
 
@@ -268,13 +269,13 @@ def test_stored_baselines_are_marked_and_paired_by_seed(tmp_path):
         write(tmp_path / "elsewhere", "s", "fedavg", seed, theirs)
     runs, rounds = (fs.load(tmp_path / "elsewhere/s", table) for table in ("runs", "rounds"))
     encoded = [
-        _baselines.encode_run(run, rounds[rounds["run_id"] == run["run_id"]], rounds[:0])
+        baselines.encode_run(run, rounds[rounds["run_id"] == run["run_id"]], rounds[:0])
         for run in runs.to_dict("records")[::-1]
     ]
-    about = dict.fromkeys(_baselines.Baselines.__dataclass_fields__)
+    about = dict.fromkeys(baselines.Baselines.__dataclass_fields__)
     about |= {"seeds": [0, 1, 2], "scores": {"fedavg": [0.5, 0.7, 0.6]}, "selections": {}}
-    stored = _baselines.Baselines(**about | {"runs": encoded, "notes": []})
-    _baselines.write(tmp_path / "s", _baselines.NAME, stored)
+    stored = baselines.Baselines(**about | {"runs": encoded, "notes": []})
+    baselines.write(tmp_path / "s", baselines.NAME, stored)
     comparison = fs.compare(tmp_path, "s", values="accuracy,total_bytes_sent", versus="fedavg")
     assert body(comparison) == [
         "| FedAvg† | 60.0 ± 10.0 | **160** |",
@@ -355,7 +356,7 @@ def test_an_ablation_figure_names_each_variant_on_its_axis(tmp_path):
 
 def test_every_method_has_a_name_and_its_papers_entry():
     entries = citations.entries()
-    assert not METHODS.keys() - citations.METHODS.keys(), "Add it to report/_export/citations.py."
+    assert not METHODS.keys() - citations.METHODS.keys(), "Add it to report/compare/citations.py."
     used = {source.key for names in citations.BY_SETTING.values() for source in names.values()}
     assert used - {""} | {citations.SOFTWARE.key} == entries.keys()
     for key, entry in entries.items():
@@ -411,13 +412,13 @@ def test_everything_compiles_in_two_columns_without_overfull_boxes(results):
 
 @pytest.mark.slow
 def test_fedscale_is_cited_for_the_baselines_that_it_ships(tmp_path):
-    board = _baselines.read(
+    board = baselines.read(
         Path(fs.__file__).with_name("benchmarks"), "fmnist-server-v3.baselines.jsonl"
     )
     write(tmp_path, "s", "Mine", 0, 0.5)
-    _baselines.write(tmp_path / "s", _baselines.NAME, board.rows(["fedavg"]))
+    baselines.write(tmp_path / "s", baselines.NAME, board.rows(["fedavg"]))
     comparison = fs.compare(tmp_path)
     assert r"from fedscale~\cite{fedscale2026}" in comparison.to_latex()
-    assert citations.SOFTWARE in _paper_files._cited_sources(comparison._grid)
+    assert citations.SOFTWARE in paper_files._cited_sources(comparison._grid)
     own = fs.compare(tmp_path, where={"method": "Mine"})
-    assert citations.SOFTWARE not in _paper_files._cited_sources(own._grid)
+    assert citations.SOFTWARE not in paper_files._cited_sources(own._grid)

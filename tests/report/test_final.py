@@ -3,7 +3,7 @@
 import pytest
 
 import fedscale as fs
-from fedscale.report.tuning import comparison_table
+from fedscale.report.search.tuning import comparison_table
 from tests.support import grids, tabular
 
 STATUSES = ("completed", "diverged", "pruned", "failed", "running")

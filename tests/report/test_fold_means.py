@@ -9,22 +9,17 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale.report import (
-    _objective,
-    dispatch,
-    figures,
-    html_report,
-    sequential,
-    simulated_time,
-    tables,
-    tuning,
-)
-from fedscale.report._notes import _decisions
-from fedscale.report._notes._evidence import Evidence
-from fedscale.report._pareto.front import trade_off
-from fedscale.report._results._folds import Folds
-from fedscale.report._summary import _worst_case
-from fedscale.report._table.samples import RunValue, collect, mean_of, with_differences
+from fedscale.report import dispatch, simulated_time, tables
+from fedscale.report.figures.curves import rounds_curve, sweep_curve
+from fedscale.report.html import html_report
+from fedscale.report.notes import decisions
+from fedscale.report.notes.evidence import Evidence
+from fedscale.report.results import objective, sequential
+from fedscale.report.results.cross_validation import Folds
+from fedscale.report.search import tuning
+from fedscale.report.search.pareto.front import trade_off
+from fedscale.report.summary import worst_case
+from fedscale.report.table.samples import RunValue, collect, mean_of, with_differences
 from tests.support import grids
 
 EPS, LAM = "merge.epsilon", "merge.lam"
@@ -104,7 +99,7 @@ def test_a_site_with_one_defined_fold_cannot_make_the_mean_of_sites_significant(
 def test_until_adds_seeds_only_if_they_can_decide(lead, by_fold, by_run, word):
     one, other = draw((2, 3, 5), by_fold, by_run)
     one += lead
-    verdict = sequential._judge_folds(cell(one).folds.minus(cell(other).folds), within=0)
+    verdict = sequential.judge_folds(cell(one).folds.minus(cell(other).folds), within=0)
     assert verdict.word == word
     assert difference(cell(one), cell(other), is_adaptive=True).half_width == verdict.half_width
 
@@ -157,10 +152,10 @@ def test_figures_and_until_use_each_seeds_mean(study):
     root, scores = study
     means = 100 * scores.mean(axis=2)
     rounds, runs = load(root / "s")
-    axes = figures.sweep_curve(rounds, EPS, runs=runs).axes[0]
+    axes = sweep_curve(rounds, EPS, runs=runs).axes[0]
     np.testing.assert_allclose(axes.containers[0][0].get_ydata().astype(float), means.mean(1))
     np.testing.assert_allclose(np.sort(axes.lines[-1].get_ydata()), np.sort(means.ravel()))
-    curves = figures.rounds_curve(rounds, runs=runs).axes[0].lines
+    curves = rounds_curve(rounds, runs=runs).axes[0].lines
     np.testing.assert_allclose([line.get_ydata()[-1] for line in curves], means.mean(1))
     adaptive = tables.sweep_table(rounds, runs=runs, until=0, by_fold=False)
     assert adaptive["verdict"].tolist() == ["", "worse"]
@@ -192,7 +187,7 @@ def test_pareto_fronts_times_and_exported_curves_average_the_folds(tmp_path):
         grids.write(tmp_path, settings, seed, score, bytes_sent=4 + size, sim_seconds=seconds)
     rounds, runs = load(tmp_path / "s")
     means = scores.mean(axis=2)
-    with _objective.use("accuracy,total_bytes_sent"):
+    with objective.use("accuracy,total_bytes_sent"):
         rows = trade_off(rounds, runs).rows
         assert len(trade_off(rounds, runs, by_fold=True).rows) == 4
         dispatch.report_all(str(tmp_path))
@@ -253,14 +248,14 @@ def test_effects_keep_cross_validations_with_other_folds_apart(tmp_path):
 def test_the_worst_attack_is_a_mean_over_the_folds(tmp_path):
     for scale, by_fold in {1: [0.9, 0.4], 5: [0.5, 0.7]}.items():
         write(tmp_path, np.array([by_fold]), {"attack.name": "sign_flip", "attack.scale": scale})
-    rows = _worst_case.table(Evidence(*load(tmp_path / "s"))).rows
+    rows = worst_case.table(Evidence(*load(tmp_path / "s"))).rows
     assert rows[["attack.scale", "accuracy"]].to_numpy().tolist() == [[5, pytest.approx(0.6)]]
 
 
 def advice(one, other):
     compared = with_differences({0: one, 1: other}, {0: 1}, 1)[0]
-    found = [_decisions.Difference("row", compared, 1)]
-    return " ".join(_decisions.undecided(found, can_add_seeds=True, with_until=False))
+    found = [decisions.Difference("row", compared, 1)]
+    return " ".join(decisions.undecided(found, can_add_seeds=True, with_until=False))
 
 
 @pytest.mark.parametrize("seeds", [1, 2])

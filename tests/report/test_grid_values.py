@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.report import figures, titles, tuning
-from fedscale.report._results import _swept_references
-from fedscale.report._view import SweepView
+from fedscale.report.figures import curves, titles
+from fedscale.report.results import swept_references
+from fedscale.report.results.view import SweepView
+from fedscale.report.search import tuning
 from tests.support import grids
 
 EPS, LAM = "merge.epsilon", "merge.lam"
@@ -25,7 +26,7 @@ def write_with_reference(root, lams=(1,)):
 
 def declare(folder, case=""):
     run_ids = fs.load(folder, "runs", {"reference": True})["run_id"]
-    _swept_references.add(folder, dict.fromkeys(run_ids, case))
+    swept_references.add(folder, dict.fromkeys(run_ids, case))
 
 
 @pytest.mark.filterwarnings("error::UserWarning")
@@ -35,7 +36,7 @@ def test_a_reference_outside_the_grid_has_one_role(tmp_path):
         fs.effects(folder)
     with pytest.warns(UserWarning, match="'default' is left out, but may also be a point"):
         fs.load(folder, "final", {"reference": False})
-    _swept_references.add(folder, {}, even_if_empty=True)
+    swept_references.add(folder, {}, even_if_empty=True)
     assert fs.effects(folder)["effect"].tolist() == pytest.approx([0.05])
     assert set(fs.load(folder, "final", {"reference": False})[EPS]) == {0.2, 0.4}
 
@@ -54,7 +55,7 @@ def test_a_reference_in_the_grid_has_both_roles(tmp_path):
 
     view = SweepView.load(folder)
     rounds, runs = map(view.in_both_roles, (view.rounds, view.runs))
-    axes = figures.sweep_curve(rounds, EPS, runs=runs).axes[0]
+    axes = curves.sweep_curve(rounds, EPS, runs=runs).axes[0]
     assert axes.containers[0][0].get_xdata().tolist() == [*SCORES]
     assert "default (3 runs)" in axes.get_legend_handles_labels()[1]
 

@@ -7,9 +7,10 @@ import pytest
 from plotly.offline import get_plotlyjs
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.records.journal import load_study as read_study
-from fedscale.report import html_report, tables
+from fedscale.cli.main import cli
+from fedscale.report import tables
+from fedscale.report.html import html_report
+from fedscale.store.searches.journal import load_study as read_study
 from fedscale.sweep.options import run_command
 from tests.support import records
 

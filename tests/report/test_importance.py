@@ -10,10 +10,9 @@ from optuna.trial import TrialState
 from sklearn.linear_model import Ridge
 from sklearn.model_selection import LeaveOneOut, cross_val_predict
 
-from fedscale.report import importance
-from fedscale.report._search import main_effects
-from fedscale.report._search.optuna_plots import study_figures
-from fedscale.sweep.search import optuna_study, startup_trials
+from fedscale.report.search import importance, main_effects
+from fedscale.report.search.optuna_plots import study_figures
+from fedscale.sweep.search.optuna_study import optuna_study, startup_trials
 
 EFFECT_OF_CHOICE = dict(zip("abcdefgh", [0, 0, 0, -1, 0, 0, 0, 0.2], strict=True))
 # Each axis has its range, and the term that a value adds to the score.
@@ -121,7 +120,7 @@ def test_trials_that_fail_at_random_give_noise_no_importances():
         return None if rng.random() < 0.3 else 0.5
 
     searches = [random_search({"a": UNIT, "b": UNIT}, score, 16, seed) for seed in range(10)]
-    assert sum(bool(importance._shown_shares(study)) for study in searches) <= 1
+    assert sum(bool(importance.shown_shares(study)) for study in searches) <= 1
 
 
 @pytest.mark.parametrize("selector", ["merge.name", "merge"])

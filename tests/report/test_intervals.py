@@ -11,13 +11,14 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale.records import _baselines, store, tuning
 from fedscale.report import layout
-from fedscale.report._export import appendix
-from fedscale.report._results._intervals import interval
-from fedscale.report._summary._model import SweepSummary
-from fedscale.report._table import samples, typesetting
-from fedscale.report.tuning import _with_stored_baselines
+from fedscale.report.compare import appendix
+from fedscale.report.results.intervals import interval
+from fedscale.report.search.tuning import _with_stored_baselines
+from fedscale.report.summary.model import SweepSummary
+from fedscale.report.table import samples, typesetting
+from fedscale.store.parquet import store
+from fedscale.store.searches import baselines, tuning
 from tests.report.test_effort import summary
 from tests.support import records
 
@@ -125,7 +126,7 @@ def test_one_search_gets_a_caveat_and_a_star_only_beyond_the_margin(tmp_path):
     tuning.write(tmp_path / "s", [write_search(tmp_path, name, 0.1, range(3)) for name in methods])
     assert "for the chosen values only" in fs.compare(tmp_path, versus="fedavg").to_markdown()
     table = SweepSummary.from_frame(summary(tmp_path))
-    board = _baselines.Baselines("", "", {}, "accuracy_mean", "max", 2, {}, [], {}, {}, {})
+    board = baselines.Baselines("", "", {}, "accuracy_mean", "max", 2, {}, [], {}, {}, {})
     for margin, cell in ((0.06, "*-12.0 ± 5.0"), (0.08, "-12.0 ± 5.0")):
         on_board = _with_stored_baselines(table, replace(board, margin=margin), pd.DataFrame())
         shown = layout.render(on_board.to_frame())

@@ -4,8 +4,7 @@ import numpy as np
 import optuna
 import pytest
 
-from fedscale.report import importance, searches
-from fedscale.report._search import main_effects
+from fedscale.report.search import importance, main_effects, searches
 
 SPACE = dict.fromkeys("abc", optuna.distributions.FloatDistribution(0, 1))
 

@@ -7,14 +7,15 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.report import build, layout, legends
-from fedscale.report._table import _latex, markup
+from fedscale.report import build, layout
 from fedscale.report.escaping import latex_text
+from fedscale.report.figures import legends
+from fedscale.report.table import latex, markup
 from tests.report.test_export import write
 
 
 def warning(source, capsys):
-    _latex.warn_of_problems("table", [source])
+    latex.warn_of_problems("table", [source])
     return capsys.readouterr().err
 
 
@@ -58,7 +59,7 @@ def test_every_character_and_command_without_a_warning_compiles(tmp_path, capsys
     codes = [*range(0x3400), *range(0xFB00, 0x10000), *range(0x1D400, 0x1D800)]
     sources = [latex_text(f"a{chr(code)}b") for code in codes]
     arguments = {"left": "(a", "right": ")"}
-    commands = [f"\\{name}{arguments.get(name, '{A}{B}')}" for name in sorted(_latex._COMMANDS)]
+    commands = [f"\\{name}{arguments.get(name, '{A}{B}')}" for name in sorted(latex._COMMANDS)]
     sources += [
         f"${' '.join(commands)}$",
         markup.to_latex(markup.label(r"math:$\tau_\mathrm{a}$")),

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.report._papers import leads
+from fedscale.report.sweep_figures import leads
 from fedscale.report.tables import sweep_table
 from tests.support import records
 

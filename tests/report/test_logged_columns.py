@@ -7,8 +7,8 @@ import pytest
 from matplotlib.colors import same_color
 
 import fedscale as fs
-from fedscale.records import packs, store
-from fedscale.report import figures
+from fedscale.report.figures import curves
+from fedscale.store.parquet import packs, store
 from tests.support.records import client_row, config, round_row, run_id, run_record
 
 
@@ -57,7 +57,7 @@ def test_figure_plots_a_logged_column_in_every_round_that_has_it(sweep, y, point
 @pytest.mark.slow
 @pytest.mark.parametrize("max_lines", [24, 0], ids=["curve", "scatter"])
 def test_figure_plots_the_last_logged_value_against_a_setting(sweep, max_lines, monkeypatch):
-    monkeypatch.setattr(figures, "MAX_LINES", max_lines)
+    monkeypatch.setattr(curves, "MAX_LINES", max_lines)
     axes = sweep.figure("merge.epsilon", y="drift").axes[0]
     assert axes.containers[0][0].get_xydata()[-1].tolist() == [0.1, 4.5]
     assert axes.get_ylabel() == "drift"

@@ -3,7 +3,9 @@
 import pytest
 
 import fedscale as fs
-from fedscale.report import build, figures, html_report, tables
+from fedscale.report import build, tables
+from fedscale.report.figures import curves
+from fedscale.report.html import html_report
 from tests.support import grids
 
 NOTE = "not completed, not drawn: 2 diverged (FedAvg, local.lr=9); 3 failed (FedAvg, local.lr=0.5)"
@@ -36,8 +38,8 @@ def test_the_best_rows_have_all_their_seeds(folder, monkeypatch):
 
 @pytest.mark.slow
 def test_the_best_curves_have_all_their_seeds_and_the_note_covers_the_others(folder, monkeypatch):
-    monkeypatch.setattr(figures, "MAX_LINES", 4)
-    title, entries = legend_of(figures.rounds_curve(fs.load(folder)))
+    monkeypatch.setattr(curves, "MAX_LINES", 4)
+    title, entries = legend_of(curves.rounds_curve(fs.load(folder)))
     assert entries == ["local.lr=3 (3 runs)", "local.lr=2 (3 runs)"]
     assert title.lower().endswith(NOTE.lower())
 
@@ -60,5 +62,5 @@ def test_the_page_and_the_export_have_the_order_and_the_note_of_the_table(folder
 def test_a_figure_is_drawn_if_only_the_value_zero_has_a_result(tmp_path, completed, lost):
     grids.write(tmp_path, {"merge.x": completed}, 0, 0.5)
     grids.write(tmp_path, {"merge.x": lost}, 0, 0.5, status="failed")
-    title, _ = legend_of(figures.sweep_curve(fs.load(tmp_path / "s"), "merge.x"))
+    title, _ = legend_of(curves.sweep_curve(fs.load(tmp_path / "s"), "merge.x"))
     assert "1 failed" in title

@@ -6,7 +6,7 @@ import pytest
 from torch import nn
 
 import fedscale as fs
-from fedscale.config._recording import recording
+from fedscale.config.recording import recording
 from tests.support import records
 from tests.support.edited_project import fedscale
 

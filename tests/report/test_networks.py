@@ -4,10 +4,10 @@ import numpy as np
 import pytest
 from matplotlib.collections import PathCollection
 
-from fedscale.records import store
 from fedscale.regimes.ssdfl import formation
-from fedscale.report import html_report
-from fedscale.report._papers import networks
+from fedscale.report.html import html_report
+from fedscale.report.sweep_figures import networks
+from fedscale.store.parquet import store
 from tests.engine.test_methods import config, finish, run
 
 

@@ -6,9 +6,10 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.report import build, tuning
-from fedscale.report._papers import tradeoffs
-from fedscale.report._summary import _personalization
+from fedscale.report import build
+from fedscale.report.search import tuning
+from fedscale.report.summary import personalization
+from fedscale.report.sweep_figures import tradeoffs
 
 KEYS = {"backbone.name": "linear", "data.clients": 12, "data.min_size": 8, "data.train_size": 400}
 KEYS |= {"data.local_test": 0.25, "data.unseen_clients": 2, "rounds": 2, "data.test_size": 20}
@@ -75,6 +76,6 @@ def test_the_report_shows_the_columns_and_draws_the_clients(results, capsys):
 @pytest.mark.slow
 def test_without_local_only_the_figure_shows_the_worst_tenth(results):
     folder = results[0] / "runs"
-    figure = _personalization.client_figure(folder, fs.load(folder, where={"method": "fedavg"}), [])
+    figure = personalization.client_figure(folder, fs.load(folder, where={"method": "fedavg"}), [])
     assert "worst tenth" in figure.axes[1].get_ylabel()
     assert len(figure.axes[0].lines) == 2

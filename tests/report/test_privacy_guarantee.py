@@ -4,7 +4,7 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.report._notes import _guarantee
+from fedscale.report.notes import guarantee as notes_guarantee
 from tests.support import tabular
 from tests.support.tiny_run import finish
 
@@ -17,7 +17,7 @@ def phrase(*runs):
     table = pd.DataFrame(rows).assign(run_id=list("abcd")[: len(runs)])
     table["warnings"] = [run.get("warnings", "") for run in runs]
     rounds = table.assign(privacy_epsilon=[run.get("spent", float("nan")) for run in runs])
-    return _guarantee.phrase(table, rounds)
+    return notes_guarantee.phrase(table, rounds)
 
 
 @pytest.mark.parametrize(
@@ -54,5 +54,5 @@ def test_exports_state_the_guarantee_and_mark_unspent_budgets(tmp_path):
 
     assert "privacy.calibration=sampled_rounds" in table.to_markdown()
     runs = fs.load(tmp_path / "tiny", "runs")
-    marked = _guarantee.unspent_budgets(fs.load(tmp_path / "tiny"), runs)
+    marked = notes_guarantee.unspent_budgets(fs.load(tmp_path / "tiny"), runs)
     assert list(marked) == runs.loc[runs["method"] == "fedavg", "run_id"].tolist()

@@ -4,9 +4,10 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.report import _objective, figures
-from fedscale.report._notes._evidence import Evidence
-from fedscale.report._pareto.front import trade_off
+from fedscale.report.figures import curves
+from fedscale.report.notes.evidence import Evidence
+from fedscale.report.results import objective
+from fedscale.report.search.pareto.front import trade_off
 from tests.support import tabular
 from tests.support.tiny_run import finish
 
@@ -52,7 +53,7 @@ def test_an_exported_table_names_the_level(root, case):
 
 def test_each_level_has_its_own_pareto_front(results):
     rounds, runs = results
-    with _objective.use("accuracy,privacy_epsilon"):
+    with objective.use("accuracy,privacy_epsilon"):
         assert len(trade_off(rounds.assign(accuracy_mean=0.5), runs).front) == 3
 
 
@@ -62,6 +63,6 @@ def test_a_figure_names_the_level(results):
     private, ordinary = (rounds[rounds["case"] == case] for case in ("samples", "none"))
     weaker = private.assign(run_id="weaker", **{"privacy.epsilon": 8.0})
     rounds = pd.concat([private, weaker, ordinary], ignore_index=True).assign(case="")
-    figure = figures.sweep_curve(rounds, "privacy.epsilon")
+    figure = curves.sweep_curve(rounds, "privacy.epsilon")
     assert "without privacy.epsilon" in str(figure.axes[0].get_legend_handles_labels())
     assert "sample-level" in figure.get_suptitle()

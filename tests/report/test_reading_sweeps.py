@@ -5,7 +5,7 @@ import warnings
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.sweep.options import run_command
 from tests.support import grids
 

@@ -7,9 +7,11 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale.report import build, figures, html_report
-from fedscale.report._results import _swept_references
-from fedscale.report._table import typesetting
+from fedscale.report import build
+from fedscale.report.figures import curves
+from fedscale.report.html import html_report
+from fedscale.report.results import swept_references
+from fedscale.report.table import typesetting
 from tests.support import grids
 
 SCORES = {"fedavg": [0.50, 0.54, 0.51], "scaffold": [0.60, 0.61, 0.66], "fedprox": [0.4, 0.5, 0.42]}
@@ -22,7 +24,7 @@ def write(root, method, settings=(), label="", shift=0.0):
 
 def declare(root, case=""):
     run_ids = fs.load(root / "s", "runs", {"reference": True})["run_id"]
-    _swept_references.add(root / "s", dict.fromkeys(run_ids, case))
+    swept_references.add(root / "s", dict.fromkeys(run_ids, case))
 
 
 def exported(root, **options):
@@ -91,7 +93,7 @@ def test_a_grid_of_two_values_keeps_its_key_if_one_is_the_reference(tmp_path):
 
 def drawn_reference(root, key):
     """Return the reference's legend entry and x values in the figure; a level has None."""
-    figure = figures.sweep_curve(fs.load(root / "s"), key, runs=fs.load(root / "s", "runs"))
+    figure = curves.sweep_curve(fs.load(root / "s"), key, runs=fs.load(root / "s", "runs"))
     for handle, label in zip(*figure.axes[0].get_legend_handles_labels(), strict=True):
         if "base" in label:
             return label, handle[0].get_xdata().tolist() if isinstance(handle, tuple) else None

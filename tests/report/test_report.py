@@ -13,29 +13,21 @@ from matplotlib.figure import Figure
 from rich.console import Console
 from scipy import stats
 
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import preset
-from fedscale.records import loading, reading, store
-from fedscale.records.loading import load
-from fedscale.records.tuning import Selection
-from fedscale.records.tuning import write as write_selections
-from fedscale.report import (
-    build,
-    canvas,
-    claims,
-    figures,
-    html_report,
-    layout,
-    legends,
-    progress,
-    scores,
-    tables,
-    titles,
-    watch,
-)
-from fedscale.report._papers import costs
-from fedscale.report._summary._numbers import number_text
-from fedscale.report.axes import set_x_scale
+from fedscale.papers import claims
+from fedscale.report import build, layout, progress, tables, watch
+from fedscale.report.figures import canvas, curves, legends, titles
+from fedscale.report.figures.axes import set_x_scale
+from fedscale.report.html import html_report
+from fedscale.report.results import scores
+from fedscale.report.summary.numbers import number_text
+from fedscale.report.sweep_figures import costs
+from fedscale.store import loading
+from fedscale.store.loading import load
+from fedscale.store.parquet import reading, store
+from fedscale.store.searches.tuning import Selection
+from fedscale.store.searches.tuning import write as write_selections
 from fedscale.sweep.options import run_command
 from tests.support import records
 
@@ -137,7 +129,7 @@ def test_regression_reports_r2(tmp_path):
     assert table["difference"].tolist()[1] == pytest.approx(-1.41)
     text = shown(table)
     assert "R²" in text and "0.910 ± 0.010" in text and "*-1.410" in text and "%" not in text[:900]
-    figure = figures.rounds_curve(rounds)
+    figure = curves.rounds_curve(rounds)
     assert figure.axes[0].get_ylabel() == "R² on the test set"
     assert "R²" in watched(tmp_path) and "0.920" in watched(tmp_path)
     html_report.write(tmp_path, ["s"])
@@ -168,7 +160,7 @@ def test_different_tasks_are_not_compared(tmp_path):
         shown(table.reset_index()).split()
     )
     assert "best R²" in watched(tmp_path) and "best accuracy" in watched(tmp_path)
-    labels = [axes.get_ylabel() for axes in figures.rounds_curve(load(tmp_path / "s")).axes]
+    labels = [axes.get_ylabel() for axes in curves.rounds_curve(load(tmp_path / "s")).axes]
     assert sorted(labels) == ["R² on the test set", "accuracy on the test set (%)"]
 
 
@@ -326,7 +318,7 @@ def test_line_colour_and_style_follow_settings(tmp_path):
     for method in ("a", "b", "c"):
         for graph in ("ring", "grid"):
             records.write(tmp_path, "s", records.config(method=method, graph=graph))
-    axes = figures.rounds_curve(reading.load(tmp_path / "s")).axes[0]
+    axes = curves.rounds_curve(reading.load(tmp_path / "s")).axes[0]
     colors, styles = ([getattr(d, f"get_{k}")() for d in axes.lines] for k in ("color", "ls"))
     assert colors[0] == colors[1] != colors[2] == colors[3] and len(set(map(str, colors))) == 3
     assert styles == [styles[0], styles[1]] * 3 and styles[0] != styles[1]
@@ -357,7 +349,7 @@ def test_shared_label_includes_the_method(tmp_path):
     assert list(table["name"]) == ["dfrost", "baseline (davg)", "baseline (dpsgd)"]
     assert list(table["accuracy"]) == pytest.approx([0.6, 0.5, 0.7])
     assert table["difference"][0] == pytest.approx(0.1)
-    drawn = figures.rounds_curve(rounds)
+    drawn = curves.rounds_curve(rounds)
     assert len(drawn.axes[0].lines) == 3
 
 
@@ -391,7 +383,7 @@ def test_runs_not_completed_are_counted_not_averaged(tmp_path):
     assert "1 diverged, 1 failed" in shown(table) and "60.0" in shown(table)
     without = tables.sweep_table(rounds)
     assert list(without["failed"]) == [0, 0] and list(without["diverged"]) == [1, 1]
-    figure = figures.sweep_curve(rounds, "merge.epsilon", runs=runs)
+    figure = curves.sweep_curve(rounds, "merge.epsilon", runs=runs)
     note = " ".join(figure.legends[0].get_title().get_text().split())
     assert "1 diverged, 1 failed (dfrost, merge.epsilon=0.1)" in note
     assert [tick for tick in figure.axes[0].get_xticks() if tick > 1] == []  # nothing at 9
@@ -497,14 +489,14 @@ def test_missing_setting_is_shown_as_a_dash(lacking):
 @pytest.mark.slow
 def test_method_without_the_swept_key_is_a_horizontal_line(lacking):
     rounds = reading.load(lacking / "l")
-    axes = figures.sweep_curve(rounds, "merge.lam").axes[0]
+    axes = curves.sweep_curve(rounds, "merge.lam").axes[0]
     np.testing.assert_allclose(line(axes, "dfrost, merge.name=ot")[1], [10.5, 30.5])
     for name, level in (("dfrost, merge.name=mean", 50.5), ("davg", 60.5), ("server", 70.5)):
         np.testing.assert_allclose(line(axes, name)[1], level)
-    by_name = figures.sweep_curve(rounds, "merge.name").axes[0]
+    by_name = curves.sweep_curve(rounds, "merge.name").axes[0]
     dots = [drawn.get_ydata() for drawn in by_name.lines if drawn.get_alpha() == 0.4]
     assert sorted(len(ys) for ys in dots) == [2] * 4  # no line has another's seeds
-    over_rounds = figures.rounds_curve(rounds).axes[0]
+    over_rounds = curves.rounds_curve(rounds).axes[0]
     assert line(over_rounds, "dfrost, merge.name=mean")[1] == pytest.approx([50.5])
     assert line(over_rounds, "server")[1] == pytest.approx([70.5])
 
@@ -707,7 +699,7 @@ def test_numbers_have_three_digits(value, text):
 def test_curve_matches_the_table(written, rounds):
     table = tables.sweep_table(rounds)
     swept, reference = table[~table["reference"]], table[table["reference"]].iloc[0]
-    figure = figures.epsilon_curve(rounds)
+    figure = curves.epsilon_curve(rounds)
     assert isinstance(figure, Figure) and len(figure.axes) == 2
     for axes, column, unit in zip(
         figure.axes, ("accuracy", "consensus_error"), (100, 1), strict=True
@@ -739,20 +731,20 @@ def test_curve_matches_the_table(written, rounds):
 @pytest.mark.slow
 def test_a_narrow_span_is_linear_and_a_zero_is_shown(grid, rounds):
     narrow = rounds[rounds["merge.epsilon"].isin([0.01, 0.1]) & (rounds["label"] == "")]
-    assert figures.epsilon_curve(narrow).axes[0].get_xscale() == "linear"
-    assert figures.sweep_curve(grid, "merge.lam").axes[0].get_xscale() == "symlog"
+    assert curves.epsilon_curve(narrow).axes[0].get_xscale() == "linear"
+    assert curves.sweep_curve(grid, "merge.lam").axes[0].get_xscale() == "symlog"
 
 
 @pytest.mark.slow
 def test_a_wide_consensus_error_is_logarithmic(rounds):
     wide = rounds.assign(consensus_error=rounds["consensus_error"] * rounds["merge.epsilon"])
-    assert figures.epsilon_curve(wide).axes[1].get_yscale() == "log"
-    assert figures.epsilon_curve(rounds).axes[1].get_yscale() == "linear"
+    assert curves.epsilon_curve(wide).axes[1].get_yscale() == "log"
+    assert curves.epsilon_curve(rounds).axes[1].get_yscale() == "linear"
 
 
 @pytest.mark.slow
 def test_another_key_gives_another_line(grid):
-    axes = figures.sweep_curve(grid, "merge.lam").axes[0]
+    axes = curves.sweep_curve(grid, "merge.lam").axes[0]
     np.testing.assert_allclose(line(axes, "dfrost, graph.name=ring")[1], [10.5, 20.5, 30.5])
     np.testing.assert_allclose(line(axes, "dfrost, graph.name=complete")[1], [15.5, 25.5, 35.5])
     assert line(axes, f"{records.LABEL}, graph.name=ring")[1][0] == pytest.approx(50)
@@ -760,7 +752,7 @@ def test_another_key_gives_another_line(grid):
 
 @pytest.mark.slow
 def test_categorical_x_axis(grid):
-    axes = figures.sweep_curve(grid, "graph.name").axes[0]
+    axes = curves.sweep_curve(grid, "graph.name").axes[0]
     assert [label.get_text() for label in axes.get_xticklabels()] == ["complete", "ring"]
     x, y = line(axes, "dfrost, merge.lam=0.01")
     assert [round(place) for place in x] == [0, 1]  # lines of several groups stand apart
@@ -772,7 +764,7 @@ def test_categorical_x_axis(grid):
 def test_methods_are_plotted_at_their_ticks(tmp_path):
     for method in ("dfrost", "davg_adam_pt"):
         records.write(tmp_path, "m", records.config(method=method))
-    axes = figures.sweep_curve(reading.load(tmp_path / "m"), "method").axes[0]
+    axes = curves.sweep_curve(reading.load(tmp_path / "m"), "method").axes[0]
     names = [label.get_text() for label in axes.get_xticklabels()]
     assert names == ["davg_adam_pt", "dfrost"]
     for place, name in enumerate(names):
@@ -803,7 +795,7 @@ def test_tick_labels_do_not_overlap(names, slanted):
 
 def test_rounds_curve_is_the_mean_over_seeds(written, rounds):
     _, truth = written
-    axes = figures.rounds_curve(rounds).axes[0]
+    axes = curves.rounds_curve(rounds).axes[0]
     for key, label in [*((e, f"merge.epsilon={e:g}") for e in EPSILONS), (records.LABEL,) * 2]:
         x, y = line(axes, label)
         final = 100 * np.mean([truth[key, seed][0] for seed in (0, 1, 2)])
@@ -819,7 +811,7 @@ def test_large_search_uses_a_scatter_plot_and_best_rows(tmp_path, capsys):
         config = records.config(0, epsilon=epsilon, lam=lam)
         records.write(tmp_path, "s", config, accuracy=0.2 + 0.01 * number)
     rounds = reading.load(tmp_path / "s")
-    result = figures.sweep_curve(rounds, "merge.epsilon")
+    result = curves.sweep_curve(rounds, "merge.epsilon")
     assert [axes.get_xlabel().split("(")[-1] for axes in result.axes] == [
         "merge.epsilon)",
         "merge.lam)",
@@ -830,7 +822,7 @@ def test_large_search_uses_a_scatter_plot_and_best_rows(tmp_path, capsys):
         assert dict(zip(x, y, strict=True)) == pytest.approx(
             {value: 20 + number for number, value in enumerate(values)}
         )
-    assert len(figures.rounds_curve(rounds).axes[0].lines) == figures.MAX_LINES // 2
+    assert len(curves.rounds_curve(rounds).axes[0].lines) == curves.MAX_LINES // 2
     build.report(str(tmp_path), "s")
     output = capsys.readouterr().out
     assert output.count("│ D-FROST") == build.ROWS and "the best 60 of 70 rows" in output
@@ -845,19 +837,19 @@ def test_large_search_uses_a_scatter_plot_and_best_rows(tmp_path, capsys):
 @pytest.mark.slow
 def test_one_run_and_only_references_can_be_drawn(rounds):
     one = rounds[(rounds["seed"] == 0) & (rounds["merge.epsilon"] == 0.1)]
-    assert legend(figures.epsilon_curve(one)) == ["dfrost (1 run)"]
-    assert legend(figures.rounds_curve(one, ())) == ["dfrost (1 run)"]
+    assert legend(curves.epsilon_curve(one)) == ["dfrost (1 run)"]
+    assert legend(curves.rounds_curve(one, ())) == ["dfrost (1 run)"]
     references = rounds[rounds["label"] != ""]
-    assert legend(figures.epsilon_curve(references)) == [f"{records.LABEL} (3 runs)"]
+    assert legend(curves.epsilon_curve(references)) == [f"{records.LABEL} (3 runs)"]
     with pytest.raises(ValueError, match="no run has completed"):
-        figures.epsilon_curve(rounds.assign(status="running"))
+        curves.epsilon_curve(rounds.assign(status="running"))
 
 
 @pytest.mark.slow
 def test_saved_files_are_equal_for_equal_records(tmp_path, rounds):
     def save(name):
         (tmp_path / name).mkdir()
-        drawn = [figures.epsilon_curve(rounds), figures.rounds_curve(rounds)]
+        drawn = [curves.epsilon_curve(rounds), curves.rounds_curve(rounds)]
         paths = [
             path for i, f in enumerate(drawn) for path in canvas.save(f, f"{tmp_path}/{name}/{i}")
         ]
@@ -874,7 +866,7 @@ def test_saved_files_are_equal_for_equal_records(tmp_path, rounds):
 def test_figures_for_a_paper(tmp_path, rounds, form, inches):
     def drawn(name):
         with canvas.output_format(form):
-            figure = figures.epsilon_curve(rounds)
+            figure = curves.epsilon_curve(rounds)
             (path,) = canvas.save(figure, tmp_path / name)
         assert figure.get_suptitle() == ""
         return open(path, "rb").read()
@@ -885,7 +877,7 @@ def test_figures_for_a_paper(tmp_path, rounds, form, inches):
     width, height = map(float, re.search(rb"/MediaBox \[ 0 0 (\S+) (\S+) \]", page).groups())
     assert width / 72 == pytest.approx(inches) and 2 < height / 72 < 6
     assert b"/FontFile2" in page and b"/Type3" not in page
-    (png, svg) = canvas.save(figures.epsilon_curve(rounds), tmp_path / "screen")  # as before
+    (png, svg) = canvas.save(curves.epsilon_curve(rounds), tmp_path / "screen")  # as before
     assert png.endswith(".png") and svg.endswith(".svg")
 
 
@@ -907,7 +899,7 @@ def test_tables_for_latex(rounds):
 @pytest.mark.slow
 def test_figures_are_saved_to_uris(rounds):
     stem = "fsspec+memory://figures/a b/eps"
-    written = canvas.save(figures.epsilon_curve(rounds), stem)
+    written = canvas.save(curves.epsilon_curve(rounds), stem)
     assert written == [f"{stem}.png", f"{stem}.svg"]
 
 
@@ -971,7 +963,7 @@ def test_notebook_displays_figures_without_pyplot(rounds, monkeypatch):
             return Shell
 
     monkeypatch.setitem(sys.modules, "IPython", IPython)
-    figure = figures.epsilon_curve(rounds)
+    figure = curves.epsilon_curve(rounds)
     assert formatter.type_printers[Figure](figure).startswith(b"\x89PNG")
 
 
@@ -979,7 +971,7 @@ def test_notebook_displays_figures_without_pyplot(rounds, monkeypatch):
 def test_plotting_needs_no_display_torch_or_ray(written):
     code = f"""
 import fedscale
-from fedscale.report.figures import epsilon_curve
+from fedscale.report.figures.curves import epsilon_curve
 figure = epsilon_curve(fedscale.load({str(written[0] / "eps")!r}))
 import sys
 print(type(figure).__name__, [m for m in ("torch", "ray", "matplotlib.pyplot") if m in sys.modules])
@@ -1016,7 +1008,7 @@ def test_display_names_and_colours_apply_everywhere(tmp_path, capsys):
     assert r"Ours_1 \u003cb>$x$ & 5%[i]" in page
     rounds, runs = load(tmp_path / "eps"), load(tmp_path / "eps", "runs")
     with legends.use_legend(tmp_path / "eps", runs):
-        figure = figures.sweep_curve(rounds, "merge.epsilon", runs=runs)
+        figure = curves.sweep_curve(rounds, "merge.epsilon", runs=runs)
     figure.savefig("/dev/null", format="png")  # "$" opens no formula
     assert f"{ours} (3 runs)" in legend(figure)
     assert figure.axes[0].containers[0].lines[0].get_color() == "tab:red"
@@ -1029,7 +1021,7 @@ def test_averaging_the_last_evaluations_keeps_running_totals(rounds):
     spent = rounds.assign(privacy_epsilon=rounds["round"] / 2, sim_seconds=rounds["round"])
     with tables.summary_options(last=3):
         table = tables.sweep_table(spent)
-        axes = figures.sweep_curve(rounds, "merge.epsilon").axes[0]
+        axes = curves.sweep_curve(rounds, "merge.epsilon").axes[0]
     assert {*table["privacy_epsilon"]} == {3} and {*table["sim_seconds"]} == {6}
     (dots,) = (drawn.get_ydata() for drawn in axes.lines if drawn.get_alpha() == 0.4)
     assert np.mean(dots) == pytest.approx(line(axes, "dfrost")[1].mean())
@@ -1039,7 +1031,7 @@ def test_averaging_the_last_evaluations_keeps_running_totals(rounds):
 def test_baseline_bands_do_not_move_a_point_off_its_tick(tmp_path):
     for method, label in ("dfrost", ""), ("fedavg", "a"), ("fedprox", "b"):
         records.write(tmp_path, "s", records.config(method=method), label=label)
-    axes = figures.sweep_curve(load(tmp_path / "s"), "method").axes[0]
+    axes = curves.sweep_curve(load(tmp_path / "s"), "method").axes[0]
     assert line(axes, "dfrost")[0].tolist() == [0]
 
 

@@ -1,7 +1,7 @@
 """The report of a reproduction whose runs judge no claim."""
 
-from fedscale.report._reproduction import document
-from tests.reproduce.test_verdicts import invent
+from fedscale.papers.report import document
+from tests.papers.test_verdicts import invent
 
 
 def test_the_report_says_so_instead_of_showing_an_empty_table(tmp_path):

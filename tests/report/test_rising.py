@@ -5,7 +5,7 @@ import pytest
 from scipy.signal import lfilter
 
 import fedscale as fs
-from fedscale.report._notes._rising import is_rising
+from fedscale.report.notes.rising import is_rising
 from tests.report.test_export import report, write
 
 

@@ -9,11 +9,12 @@ from optuna.distributions import CategoricalDistribution, FloatDistribution
 from scipy import linalg, stats
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.report import build, html_report, searches
-from fedscale.report._search import signal
-from fedscale.report._search.figure import search_figure
-from fedscale.report._search.optuna_plots import study_figures
+from fedscale.cli.main import cli
+from fedscale.report import build
+from fedscale.report.html import html_report
+from fedscale.report.search import searches, signal
+from fedscale.report.search.figure import search_figure
+from fedscale.report.search.optuna_plots import study_figures
 from tests.support import grids
 
 SPACE = {f"merge.{name}": FloatDistribution(0.1, 0.9) for name in ("epsilon", "lam", "x")}
@@ -69,7 +70,7 @@ def test_a_search_has_a_panel_per_setting_and_no_penalty_wins(tmp_path):
     assert {path.stem for path in tmp_path.glob("figures/*")} == {"s"}
     assert "best so far" in (tmp_path / "figures/s.svg").read_text()
     note = f"which have no point: {means.isna().sum()} failed or diverged."
-    assert note in searches._sections(tmp_path, ["s"])
+    assert note in searches.search_sections(tmp_path, ["s"])
     assert [plot.data[0].type for plot in searches.figures_of(study)].count("contour") == 3
 
 

@@ -5,9 +5,10 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale.records.loading import load
-from fedscale.report import layout, sequential, tables
-from fedscale.report.tuning import comparison_table
+from fedscale.report import layout, tables
+from fedscale.report.results import sequential
+from fedscale.report.search.tuning import comparison_table
+from fedscale.store.loading import load
 from tests.report import test_export
 from tests.support import records
 

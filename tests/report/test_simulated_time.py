@@ -5,12 +5,13 @@ from pathlib import Path
 import pytest
 
 import fedscale as fs
-from fedscale.report import html_report, simulated_time
+from fedscale.report import simulated_time
 from fedscale.report.dispatch import report_of
+from fedscale.report.html import html_report
+from tests.regimes.timing.support import three
 from tests.report.test_browser import browser, open_tab  # noqa: F401
 from tests.support.tabular import start
 from tests.support.tiny_run import finish
-from tests.timing.support import three
 
 
 @pytest.fixture(scope="module")

@@ -58,7 +58,7 @@ def test_runs_of_release_0_10_that_may_have_omitted_a_site_are_marked(
     fs.run(settings, results=tmp_path / "new")
     assert "--fresh" not in fs.compare(tmp_path / "new", values=f"{name}_own_min").to_markdown()
     released = f"{name} is undefined on some clients' own samples, so {name}_own_mean and the other"
-    monkeypatch.setattr(result_rows, "_undefined_site_warnings", lambda *_: [released])
+    monkeypatch.setattr(result_rows, "undefined_site_warnings", lambda *_: [released])
     fs.run(settings, results=tmp_path / "old")
     text = fs.compare(tmp_path / "old", values=f"{name}_own_min").to_markdown()
     assert ("Release 0.10 left out sites" in text) == is_marked

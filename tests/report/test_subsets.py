@@ -5,10 +5,12 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.config import _subsets
-from fedscale.report import dispatch, html_report, titles
-from fedscale.report.tuning import comparison_table
+from fedscale.cli.main import cli
+from fedscale.config import subsets
+from fedscale.report import dispatch
+from fedscale.report.figures import titles
+from fedscale.report.html import html_report
+from fedscale.report.search.tuning import comparison_table
 from fedscale.sweep.options import run_command
 from tests.support import records
 
@@ -29,7 +31,7 @@ COUNTS = "2,000 of 60,000 training and 500 of 10,000 test samples"
     ],
 )
 def test_counts_follow_from_the_settings(settings, expected):
-    subset = _subsets.subset_of({f"data.{key}": value for key, value in settings.items()})
+    subset = subsets.subset_of({f"data.{key}": value for key, value in settings.items()})
     assert (subset and subset.counts()) == expected
 
 
@@ -40,7 +42,7 @@ def test_a_run_logs_its_true_counts_and_the_remedy(caplog):
     stored = run.flat() | {"warnings": fs.run(run).summary["warnings"]}
     assert len(run.data.load().train) == 28  # The small class has only 8 training samples.
     assert "28 of 80 training and 20 test samples is used; set data.train_size=0 to" in caplog.text
-    assert _subsets.subset_of(stored).train == (28, 80)
+    assert subsets.subset_of(stored).train == (28, 80)
 
 
 def test_the_command_prints_the_counts(capsys):

@@ -10,11 +10,13 @@ from matplotlib.figure import Figure
 from rich.console import Console
 
 import fedscale as fs
-from fedscale.report import axes, layout, tables, tuning
-from fedscale.report._notes import _evidence, _experiment
-from fedscale.report._results import _order
-from fedscale.report._summary._layout import summary_table
-from fedscale.report._table import _fitting, typesetting
+from fedscale.report import layout, tables
+from fedscale.report.figures import axes
+from fedscale.report.notes import evidence, experiment
+from fedscale.report.results import order
+from fedscale.report.search import tuning
+from fedscale.report.summary.layout import summary_table
+from fedscale.report.table import fitting, typesetting
 from tests.report import test_effort
 from tests.report.test_export import body, report, write
 
@@ -38,7 +40,7 @@ def results(tmp_path_factory):
 
 def terminal(table):
     console = Console(file=io.StringIO(), width=200)
-    _fitting.print_table(console, table)
+    fitting.print_table(console, table)
     return console.file.getvalue()
 
 
@@ -48,8 +50,8 @@ def test_a_new_caveat_takes_one_edit_and_appears_in_every_format(results, monkey
         runs = evidence.runs.query("method == 'scaffold' and seed == 0 and `data.name` == 'mnist'")
         return dict.fromkeys(runs["run_id"], "Odd in {share} runs \x01\\input{x}\x01 <i>.")
 
-    monkeypatch.setattr(_evidence, "CHECKS", [*_evidence.CHECKS, check])
-    summary = tuning._full_summary(results / "s", *tuning.load_for_report(results, "s"))
+    monkeypatch.setattr(evidence, "CHECKS", [*evidence.CHECKS, check])
+    summary = tuning.full_summary(results / "s", *tuning.load_for_report(results, "s"))
     for table in (summary_table(summary), fs.compare(results, columns="data.name")._table):
         latex = [typesetting.latex(table, "t"), typesetting.plain_latex(table)]
         latex = [source.replace(r"$\ddagger$", "‡") for source in latex]
@@ -154,15 +156,15 @@ def test_other_client_weights_are_marked_and_a_constant_has_no_spread(tmp_path):
 def test_ablations_keep_their_declared_order(tmp_path):
     for case in ("no mixing", "full", "added later"):
         write(tmp_path, "s", "fedavg", 0, 0.5, changes={"case": case})
-    _order.save(tmp_path / "s", {"case": ["no mixing", "full"]})
-    _order.save(tmp_path / "s", {"case": ["added later", "full"]})
+    order.save(tmp_path / "s", {"case": ["no mixing", "full"]})
+    order.save(tmp_path / "s", {"case": ["added later", "full"]})
     names = fs.compare(tmp_path, rows="case").to_frame().index.tolist()
     assert names == ["no mixing", "full", "added later"]
 
 
 def test_the_caption_names_a_model_function_by_its_file_and_gives_the_lora_rank():
     model = {"backbone.name": "nets/vit.py:make", "backbone.train": "lora", "backbone.rank": 8}
-    phrases = _experiment.phrases(pd.DataFrame([model]), lambda _: "make")
+    phrases = experiment.phrases(pd.DataFrame([model]), lambda _: "make")
     assert phrases == ["model vit.py:make", "LoRA of rank 8"]
 
 

@@ -7,9 +7,12 @@ import pandas as pd
 import pytest
 from rich.console import Console
 
-from fedscale.report import _objective, build, layout, legends, tuning
-from fedscale.report._summary import _ranking, _terminal
-from fedscale.report._summary._model import SweepSummary
+from fedscale.report import build, layout
+from fedscale.report.figures import legends
+from fedscale.report.results import objective
+from fedscale.report.search import tuning
+from fedscale.report.summary import ranking, terminal
+from fedscale.report.summary.model import SweepSummary
 from tests.report.test_export import write
 
 
@@ -21,12 +24,12 @@ def summary(results):
 
 def printed(table, width=150, ordered_key="", labels=()):
     console = Console(file=io.StringIO(), width=width)
-    ranked = _ranking.ranked(SweepSummary.from_frame(table), ordered_key)
-    token = legends._legend.set(legends.Legend(dict(labels), methods=[*table["name"]]))
+    ranked = ranking.ranked(SweepSummary.from_frame(table), ordered_key)
+    token = legends.current_legend.set(legends.Legend(dict(labels), methods=[*table["name"]]))
     try:
-        _terminal.print_comparison(console, ranked, "title")
+        terminal.print_comparison(console, ranked, "title")
     finally:
-        legends._legend.reset(token)
+        legends.current_legend.reset(token)
     return console.file.getvalue()
 
 
@@ -82,7 +85,7 @@ def test_labels_take_priority_and_stored_baselines_keep_their_mark(table):
 
 @pytest.mark.slow
 def test_a_minimized_objective_puts_the_lowest_value_first(results):
-    with _objective.use("fairness:min"):
+    with objective.use("fairness:min"):
         table = summary(results)
     assert cells(printed(table), 0) == ["FedAvg", "Mine ᵃ", "SCAFFOLD ᵇ"]
 

@@ -21,7 +21,9 @@ import fedscale as fs
 from analysis.ablation import ablation
 from analysis.communication import communication
 from analysis.sensitivity import sensitivity
-from fedscale.report import build, dispatch, figures, html_report, legends
+from fedscale.report import build, dispatch
+from fedscale.report.figures import curves, legends
+from fedscale.report.html import html_report
 from tests.support import expected_tables, planted_sweeps, shown_tables
 from tests.support.planted_sweeps import COMPONENT, LABEL, METHODS, NAME, RATE, UNSWEPT_ALPHA
 
@@ -277,8 +279,8 @@ def assert_draws_the_trials(axes, expected):
 def test_the_learning_curves_end_at_the_means_of_the_best_rows(sweep):
     expected = sweep.expected
     figure = sweep.figures[f"{NAME}_rounds"]
-    is_shortened = len(expected.swept) > figures.MAX_LINES
-    kept = expected.best(figures.MAX_LINES // 2) if is_shortened else expected.swept
+    is_shortened = len(expected.swept) > curves.MAX_LINES
+    kept = expected.best(curves.MAX_LINES // 2) if is_shortened else expected.swept
     kept = [*kept, *filter(None, [expected.reference])]
     ends = shown_tables.curve_ends(figure.axes[0])
     rows = [row_drawn(sweep, end) for end in ends]

@@ -7,10 +7,12 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from fedscale.cli import cli
-from fedscale.records import files, lock, packs, provenance, store, tables
+from fedscale.cli.main import cli
 from fedscale.report import watch
 from fedscale.report.watch import sparkline
+from fedscale.store.history import provenance
+from fedscale.store.io import files, lock
+from fedscale.store.parquet import packs, store, tables
 from fedscale.sweep.options import run_command
 from tests.support import records
 

@@ -3,9 +3,11 @@
 import pytest
 
 import fedscale as fs
-from fedscale.report import build, html_report, legends
-from fedscale.report._notes._evidence import Evidence
-from fedscale.report._summary import _worst_case
+from fedscale.report import build
+from fedscale.report.figures import legends
+from fedscale.report.html import html_report
+from fedscale.report.notes.evidence import Evidence
+from fedscale.report.summary import worst_case
 from tests.support import records
 
 ACCURACY = {  # (rule, attack, scale): the weak attack harms Krum and the strong one the mean.
@@ -31,7 +33,7 @@ def worst(folder, rows, named=False, diverged=()):
         table.loc[table["attack.scale"].isin(diverged) & (table["seed"] == 1), "status"] = (
             "diverged"
         )
-    summary = _worst_case.table(Evidence(rounds, runs))
+    summary = worst_case.table(Evidence(rounds, runs))
     return summary and summary.rows
 
 

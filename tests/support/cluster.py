@@ -4,7 +4,7 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
-from fedscale.placement import local
+from fedscale.cluster import local
 
 SMALL_NODE = {
     "object_store_memory": 100_000_000,

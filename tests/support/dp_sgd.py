@@ -4,8 +4,8 @@ from unittest.mock import patch
 
 import torch
 
-from fedscale.algorithms._runtime.models import Models
-from fedscale.local import _poisson
+from fedscale.algorithms.runtime.models import Models
+from fedscale.local import poisson
 from tests.support import tabular
 from tests.support.tiny_run import finish
 
@@ -32,13 +32,13 @@ def assert_round_equals(reference, config):
     context = run.pool.workers[0].context
     models = Models(context.learner, context.initial_model)
     start = {key: value.clone() for key, value in models.state_dict(context.initial_model).items()}
-    draw, clients = _poisson._draw_batches, []
+    draw, clients = poisson._draw_batches, []
 
     def recorded(indices, *args):
         clients.append((len(indices), draw(indices, *args)))
         return clients[-1][1]
 
-    with patch.object(_poisson, "_draw_batches", recorded):
+    with patch.object(poisson, "_draw_batches", recorded):
         finish(run)
     data, factory = context.cached_data, models.factory
 

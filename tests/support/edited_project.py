@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 from unittest import mock
 
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.sweep.options import run_command
 
 SMALL = {

@@ -346,7 +346,9 @@ def simulated_gpu(memory=2**36):
             torch.utils.checkpoint._allowed_determinism_checks_to_fns,
             default=lambda tensor: {"shape": tensor.shape, "dtype": tensor.dtype},
         ),
-        mock.patch.multiple("fedscale.machine", _visible_gpus=lambda: 1, gpu_memory=lambda: memory),
+        mock.patch.multiple(
+            "fedscale.core.machine", _visible_gpus=lambda: 1, gpu_memory=lambda: memory
+        ),
         mock.patch.multiple(
             "torch.cuda",
             synchronize=lambda device=None: None,

@@ -47,9 +47,9 @@ def longest_pause(folder):
 
 def install(worker_class, folder):
     """Log the runs of this process's workers, and hold each run until its turn has come."""
-    from fedscale.engine import pools
+    from fedscale.engine import client_actors
 
-    setup, dispatch, gpu = worker_class.setup, pools._dispatch, os.environ["ADDRESS"]
+    setup, dispatch, gpu = worker_class.setup, client_actors._dispatch, os.environ["ADDRESS"]
     current_run = None
 
     def log(kind):
@@ -73,7 +73,7 @@ def install(worker_class, folder):
         return result
 
     worker_class.setup = set_up_in_turn
-    pools._dispatch = dispatch_and_log
+    client_actors._dispatch = dispatch_and_log
 
 
 def may_train(folder, gpu):

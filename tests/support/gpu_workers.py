@@ -10,15 +10,15 @@ _simulation = ExitStack()
 
 def set_up():
     """Start the simulation when a worker does, so that other processes need not import PyTorch."""
-    from fedscale import machine
-    from fedscale.engine import pools
+    from fedscale.core import machine
+    from fedscale.engine import client_actors
     from tests.support import gpu_turns
 
-    import_worker = pools.import_worker
+    import_worker = client_actors.import_worker
     memory = gpu_turns.MEMORY if "GPU_TURNS" in os.environ else MEMORY
 
     def import_and_simulate():
-        pools.import_worker = import_worker
+        client_actors.import_worker = import_worker
         worker_class = import_worker()
         import torch
 
@@ -30,7 +30,7 @@ def set_up():
             gpu_turns.install(worker_class, Path(os.environ["GPU_TURNS"]))
         return worker_class
 
-    pools.import_worker = import_and_simulate
+    client_actors.import_worker = import_and_simulate
     machine.gpu_memory = lambda: memory
 
 

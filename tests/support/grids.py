@@ -3,10 +3,11 @@
 import numpy as np
 
 import fedscale as fs
-from fedscale.records._attempt import Attempt
-from fedscale.report import tables, tuning
-from fedscale.report._summary._model import SweepSummary
-from fedscale.sweep.search import Study
+from fedscale.report import tables
+from fedscale.report.search import tuning
+from fedscale.report.summary.model import SweepSummary
+from fedscale.store.parquet.attempt import Attempt
+from fedscale.sweep.search.optuna_study import Study
 from tests.support import records
 
 

@@ -10,8 +10,9 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.records import checkpoint, tuning
+from fedscale.cli.main import cli
+from fedscale.store.checkpoints import checkpoint
+from fedscale.store.searches import tuning
 from fedscale.sweep.options import run_command
 from tests.support.hosts import ADDRESSES
 from tests.support.inline_tune import inline_tune

@@ -12,11 +12,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from fedscale import machine
-from fedscale.engine import pools
-from fedscale.placement import capacity, output, sessions
+from fedscale.cluster import capacity, output, sessions
+from fedscale.core import machine
+from fedscale.engine import client_actors
 from fedscale.sweep import tune_runner
-from fedscale.sweep._output import summary
+from fedscale.sweep.output import summary
 
 
 class InlineTuner:
@@ -68,7 +68,7 @@ class InlineTuner:
 
 def single_worker(config, *_):
     assert len(config.blocks()) == 1, "several workers need Ray"
-    return pools.InlinePool(config.cpus, "cpu")
+    return client_actors.InlinePool(config.cpus, "cpu")
 
 
 @contextmanager
@@ -100,7 +100,7 @@ def run_inline(patch, figures=False):
     patch.setattr(output, "ignore_write_errors", lambda: None)
     patch.setattr(ray, "put", lambda value: value)
     patch.setattr(ray, "get", lambda value: value)
-    patch.setattr(pools, "make_pool", single_worker)
+    patch.setattr(client_actors, "make_pool", single_worker)
     patch.setattr(tune, "with_parameters", lambda kind, **parameters: (kind, parameters))
     patch.setattr(tune, "with_resources", lambda trainable, resources: trainable)
     patch.setattr(tune, "Tuner", InlineTuner)

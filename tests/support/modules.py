@@ -6,10 +6,10 @@ import numpy as np
 import torch
 
 import fedscale as fs
-from fedscale._torch_internals import tree_leaves
+from fedscale.core.payload import DRAWS, Payload
+from fedscale.core.torch_internals import tree_leaves
 from fedscale.engine.problems import load_problem
-from fedscale.models._modules import features, output_layer
-from fedscale.payload import DRAWS, Payload
+from fedscale.models.modules import features, output_layer
 
 
 def setup(config, precision="float32", device="cpu"):

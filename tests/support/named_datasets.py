@@ -10,7 +10,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from PIL import Image
 
-from fedscale.data.layouts import SOURCES
+from fedscale.data.builtin.layouts import SOURCES
 
 DOMAINS = {
     "pacs": ["art_painting", "cartoon", "photo", "sketch"],

@@ -12,10 +12,11 @@ import pandas as pd
 from optuna.distributions import FloatDistribution, IntDistribution
 
 import fedscale as fs
-from fedscale.records import packs, tuning
-from fedscale.records import store as results
-from fedscale.report._results import _order, _swept_references
-from fedscale.sweep.search import Study
+from fedscale.report.results import order, swept_references
+from fedscale.store.parquet import packs
+from fedscale.store.parquet import store as results
+from fedscale.store.searches import tuning
+from fedscale.sweep.search.optuna_study import Study
 from tests.support import records
 
 NAME = "s"
@@ -179,10 +180,10 @@ class _Writer:
     def declare(self):
         """Store the order of the grid's values and the reference's roles, as a sweep does."""
         design = self.design
-        _order.save(self.folder, {"method": design.methods, **design.axes})
+        order.save(self.folder, {"method": design.methods, **design.axes})
         run_ids = [run["run_id"] for run in self.planted if run["name"] == LABEL]
         cases = dict.fromkeys(run_ids if design.has_swept_reference else [], "")
-        _swept_references.add(self.folder, cases, even_if_empty=bool(design.reference))
+        swept_references.add(self.folder, cases, even_if_empty=bool(design.reference))
 
     def write_point(self, point, loses, is_tied=False):
         """Store the runs of one configuration. If it loses some, the others score highest."""

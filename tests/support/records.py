@@ -5,7 +5,7 @@ import json
 
 import numpy as np
 
-from fedscale.records import schemas, store
+from fedscale.store.parquet import schemas, store
 
 LABEL = "index-wise mean"
 

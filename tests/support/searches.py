@@ -3,9 +3,9 @@
 import math
 
 from fedscale.sweep import Axis, Request, Sweep
-from fedscale.sweep._execution.dispatcher import Dispatcher
-from fedscale.sweep._proposers.trials import SearchTrials
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.execution.dispatcher import Dispatcher
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.proposers.trials import SearchTrials
 
 COMPLETED = {"score": 0.5, "done": True, "conclusive": True}
 """The last result of a completed run."""

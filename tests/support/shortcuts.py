@@ -5,7 +5,7 @@ from functools import lru_cache
 import pyarrow as pa
 
 from fedscale.data import catalogue
-from fedscale.records import tables
+from fedscale.store.parquet import tables
 
 MAX_FILE_BYTES = 2**17
 

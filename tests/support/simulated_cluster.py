@@ -2,8 +2,8 @@
 
 from itertools import count
 
-from fedscale.sweep import tuning_stage
-from fedscale.sweep._execution.dispatcher import Dispatcher
+from fedscale.sweep.execution.dispatcher import Dispatcher
+from fedscale.sweep.tuning import tuning_stage
 
 
 def simulate(plan, score, slots=1, killed_after=None, in_step=True):

@@ -2,9 +2,11 @@
 
 import numpy as np
 
-from fedscale.records import _verified_checkpoint, checkpoint, files, reading
-from fedscale.records._attempt import Attempt
-from fedscale.records._checkpoint_files import CheckpointFiles
+from fedscale.store.checkpoints import checkpoint, verified_checkpoint
+from fedscale.store.checkpoints.checkpoint_files import CheckpointFiles
+from fedscale.store.io import files
+from fedscale.store.parquet import reading
+from fedscale.store.parquet.attempt import Attempt
 from tests.support import records
 
 
@@ -17,9 +19,7 @@ class Writer:
         self.run_id = records.run_id(self.config)
         self.attempt = Attempt(self.root, "s", self.run_id, resume)
         self.files = CheckpointFiles(files.join(root, "s"), self.run_id, self.attempt.id)
-        self.round = (
-            _verified_checkpoint.of_attempt(self.files).round if self.attempt.resumes else 0
-        )
+        self.round = verified_checkpoint.of_attempt(self.files).round if self.attempt.resumes else 0
         self.record("running")
 
     def record(self, status):
@@ -47,5 +47,5 @@ def result(root):
     """Return the status, the losses and the model's weight of the run with seed 0."""
     folder = files.join(root, "s")
     rows = reading.load(folder, where={"seed": 0})
-    saved = _verified_checkpoint.of_results(folder, rows["run_id"][0])
+    saved = verified_checkpoint.of_results(folder, rows["run_id"][0])
     return rows["status"][0], rows["loss"].tolist(), saved.payload["w"].item()

@@ -3,8 +3,8 @@
 import numpy as np
 
 import fedscale as fs
+from fedscale.engine.client_actors import InlinePool
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.engine.pools import InlinePool
 from fedscale.engine.problems import load_problem
 from fedscale.engine.worker import ClientWorker
 

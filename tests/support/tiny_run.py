@@ -7,8 +7,8 @@ import numpy as np
 import pandas as pd
 
 from fedscale.config import RunConfig, preset
+from fedscale.engine.client_actors import InlinePool
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.engine.pools import InlinePool
 from fedscale.engine.problems import Problem, load_problem
 
 KEYS = {

@@ -1,4 +1,4 @@
-"""List the private names in `fedscale._torch_internals`, and hide one from that module alone."""
+"""List the private names in `torch_internals`, and hide one from that module alone."""
 
 import ast
 import inspect
@@ -6,9 +6,9 @@ import re
 import sys
 from contextlib import contextmanager
 
-from fedscale import _torch_internals
+from fedscale.core import torch_internals
 
-SOURCE = inspect.getsource(_torch_internals)
+SOURCE = inspect.getsource(torch_internals)
 # A word with one leading underscore, or the object in "module:object".
 PRIVATE = re.compile(r"(?<!\w)_[A-Za-z]\w*|(?<=\w:)\w+")
 
@@ -49,9 +49,9 @@ def hidden(*names):
     for node, field in places(tree):
         if isinstance(text := getattr(node, field), str):
             setattr(node, field, pattern.sub(r"\1_gone", text))
-    original = dict(vars(_torch_internals))
+    original = dict(vars(torch_internals))
     changed = dict(original)
-    exec(compile(tree, _torch_internals.__file__, "exec"), changed)
+    exec(compile(tree, torch_internals.__file__, "exec"), changed)
     replace_everywhere(original, changed)
     try:
         yield

@@ -10,8 +10,9 @@ from hypothesis import strategies as st
 
 import fedscale as fs
 from fedscale.engine.orchestrator import RoundOrchestrator
-from fedscale.sweep import duration, tune_runner
-from fedscale.sweep.plan import Plan
+from fedscale.sweep import tune_runner
+from fedscale.sweep.estimates import duration
+from fedscale.sweep.planning.plan import Plan
 
 VALUES = {
     "data.name": ["table.csv", "images.npz"],
@@ -111,8 +112,8 @@ def test_a_sweep_its_dry_run_and_its_runs_agree(checks_only, methods, grid):
 
 @pytest.mark.slow
 def test_a_dry_run_checks_a_model_whose_weights_are_not_downloaded(checks_only, monkeypatch):
-    monkeypatch.setattr("fedscale.models.hub.cached_path", lambda *_: None)
-    monkeypatch.setattr("fedscale.models.hub.download_size", lambda *_: 1)
+    monkeypatch.setattr("fedscale.models.pretrained.hub.cached_path", lambda *_: None)
+    monkeypatch.setattr("fedscale.models.pretrained.hub.download_size", lambda *_: 1)
     model = {"backbone.name": "timm:vit_tiny_patch16_224", "data.name": "images.npz"}
     sweep = fs.Sweep("fedbn", overrides={**FIXED, **model, "data.clients": 4}, seeds=1)
     with pytest.raises(fs.ConfigError, match="BatchNorm"):

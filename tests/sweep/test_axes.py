@@ -8,8 +8,8 @@ import pytest
 from torch import nn
 
 import fedscale as fs
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.tuning_plan import TuningPlan
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.tuning.tuning_plan import TuningPlan
 
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4, "rounds": 1}
 RATES = fs.Axis(low=0.01, high=1, log=True)

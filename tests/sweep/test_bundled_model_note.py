@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.config._bundled_model import bundled_model_note
+from fedscale.cli.main import cli
+from fedscale.config.bundled_model import bundled_model_note
 from fedscale.sweep.options import run_command
 
 

@@ -6,9 +6,9 @@ import sys
 import pytest
 
 import fedscale
-from fedscale.cli import cli
-from fedscale.config import _method_list
-from fedscale.methods import METHODS
+from fedscale.cli.main import cli
+from fedscale.config import method_list
+from fedscale.config.methods import METHODS
 from fedscale.sweep.options import run_command
 
 
@@ -40,25 +40,25 @@ def test_methods_describes_one_method(capsys):
 
 @pytest.mark.slow
 def test_every_method_can_be_described():
-    assert all(".py)" in _method_list.describe(name) for name in METHODS)
+    assert all(".py)" in method_list.describe(name) for name in METHODS)
 
 
 def test_the_index_of_methods_is_current():
-    defined = {name: [*_method_list.Entry.of(name)] for name in METHODS}
-    assert defined == _method_list.INDEX, "run python -m analysis.method_table"
+    defined = {name: [*method_list.Entry.of(name)] for name in METHODS}
+    assert defined == method_list.INDEX, "run python -m tools.manual.method_table"
 
 
 def test_a_method_that_the_index_lacks_is_listed(monkeypatch):
-    complete = _method_list.indexed()
-    monkeypatch.delitem(_method_list.INDEX, "fedlc")
-    assert _method_list.indexed() == complete
+    complete = method_list.indexed()
+    monkeypatch.delitem(method_list.INDEX, "fedlc")
+    assert method_list.indexed() == complete
 
 
 @pytest.mark.slow
 def test_listing_methods_and_benchmarks_imports_neither_torch_nor_ray():
     program = """
 import sys
-from fedscale.cli import cli, run_command
+from fedscale.cli.main import cli, run_command
 for command in ("methods", "benchmarks", "benchmarks fmnist-ring-v3"):
     assert run_command(cli, command.split()) == 0
 assert not {"torch", "ray"} & {*sys.modules}

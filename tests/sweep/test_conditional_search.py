@@ -9,9 +9,10 @@ from rich.console import Console
 
 import fedscale as fs
 from fedscale.config import ConfigError
-from fedscale.report.importance import format_importances
-from fedscale.sweep import Axis, Request, Sweep, dry_run
-from fedscale.sweep.plan import Plan
+from fedscale.report.search.importance import format_importances
+from fedscale.sweep import Axis, Request, Sweep
+from fedscale.sweep.estimates import dry_run
+from fedscale.sweep.planning.plan import Plan
 
 JOINT = Path(__file__).parents[2] / "sweeps" / "joint.py"
 SPACE = {

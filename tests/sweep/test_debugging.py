@@ -14,10 +14,10 @@ import numpy as np
 import pytest
 
 import fedscale as fs
+from fedscale.cluster.unattended import NO_TERMINAL, OutputCapture
 from fedscale.config import parse_overrides
-from fedscale.config._rerun import rerun_advice
-from fedscale.placement._unattended import NO_TERMINAL, OutputCapture
-from fedscale.records import _logs
+from fedscale.config.rerun import rerun_advice
+from fedscale.store.io import logs
 
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4, "rounds": 2}
 SMALL |= {"eval_every": 1, "regime.participation": 1.0}
@@ -104,13 +104,13 @@ def test_captured_code_cannot_wait_for_a_terminal(stop, monkeypatch):
 
 
 def test_long_logs_keep_their_beginning_and_end(tmp_path, monkeypatch):
-    monkeypatch.setattr(_logs, "MAX_BYTES", 100)
+    monkeypatch.setattr(logs, "MAX_BYTES", 100)
     for number in range(50):
-        _logs.append(tmp_path, "run", f"\x1b[36mline {number}\x1b[39m\n")
-    text = (tmp_path / _logs.name("run")).read_text()
+        logs.append(tmp_path, "run", f"\x1b[36mline {number}\x1b[39m\n")
+    text = (tmp_path / logs.name("run")).read_text()
     assert text.startswith("line 0\nline 1\n") and text.endswith("line 48\nline 49\n")
     assert text.count("omitted") == 1 and len(text) < 130
-    assert _logs.truncate(io.BytesIO(b"short")) == b"short"
+    assert logs.truncate(io.BytesIO(b"short")) == b"short"
 
 
 @pytest.mark.slow
@@ -145,8 +145,8 @@ def test_fedscale_run_opens_the_debugger_in_a_terminal(talk):
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_sweeps_and_workers_keep_output_and_refuse_breakpoints(talk, capsys, monkeypatch):
+    from fedscale.cluster import local, sessions
     from fedscale.engine.errors import ClientFailedError
-    from fedscale.placement import local, sessions
 
     monkeypatch.setattr(sessions, "cpu_count", lambda: 2)
     monkeypatch.setattr(local, "cpu_count", lambda: 2)
@@ -166,7 +166,7 @@ def test_sweeps_and_workers_keep_output_and_refuse_breakpoints(talk, capsys, mon
     runs = sweep.runs.set_index("local.action")
     assert runs["status"][actions].tolist() == ["failed", "failed", "completed", "completed"]
     assert NO_TERMINAL in runs["reason"]["breakpoint"]
-    paths = {action: f"results/s/{_logs.name(runs['run_id'][action])}" for action in actions}
+    paths = {action: f"results/s/{logs.name(runs['run_id'][action])}" for action in actions}
     silent_log = Path(paths.pop("silent"))
     assert not silent_log.exists(), silent_log.read_text()
     assert all(path in stdout for path in paths.values())
@@ -179,7 +179,7 @@ def test_sweeps_and_workers_keep_output_and_refuse_breakpoints(talk, capsys, mon
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_failed_run_leaves_no_errors_in_the_logs_of_later_runs(talk, monkeypatch):
-    from fedscale.placement import local, sessions
+    from fedscale.cluster import local, sessions
 
     monkeypatch.setattr(sessions, "cpu_count", lambda: 2)
     monkeypatch.setattr(local, "cpu_count", lambda: 2)
@@ -191,5 +191,5 @@ def test_a_failed_run_leaves_no_errors_in_the_logs_of_later_runs(talk, monkeypat
 
     assert len(sweep.runs) == 30
     for run_id, action in zip(sweep.runs["run_id"], sweep.runs["local.action"], strict=True):
-        log = Path("results/s", _logs.name(run_id)).read_text()
+        log = Path("results/s", logs.name(run_id)).read_text()
         assert ("KeyError" in log) == (action == "raise"), log

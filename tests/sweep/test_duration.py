@@ -10,9 +10,10 @@ from rich.console import Console
 
 import fedscale as fs
 from fedscale.engine.problems import load_problem
-from fedscale.sweep import Axis, Request, Sweep, duration, progress
-from fedscale.sweep._estimates import miniature, time_text, timing
-from fedscale.sweep.plan import Plan
+from fedscale.sweep import Axis, Request, Sweep
+from fedscale.sweep.estimates import duration, miniature, time_text, timing
+from fedscale.sweep.output import progress
+from fedscale.sweep.planning.plan import Plan
 from tests.support.tiny_run import KEYS, config, finish, orchestrator
 
 
@@ -87,7 +88,7 @@ def test_log_shows_remaining_time_once_a_minute_without_the_start_of_the_workers
 
 def test_work_scales_with_samples_rounds_and_gradients():
     def work(method="dfrost", **keys):
-        return duration._gradient_count(fs.preset(method, overrides=keys))
+        return duration.gradient_count(fs.preset(method, overrides=keys))
 
     assert work(rounds=12) * 2 == work() and work("dfedsam_pt") == 2 * work("dpsgd_pt")
     epochs = {"local.steps": 0, "local.epochs": 3, "rounds": 1, "data.name": "fashion"}
@@ -102,7 +103,7 @@ def test_work_scales_with_the_sampled_clients(steps, cohort):
     keys = {"data.clients": 100, "data.train_size": 1000, "local.steps": steps}
     everyone = fs.preset("fedavg", overrides={**keys, "regime.participation": 1})
     sampled = fs.preset("fedavg", overrides={**keys, **cohort})
-    assert duration._gradient_count(everyone) == 10 * duration._gradient_count(sampled) > 0
+    assert duration.gradient_count(everyone) == 10 * duration.gradient_count(sampled) > 0
 
 
 def test_untimed_runs_are_scaled_by_their_work_and_each_method_is_timed_first(monkeypatch):

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 import fedscale as fs
-from fedscale import machine
+from fedscale.core import machine
 from fedscale.sweep import tune_runner
-from fedscale.sweep._execution.recovery import Recovery
-from fedscale.sweep.memory_budget import MemoryBudget
+from fedscale.sweep.estimates.memory_budget import MemoryBudget
+from fedscale.sweep.execution.recovery import Recovery
 from tests.support.inline_tune import InlineTuner
 
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4, "rounds": 2}
@@ -76,7 +76,7 @@ def test_an_error_between_the_stages_is_raised_and_the_sweep_resumes(
         raise error
 
     with monkeypatch.context() as patch, pytest.raises(type(error)):
-        patch.setattr("fedscale.sweep.plan.Plan.skip_completed", fail)
+        patch.setattr("fedscale.sweep.planning.plan.Plan.skip_completed", fail)
         tuned(tmp_path)
     assert tuned(tmp_path).runs["status"].tolist() == ["completed"]
     assert "2 of 2 trials are complete and are reused" in capsys.readouterr().out
@@ -86,7 +86,7 @@ def test_an_error_between_the_stages_is_raised_and_the_sweep_resumes(
 def test_tune_keeps_the_requested_number_of_idle_actors(monkeypatch):
     from ray.tune.utils.object_cache import _ObjectCache
 
-    monkeypatch.setattr("fedscale.placement.ray_internals.forget_finished_trials", lambda _: None)
+    monkeypatch.setattr("fedscale.cluster.ray_internals.forget_finished_trials", lambda _: None)
     cache, scheduler = _ObjectCache(may_keep_one=True), Recovery()
     controller = SimpleNamespace(_actor_cache=cache)
     scheduler.kept_workers = 3

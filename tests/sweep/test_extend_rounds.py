@@ -3,8 +3,8 @@
 import pandas as pd
 import pytest
 
-from fedscale.records import packs, reading
-from fedscale.sweep.ledger import Ledger
+from fedscale.store.parquet import packs, reading
+from fedscale.sweep.planning.ledger import Ledger
 from tests.support.tiny_run import config, finish, orchestrator, same, untimed
 
 pytestmark = pytest.mark.usefixtures("small_transformers")

@@ -4,10 +4,11 @@ import numpy as np
 import pytest
 
 import fedscale
-from fedscale.records import journal
 from fedscale.report.build import compare_report
-from fedscale.sweep import Request, Sweep, running
-from fedscale.sweep.plan import Plan
+from fedscale.store.searches import journal
+from fedscale.sweep import Request, Sweep
+from fedscale.sweep.execution import running
+from fedscale.sweep.planning.plan import Plan
 from tests.support.tiny_run import KEYS, config
 
 SMALL = {**KEYS, "rounds": 2, "eval_every": 1}

@@ -8,16 +8,18 @@ from pathlib import Path
 import pytest
 
 import fedscale as fs
-from analysis.manual.published import resolve_command
-from fedscale.cli import cli
-from fedscale.records import _inherited, store, tuning
-from fedscale.report import _objective
-from fedscale.report._export._paper_files import _appendix_files
-from fedscale.sweep._planning import starting_values
+from fedscale.cli.main import cli
+from fedscale.report.compare.paper_files import _appendix_files
+from fedscale.report.results import objective
+from fedscale.store.parquet import store
+from fedscale.store.searches import inherited as searches_inherited
+from fedscale.store.searches import tuning
 from fedscale.sweep.options import run_command
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.tuning_plan import TuningPlan
+from fedscale.sweep.planning import starting_values
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.tuning.tuning_plan import TuningPlan
 from tests.support import records
+from tools.manual.published import resolve_command
 
 MINE = """
 import fedscale as fs
@@ -105,7 +107,7 @@ def test_a_subclass_or_another_component_keeps_the_other_values():
 
 def test_the_objective_is_inherited_unless_another_is_given():
     store_winners((fs.preset("fedavg"), [], ""))
-    _objective.save("results/main", "loss:min")
+    objective.save("results/main", "loss:min")
     command = "fedscale sweep fedavg rounds=2,3 --from results/main/"
     assert resolve_command(command).ranking == "loss:min"
     assert resolve_command(f"{command} --objective accuracy").ranking == "accuracy_mean:max"
@@ -118,11 +120,11 @@ def test_a_run_is_credited_with_the_tuned_values_that_it_kept():
     store_winners(*((fs.preset("mine.py:Mine", **each), keys, "") for each in points))
     plan = resolve_command("fedscale sweep mine.py:NoClip data.alpha=0.1,1 --from results/main/")
     inherited = [*starting_values.inherited(plan)]
-    kept = _inherited.kept(inherited, "NoClip", points[1])
+    kept = searches_inherited.kept(inherited, "NoClip", points[1])
     assert (kept.source, [*kept.selection.chosen.values()]) == ("the sweep main", [0.25, 0.3])
-    ablated = _inherited.kept(inherited, "NoClip", points[0] | {"algorithm.beta": 0})
+    ablated = searches_inherited.kept(inherited, "NoClip", points[0] | {"algorithm.beta": 0})
     assert ablated.selection.chosen == {"local.lr": 0.2}
-    assert _inherited.kept(inherited, "fedavg", points[0]) is None
+    assert searches_inherited.kept(inherited, "fedavg", points[0]) is None
 
 
 def test_a_benchmark_supplies_its_custom_model():

@@ -6,18 +6,19 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from fedscale import machine
-from fedscale.cli import cli
+from fedscale.cli.main import cli
+from fedscale.cluster import capacity, sessions
+from fedscale.cluster.capacity import Machine
+from fedscale.core import machine
 from fedscale.engine.footprint import MemoryEstimate
-from fedscale.placement import capacity, sessions
-from fedscale.placement.capacity import Machine
-from fedscale.sweep import Request, Sweep, duration
-from fedscale.sweep._execution import admission
-from fedscale.sweep._execution.gpu_sharing import plan_gpus
-from fedscale.sweep.interrupt import StopHandler
-from fedscale.sweep.memory_budget import MemoryBudget
+from fedscale.sweep import Request, Sweep
+from fedscale.sweep.estimates import duration
+from fedscale.sweep.estimates.memory_budget import MemoryBudget
+from fedscale.sweep.execution import admission
+from fedscale.sweep.execution.gpu_sharing import plan_gpus
+from fedscale.sweep.execution.interrupt import StopHandler
 from fedscale.sweep.options import run_command
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.tune_runner import TuneRunner, load_problems
 
 GB = 10**9

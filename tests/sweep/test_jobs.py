@@ -12,13 +12,16 @@ import pytest
 from huggingface_hub import constants
 
 import fedscale as fs
-from fedscale import machine
-from fedscale.cli import cli
-from fedscale.data import sources
+from fedscale.cli.main import cli
+from fedscale.core import machine
+from fedscale.data.builtin import sources
 from fedscale.engine.orchestrator import RoundOrchestrator
-from fedscale.records import _copying, packs, provenance
-from fedscale.sweep import downloads, tune_runner
-from fedscale.sweep._execution import requeue
+from fedscale.store import copying
+from fedscale.store.history import provenance
+from fedscale.store.parquet import packs
+from fedscale.sweep import tune_runner
+from fedscale.sweep.estimates import downloads
+from fedscale.sweep.execution import requeue
 from fedscale.sweep.options import run_command
 from tests.models.test_hub_downloads import forget_models, server  # noqa: F401
 from tests.support import languages, tiny_datasets
@@ -157,7 +160,7 @@ def test_collecting_reuses_completed_runs_and_the_latest_checkpoints(trains, mon
 @pytest.mark.slow
 def test_checkpoints_of_other_versions_are_not_copied(trains, monkeypatch):
     trains(2, name="part", seeds=1)
-    monkeypatch.setattr(_copying, "versions", lambda: "{}")
+    monkeypatch.setattr(copying, "versions", lambda: "{}")
     assert trains(name="all", seeds=1) == 3
 
 

@@ -7,12 +7,12 @@ import pytest
 from rich.console import Console
 
 import fedscale as fs
-from fedscale.placement import capacity
-from fedscale.records import listing, packs, reading
-from fedscale.sweep import _counting
-from fedscale.sweep._execution import backlog
-from fedscale.sweep._execution.recovery import Recovery
-from fedscale.sweep.ledger import Ledger
+from fedscale.cluster import capacity
+from fedscale.store.parquet import listing, packs, reading
+from fedscale.sweep.execution import backlog
+from fedscale.sweep.execution.recovery import Recovery
+from fedscale.sweep.output import counting
+from fedscale.sweep.planning.ledger import Ledger
 from tests.support import inline_tune, records
 from tests.support.searches import COMPLETED, dispatcher_of, make_plan
 
@@ -31,7 +31,7 @@ def test_tune_keeps_only_recent_trials_and_leaves_no_files(tmp_path, monkeypatch
         sizes.append(max(map(len, (*kept, folders))))
 
     monkeypatch.setattr(Recovery, "on_trial_complete", measure)
-    one_at_a_time = {"cpus_per_worker": fs.machine.cpu_count()}
+    one_at_a_time = {"cpus_per_worker": fs.core.machine.cpu_count()}
     sweep = fs.Sweep("fedavg", name="s", seeds=12, rounds=1, overrides=TINY | one_at_a_time)
     sweep.run(address="local", results=str(tmp_path), shared_path=True)
     assert sweep.runs["status"].tolist() == ["completed"] * 12
@@ -51,7 +51,7 @@ def test_a_cluster_is_offered_many_pending_trials(options, tmp_path, monkeypatch
         fit(tuner)
 
     monkeypatch.setattr(inline_tune.InlineTuner, "fit", record)
-    monkeypatch.setattr("fedscale.placement.sessions.resolve", lambda address: "head:6379")
+    monkeypatch.setattr("fedscale.cluster.sessions.resolve", lambda address: "head:6379")
     monkeypatch.setattr(capacity, "live_nodes", lambda: [capacity.Machine(2, 0, 10**11)])
     overrides = TINY | {"data.train_size": 200}
     sweep = fs.Sweep("fedavg", seeds=1, rounds=1, overrides=overrides, **options)
@@ -111,8 +111,8 @@ def test_a_run_that_is_restarted_after_compaction_is_packed_again(tmp_path):
 
 def test_long_loops_show_progress(monkeypatch, capsys):
     clock = SimpleNamespace(now=0.0)
-    monkeypatch.setattr(_counting, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    for number in _counting.counted(range(2000), "planning"):
+    monkeypatch.setattr(counting, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    for number in counting.counted(range(2000), "planning"):
         clock.now += 60 if number < 2 else 2**-7
     lines = capsys.readouterr().out.splitlines()
     assert lines == [f"planning: {count} of 2,000 runs ..." for count in ("643", "1,284", "1,925")]

@@ -9,14 +9,15 @@ import pytest
 from rich.console import Console
 
 import fedscale as fs
-from fedscale import machine
-from fedscale.cli import cli
-from fedscale.placement import capacity, sessions
-from fedscale.placement.capacity import Machine
-from fedscale.sweep import Request, Sweep, duration
-from fedscale.sweep.interrupt import StopHandler
+from fedscale.cli.main import cli
+from fedscale.cluster import capacity, sessions
+from fedscale.cluster.capacity import Machine
+from fedscale.core import machine
+from fedscale.sweep import Request, Sweep
+from fedscale.sweep.estimates import duration
+from fedscale.sweep.execution.interrupt import StopHandler
 from fedscale.sweep.options import run_command
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.tune_runner import TuneRunner
 
 SMALL = {"data.clients": 4, "data.train_size": 40, "data.test_size": 10, "rounds": 1}

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.sweep._output.no_effect import find
+from fedscale.sweep.output.no_effect import find
 
 
 def warnings(points, loss):

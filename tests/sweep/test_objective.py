@@ -9,9 +9,9 @@ import pytest
 from rich.console import Console
 
 import fedscale as fs
-from fedscale.records import journal
-from fedscale.sweep.progress import Display
-from fedscale.sweep.search import Study
+from fedscale.store.searches import journal
+from fedscale.sweep.output.progress import Display
+from fedscale.sweep.search.optuna_study import Study
 from tests.support.searches import COMPLETED, dispatcher_of, make_plan
 
 SPACE = {"x": optuna.distributions.FloatDistribution(0, 1)}

@@ -8,9 +8,9 @@ import pytest
 from optuna.distributions import FloatDistribution
 
 import fedscale as fs
-from fedscale.records import journal
-from fedscale.sweep._execution import paced_writes
-from fedscale.sweep.search import Study
+from fedscale.store.searches import journal
+from fedscale.sweep.execution import paced_writes
+from fedscale.sweep.search.optuna_study import Study
 
 
 @pytest.fixture(autouse=True)

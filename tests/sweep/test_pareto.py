@@ -7,14 +7,15 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.records import journal
-from fedscale.records._dominance import non_dominated
-from fedscale.report import _objective, searches
-from fedscale.report._pareto.front import trade_off
-from fedscale.sweep._tuning.pareto_study import ParetoStudy
+from fedscale.cli.main import cli
+from fedscale.report.results import objective
+from fedscale.report.search import searches
+from fedscale.report.search.pareto.front import trade_off
+from fedscale.store.searches import journal
+from fedscale.store.searches.dominance import non_dominated
 from fedscale.sweep.options import run_command
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.tuning.pareto_study import ParetoStudy
 from tests.support import grids
 
 BOTH = "accuracy,total_bytes_sent"
@@ -49,7 +50,7 @@ def test_rounding_errors_do_not_decide_the_front():
 def test_the_front_prefers_smaller_models(tmp_path):
     for width, accuracy in ((1, 0.5), (2, 0.7), (3, 0.6)):
         grids.write(tmp_path, {"backbone.width": width}, 0, accuracy, trained_weights=10.0 * width)
-    with _objective.use("accuracy,trained_weights"):
+    with objective.use("accuracy,trained_weights"):
         compared = trade_off(fs.load(tmp_path / "s"), fs.load(tmp_path / "s", "runs"))
     assert compared.front["backbone.width"].tolist() == [1, 2]
 

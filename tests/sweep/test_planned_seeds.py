@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.sweep import duration
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.estimates import duration
+from fedscale.sweep.planning.plan import Plan
 from tests.sweep.test_axes import SMALL, Scaled
 
 
@@ -49,8 +49,8 @@ def test_every_seed_is_checked(seeds, overrides):
 @pytest.mark.slow
 def test_planning_imports_neither_networkx_nor_pytorch():
     program = """
-import sys, fedscale as fs, fedscale.cli
-from fedscale.sweep.plan import Plan
+import sys, fedscale as fs, fedscale.cli.main
+from fedscale.sweep.planning.plan import Plan
 sweep = fs.Sweep("dpsgd", grid={"local.lr": [1, 2]}, seeds=[0, 1, 2])
 plan = Plan.make(sweep, sweep._request())
 print(len(plan.grid), *sys.modules.keys() & {"networkx", "torch"})

@@ -7,10 +7,10 @@ from ray.exceptions import ActorDiedError
 from ray.tune.experiment import Trial
 
 import fedscale as fs
-from fedscale.engine import pools
+from fedscale.engine import client_actors
 from fedscale.engine.worker_group import MAX_WORKER_LOSSES
-from fedscale.sweep._execution.recovery import Recovery
-from fedscale.sweep.progress import Display
+from fedscale.sweep.execution.recovery import Recovery
+from fedscale.sweep.output.progress import Display
 from tests.support.inline_tune import inline_tune
 
 
@@ -45,7 +45,7 @@ def test_a_single_worker_gets_its_own_process_only_after_a_restart(tmp_path):
     small = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4}
     shared = trial.TrialContext(str(tmp_path), "s", "", 0.0, 0, {}, {}, (), {})
     with inline_tune(), pytest.MonkeyPatch.context() as patch:
-        patch.setattr(pools, "make_pool", make_pool := Mock(wraps=pools.make_pool))
+        patch.setattr(client_actors, "make_pool", make_pool := Mock(wraps=client_actors.make_pool))
         for restarts in (0, 1):
             run = fs.preset("fedavg", rounds=1, workers=1, seed=restarts, **small)
             actor = trial.Trial.__new__(trial.Trial)

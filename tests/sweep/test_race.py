@@ -10,17 +10,18 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.records import _stability, tuning
-from fedscale.sweep import Request, dry_run
-from fedscale.sweep._estimates.schedule import Schedule
-from fedscale.sweep._planning import code_record
-from fedscale.sweep._proposers.trials import SearchTrials
-from fedscale.sweep._tuning import race
+from fedscale.cli.main import cli
+from fedscale.store.searches import stability, tuning
+from fedscale.sweep import Request
+from fedscale.sweep.estimates import dry_run
+from fedscale.sweep.estimates.schedule import Schedule
 from fedscale.sweep.options import run_command
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.tuning_plan import TuningPlan
-from fedscale.sweep.tuning_stage import adopt_winners
+from fedscale.sweep.planning import code_record
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.proposers.trials import SearchTrials
+from fedscale.sweep.tuning import race
+from fedscale.sweep.tuning.tuning_plan import TuningPlan
+from fedscale.sweep.tuning.tuning_stage import adopt_winners
 from tests.support.simulated_cluster import simulate
 
 RIDGE = {
@@ -69,7 +70,7 @@ def selections(plan):
     ],
 )
 def test_a_spike_is_relative_to_the_runs_own_losses(losses, spikes):
-    assert _stability.has_spike(losses) == spikes
+    assert stability.has_spike(losses) == spikes
 
 
 def test_the_choice_depends_neither_on_the_cluster_nor_on_kills(tmp_path):
@@ -204,7 +205,7 @@ def test_a_method_that_is_added_later_is_tuned_as_if_it_were_listed_with_its_bas
 
 
 def test_a_stored_winner_keeps_its_effective_rate_under_server_momentum(tmp_path):
-    board = fs.config._benchmarks.find("fmnist-server-v3")
+    board = fs.config.benchmarks.find("fmnist-server-v3")
     request = {"benchmark": board, "scale": board.name}
     grid = {"local.lr": fs.Axis(low=0.001, high=50, log=True)}
     (search,) = plan_of(tmp_path, "fedavgm", request=request, grid=grid).searches

@@ -9,13 +9,13 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.records import tuning
-from fedscale.records._run_ids import hash_settings, search_id
-from fedscale.report import html_report
-from fedscale.report._notes._lucky_leads import is_explained, lucky_leads
-from fedscale.report._search.tuned import titled_studies
-from fedscale.sweep._tuning import edges, first_trials, race, widening
-from fedscale.sweep.tuning_stage import adopt_winners
+from fedscale.report.html import html_report
+from fedscale.report.notes.lucky_leads import is_explained, lucky_leads
+from fedscale.report.search.tuned import titled_studies
+from fedscale.store.run_ids import hash_settings, search_id
+from fedscale.store.searches import tuning
+from fedscale.sweep.tuning import edges, first_trials, race, widening
+from fedscale.sweep.tuning.tuning_stage import adopt_winners
 from tests.support.simulated_cluster import simulate
 from tests.sweep.test_race import SMALL, no_stored_losses, plan_of, rate, selections  # noqa: F401
 
@@ -82,7 +82,7 @@ def test_spikes_send_the_race_to_lower_rates(tmp_path, monkeypatch):
             unstable.add(run.run_id)
         return rate(run)
 
-    monkeypatch.setattr(race._stability, "unstable_run_ids", lambda _: unstable)
+    monkeypatch.setattr(race.stability, "unstable_run_ids", lambda _: unstable)
     simulate(plan_of(tmp_path, grid={}), score, killed_after=6)
     unstable.clear()  # The first batch's runs have been removed.
     simulate(plan := plan_of(tmp_path, grid={}), score, 8)

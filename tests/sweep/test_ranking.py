@@ -8,14 +8,17 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.records import store
-from fedscale.report import _objective, figures, html_report, layout, sequential, watch
-from fedscale.report.tuning import comparison_table
+from fedscale.cli.main import cli
+from fedscale.report import layout, watch
+from fedscale.report.figures import curves
+from fedscale.report.html import html_report
+from fedscale.report.results import objective, sequential
+from fedscale.report.search.tuning import comparison_table
+from fedscale.store.parquet import store
 from fedscale.sweep import Request
 from fedscale.sweep.options import run_command
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.tuning_plan import TuningPlan
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.tuning.tuning_plan import TuningPlan
 from tests.support import records, tabular
 from tests.sweep.test_tuning import SMALL, plan_of, search
 
@@ -57,7 +60,7 @@ def table_of(folder):
 def test_the_objective_determines_baseline_differences_and_bold_row(
     folder, text, column, best, heading
 ):
-    _objective.save(folder, text)
+    objective.save(folder, text)
     table = table_of(folder)
     values = {name: SCORES[column][name] * np.array(each) for name, each in FACTORS.items()}
     for row in table[table["name"] != best].to_dict("records"):
@@ -80,20 +83,20 @@ def test_the_objective_determines_baseline_differences_and_bold_row(
 
 @pytest.mark.slow
 def test_verdicts_figures_and_other_displays_follow_the_objective(folder):
-    _objective.save(folder, "drift:min")
+    objective.save(folder, "drift:min")
     sequential.save_precision(str(folder), 0)
     assert table_of(folder)["verdict"].tolist() == ["worse", "", "worse"]
     assert html_report.sweep_data(folder, "s")["measures"][0] == "drift"
     best = watch.sweep_status(folder, "s")[1]
     assert best.title == "best by drift" and str(next(best.columns[0].cells)).startswith("b-")
-    with _objective.use(folder=folder):
-        assert figures.sweep_curve(fs.load(folder), "method").axes[0].get_ylabel() == "drift"
+    with objective.use(folder=folder):
+        assert curves.sweep_curve(fs.load(folder), "method").axes[0].get_ylabel() == "drift"
 
 
 @pytest.mark.slow
 def test_reports_can_override_the_stored_objective(folder, capsys):
-    _objective.save(folder, "drift:min")
-    with _objective.use("accuracy"):
+    objective.save(folder, "drift:min")
+    with objective.use("accuracy"):
         table = table_of(folder)
     assert "objective.value" not in table and table["difference"].isna().tolist()[0]
     for text, message in (("drfit", "choose from"), ("drift:low", ":min or :max")):

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.sweep.options import run_command
 
 SMALL = "data.name=synthetic backbone.name=linear data.clients=4 rounds=1"

@@ -13,14 +13,14 @@ import yaml
 from rich.console import Console
 
 import fedscale as fs
+from fedscale.cluster import capacity
 from fedscale.data.catalogue import CATALOGUE, Split
 from fedscale.engine import devices
 from fedscale.local import ondemand
-from fedscale.placement import capacity
-from fedscale.records import _activity
+from fedscale.store import activity
 from fedscale.sweep import shipped
-from fedscale.sweep._execution import admission
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.execution import admission
+from fedscale.sweep.planning.plan import Plan
 from tests.support.fake_gpu import simulated_gpu
 
 HEAD, NODE = capacity.Machine(0), capacity.Machine(4, 1)
@@ -60,7 +60,7 @@ def test_the_default_trains_on_any_number_of_gpus_with_the_same_share(admit, gra
 
 def test_a_run_that_needs_several_nodes_says_what_would_start(admit, monkeypatch):
     states = []
-    monkeypatch.setattr(_activity, "report", lambda *state: states.append(state))
+    monkeypatch.setattr(activity, "report", lambda *state: states.append(state))
     output = io.StringIO()
     admit([0, 3, 3, 4], 4, output)
     warning, first, partial, _ = output.getvalue().splitlines()
@@ -90,7 +90,7 @@ def test_one_worker_keeps_the_papers_inputs_on_a_card_with_24_gb(
         return torch.zeros(len(samples), 50, 768, dtype=torch.bfloat16, device="cuda")
 
     with simulated_gpu(memory=int(gpu_bytes)):
-        spare_bytes = devices._spare_bytes("cuda")
+        spare_bytes = devices.spare_bytes("cuda")
         inputs = ondemand.load_inputs(split, np.arange(count), tokens, 1, Mock(), spare_bytes)
     assert isinstance(inputs, torch.Tensor) == stays_on_gpu
 

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 import fedscale as fs
-from fedscale.records import journal, tuning
+from fedscale.store.searches import journal, tuning
 from fedscale.sweep import Request
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.trial import Trial
 
 SMALL = {"data.name": "synthetic", "data.synthetic_samples": 300, "backbone.name": "linear"}

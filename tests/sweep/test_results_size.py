@@ -7,13 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.engine import _measured_sizes, memory
+from fedscale.cli.main import cli
+from fedscale.engine import measured_sizes, memory
 from fedscale.engine.problems import load_problem
-from fedscale.sweep import duration
-from fedscale.sweep._estimates import state_sizes, storage
-from fedscale.sweep._estimates.schedule import Wave
-from fedscale.sweep._reproduce.command import reproduce_
+from fedscale.papers.reproduce.command import reproduce_
+from fedscale.sweep.estimates import duration, state_sizes, storage
+from fedscale.sweep.estimates.schedule import Wave
 from fedscale.sweep.options import run_command
 
 SMALL = {"data.name": "fashion", "data.train_size": 100, "data.test_size": 10, "data.clients": 10}
@@ -119,7 +118,7 @@ def test_a_bucket_gets_no_warning_and_an_unknown_model_no_guess(monkeypatch):
     monkeypatch.setattr(storage.shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
     known = Wave(fs.preset("fedavg"), 1)
     unknown = Wave(fs.preset("fedavg", **{"data.name": "synthetic", "backbone.name": "mlp"}), 1)
-    monkeypatch.setattr(_measured_sizes, "measured", {})
+    monkeypatch.setattr(measured_sizes, "measured", {})
     assert len(storage.describe([known], "s3://bucket/results")) == 1
     assert "at least" in storage.describe([known, unknown], "s3://bucket/results")[0]
     assert "can be estimated once" in storage.describe([unknown], "results")[0]

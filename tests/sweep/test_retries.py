@@ -11,16 +11,17 @@ from types import SimpleNamespace
 import pytest
 
 import fedscale as fs
-from fedscale.engine._diagnosis import attach, diagnose
+from fedscale.cluster import capacity
+from fedscale.cluster.node_check import _inspect, node_check
+from fedscale.engine.diagnosis import attach, diagnose
 from fedscale.engine.errors import ClientFailedError, error_context
-from fedscale.graphs.topology import NotConnectedError
-from fedscale.placement import capacity
-from fedscale.placement._node_check import _inspect, node_check
-from fedscale.records import files, provenance
-from fedscale.sweep._execution import experiment, nodes, outage, probes, retries
-from fedscale.sweep._execution.dispatcher import Dispatcher
-from fedscale.sweep._execution.outcomes import Outcome, classify
-from fedscale.sweep._proposers.grid import Grid
+from fedscale.regimes.graphs.topology import NotConnectedError
+from fedscale.store.history import provenance
+from fedscale.store.io import files
+from fedscale.sweep.execution import experiment, nodes, outage, probes, retries
+from fedscale.sweep.execution.dispatcher import Dispatcher
+from fedscale.sweep.execution.outcomes import Outcome, classify
+from fedscale.sweep.proposers.grid import Grid
 
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2, "rounds": 2}
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -9,11 +9,12 @@ from rich.console import Console
 from scipy import stats
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.placement import output
+from fedscale.cli.main import cli
+from fedscale.cluster import output
 from fedscale.report import declare
-from fedscale.sweep import downloads, running, shipped
-from fedscale.sweep._execution import unfinished
+from fedscale.sweep import shipped
+from fedscale.sweep.estimates import downloads
+from fedscale.sweep.execution import running, unfinished
 from fedscale.sweep.options import run_command
 
 

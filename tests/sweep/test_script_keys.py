@@ -7,11 +7,12 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.sweep import running, shipped
+from fedscale.sweep import shipped
 from fedscale.sweep.command import sweep_
+from fedscale.sweep.execution import running
 from fedscale.sweep.options import run_command
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.tuning_plan import TuningPlan
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.tuning.tuning_plan import TuningPlan
 from tests.support import languages
 
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2, "rounds": 1}

@@ -11,15 +11,17 @@ import pytest
 from rich.console import Console
 
 from fedscale.config import ConfigError
-from fedscale.records import _copying, checkpoint, packs, reading
-from fedscale.records import journal as records_journal
-from fedscale.records.journal import SearchJournalError
-from fedscale.report import importance
+from fedscale.report.search import importance
+from fedscale.store import copying
+from fedscale.store.checkpoints import checkpoint
+from fedscale.store.parquet import packs, reading
+from fedscale.store.searches import journal as records_journal
+from fedscale.store.searches.journal import SearchJournalError
 from fedscale.sweep import Axis, Request, Sweep, tune_runner
-from fedscale.sweep._output import failures
-from fedscale.sweep.interrupt import StopHandler
-from fedscale.sweep.plan import ABORTED, Plan
-from fedscale.sweep.search import Study
+from fedscale.sweep.execution.interrupt import StopHandler
+from fedscale.sweep.output import failures
+from fedscale.sweep.planning.plan import ABORTED, Plan
+from fedscale.sweep.search.optuna_study import Study
 from tests.support.searches import COMPLETED, dispatcher_of, make_plan
 from tests.support.tiny_run import KEYS, config, finish, orchestrator
 
@@ -474,7 +476,7 @@ def test_runs_are_copied_from_other_sweeps(tmp_path, capsys, monkeypatch):
     assert (row["label"], row["case"], row["sweep"]) == ("mine", "", "other")
     assert checkpoint.resumable(str(tmp_path), "other", run.run_id).round == run.total_steps
     assert len(planned("third", "mine", fresh=True).grid) == 2
-    monkeypatch.setattr(_copying, "versions", lambda: "{}")
+    monkeypatch.setattr(copying, "versions", lambda: "{}")
     assert len(planned("fourth", "mine").grid) == 2, "other versions may round otherwise"
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import ConfigError
-from fedscale.methods import METHODS
+from fedscale.config.methods import METHODS
 from fedscale.sweep import shipped
 from fedscale.sweep.options import run_command
 
@@ -33,8 +33,8 @@ def test_wheel_contains_sweeps_claims_and_html_template(tmp_path):
     names = zipfile.ZipFile(next(tmp_path.glob("*.whl"))).namelist()
     scripts = {f"fedscale/scripts/{path.name}" for path in (ROOT / "sweeps").glob("*.py")}
     scripts |= {"fedscale/clusters/slurm.sh", baselines}
-    assert scripts | {"analysis/claims.csv", "fedscale/report/page.html"} <= {*names}
-    assert "analysis/manual/theory/publish.py" in names
+    assert scripts | {"analysis/claims.csv", "fedscale/report/html/page.html"} <= {*names}
+    assert "tools/manual/theory/publish.py" in names
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {
         "analysis",
         "fedscale",

@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import ConfigError
 from fedscale.sweep import Axis, Sweep
 from fedscale.sweep.options import run_command

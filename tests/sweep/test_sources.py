@@ -9,8 +9,9 @@ import pytest
 import fedscale as fs
 from fedscale.local.base import Train
 from fedscale.merge.ot import OT
-from fedscale.sweep import dry_run, shipped
-from fedscale.sweep.plan import Plan
+from fedscale.sweep import shipped
+from fedscale.sweep.estimates import dry_run
+from fedscale.sweep.planning.plan import Plan
 from tests.sweep.test_axes import SMALL, plan_of
 from tests.sweep.test_typed_values import values_of
 

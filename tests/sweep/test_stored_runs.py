@@ -7,10 +7,10 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.report._results import _swept_references
-from fedscale.sweep import reuse
+from fedscale.report.results import swept_references
 from fedscale.sweep.command import sweep_
 from fedscale.sweep.options import run_command
+from fedscale.sweep.planning import reuse
 from tests.models.test_kept_classifier import ROTATED, configure, export
 
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 2, "rounds": 1}
@@ -97,11 +97,11 @@ def test_a_reference_that_is_a_grid_point_is_declared(without_ray, cache):
     sweep = fs.Sweep("fedavg", grid={"local.lr": [0.1, 0.5]}, seeds=2, **options)
     sweep.run()
     both = dict.fromkeys(sweep.runs.query("label == 'usual'")["run_id"], "")
-    assert len(both) == 2 and _swept_references.read("results/main") == both
+    assert len(both) == 2 and swept_references.read("results/main") == both
     assert len(sweep.effects()) == 1
     shifted = fs.Sweep("fedavg", grid={"local.lr": [0.5, 0.7]}, seeds=2, **options)
     shifted.run()
-    assert _swept_references.read("results/main") == both
+    assert swept_references.read("results/main") == both
     scores = shifted.table().query("name == 'fedavg'")["accuracy"]
     assert shifted.effects()["effect"].abs().tolist() == pytest.approx([np.ptp(scores)])
 

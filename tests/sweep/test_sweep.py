@@ -18,9 +18,9 @@ import pytest
 import fedscale
 from fedscale.config import ConfigError
 from fedscale.sweep import Request, Sweep, tune_runner
-from fedscale.sweep.interrupt import StopHandler, build_resume_command, qualify_commands
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.running import run as run_plan
+from fedscale.sweep.execution.interrupt import StopHandler, build_resume_command, qualify_commands
+from fedscale.sweep.execution.running import run as run_plan
+from fedscale.sweep.planning.plan import Plan
 from tests.support.tiny_run import ONE_DOMAIN, config, finish, orchestrator, untimed, words
 
 ROOT = Path(__file__).parents[2]
@@ -275,7 +275,9 @@ def test_resume_command(monkeypatch):
     monkeypatch.chdir(os.path.dirname(environment))
     monkeypatch.setenv("PATH", "")
     assert build_resume_command(fresh=False) == f"{os.path.basename(environment)}/python {again}"
-    spec = importlib.machinery.ModuleSpec("fedscale.cli", None, origin="/there/fedscale/cli.py")
+    spec = importlib.machinery.ModuleSpec(
+        "fedscale.cli.__main__", None, origin="/there/cli/__main__.py"
+    )
     monkeypatch.setattr(sys.modules["__main__"], "__spec__", spec)
     monkeypatch.setattr(sys, "argv", [spec.origin, "run"])
     assert build_resume_command(fresh=False).endswith("python -m fedscale.cli run")

@@ -14,12 +14,13 @@ import pytest
 import torch
 
 import fedscale as fs
-from fedscale import cli
+from fedscale.cli import main
 from fedscale.config import ConfigError
-from fedscale.report import legends
-from fedscale.sweep import Axis, Request, Sweep, reuse
+from fedscale.report.figures import legends
+from fedscale.sweep import Axis, Request, Sweep
 from fedscale.sweep.options import run_command
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning import reuse
+from fedscale.sweep.planning.plan import Plan
 from tests.support import records
 
 ROOT = Path(__file__).parents[2]
@@ -151,7 +152,7 @@ def test_replacing_a_defining_component_is_reported():
 
 
 def test_interrupted_sweep_raises_in_a_script(monkeypatch):
-    from fedscale.sweep import running
+    from fedscale.sweep.execution import running
 
     monkeypatch.setattr(running, "run", lambda plan: running.STOPPED)
     with pytest.raises(KeyboardInterrupt):
@@ -235,11 +236,13 @@ def test_saved_script_produces_the_same_runs(words, tmp_path, monkeypatch, capsy
     part = "import fedscale as fs\n\n\nclass Half(fs.Merge):\n    share: float = 0.5\n"
     (tmp_path / "ideas" / "half.py").write_text(part)
     plans = []
-    monkeypatch.setattr("fedscale.sweep.running.run", lambda plan: plans.append(plan) or 0)
-    assert run_command(cli.cli, ["sweep", *words, "--save", "sweeps/mine.py"]) == 0
+    monkeypatch.setattr(
+        "fedscale.sweep.execution.running.run", lambda plan: plans.append(plan) or 0
+    )
+    assert run_command(main.cli, ["sweep", *words, "--save", "sweeps/mine.py"]) == 0
     program, script, *flags = shlex.split(capsys.readouterr().out.partition("next:")[2])
     assert not plans and program.endswith("python") and script == "sweeps/mine.py"
-    assert run_command(cli.cli, ["sweep", *words]) == 0
+    assert run_command(main.cli, ["sweep", *words]) == 0
     monkeypatch.setattr("sys.argv", [script, *flags])
     with pytest.raises(SystemExit) as ended:
         runpy.run_path("sweeps/mine.py", run_name="__main__")
@@ -254,7 +257,7 @@ def test_saved_script_produces_the_same_runs(words, tmp_path, monkeypatch, capsy
     for check in checks:
         settings = ["--config", str(ROOT / "pyproject.toml")]
         subprocess.run([sys.executable, "-m", "ruff", *check, *settings, "sweeps"], check=True)
-    assert run_command(cli.cli, ["sweep", *words, "--save", "sweeps/mine.py"]) == 2
+    assert run_command(main.cli, ["sweep", *words, "--save", "sweeps/mine.py"]) == 2
     assert "already exists" in capsys.readouterr().err
 
 
@@ -269,7 +272,7 @@ SHORTER_SWEEPS = {
     "range(3, 8)": "[3], rounds=1",
 }
 FEWER_IMAGES = """
-from fedscale.methods import SCALES
+from fedscale.config.methods import SCALES
 offline = SCALES["networks"]["offline"]
 offline["data"] = offline["data"].model_copy(update={"train_size": 400, "test_size": 100})
 """

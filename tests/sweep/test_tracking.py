@@ -12,14 +12,14 @@ import pandas as pd
 import pytest
 
 import fedscale
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import ConfigError
-from fedscale.install import install_command
-from fedscale.records import _history, lock, packs, store
-from fedscale.records.schemas import SCHEMAS
-from fedscale.sweep import tracking
-from fedscale.sweep._output import delivery, tracker_clients
+from fedscale.core.install import install_command
+from fedscale.store.io import lock
+from fedscale.store.parquet import evaluations, packs, store
+from fedscale.store.parquet.schemas import SCHEMAS
 from fedscale.sweep.options import run_command
+from fedscale.sweep.output import delivery, tracker_clients, tracking
 from tests.support import records
 from tests.support.inline_tune import inline_tune
 
@@ -321,8 +321,8 @@ def test_a_hanging_tracker_delays_neither_the_sweep_nor_other_trackers(
 
 
 def test_a_run_that_is_packed_or_unpacked_while_it_is_read_is_read_whole(sweep, monkeypatch):
-    name, history = sweep.write("failed"), _history.History(sweep.root, sweep.name)
-    list_files = _history.list_live_files
+    name, history = sweep.write("failed"), evaluations.History(sweep.root, sweep.name)
+    list_files = evaluations.list_live_files
 
     def pack_first(system, folder, table):
         if table == "rounds":
@@ -330,7 +330,7 @@ def test_a_run_that_is_packed_or_unpacked_while_it_is_read_is_read_whole(sweep, 
         return list_files(system, folder, table)
 
     with monkeypatch.context() as patch:
-        patch.setattr(_history, "list_live_files", pack_first)
+        patch.setattr(evaluations, "list_live_files", pack_first)
         assert [*history.read(name, after=2).evaluations] == [4, 6]
     packs.remove_or_unpack(sweep.root, sweep.name, reopen=[name])
     assert history.stored([name, "other"]) == [name]
@@ -339,7 +339,7 @@ def test_a_run_that_is_packed_or_unpacked_while_it_is_read_is_read_whole(sweep, 
 
 def test_a_run_without_rounds_reports_its_clusters(sweep):
     name = records.write(sweep.root, sweep.name, records.config(rounds=0), links=True)
-    run = _history.History(sweep.root, sweep.name).read(name)
+    run = evaluations.History(sweep.root, sweep.name).read(name)
     assert run.evaluations == {0: {"S": 2.0, "score": 2.0, "chosen": 1.0}}
 
 

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 import fedscale as fs
-from fedscale.placement._deaths import Death
-from fedscale.sweep._execution import experiment
-from fedscale.sweep._execution.outcomes import Outcome
-from fedscale.sweep._execution.result import TrialResult
+from fedscale.cluster.deaths import Death
+from fedscale.sweep.execution import experiment
+from fedscale.sweep.execution.outcomes import Outcome
+from fedscale.sweep.execution.result import TrialResult
 from fedscale.sweep.trial import TrialContext
 
 
@@ -28,7 +28,7 @@ def test_a_trial_that_keeps_dying_fails_with_the_penalty(
     relay.retries = SimpleNamespace(lose=lambda *_: False, crashed_nodes=lambda trial_id: ("a",))
     relay.observe = lambda trial_id, result: results.append(result)
     monkeypatch.setattr(experiment, "take_last_output", list)
-    monkeypatch.setattr(experiment, "_last_error", lambda *_: Death("a kill", lacked_memory))
+    monkeypatch.setattr(experiment, "last_error", lambda *_: Death("a kill", lacked_memory))
 
     assert relay.handles_death(trial)
 

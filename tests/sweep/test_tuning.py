@@ -10,18 +10,19 @@ import pytest
 from rich.console import Console
 
 import fedscale as fs
-from fedscale.cli import cli
-from fedscale.methods import METHODS
-from fedscale.records import loading, reading
+from fedscale.cli.main import cli
+from fedscale.config.methods import METHODS
 from fedscale.regimes.asynchronous import FedAsync, FedBuff
 from fedscale.report.layout import render
+from fedscale.report.search.tuning import budget_curve, comparison_table
 from fedscale.report.tables import summary_options, sweep_table
-from fedscale.report.tuning import budget_curve, comparison_table
+from fedscale.store import loading
+from fedscale.store.parquet import reading
 from fedscale.sweep import Request, shipped
 from fedscale.sweep.options import run_command
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.tuning_plan import TuningPlan
-from fedscale.sweep.tuning_stage import adopt_winners
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.tuning.tuning_plan import TuningPlan
+from fedscale.sweep.tuning.tuning_stage import adopt_winners
 from tests.support import languages, records, tabular
 from tests.support.simulated_cluster import simulate
 

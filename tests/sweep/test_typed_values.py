@@ -6,8 +6,8 @@ import yaml
 
 import fedscale as fs
 from fedscale.merge.ot import OT
-from fedscale.sweep.plan import Plan
-from fedscale.sweep.tuning_plan import TuningPlan
+from fedscale.sweep.planning.plan import Plan
+from fedscale.sweep.tuning.tuning_plan import TuningPlan
 from tests.sweep.test_axes import RATES, SMALL, narrow, plan_of, wide
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 import fedscale as fs
-from fedscale.report import sequential
+from fedscale.report.results import sequential
 
 KEYS = {"data.name": "synthetic", "data.synthetic_samples": 120, "data.clients": 2, "rounds": 1}
 KEYS |= {"data.folds": 2, "backbone.name": "linear", "regime.participation": 1}
@@ -16,7 +16,7 @@ def open_until_four_seeds(monkeypatch):
     def judge(by_fold, within, count):
         return sequential.Verdict("open" if len(by_fold.means) < 4 else "undecided", 0.1)
 
-    monkeypatch.setattr(sequential, "_judge_folds", judge)
+    monkeypatch.setattr(sequential, "judge_folds", judge)
 
 
 def seeds_by_fold(sweep):

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import pytest
 
 import fedscale as fs
-from fedscale.placement._heartbeat import Beat, Heartbeat
-from fedscale.placement._stacks import ActorProcess, StackFrame
-from fedscale.sweep._execution import watchdog
+from fedscale.cluster.heartbeat import Beat, Heartbeat
+from fedscale.cluster.stacks import ActorProcess, StackFrame
+from fedscale.sweep.execution import watchdog
 
 ORCHESTRATOR, IDLE, BUSY = (ActorProcess(node, 1, "") for node in "abc")
-CALL = StackFrame("/lib/fedscale/engine/pools.py", "40", "_dispatch")
+CALL = StackFrame("/lib/fedscale/engine/client_actors.py", "40", "_dispatch")
 HOOK = StackFrame("/project/mine.py", "7", "aggregate")
 LOOP = StackFrame("/lib/ray/worker.py", "1", "main_loop")
 
@@ -92,7 +92,7 @@ def test_a_suspension_a_lost_node_and_a_download_are_no_hang(monkeypatch):
     run.be_silent(300)
     assert not run.lines
     run.alive = "abc"
-    run.stacks[BUSY].insert(0, StackFrame("/lib/fedscale/models/hub.py", "1", "fetch"))
+    run.stacks[BUSY].insert(0, StackFrame("/lib/fedscale/models/pretrained/hub.py", "1", "fetch"))
     run.be_silent(1000)
     del run.stacks[BUSY][0]
     run.be_silent(60)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fedscale.sweep._execution import watchdog
+from fedscale.sweep.execution import watchdog
 
 PACKAGES = ("fedscale", "huggingface_hub", "torch", "torchvision")
 

@@ -45,7 +45,9 @@ def preset(data, method="fedavg", **keys):
 @pytest.mark.parametrize("method", ["fedavg", "scaffold", "dpsgd"])
 def test_fractional_labels_select_regression(write_csv, method):
     run = preset(write_csv([f"{v:.2f}" for v in samples()[1]]), method, **{"graph.degree": 2})
-    assert run.task == Regression() and "the task is regression" in "".join(run.data.facts.notes)
+    assert run.task == Regression() and "the task is regression" in "".join(
+        run.data.dataset_metadata.notes
+    )
     assert from_json(run.json_text()) == run
     done = fs.run(run)
     last = done.rounds.iloc[-1]
@@ -101,7 +103,7 @@ def test_formatted_and_missing_labels(write_csv):
     with pytest.raises(ConfigError, match="'cheap' in row 300 is not a number"):
         preset(write_csv([*labels[:-1], "cheap"], "word.csv"))
     whole = preset(write_csv([f'"{1000 + v:,.0f}"' for v in samples()[1]], "thousands.csv"))
-    assert whole.task.key == "classes" and "1040" in whole.data.facts.classes
+    assert whole.task.key == "classes" and "1040" in whole.data.dataset_metadata.classes
 
 
 def test_decimal_commas(write_csv):
@@ -118,7 +120,7 @@ def test_decimal_commas(write_csv):
 def test_label_leakage_is_reported():
     x, y = samples()
     run = fs.preset("fedavg", "offline", {"backbone.name": "mlp"}, data=(np.c_[x, 2 * y], y))
-    assert "feature 5 alone determines the label" in "".join(run.data.facts.notes)
+    assert "feature 5 alone determines the label" in "".join(run.data.dataset_metadata.notes)
 
 
 def test_invalid_configurations_are_rejected(write_csv):

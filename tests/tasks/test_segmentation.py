@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import fedscale as fs
-from fedscale.data.custom._mask_pixels import fit_masks
+from fedscale.data.custom.masks.mask_pixels import fit_masks
 from tests.support.fake_gpu import simulated_gpu
 from tests.support.modules import assert_module_matches_learner
 
@@ -242,9 +242,9 @@ def test_grey_levels_become_classes(levels, ending, tmp_path):
 def test_other_tasks_read_image_and_mask_folders_as_classes(names, tmp_path):
     write(tmp_path, *scenes(), mask=names)
     run = fs.preset("fedavg", **{"data.name": str(tmp_path), "data.clients": 2})
-    assert run.data.facts.classes == ("images", "masks")
+    assert run.data.dataset_metadata.classes == ("images", "masks")
     paired = "other" not in names
-    assert ("task.name=segmentation" in str(run.data.facts.warnings)) == paired
+    assert ("task.name=segmentation" in str(run.data.dataset_metadata.warnings)) == paired
     if paired:
         switched = run.replace({"task.name": "segmentation", "backbone": pixelwise})
         assert switched.data.labels_are == "masks"

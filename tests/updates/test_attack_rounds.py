@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.engine import pools, problems
+from fedscale.engine import client_actors, problems
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
 
 KEYS = {
@@ -56,7 +56,7 @@ def test_a_run_resumes_before_during_and_after_the_attack(method, keys, tmp_path
     run = fs.preset(method, **KEYS | keys | BACKDOOR | WINDOW | start)
     problem = problems.load_problem(run)
     for _ in range(run.rounds):
-        pool = pools.InlinePool(1, "cpu")
+        pool = client_actors.InlinePool(1, "cpu")
         RoundOrchestrator(run, problem, problem.dataset, pool, Sink(str(tmp_path)), True).advance()
         pool.close()
     resumed = fs.load_run(tmp_path / "runs", run.run_id)

@@ -9,9 +9,9 @@ from opacus.optimizers import DPOptimizer
 from torch import nn
 
 import fedscale as fs
-from fedscale.local import _poisson, _private_gradients
+from fedscale.local import poisson, private_gradients
 from fedscale.local.base import Train
-from fedscale.models.full._ghost_clipping import GhostClipping
+from fedscale.models.dp_sgd.ghost_clipping import GhostClipping
 from tests.support import tabular, tiny_run
 from tests.support.dp_sgd import assert_round_equals, sample_loop
 from tests.support.fake_gpu import simulated_gpu
@@ -103,7 +103,7 @@ def ghost_passes(monkeypatch):
         sizes.append(len(x))
         return add(self, totals, model, x, *args)
 
-    monkeypatch.setattr(_private_gradients, "MIN_GHOST_VALUES", 0)
+    monkeypatch.setattr(private_gradients, "MIN_GHOST_VALUES", 0)
     monkeypatch.setattr(GhostClipping, "samples_per_pass", lambda *_: 4)
     monkeypatch.setattr(GhostClipping, "add_clipped_gradients", counted)
     return sizes
@@ -124,8 +124,8 @@ def test_weights_equal_those_of_opacus(keys, path, ghost_passes, monkeypatch):
     if path == "vmap":
         monkeypatch.setattr(GhostClipping, "of", lambda *_: None)
     if path == "copies":
-        monkeypatch.setattr(_private_gradients, "MIN_GHOST_VALUES", np.inf)
-        monkeypatch.setattr(_private_gradients, "MAX_COPIED_WEIGHTS", {"cpu": 2**16})
+        monkeypatch.setattr(private_gradients, "MIN_GHOST_VALUES", np.inf)
+        monkeypatch.setattr(private_gradients, "MAX_COPIED_WEIGHTS", {"cpu": 2**16})
     assert_round_equals(opacus, images(fast_paths=path != "plain", **keys))
     assert bool(ghost_passes) == (path == "ghost")
 
@@ -157,7 +157,7 @@ def test_prompts_equal_those_of_a_per_sample_loop(small_transformers):
 def test_batches_are_poisson_samples():
     local = Train(batch_size=3, epochs=1000)
     rng = np.random.default_rng(0)
-    schedule = _poisson.PoissonSchedule([np.arange(10)], np.ones(1, bool), local, [rng])
+    schedule = poisson.PoissonSchedule([np.arange(10)], np.ones(1, bool), local, [rng])
     counts = np.array([np.bincount(rows, minlength=10) for rows, _ in schedule])
     assert counts.shape == (4000, 10) and counts.max() == 1
     np.testing.assert_allclose(counts.mean(0), 1 / 4, atol=0.025)
@@ -167,16 +167,16 @@ def test_batches_are_poisson_samples():
 
 @pytest.mark.parametrize("are_empty", [False, True])
 def test_every_step_gets_independent_noise_of_the_stated_scale(are_empty, monkeypatch):
-    compute, draws = _private_gradients.PrivateGradients.__call__, []
+    compute, draws = private_gradients.PrivateGradients.__call__, []
 
     def recorded(self, *args):
         grads, losses = compute(self, *args)
         draws.append(torch.cat([grad.flatten(1) for grad in grads.values()], 1).numpy())
         return grads, losses
 
-    monkeypatch.setattr(_private_gradients.PrivateGradients, "__call__", recorded)
+    monkeypatch.setattr(private_gradients.PrivateGradients, "__call__", recorded)
     if are_empty:
-        monkeypatch.setattr(_poisson, "_draw_batches", lambda rows, _, n, rng: [rows[:0]] * n)
+        monkeypatch.setattr(poisson, "_draw_batches", lambda rows, _, n, rng: [rows[:0]] * n)
     keys = {"backbone.name": "mlp", "backbone.width": 2000, "privacy.clip": 0.3}
     keys |= {"privacy.epsilon": 2, "rounds": 2, "local.batch_size": 4, "local.epochs": 1}
     run = train(clients=3, **DP | keys)

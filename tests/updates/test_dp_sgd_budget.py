@@ -12,7 +12,7 @@ from scipy.special import logsumexp
 from torch import nn
 
 import fedscale as fs
-from fedscale.local import _poisson
+from fedscale.local import poisson
 from fedscale.local.clients import Clients
 from fedscale.tasks.classification import Classification
 from fedscale.updates import accounting
@@ -116,7 +116,7 @@ def test_combinations_spend_the_budget_and_see_data_only_in_batches(keys, monkey
     run = train(data=datasets[0], **keys)
     assert all(3.996 <= row["privacy_epsilon"] <= 4 for row in run.tables["clients"])
 
-    monkeypatch.setattr(_poisson, "_draw_batches", lambda rows, _, n, rng: [rows[:0]] * n)
+    monkeypatch.setattr(poisson, "_draw_batches", lambda rows, _, n, rng: [rows[:0]] * n)
     first, second = (models(train(data=data, **keys)) for data in datasets)
     assert np.array_equal(first, second) and not np.allclose(first, models(run))
 
@@ -129,7 +129,7 @@ def test_prompt_tuning_spends_the_budget(method, small_transformers):
 
 
 class FirstHoldsAll(fs.Data):
-    def share(self, labels, clients, rng):
+    def split(self, labels, clients, rng):
         return [np.arange(len(labels))] + [np.arange(0)] * (clients - 1)
 
 

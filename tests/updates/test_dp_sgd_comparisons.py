@@ -6,8 +6,8 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from fedscale.local import _private_gradients
-from fedscale.sweep._execution.continuation import why_restart
+from fedscale.local import private_gradients
+from fedscale.sweep.execution.continuation import why_restart
 from tests.support import tabular, tiny_run
 from tests.updates.support import models, train
 from tests.updates.test_dp_sgd_budget import epsilon
@@ -29,7 +29,7 @@ UNSEEN = {"data.unseen_clients": 1, "data.local_test": 0.2}
     ids=["unequal", "equal", "workers", "gossip"],
 )
 def test_the_steps_that_ran_spend_the_budget_across_a_crash(method, keys, tmp_path, monkeypatch):
-    prepare, steps, stds = _private_gradients.PrivateGradients.__init__, Counter(), {}
+    prepare, steps, stds = private_gradients.PrivateGradients.__init__, Counter(), {}
 
     def recorded(self, clients, schedule, names):
         prepare(self, clients, schedule, names)
@@ -37,7 +37,7 @@ def test_the_steps_that_ran_spend_the_budget_across_a_crash(method, keys, tmp_pa
             steps[clients.ids[place]] += schedule.steps[place]
             assert stds.setdefault(clients.ids[place], std) == std
 
-    monkeypatch.setattr(_private_gradients.PrivateGradients, "__init__", recorded)
+    monkeypatch.setattr(private_gradients.PrivateGradients, "__init__", recorded)
     config = tabular.config(method, clients=8, rounds=6, **SAMPLED | keys)
     first = tabular.start(config, tmp_path)
     first.advance()

@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.engine._algorithms import batched_training
-from fedscale.engine._algorithms.batched_loss import NeedsPlainLoopError
-from fedscale.local import _poisson
+from fedscale.engine.algorithm import batched_training
+from fedscale.engine.algorithm.batched_loss import NeedsPlainLoopError
+from fedscale.local import poisson
 from tests.support import tabular, tiny_run
 from tests.updates.support import column, train
 from tests.updates.test_dp_sgd_vmap import with_dropout
@@ -71,7 +71,7 @@ def test_without_momentum_the_method_equals_the_built_in_one(method, keys):
 def test_the_method_sees_data_only_in_noisy_batches(monkeypatch):
     (x, y), test = tabular.dataset(50)
     keys = DP | {"algorithm": Mine(), "data.partition": "iid", "rounds": 2}
-    monkeypatch.setattr(_poisson, "_draw_batches", lambda rows, _, n, rng: [rows[:0]] * n)
+    monkeypatch.setattr(poisson, "_draw_batches", lambda rows, _, n, rng: [rows[:0]] * n)
     first = train("dpsgd", data=((x, y), test), **keys)
     second = train("dpsgd", data=((-x, y[::-1].copy()), test), **keys)
     assert np.array_equal(weights(first), weights(second))
@@ -85,7 +85,7 @@ class FrozenBody(fs.Algorithm):
 def test_frozen_parameters_do_not_count_towards_the_clip_norm(monkeypatch):
     keys = {"privacy.name": "dp_sgd", "privacy.clip": 0.01, "local.lr": 1, "local.epochs": 1}
     keys |= {"clients": 1, "rounds": 1, "algorithm": FrozenBody()}
-    monkeypatch.setattr(_poisson, "_draw_batches", lambda rows, *_: [rows[:1]])
+    monkeypatch.setattr(poisson, "_draw_batches", lambda rows, *_: [rows[:1]])
     run = tabular.start(tabular.config(**keys))
     before = weights(run)
     change = weights(tiny_run.finish(run)) - before

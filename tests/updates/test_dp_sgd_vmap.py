@@ -8,9 +8,9 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from fedscale.local import _poisson
-from fedscale.models.full import _vmap_clipping
-from fedscale.models.full._vmap_clipping import VmapClipping
+from fedscale.local import poisson
+from fedscale.models.dp_sgd import vmap_clipping
+from fedscale.models.dp_sgd.vmap_clipping import VmapClipping
 from tests.support import tabular, tiny_run
 from tests.support.dp_sgd import assert_round_equals, sample_loop
 
@@ -128,7 +128,7 @@ def attention_dropout():
 @pytest.mark.slow
 def test_dropout_in_attention_differs_between_samples_and_is_reproducible():
     learner = tabular.start(config(attention_dropout)).pool.workers[0].context.learner
-    model = _vmap_clipping._trial_weights(learner)
+    model = vmap_clipping._trial_weights(learner)
     x, y = learner.examples[[0, 0]], learner.labels[[0, 0]]
     compute = VmapClipping.of(learner)._sample_gradients
     first, again = (compute(model, ["head.weight"], x, y, [1, 2])[1] for _ in range(2))
@@ -151,7 +151,7 @@ def test_spectral_norm_follows_only_the_weights(backbone, monkeypatch):
     ordinary = fs.run(private.replace({"privacy.name": "none"})).payload
     tabular.assert_close(fs.run(private).payload, ordinary, 1e-5)
 
-    monkeypatch.setattr(_poisson, "_draw_batches", lambda rows, _, n, rng: [rows[:0]] * n)
+    monkeypatch.setattr(poisson, "_draw_batches", lambda rows, _, n, rng: [rows[:0]] * n)
     run = tabular.start(config(backbone, **{"privacy.noise": 5}))
     before = {name: np.array(rows) for name, rows in run.payload().items()}
     after = tiny_run.finish(run).payload()

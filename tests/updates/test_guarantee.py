@@ -10,7 +10,7 @@ import fedscale as fs
 from fedscale.engine.problems import check_partition, load_problem
 from fedscale.local.d2 import D2
 from fedscale.local.scaffold import Scaffold
-from fedscale.models.full.mlp import Linear
+from fedscale.models.builtin.mlp import Linear
 from fedscale.regimes.asynchronous import AsyncGossip, FedBuff
 from fedscale.regimes.base import Groups
 from fedscale.regimes.gossip import Gossip
@@ -125,7 +125,7 @@ class Watching(Gossip):
 
 
 class Serving(fs.Local):
-    def serve(self, everyone):
+    def finalize(self, everyone):
         return everyone.trained.at([0])
 
 
@@ -229,7 +229,7 @@ class Reads(fs.Merge):
 
     def merge(self, near):
         reads = {
-            "nothing": lambda: near.facts["labels"].shape[1],
+            "nothing": lambda: near.client_stats["labels"].shape[1],
             "client_stats": lambda: near.client_stats["samples"][near.senders],
             "rows": lambda: len(near.rows[0]),
             "data": near.losses,
@@ -285,13 +285,13 @@ class Trains(fs.Local):
         reads = {
             "own": lambda: (me.client_stats["labels"][me.ids], me.dataset.num_classes, me.losses()),
             "client_stats": lambda: me.client_stats["samples"].mean(),
-            "other clients": lambda: me.facts["labels"][0],
+            "other clients": lambda: me.client_stats["labels"][0],
             "dataset.train": lambda: me.dataset.train.labels,
             "max_samples": lambda: 1 / me.max_samples,
             "partition": lambda: me.one(0).partition.sizes,
         }
         reads[self.what]()
-        assert len(me.data.labels) == len(me.data.inputs) == me.facts["samples"][me.ids[0]]
+        assert len(me.data.labels) == len(me.data.inputs) == me.client_stats["samples"][me.ids[0]]
         return me.fit().params
 
 

@@ -6,7 +6,7 @@ import torch
 from opacus.accountants import RDPAccountant
 
 import fedscale as fs
-from fedscale.records import packs
+from fedscale.store.parquet import packs
 from fedscale.updates.privacy import count_releases
 from tests.support import tabular, tiny_run
 from tests.sweep.test_extend_rounds import ready

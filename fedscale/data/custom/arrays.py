@@ -14,7 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom._split_names import validation_name
+from fedscale.data.custom.folders.split_names import validation_name
+from fedscale.data.custom.python.torch_loaders import MASKS
 from fedscale.data.custom.table import (
     CLIENTS,
     LABELS,
@@ -25,14 +26,13 @@ from fedscale.data.custom.table import (
     TOKENS,
     BadDataError,
     RawSplit,
-    _names_by_key,
-    _ValidationSet,
+    ValidationSet,
     client_keys,
     ignored_note,
     join_first,
     name_key,
+    names_by_key,
 )
-from fedscale.data.custom.torch_loaders import MASKS
 
 ARRAY_NAMES = {"samples": SAMPLES, "labels": (*LABELS, *MASKS), "clients": CLIENTS}
 """Recognized array names by role. A name may include its split: x_train, train_x, x_test."""
@@ -69,7 +69,7 @@ def read_named_arrays(
         keys = [arrays._use(role, name)[0] for role in ARRAY_NAMES]
         read_validation: Any = partial(arrays.read_split, name, read)
         note = ignored_note("arrays", filter(None, keys))
-        train = replace(train, _validation=_ValidationSet(read_validation, note))
+        train = replace(train, _validation=ValidationSet(read_validation, note))
 
     train = train.with_notes(ignored_note("arrays", _data_names(by_name), arrays.used_names))
     # Earlier releases read only "test" arrays, and ignored those such as x_val. A nonzero revision
@@ -86,7 +86,7 @@ class _NamedArrays:
 
     def __init__(self, by_name: Mapping[str, Any], label: str, client: str) -> None:
         self.by_name = by_name
-        self.name_of_key = _names_by_key(by_name)
+        self.name_of_key = names_by_key(by_name)
         # A name that the user gave as `client` or `label` replaces the recognized words for that
         # role. `client_keys` returns no words for `NO_CLIENTS`, which turns client IDs off.
         self.words_by_role = ARRAY_NAMES | {"clients": client_keys(client)}

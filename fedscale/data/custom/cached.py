@@ -25,18 +25,18 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data import sources
-from fedscale.data._process_memory import address_space
+from fedscale.data.builtin import sources
 from fedscale.data.custom import hashing
-from fedscale.data.custom._layout import GROUP, has_field
-from fedscale.data.custom._stated_splits import stated_splits
 from fedscale.data.custom.conversion import convert_splits
-from fedscale.data.custom.decoding import Decoder
+from fedscale.data.custom.folders.layout import GROUP, has_field
+from fedscale.data.custom.images.decoding import Decoder
 from fedscale.data.custom.mapped import map_array
 from fedscale.data.custom.metadata import DatasetMetadata, ReadOptions, UserData
+from fedscale.data.custom.stated_splits import stated_splits
 from fedscale.data.custom.table import NO_CLIENTS, NOT_A_FOLDER, BadDataError, Info, RawSplit
-from fedscale.data.custom.texts import Texts
+from fedscale.data.custom.text.texts import Texts
 from fedscale.data.custom.values import TEXT_NOT_IMAGES, resize_to_square
+from fedscale.data.process_memory import address_space
 
 log = logging.getLogger(__name__)
 
@@ -336,7 +336,8 @@ def read_metadata(folder: Path) -> DatasetMetadata:
     return DatasetMetadata.of(json.loads((folder / "facts.json").read_text("utf-8")))
 
 
-def _read_client_names(folder: Path) -> list[str]:
+def read_client_names(folder: Path) -> list[str]:
+    """Return the names of a cached dataset's natural clients."""
     with np.load(folder / "rows.npz", allow_pickle=False) as file:
         return list(map(str, file.get("client_names", ())))
 

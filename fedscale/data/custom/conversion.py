@@ -20,37 +20,45 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data._overlap import FOLDS, GROUP_HASHES, GROUPS
-from fedscale.data.custom import _identities, _next_character, conversations, labels
-from fedscale.data.custom._chosen_columns import require_columns
-from fedscale.data.custom._fold_column import unstated_fold_warnings
-from fedscale.data.custom._joining import join_images
-from fedscale.data.custom._mask_encoding import UNSTATED, MaskEncoding
-from fedscale.data.custom._masks import are_masks, encode_masks, match_images
-from fedscale.data.custom._packing import InputArrays, common_layout
-from fedscale.data.custom._split_column import unstated_split_warnings
-from fedscale.data.custom._summary import build_dataset
-from fedscale.data.custom._test_set import choose_test_set, clients_of, training_clients
-from fedscale.data.custom._unstated_groups import unstated_group_warnings
-from fedscale.data.custom.decoding import Decoder
-from fedscale.data.custom.frame import Frame, _check_text_sizes, format_ignored, is_prose
+from fedscale.data.checks.overlap import FOLDS, GROUP_HASHES, GROUPS
+from fedscale.data.custom import labels
+from fedscale.data.custom.identities import (
+    find_groups,
+    group_hashes,
+    repeating_identities,
+    similar_groups,
+    without_inputs,
+)
+from fedscale.data.custom.images.decoding import Decoder
+from fedscale.data.custom.joining import join_images
+from fedscale.data.custom.masks.mask_encoding import UNSTATED, MaskEncoding
+from fedscale.data.custom.masks.masks import are_masks, encode_masks, match_images
 from fedscale.data.custom.metadata import DEFAULT_OPTIONS, ReadOptions, UserData
-from fedscale.data.custom.parsing import FileFormat
+from fedscale.data.custom.packing import InputArrays, common_layout
+from fedscale.data.custom.summary import build_dataset
 from fedscale.data.custom.table import (
-    _SPLIT_NAMES,
+    SPLIT_NAMES,
     BadDataError,
     EncodedImages,
     RawSplit,
     join_first,
     name_key,
 )
-from fedscale.data.custom.texts import Texts
+from fedscale.data.custom.tables.chosen_columns import require_columns
+from fedscale.data.custom.tables.fold_column import unstated_fold_warnings
+from fedscale.data.custom.tables.frame import Frame, check_text_sizes, format_ignored, is_prose
+from fedscale.data.custom.tables.parsing import FileFormat
+from fedscale.data.custom.tables.split_column import unstated_split_warnings
+from fedscale.data.custom.tables.unstated_groups import unstated_group_warnings
+from fedscale.data.custom.test_set import choose_test_set, clients_of, training_clients
+from fedscale.data.custom.text import conversations, next_character
+from fedscale.data.custom.text.texts import Texts
 from fedscale.data.custom.values import (
     Concatenation,
     Samples,
-    _check_finite,
-    _feature_samples,
-    _pad_to_longest,
+    check_finite,
+    feature_samples,
+    pad_to_longest,
     read_array,
 )
 
@@ -90,8 +98,8 @@ def convert_splits(
         _validation: the validation split of a dataset that also has a test split.
         _options: supplies the groups, `keep_columns` and `folds`.
     """
-    given_splits = _existing_splits(train, test, _validation)
-    splits, groups = _choose_inputs(given_splits, _options)
+    given_splits = existing_splits(train, test, _validation)
+    splits, groups = choose_inputs(given_splits, _options)
     train = splits[0].with_notes(
         *unstated_split_warnings(splits[0]),
         *unstated_fold_warnings(splits[0], is_divided=test is None),
@@ -99,7 +107,7 @@ def convert_splits(
     test = splits[1] if test else None
     for split in splits:
         if isinstance(split.items, Frame):
-            _check_text_sizes(split.items.columns, text)  # It rejects texts that are too long.
+            check_text_sizes(split.items.columns, text)  # It rejects texts that are too long.
 
     # Encode the labels. Each sample gets a class index. Regression targets, multi-label indicators
     # and masks are also kept, as `targets`.
@@ -142,13 +150,13 @@ def convert_splits(
         train = train.with_notes(*warnings)
     samples = _decode_and_store(samples, store=keep, side=side)
 
-    identities = _identities.repeating_identities(splits, samples, _options.group_by)
+    identities = repeating_identities(splits, samples, _options.group_by)
     if train._fold_numbers is not None:
         identities[FOLDS] = train._fold_numbers
     if groups is not None:
         identities[GROUPS] = groups
     if groups is not None and (grouping := _options._grouping):
-        identities[GROUP_HASHES] = _identities.group_hashes(given_splits, grouping, groups)
+        identities[GROUP_HASHES] = group_hashes(given_splits, grouping, groups)
     data = build_dataset(
         train,
         test,
@@ -178,11 +186,12 @@ def _for_folds(data: UserData, train: RawSplit, samples: Samples, folds: int) ->
     return replace(data, metadata=metadata, _is_missing=is_missing)
 
 
-def _existing_splits(*splits: RawSplit | None) -> list[RawSplit]:
+def existing_splits(*splits: RawSplit | None) -> list[RawSplit]:
+    """Return the splits that are not None."""
     return [split for split in splits if split is not None]
 
 
-def _choose_inputs(
+def choose_inputs(
     splits: list[RawSplit], options: ReadOptions
 ) -> tuple[list[RawSplit], np.ndarray | None]:
     """Apply `data.keep_columns` and `data.group_by`; return the splits and the samples' groups."""
@@ -199,10 +208,10 @@ def _choose_inputs(
     if not options._grouping:
         # The copies of a sample that a sampler has repeated must share their fold.
         return splits, train.indices if options.folds else None
-    names, groups = _identities.find_groups(splits, options._grouping)
-    splits = [splits[0].with_notes(*_identities.similar_groups(splits, names)), *others]
+    names, groups = find_groups(splits, options._grouping)
+    splits = [splits[0].with_notes(*similar_groups(splits, names)), *others]
     dropped = [name for name in names if name not in kept]
-    return [_identities.without_inputs(split, dropped) for split in splits], groups
+    return [without_inputs(split, dropped) for split in splits], groups
 
 
 def _require_labels(splits: Sequence[RawSplit]) -> None:
@@ -230,8 +239,8 @@ def _encode_labels(splits: Sequence[RawSplit], regression: bool) -> labels.Encod
     train, *others = splits
     if any(split.lacks for split in splits):
         return labels.encode_unlabelled(np.empty(sum(len(split.labels) for split in splits)), None)
-    has_label_columns = train.label and train.classes and labels._is_matrix(train.labels)
-    if has_label_columns and not labels._is_binary_matrix(train.labels):
+    has_label_columns = train.label and train.classes and labels.is_matrix(train.labels)
+    if has_label_columns and not labels.is_binary_matrix(train.labels):
         regression = True
     names = train.classes
     notes = []
@@ -252,7 +261,7 @@ def _are_windows(splits: Sequence[RawSplit], encoded: labels.EncodedLabels) -> b
 
     Values that are scaled to [0, 1] would otherwise be rounded to 8-bit images.
     """
-    if encoded.labels_are != "numbers" or not labels._is_matrix(splits[0].labels):
+    if encoded.labels_are != "numbers" or not labels.is_matrix(splits[0].labels):
         return False
     arrays = [split.items for split in splits]
     if not all(isinstance(array, np.ndarray) and array.dtype.kind == "f" for array in arrays):
@@ -262,8 +271,8 @@ def _are_windows(splits: Sequence[RawSplit], encoded: labels.EncodedLabels) -> b
 
 def _join_windows(splits: Sequence[RawSplit]) -> Samples:
     windows = np.concatenate([split.items for split in splits])
-    _check_finite(windows)
-    return _feature_samples(windows)
+    check_finite(windows)
+    return feature_samples(windows)
 
 
 def convert_samples(
@@ -283,9 +292,9 @@ def convert_samples(
     Raises:
         BadDataError: the splits differ in sample type or shape, or a value is missing.
     """
-    splits = _existing_splits(train, test, _validation)
+    splits = existing_splits(train, test, _validation)
     items = [split.items for split in splits]
-    for name, split in zip(_SPLIT_NAMES, splits, strict=False):
+    for name, split in zip(SPLIT_NAMES, splits, strict=False):
         types = {type(train.items), type(split.items)}
         if len(types) > 1 and types & {EncodedImages, Frame, InputArrays, Texts}:
             raise BadDataError(
@@ -308,16 +317,16 @@ def convert_samples(
     if isinstance(train.items, EncodedImages):
         return Samples(join_images(items))
     if isinstance(train.items, Frame):
-        return _convert_table(train, _join_tables(splits), training, text)
+        return _convert_table(train, join_tables(splits), training, text)
     # `read_array` infers from an array's dtype, shape and range whether it holds images, token IDs
     # or features, and converts it. `tokens` says that it is known to hold token IDs.
     return _join_arrays(splits) if test else read_array(train.items, train.tokens)
 
 
-def _join_tables(splits: Sequence[RawSplit]) -> Frame:
+def join_tables(splits: Sequence[RawSplit]) -> Frame:
     """Return the rows of all splits, with the input columns of the training split."""
     frame: Frame = splits[0].items
-    for name, split in zip(_SPLIT_NAMES[1:], splits[1:], strict=False):
+    for name, split in zip(SPLIT_NAMES[1:], splits[1:], strict=False):
         frame = frame.joined(split.items, name)
     return frame
 
@@ -337,7 +346,7 @@ def _convert_table(train: RawSplit, frame: Frame, training: np.ndarray, text: st
         strings = frame.columns[text_column].to_pylist()
         texts = _texts(strings, text_column, frame.columns.column_names)
         # This adds a warning if the rows are overlapping windows for next-character prediction.
-        notes = texts.notes + _next_character.overlap_warning(texts.items, train.labels)
+        notes = texts.notes + next_character.overlap_warning(texts.items, train.labels)
         return replace(texts, notes=notes, preprocessing={**table_settings, "text": text_column})
 
     prose_columns = [
@@ -423,7 +432,7 @@ def _join_arrays(splits: Sequence[RawSplit]) -> Samples:
     tokens = splits[0].tokens
     arrays = [np.asarray(split.items) for split in splits]
     if tokens and all(array.ndim == 2 for array in arrays):
-        arrays = _pad_to_longest(arrays)
+        arrays = pad_to_longest(arrays)
     first = arrays[0]
     same_format = all(_have_same_format(first, array) for array in arrays)
 
@@ -439,7 +448,7 @@ def _join_arrays(splits: Sequence[RawSplit]) -> Samples:
     # Otherwise, each split is converted alone, and the results must have the same format.
     converted = [read_array(array, tokens) for array in arrays]
     train = converted[0]
-    for name, samples in zip(_SPLIT_NAMES, converted, strict=False):
+    for name, samples in zip(SPLIT_NAMES, converted, strict=False):
         if not _have_same_format(train.items, samples.items):
             raise BadDataError(
                 f"training samples are {train.items.dtype} {train.items.shape[1:]} but {name} "

@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedscale._containers.slicing import batch_slices
-from fedscale.data.custom.frame import Frame
+from fedscale.core.containers.slicing import batch_slices
+from fedscale.core.machine import cpu_count
 from fedscale.data.custom.table import EncodedImages, RawSplit, normalize_name
-from fedscale.data.custom.texts import Texts
-from fedscale.identity._files import hash_file
-from fedscale.machine import cpu_count
-from fedscale.records.files import StoreError, write_bytes
+from fedscale.data.custom.tables.frame import Frame
+from fedscale.data.custom.text.texts import Texts
+from fedscale.identity.files import hash_file
+from fedscale.store.io.files import StoreError, write_bytes
 
 if TYPE_CHECKING:
-    from fedscale.data.custom.listing import File
+    from fedscale.data.custom.folders.listing import File
 
 CHUNK = 1 << 22
 """Approximate number of bytes of an array that are hashed at a time."""

@@ -17,10 +17,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from fedscale.data.custom import columns
-from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
-from fedscale.data.custom._split_names import ROLES, validation_name
-from fedscale.data.custom._validation_set import with_validation
+from fedscale.core.install import install_command
+from fedscale.data.custom.folders.split_names import ROLES, validation_name
 from fedscale.data.custom.table import (
     LABELS,
     TESTS,
@@ -32,7 +30,9 @@ from fedscale.data.custom.table import (
     ignored_note,
     name_key,
 )
-from fedscale.install import install_command
+from fedscale.data.custom.tables import columns
+from fedscale.data.custom.tables.chosen_columns import NO_EXCLUSION, Exclusion
+from fedscale.data.custom.validation_set import with_validation
 
 if TYPE_CHECKING:
     import pyarrow as pa

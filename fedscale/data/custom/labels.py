@@ -22,16 +22,16 @@ from unicodedata import normalize
 
 import numpy as np
 
-from fedscale.data import partitioning
-from fedscale.data.custom._label_hints import likely_error, other_task
+from fedscale.data.custom.label_hints import likely_error, other_task
 from fedscale.data.custom.table import (
-    _SPLIT_NAMES,
+    SPLIT_NAMES,
     BadDataError,
     Info,
     join_first,
     name_key,
     normalize_name,
 )
+from fedscale.data.partition import partitioning
 
 HELD_OUT = 5
 """Without a test set, one in this many samples of each class is held out."""
@@ -103,10 +103,10 @@ def encode_labels(
             set, or a regression target is not a number.
     """
     splits = [split for split in (train, test, _validation) if split is not None]
-    if amounts and _is_matrix(train):
+    if amounts and is_matrix(train):
         return _encode_several_targets(splits, known)
     # A one-hot matrix is not multi-label data; `_to_label_vector` converts it to class indices.
-    if all(map(_is_binary_matrix, splits)) and not all(map(_is_one_hot, splits)):
+    if all(map(is_binary_matrix, splits)) and not all(map(_is_one_hot, splits)):
         if _validation is not None:
             _check_same_width(splits)
             test = np.concatenate(splits[1:])
@@ -121,12 +121,13 @@ def encode_labels(
     return _encode_classes(all_labels, [len(split) for split in splits], known)
 
 
-def _is_matrix(labels: np.ndarray) -> bool:
+def is_matrix(labels: np.ndarray) -> bool:
+    """Return whether each sample has several label values."""
     return labels.ndim == 2 and labels.shape[1] > 1
 
 
 def _check_same_width(splits: Sequence[np.ndarray]) -> None:
-    for name, split in zip(_SPLIT_NAMES, splits, strict=False):
+    for name, split in zip(SPLIT_NAMES, splits, strict=False):
         if split.shape[1:] != splits[0].shape[1:]:
             raise BadDataError(
                 f"the training labels have shape {splits[0].shape} but the {name} labels have "
@@ -154,7 +155,7 @@ def _to_label_vector(column: Any) -> np.ndarray:
     labels = _decode_bytes(np.asarray(column))
     if labels.ndim == 2 and labels.shape[1] == 1:
         labels = labels[:, 0]
-    if _is_binary_matrix(labels) and _is_one_hot(labels):
+    if is_binary_matrix(labels) and _is_one_hot(labels):
         labels = labels.argmax(1)
     # A matrix is rejected below. If it holds floats, it is checked for missing values first,
     # because a NaN may be the only reason why it was not recognized as a matrix of zeros and ones.
@@ -197,9 +198,9 @@ def _decode_bytes(column: np.ndarray) -> np.ndarray:
     return np.char.decode(column, "utf-8", "replace") if column.dtype.kind == "S" else column
 
 
-def _is_binary_matrix(column: np.ndarray) -> bool:
+def is_binary_matrix(column: np.ndarray) -> bool:
     """Return whether labels are a matrix of zeros and ones with several columns."""
-    wide = _is_matrix(column) and column.dtype.kind in "buif"
+    wide = is_matrix(column) and column.dtype.kind in "buif"
     return wide and bool(((column == 0) | (column == 1)).all())
 
 
@@ -520,9 +521,9 @@ def encode_clients(train: np.ndarray | None, test: np.ndarray | None) -> np.ndar
     """
     if train is None:
         return None
-    ids_by_split = [_decode_client_ids(train)]
+    ids_by_split = [decode_client_ids(train)]
     if test is not None and not count_missing(np.asarray(test)):
-        ids_by_split.append(_decode_client_ids(test))
+        ids_by_split.append(decode_client_ids(test))
     names, indices = _factorize(np.concatenate(ids_by_split))
     if names.dtype.kind == "U" and _has_equal_spellings(names):
         _, merged_index = merge_spellings(names.tolist())
@@ -530,7 +531,7 @@ def encode_clients(train: np.ndarray | None, test: np.ndarray | None) -> np.ndar
     return indices
 
 
-def _decode_client_ids(column: np.ndarray) -> np.ndarray:
+def decode_client_ids(column: np.ndarray) -> np.ndarray:
     """Return a split's client IDs with byte strings decoded, and check that none is missing."""
     ids = _decode_bytes(np.asarray(column))
     if ids.ndim != 1:
@@ -622,13 +623,13 @@ def renumber(labels: np.ndarray, codes: np.ndarray | None, count: int) -> np.nda
     """
     if codes is None or labels.dtype.kind in "OSU":  # Strings are names, not indices.
         return labels
-    if _is_binary_matrix(labels) and labels.shape[1] == len(codes):
+    if is_binary_matrix(labels) and labels.shape[1] == len(codes):
         reordered = np.zeros((len(labels), count), labels.dtype)
         reordered[:, codes] = labels
         return reordered
     # Some labels have no name if a matrix has another number of columns than there are names, or if
     # a class index is out of range.
-    if _is_binary_matrix(labels) or not np.isin(labels, np.arange(len(codes))).all():
+    if is_binary_matrix(labels) or not np.isin(labels, np.arange(len(codes))).all():
         raise BadDataError(
             "the dataset's splits or files have different class names, and cannot be matched by "
             "name because some labels have no name; use the same list of classes in every split "

@@ -26,8 +26,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from fedscale.data.catalogue import Dataset, DataUnavailableError
-from fedscale.data.custom import _in_memory, _named, cached, objects
-from fedscale.data.custom._opening import open_source
+from fedscale.data.custom import cached, named
 from fedscale.data.custom.metadata import (
     ARRAYS_PREFIX,
     DEFAULT_OPTIONS,
@@ -37,6 +36,8 @@ from fedscale.data.custom.metadata import (
     UserData,
     short_name,
 )
+from fedscale.data.custom.opening import open_source
+from fedscale.data.custom.python import in_memory, objects
 from fedscale.data.custom.table import BadDataError
 
 __all__ = [
@@ -55,7 +56,7 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
-_CHANGED = (
+CHANGED = (
     "data.name={name}: the content no longer matches data.sha256={sha}, the hash recorded for this "
     "run; restore the original files, or remove data.sha256 to start a new run"
 )
@@ -65,7 +66,7 @@ _OUT_OF_MEMORY = (
 )
 
 
-held = _in_memory.held
+held = in_memory.held
 """Datasets that were passed as Python objects, keyed by content hash."""
 divided: set[str] = set()
 """The names of the in-memory datasets that were passed client by client. Selecting one of them
@@ -105,7 +106,7 @@ def register_dataset(value: Any) -> str:
     """
     # This is each client's data if `value` is divided among clients, and otherwise None.
     clients = objects.find_clients(value)
-    name = _in_memory.register(value, clients)
+    name = in_memory.register(value, clients)
     if clients:
         divided.add(name)
     else:
@@ -132,7 +133,7 @@ def inspect_dataset(
     """
     if name.startswith(ARRAYS_PREFIX):
         return _inspect_in_memory(name, options)
-    location = _location(name)
+    location = absolute_location(name)
     if (location, options, natural) in _checked:
         expiry, unchanged, metadata = _checked[location, options, natural]
         is_up_to_date = time.monotonic() < expiry and unchanged()
@@ -154,23 +155,23 @@ def inspect_dataset(
     if metadata.earlier_sha256:
         _earlier_hashes[metadata.earlier_sha256] = metadata.sha256
     notes = []
-    path_hides_built_in = name in _named.NAMED and os.path.isabs(location)
+    path_hides_built_in = name in named.NAMED and os.path.isabs(location)
     if path_hides_built_in:
         notes.append(f"{location} is read instead of the built-in dataset of this name")
     report_once(name, metadata, *notes, *metadata.notes)
     return metadata
 
 
-def _location(name: str) -> str:
+def absolute_location(name: str) -> str:
     """Return a Hugging Face ID or a built-in dataset's name as it is, and a path as absolute."""
     is_on_hub = name.startswith(HUB_PREFIX)
-    # `_named.find` returns the built-in dataset of this name, unless a local path hides it.
-    return name if is_on_hub or _named.find(name) else resolve_path(name)
+    # `named.find` returns the built-in dataset of this name, unless a local path hides it.
+    return name if is_on_hub or named.find(name) else resolve_path(name)
 
 
 def _inspect_in_memory(name: str, options: ReadOptions) -> DatasetMetadata:
     """Return the metadata of a dataset that `register_dataset` has named, and log its notes."""
-    metadata = _in_memory.read(name, options).metadata
+    metadata = in_memory.read(name, options).metadata
     report_once("given in Python", metadata, *metadata.notes)
     return metadata
 
@@ -206,8 +207,8 @@ def load(
         except BadDataError as error:
             raise DataUnavailableError(f"data.name={name}: {error}") from None
         if changed:
-            raise DataUnavailableError(_CHANGED.format(name=name, sha=sha))
-    data = _in_memory.select(sha, options) if sha in held else _read_cached(name, sha, options)
+            raise DataUnavailableError(CHANGED.format(name=name, sha=sha))
+    data = in_memory.select(sha, options) if sha in held else _read_cached(name, sha, options)
     if test_clients and _omits_drawn_test_set:
         data = replace(data, metadata=replace(data.metadata, _has_drawn_test_set=False))
     return data.dataset(name, train_size, test_size, test_clients)
@@ -225,7 +226,7 @@ def _read_cached(name: str, sha: str, options: ReadOptions) -> UserData:
 def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> DatasetMetadata | None:
     """Return the metadata of the dataset with content hash `sha`, or None if it is not cached."""
     if sha in held:
-        return _in_memory.select(sha, options).metadata
+        return in_memory.select(sha, options).metadata
     try:
         metadata = cached.read_metadata(cached.entry_path(sha, options))
     except (OSError, ValueError):
@@ -233,7 +234,7 @@ def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> Dataset
     return metadata if sha in metadata._hashes else None
 
 
-def _client_names(sha: str, options: ReadOptions) -> list[str] | None:
+def client_names(sha: str, options: ReadOptions) -> list[str] | None:
     """Return the names of a dataset's natural clients, or None if it is not cached.
 
     The module `fedscale.data.component` calls this to look up clients by name.
@@ -241,17 +242,17 @@ def _client_names(sha: str, options: ReadOptions) -> list[str] | None:
     if cached_metadata(sha, options) is None:
         return None
     if sha in held:
-        return list(map(str, _in_memory.select(sha, options).client_names))
-    return cached._read_client_names(cached.entry_path(sha, options))
+        return list(map(str, in_memory.select(sha, options).client_names))
+    return cached.read_client_names(cached.entry_path(sha, options))
 
 
-def _check_masks(name: str, sha: str) -> None:
+def check_masks(name: str, sha: str) -> None:
     """Raise the deferred error of in-memory masks whose pixel values are still ambiguous.
 
     The module `fedscale.data.component` calls this with the hash of a run's selected reading.
     """
-    if sha in _in_memory.mask_errors:
-        raise ValueError(f"data.name={name}: {_in_memory.mask_errors[sha]}")
+    if sha in in_memory.mask_errors:
+        raise ValueError(f"data.name={name}: {in_memory.mask_errors[sha]}")
 
 
 def exists(name: str) -> bool:
@@ -262,7 +263,7 @@ def exists(name: str) -> bool:
     """
     return (
         name.startswith((HUB_PREFIX, ARRAYS_PREFIX))
-        or name in _named.NAMED
+        or name in named.NAMED
         or os.path.exists(resolve_path(name))
     )
 
@@ -313,10 +314,10 @@ def report_once(name: str, metadata: DatasetMetadata, *notes: str) -> None:
 
     `metadata` is the dataset's metadata; its content hash identifies the dataset.
     """
-    _log_once(name, metadata.sha256, *notes)
+    log_once(name, metadata.sha256, *notes)
 
 
-def _log_once(name: str, sha: str, *notes: str) -> None:
+def log_once(name: str, sha: str, *notes: str) -> None:
     """Do the work of `report_once`; `sha` is "" for built-in images, which have no metadata."""
     for note in filter(None, notes):
         if (sha, note) not in _logged:

@@ -14,16 +14,16 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fedscale.data._client_names import NameIndex
-from fedscale.data._overlap import GROUPS
 from fedscale.data.catalogue import Dataset, Domain, Split
-from fedscale.data.custom._float_images import channel_axis
-from fedscale.data.custom._layout import GROUP, has_field
-from fedscale.data.custom._mask_encoding import MaskEncoding
-from fedscale.data.custom.texts import TEXT, Texts
+from fedscale.data.checks.overlap import GROUPS
+from fedscale.data.custom.folders.layout import GROUP, has_field
+from fedscale.data.custom.images.float_images import channel_axis
+from fedscale.data.custom.masks.mask_encoding import MaskEncoding
+from fedscale.data.custom.text.texts import TEXT, Texts
 from fedscale.data.custom.values import UINT8_RANGE, Concatenation
-from fedscale.data.partitioning import balanced_subset
-from fedscale.records._warning_kinds import kind_of, tagged
+from fedscale.data.partition.client_names import NameIndex
+from fedscale.data.partition.partitioning import balanced_subset
+from fedscale.store.warning_kinds import kind_of, tagged
 
 HUB_PREFIX, ARRAYS_PREFIX = "hf:", "arrays:"
 """Prefixes of `data.name` for Hugging Face datasets and for data passed as Python objects."""

@@ -16,25 +16,19 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data.custom import (
-    decoding,
-    delimited,
-    objects,
-    parsing,
-    readers,
-    table_files,
-    torch_datasets,
-    values,
-)
-from fedscale.data.custom._packing import InputLayout
-from fedscale.data.custom._prediction_datasets import input_arrays, without_labels
-from fedscale.data.custom._prediction_tables import TableReader
-from fedscale.data.custom.frame import ColumnEncoder
-from fedscale.data.custom.listing import IMAGE_EXTENSIONS, list_files
+from fedscale.data.custom import readers, values
+from fedscale.data.custom.folders.listing import IMAGE_EXTENSIONS, list_files
+from fedscale.data.custom.images import decoding
+from fedscale.data.custom.packing import InputLayout
+from fedscale.data.custom.python import objects, torch_datasets
+from fedscale.data.custom.python.prediction_datasets import input_arrays, without_labels
 from fedscale.data.custom.table import (
     TEXT_COLUMNS,
     BadDataError,
 )
+from fedscale.data.custom.tables import delimited, parsing, table_files
+from fedscale.data.custom.tables.frame import ColumnEncoder
+from fedscale.data.custom.tables.prediction_tables import TableReader
 
 log = logging.getLogger(__name__)
 
@@ -150,7 +144,7 @@ class Preprocessor:
         takes_token_ids = self.dtype.kind == "i" and not tokenize
         if takes_token_ids and isinstance(samples, list) and array.ndim == 2:
             # `to_array` has padded the lists only to the longest of them.
-            return values._pad_to_length(array, self.shape[0])
+            return values.pad_to_length(array, self.shape[0])
         return array
 
     def _read_path(self, path: str) -> Any:

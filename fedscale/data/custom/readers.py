@@ -20,33 +20,22 @@ from dataclasses import replace
 from lzma import LZMAError
 from typing import NamedTuple
 
-from fedscale.data.custom import (
-    _array_folders,
-    _companions,
-    _next_character,
-    columns,
-    delimited,
-    image_folders,
-    leaf,
-    table_files,
-    table_folders,
-    text_files,
-)
 from fedscale.data.custom import arrays as named_arrays
-from fedscale.data.custom._array_folders import load_npz
-from fedscale.data.custom._chosen_columns import NO_EXCLUSION, Exclusion
-from fedscale.data.custom._fitting_layouts import Kind
-from fedscale.data.custom._joining import Tables
-from fedscale.data.custom._layout import CLIENT, Layout
-from fedscale.data.custom._mask_pairs import read_pairs
-from fedscale.data.custom._roles import offer
-from fedscale.data.custom.listing import (
+from fedscale.data.custom.folders import array_folders
+from fedscale.data.custom.folders.array_folders import load_npz
+from fedscale.data.custom.folders.fitting_layouts import Kind
+from fedscale.data.custom.folders.layout import CLIENT, Layout
+from fedscale.data.custom.folders.listing import (
     IMAGE_EXTENSIONS,
     File,
     is_documentation,
     list_files,
     unread_note,
 )
+from fedscale.data.custom.folders.roles import offer
+from fedscale.data.custom.images import companions, image_folders
+from fedscale.data.custom.joining import Tables
+from fedscale.data.custom.masks.mask_pairs import read_pairs
 from fedscale.data.custom.table import (
     LABELS,
     BadDataError,
@@ -55,6 +44,9 @@ from fedscale.data.custom.table import (
     join_first,
     name_key,
 )
+from fedscale.data.custom.tables import columns, delimited, table_files, table_folders
+from fedscale.data.custom.tables.chosen_columns import NO_EXCLUSION, Exclusion
+from fedscale.data.custom.text import leaf, next_character, text_files
 
 __all__ = ["TABLE_EXTENSIONS", "Tables", "load_npz", "read_path"]
 
@@ -123,9 +115,9 @@ def read_path(  # noqa: PLR0917 (released signature)
     if extension == ".csv":
         # A file for next-character prediction has three columns: the client, a window of text, and
         # the next character. `find_columns` returns their names, or None for any other file.
-        column_names = _next_character.find_columns(place)
+        column_names = next_character.find_columns(place)
         if column_names and _label_is_next_character(column_names, label, text):
-            return _next_character.read_csv(place, column_names, client)
+            return next_character.read_csv(place, column_names, client)
     if extension == text_files.EXTENSION and not label and text_files.is_prose(place):
         return text_files.read(files)
     if extension == ".json" and leaf.is_leaf(place):  # the format of the LEAF benchmark
@@ -222,12 +214,12 @@ def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | No
         # segmentation. The pairs are returned, so that the task's own check of the labels says so.
         if segmentation_splits := _segmentation_splits_or_none(images, settings.client, layout):
             return segmentation_splits
-        if hint := _companions.segmentation_hint(names):
+        if hint := companions.segmentation_hint(names):
             raise BadDataError(f"{hint}; classification fails because {error}") from None
         raise
     classes = set(train.labels.ravel().tolist())
-    lacks_real_classes = len(classes) == 1 or _companions.are_pair_folders(classes)
-    if lacks_real_classes and (hint := _companions.segmentation_hint(names)):
+    lacks_real_classes = len(classes) == 1 or companions.are_pair_folders(classes)
+    if lacks_real_classes and (hint := companions.segmentation_hint(names)):
         if len(classes) == 1:
             raise BadDataError(f"{hint}; classification fails because there is only one class")
         return train.with_notes(f"{hint}; otherwise, the masks are read as a class"), test
@@ -240,7 +232,7 @@ def _with_companion_warning(train: RawSplit, test: RawSplit | None, files: list[
     sample_paths = {items.get(index) for items in samples for index in range(len(items))}
     names = [file.name for file in files if file.path in sample_paths]
     separates_copies = test is not None or train._has_path_columns
-    return train.with_notes(_companions.companion_warning(names, separates_copies, train.layout))
+    return train.with_notes(companions.companion_warning(names, separates_copies, train.layout))
 
 
 def _read_segmentation(images: list[File], client: str, layout: Layout | None) -> Tables:
@@ -337,7 +329,7 @@ def _read_texts_or_arrays(
 
 
 def _read_arrays(arrays: list[File], settings: _Settings, layout: Layout | None) -> Tables:
-    return _array_folders.read_folder(arrays, settings.label, settings.client, layout)
+    return array_folders.read_folder(arrays, settings.label, settings.client, layout)
 
 
 def _with_extension(files: list[File], *extensions: str) -> list[File]:

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.records import _warning_kinds
+from fedscale.store import warning_kinds
 
 
 class BadDataError(ValueError):
@@ -56,20 +56,20 @@ CLIENTS = (
     "hospital",
 )  # fmt: skip
 """Recognized names of the client column or array, in order of preference."""
-_COLUMN_SETTINGS = (
+COLUMN_SETTINGS = (
     "label", "text", "client", "group_by", "split_column", "keep_columns", "exclude_columns",
 )  # fmt: skip
 """The data settings that name columns."""
 NO_CLIENTS = "none"
 """The value of `data.client` that reads no column or folder as clients."""
-_PATH_LABEL = "label (from the file names)"
+PATH_LABEL = "label (from the file names)"
 """The name of the label column that is added to tables whose paths name their classes."""
 NOT_A_FOLDER = (
     "data.layout={}: this setting describes the files in a folder or archive; remove it, or set "
     "data.name to one"
 )
 """The error message if `data.layout` is set, but the data is neither a folder nor an archive."""
-_SPLIT_NAMES = ("training", "test", "validation")
+SPLIT_NAMES = ("training", "test", "validation")
 """What messages call the splits, in the order in which their samples are stored."""
 TRAINS = ("train", "training")
 """Recognized names of the training split."""
@@ -151,7 +151,7 @@ class RawSplit:
     two_readings: bool = False
     """Whether a folder is read in two ways: its outer subfolders are clients in a run that asks for
     natural clients, and classes in any other run."""
-    _validation: _ValidationSet | None = None
+    _validation: ValidationSet | None = None
     """In a training split, the validation set that the dataset has besides its test set."""
     _other_columns: Any = None
     """An Arrow table of the columns that are neither inputs, labels nor clients, or None."""
@@ -175,14 +175,14 @@ class RawSplit:
         """Return a copy of the split with more messages for the user about how it was read."""
         non_empty = [note for note in (self.note, *notes) if note]
         distinct = list(dict.fromkeys(non_empty))
-        joined = _warning_kinds.joined(distinct)
+        joined = warning_kinds.joined(distinct)
         # A note is a warning unless it is an `Info`. One warning makes the joined note a warning.
         are_all_info = all(isinstance(note, Info) for note in distinct)
         return replace(self, note=Info(joined) if are_all_info else joined)
 
 
 @dataclass(frozen=True)
-class _ValidationSet:
+class ValidationSet:
     """A validation set, which is parsed only for the runs that use it."""
 
     read: Callable[[], RawSplit]
@@ -212,7 +212,7 @@ def name_key(name: str) -> str:
     return re.sub(r"[\s-]+", "_", normalize_name(name)).lower()
 
 
-def _names_by_key(names: Iterable[str]) -> dict[str, str]:
+def names_by_key(names: Iterable[str]) -> dict[str, str]:
     """Return the names by their `name_key`. Of several names with the same key, the last wins."""
     return {name_key(name): name for name in names}
 

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
-from fedscale.data.custom._label_leaks import leak_warnings
 from fedscale.data.custom.mapped import stored_channels
-from fedscale.data.custom.texts import Texts
+from fedscale.data.custom.tables.label_leaks import leak_warnings
+from fedscale.data.custom.text.texts import Texts
 
 MAX_SEARCHED_BYTES = 2**31
 """Largest dataset, in bytes, that is searched for test samples in the training set."""

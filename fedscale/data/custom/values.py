@@ -17,9 +17,9 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.data._process_memory import process_memory
-from fedscale.data.custom import _float_images
+from fedscale.data.custom.images import float_images
 from fedscale.data.custom.table import BadDataError, Info
+from fedscale.data.process_memory import process_memory
 
 CHANNELS = (1, 3, 4)
 """The channel counts of greyscale, RGB and RGBA images."""
@@ -90,13 +90,13 @@ def read_array(samples: Any, tokens: bool = False) -> Samples:
             "(samples, features)"
         )
     if array.dtype.kind == "f":
-        _check_finite(array)
+        check_finite(array)
     if as_images := to_images(array):
         images, pixel_range = as_images
         return _image_samples(array, images, pixel_range)
     if array.dtype.kind in "ui":
         return _integer_samples(array, tokens)
-    return _feature_samples(array)
+    return feature_samples(array)
 
 
 def _image_samples(original: np.ndarray, images: np.ndarray, pixel_range: PixelRange) -> Samples:
@@ -134,7 +134,7 @@ def _integer_samples(array: np.ndarray, tokens: bool) -> Samples:
     return Samples(array.astype(np.float32), _flat_image_hint(array), corrected=True)
 
 
-def _feature_samples(array: np.ndarray) -> Samples:
+def feature_samples(array: np.ndarray) -> Samples:
     """Convert floats or booleans to float32 features."""
     with np.errstate(over="ignore"):
         numbers = array.astype(np.float32, copy=False)
@@ -147,7 +147,8 @@ def _feature_samples(array: np.ndarray) -> Samples:
     return Samples(numbers, _flat_image_hint(array))
 
 
-def _check_finite(array: np.ndarray) -> None:
+def check_finite(array: np.ndarray) -> None:
+    """Raise a ValueError if an array has infinite or missing values."""
     if array.size and not np.isfinite([array.min(), array.max()]).all():
         is_invalid = ~np.isfinite(array)
         invalid_rows = np.unique(np.nonzero(is_invalid)[0])
@@ -318,7 +319,7 @@ def match_training_format(
     trained_on_images = training_dtype == np.uint8
 
     if trained_on_features and is_numeric:  # Such a model takes any numbers without rescaling.
-        _check_finite(array.astype(np.float32, copy=False))
+        check_finite(array.astype(np.float32, copy=False))
         return array.astype(np.float32, copy=False)
     # If the training images were standardized, black and white have one value per channel.
     has_range_per_channel = np.ndim(black_white[0]) > 0
@@ -360,10 +361,10 @@ def _restore_pixels(array: np.ndarray, black: Any, white: Any) -> np.ndarray:
     """
     if (
         array.dtype.kind == "f"
-        and _float_images.channel_axis("float32", array.shape[1:]) is not None
+        and float_images.channel_axis("float32", array.shape[1:]) is not None
     ):
-        _check_finite(array)
-        return _float_images.to_pixels(array.astype(np.float32), black, white)
+        check_finite(array)
+        return float_images.to_pixels(array.astype(np.float32), black, white)
     raise BadDataError(
         f"the samples are {array.dtype} {array.shape[1:]}, but this model was trained on "
         "standardized float images; apply the same transform as for training"
@@ -387,9 +388,9 @@ def resize_to_square(items: np.ndarray, side: int) -> np.ndarray:
     items = np.asanyarray(items)
     # Images without a pixel range, such as standardized ones, have been kept as float32.
     # `channel_axis` recognizes them by their shape, and returns None for all other samples.
-    are_float_images = _float_images.channel_axis(items.dtype, items.shape[1:]) is not None
+    are_float_images = float_images.channel_axis(items.dtype, items.shape[1:]) is not None
     if are_float_images:
-        return _float_images.transform(items, lambda images: fit_images(images, side, side))
+        return float_images.transform(items, lambda images: fit_images(images, side, side))
     if items.dtype == np.uint8:
         return fit_images(items, side, side)
 
@@ -463,10 +464,10 @@ def pad_tokens(samples: Iterable[Any]) -> tuple[np.ndarray, str]:
             "them resized"
         )
     lengths = np.array([len(row) for row in rows])
-    return _pad_flat_tokens(np.concatenate(rows), lengths)
+    return pad_flat_tokens(np.concatenate(rows), lengths)
 
 
-def _pad_flat_tokens(flat: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, str]:
+def pad_flat_tokens(flat: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray, str]:
     """Do the work of `pad_tokens` for sequences of these `lengths` that are joined end to end."""
     tokens = np.full((len(lengths), max(1, lengths.max())), PAD, np.int64)
     has_token = np.arange(tokens.shape[1]) < lengths[:, None]  # the leading positions of each row
@@ -474,13 +475,13 @@ def _pad_flat_tokens(flat: np.ndarray, lengths: np.ndarray) -> tuple[np.ndarray,
     return tokens, padding_note(int(lengths.min()), int(lengths.max()))
 
 
-def _pad_to_longest(token_arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
+def pad_to_longest(token_arrays: Sequence[np.ndarray]) -> list[np.ndarray]:
     """Pad arrays of token IDs (N, length) on the right to a common length."""
     longest = max(array.shape[1] for array in token_arrays)
-    return [_pad_to_length(array, longest) for array in token_arrays]
+    return [pad_to_length(array, longest) for array in token_arrays]
 
 
-def _pad_to_length(token_ids: np.ndarray, length: int) -> np.ndarray:
+def pad_to_length(token_ids: np.ndarray, length: int) -> np.ndarray:
     """Pad an array of token IDs on the right if its sequences are shorter than `length`."""
     padding = max(0, length - token_ids.shape[1])
     return np.pad(token_ids, ((0, 0), (0, padding)), constant_values=PAD)

@@ -20,18 +20,18 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 import numpy as np
 
-from fedscale.lazy import torch
-from fedscale.models.base import Backbone, Weights, _plain_reason
-from fedscale.models.factories import (
+from fedscale.core.factories import (
     CallableComponent,
     component_from_callable,
     make_component_class,
     parameters,
 )
+from fedscale.core.lazy import torch
+from fedscale.core.part import Clients, Count, RunSettings, overrides_hook
+from fedscale.core.payload import Payload
+from fedscale.models.base import Backbone, Weights, plain_path_reason
 from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.problem import Problem
-from fedscale.part import Clients, Count, RunSettings, overrides_hook
-from fedscale.payload import Payload
 
 if TYPE_CHECKING:
     from fedscale.models.learner import Learner
@@ -122,7 +122,7 @@ class ModuleBackbone(Backbone):
             UnsupportedModelError: the result is not a module, has no trainable parameters, or has
                 uninitialized lazy layers.
         """
-        from fedscale._torch_internals import tree_map
+        from fedscale.core.torch_internals import tree_map
         from fedscale.models.full.unwrapping import initialize_lazy_layers, unwrap_module
 
         # `x` is a tensor, or a tuple or dict of tensors. `shape` has the same structure.
@@ -150,7 +150,7 @@ class ModuleBackbone(Backbone):
         Raises:
             ValueError: the model does not have one of the arguments.
         """
-        from fedscale.models._modules import check_arguments
+        from fedscale.models.modules import check_arguments
 
         # The model of this base class takes no arguments, so any argument is an error.
         check_arguments(arguments, known=(), model=self.display_name)
@@ -180,7 +180,9 @@ class ModuleBackbone(Backbone):
             run.head.from_statistics,  # whether the classifier is fitted in closed form
             run.lora,
             training_mode,
-            _plain_reason(run),  # why the plain path is forced, such as "fast_paths=false", or ""
+            plain_path_reason(
+                run
+            ),  # why the plain path is forced, such as "fast_paths=false", or ""
         )
 
     def learner(self, run: RunSettings, problem: Problem, precision: str, device: str) -> Learner:
@@ -201,7 +203,7 @@ class ModuleBackbone(Backbone):
 
     def check_data(self, run: RunSettings, problem: Problem) -> Any:
         """Test the model on a few samples before any worker starts, and return its learner."""
-        from fedscale.models.full._sizing import explain_out_of_memory
+        from fedscale.models.full.sizing import explain_out_of_memory
 
         threads = torch.get_num_threads()
         torch.set_num_threads(1)  # As in workers; more threads would compete with other runs.
@@ -269,7 +271,7 @@ class FactoryBackbone(CallableComponent, ModuleBackbone):
 
     def check_data(self, run: RunSettings, problem: Problem) -> Any:
         """Refuse a built-in model that cannot fit into memory, then test it on a few samples."""
-        from fedscale.models.full._sizing import check_weights
+        from fedscale.models.full.sizing import check_weights
 
         # A user supplies either a factory, which is in `source`, or a whole subclass, whose
         # `origin` records where it was loaded from. A built-in model has neither.
@@ -281,7 +283,7 @@ class FactoryBackbone(CallableComponent, ModuleBackbone):
 
     def with_arguments(self, arguments: Mapping[str, Any]) -> ModuleBackbone:
         """Return this backbone with other arguments for its factory, or with other settings."""
-        from fedscale.models._modules import check_arguments
+        from fedscale.models.modules import check_arguments
 
         # An `Algorithm` reaches this method through a call such as `new_model(width=8)`.
         if not self.source:
@@ -349,7 +351,7 @@ def backbone_class_for(found: object) -> type[ModuleBackbone] | None:
         return _factory_component(found)
     # No module can exist before PyTorch is imported, and `torch.nn` would import it.
     if "torch" in sys.modules and isinstance(found, torch.nn.Module):
-        from fedscale.models.full._copies import make_portable
+        from fedscale.models.full.copies import make_portable
         from fedscale.models.full.unwrapping import copy_module, unwrap_module
 
         # The module is copied so that later changes by the user do not affect this run.

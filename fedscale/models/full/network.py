@@ -36,48 +36,43 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from fedscale import seeds
-from fedscale._containers.mappings import without
-from fedscale._torch_internals import BATCH_NORM, may_have_backward_hooks
-from fedscale.models._aliases import alias
-from fedscale.models._calling import (
-    arguments_for,
-    call_model,
-    select_prediction,
-    separate_inputs,
-)
-from fedscale.models._client_module import same_values
-from fedscale.models._seeding import seed_rng
-from fedscale.models.full._classifiers import (
-    bare_matrices,
-    belongs_to,
-    contributing_layers,
-    has_weight_matrix,
-)
-from fedscale.models.full._paths import (
-    canonical_paths,
-    layer_path,
-    parameter_slots,
-    tensor_at,
-    untrained_tensors,
-)
-from fedscale.models.full._trial_pass import (
-    TrialPass,
-    analyze_pass,
-    check_logits,
-    record_layer_calls,
-)
-from fedscale.models.full._writes import written_tensors
+from fedscale.core import seeds
+from fedscale.core.containers.mappings import without
+from fedscale.core.payload import BUFFERS, Outputs, Payload
+from fedscale.core.torch_internals import BATCH_NORM, may_have_backward_hooks
+from fedscale.models.aliases import alias
+from fedscale.models.calling import arguments_for, call_model, select_prediction, separate_inputs
+from fedscale.models.client_module import same_values
 from fedscale.models.full.adapters import (
     Adapter,
     attach_adapters,
     has_narrow_groups,
     supports_factors,
 )
+from fedscale.models.full.classifiers import (
+    bare_matrices,
+    belongs_to,
+    contributing_layers,
+    has_weight_matrix,
+)
 from fedscale.models.full.dropout import NoDropout, preserve_rng_state, rng_state
 from fedscale.models.full.errors import UnsupportedModelError
-from fedscale.models.lora import LoRA, _check_rank
-from fedscale.payload import BUFFERS, Outputs, Payload
+from fedscale.models.full.paths import (
+    canonical_paths,
+    layer_path,
+    parameter_slots,
+    tensor_at,
+    untrained_tensors,
+)
+from fedscale.models.inspection.trial_pass import (
+    TrialPass,
+    analyze_pass,
+    check_logits,
+    record_layer_calls,
+)
+from fedscale.models.inspection.writes import written_tensors
+from fedscale.models.lora import LoRA, check_rank
+from fedscale.models.seeding import seed_rng
 from fedscale.tasks.base import Task, as_targets
 
 Tensors = dict[str, Tensor]
@@ -167,7 +162,7 @@ class Network:
         self.loss = getattr(module, "loss", None)  # The module's custom loss replaces the default.
         self.shape = (classes, *mask_shape)
         self.unpack = unpack
-        self.batch_norms = _batch_norms(module)
+        self.batch_norms = batch_norm_modes(module)
         self._modifies_input = True  # This is assumed until the first trial pass has checked it.
         self.foreground_only = False
         self.mode = None
@@ -478,8 +473,8 @@ class Network:
         try:
             selected_layer_paths = options.select(layers, linear_layer_paths)
             weight_paths = [path for path in prefixes if layer_path(path) in selected_layer_paths]
-            # `_check_rank` rejects a rank that is far too large for the weights' shapes.
-            _check_rank(self.rank, (self.module.get_parameter(path).shape for path in weight_paths))
+            # `check_rank` rejects a rank that is far too large for the weights' shapes.
+            check_rank(self.rank, (self.module.get_parameter(path).shape for path in weight_paths))
         except ValueError as error:
             raise UnsupportedModelError(str(error)) from None
         self._lora_prefixes = {path: prefixes[path] for path in weight_paths}
@@ -913,7 +908,7 @@ class Network:
     widest = alias("_largest_layer_activations")
 
 
-def _batch_norms(module: nn.Module) -> dict[nn.Module, bool]:
+def batch_norm_modes(module: nn.Module) -> dict[nn.Module, bool]:
     """Map each BatchNorm layer of a new module to whether training updates its statistics."""
     norms = (layer for layer in module.modules() if isinstance(layer, BATCH_NORM))
     return {norm: _is_trainable(norm) for norm in norms}

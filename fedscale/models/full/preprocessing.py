@@ -16,7 +16,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale.data.custom._packing import InputLayout
+from fedscale.data.custom.packing import InputLayout
 from fedscale.models.passes import to_device
 
 if TYPE_CHECKING:

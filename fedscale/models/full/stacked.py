@@ -27,47 +27,47 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from fedscale import seeds
-from fedscale._containers.slicing import batch_slices
-from fedscale.models import _frozen_classifiers, passes
-from fedscale.models._aliases import alias
-from fedscale.models._client_axis import count_clients, zero_gradients
-from fedscale.models._fused_sgd import FusedSGD
-from fedscale.models._group_loss import GroupLoss
-from fedscale.models._inherited import InheritedWeights, entry_names
-from fedscale.models._memory import pass_size
-from fedscale.models._plain import PlainPath
-from fedscale.models._state import survives_deepcopy
-from fedscale.models.base import _plain_reason
-from fedscale.models.full._closed_form import check_closed_form
-from fedscale.models.full._compiled import CompiledPasses
-from fedscale.models.full._direct import DirectPasses
-from fedscale.models.full._grouped import GroupedKernels
-from fedscale.models.full._inspection import Findings, inspect_model
-from fedscale.models.full._kernels import Kernels
-from fedscale.models.full._modules import StackedModules
-from fedscale.models.full._paths import tensor_at
-from fedscale.models.full._perceptron import PerceptronPasses
-from fedscale.models.full._plain import NetworkPath
-from fedscale.models.full._tracer import UnknownModelError
-from fedscale.models.full._vmap import run_clients, vmap_gradients
+from fedscale.core import seeds
+from fedscale.core.containers.slicing import batch_slices
+from fedscale.core.part import RunSettings, has_custom_hook, overrides_hook
+from fedscale.core.payload import DRAWS, Outputs, Payload
+from fedscale.models import frozen_classifiers, passes
+from fedscale.models.aliases import alias
+from fedscale.models.base import plain_path_reason
+from fedscale.models.client_axis import count_clients, zero_gradients
+from fedscale.models.fast.compiled import CompiledPasses
+from fedscale.models.fast.direct import DirectPasses
+from fedscale.models.fast.fused_sgd import FusedSGD
+from fedscale.models.fast.grouped import GroupedKernels
+from fedscale.models.fast.kernels import Kernels
+from fedscale.models.fast.perceptron import PerceptronPasses
+from fedscale.models.fast.vmap import run_clients, vmap_gradients
+from fedscale.models.full.closed_form import check_closed_form
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.errors import UnsupportedModelError
+from fedscale.models.full.modules import StackedModules
 from fedscale.models.full.network import Network
+from fedscale.models.full.paths import tensor_at
+from fedscale.models.full.plain import NetworkPath
 from fedscale.models.full.preprocessing import InputTransform
-from fedscale.models.full.probing import ModelProbe
 from fedscale.models.full.unwrapping import check_shapes_match, copy_module
+from fedscale.models.group_loss import GroupLoss
+from fedscale.models.inherited import InheritedWeights, entry_names
+from fedscale.models.inspection.inspection import Findings, inspect_model
+from fedscale.models.inspection.probing import ModelProbe
+from fedscale.models.inspection.tracer import UnknownModelError
 from fedscale.models.language.full import Encoder
 from fedscale.models.learner import Batch, Learner
 from fedscale.models.lora import LoRA
+from fedscale.models.memory import pass_size
 from fedscale.models.passes import CLIENTS_PER_PASS, UNLIMITED_AHEAD, BatchSlice
+from fedscale.models.plain_path import PlainPath
 from fedscale.models.side_effects import find_unregistered_weights
-from fedscale.part import RunSettings, has_custom_hook, overrides_hook
-from fedscale.payload import DRAWS, Outputs, Payload
+from fedscale.models.state import survives_deepcopy
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
-    from fedscale.models.specs import Weights
+    from fedscale.models.pretrained.specs import Weights
 
 CHUNK_VALUES = {"cpu": 2**22, "cuda": 2**28}
 """Maximum activations per forward pass: 16 MB on a CPU and 1 GB on the reference GPU."""
@@ -334,7 +334,7 @@ class Stacked(Learner):
             UnknownModelError: the model needs the plain path.
         """
         network = self.network
-        if reason := _plain_reason(run):  # for example, the setting `fast_paths=false`
+        if reason := plain_path_reason(run):  # for example, the setting `fast_paths=false`
             raise UnknownModelError(reason)
         if self._backbone.alone:
             raise UnknownModelError("the backbone asks for it")
@@ -839,7 +839,7 @@ class Stacked(Learner):
         Raises:
             ValueError: the saved tensors belong to a different architecture.
         """
-        fixed = _frozen_classifiers.thaw(self, fixed, payload)
+        fixed = frozen_classifiers.thaw(self, fixed, payload)
         # `network.held` returns the initial tensors of one client's payload. Only their names and
         # shapes are used here, so any seed will do.
         expected = self.network.held(self.network.module, seeds.stream(0, "weights"))

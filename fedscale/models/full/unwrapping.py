@@ -12,16 +12,16 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parameter import is_lazy
 
-from fedscale._torch_internals import (
+from fedscale.core.part import ConfigError
+from fedscale.core.torch_internals import (
     attributes_except_children,
     original_of_compiled,
     tree_map,
     undo_compile_in_place,
 )
-from fedscale.models._calling import call_model
-from fedscale.models.full._copies import faithful_copy
+from fedscale.models.calling import call_model
+from fedscale.models.full.copies import faithful_copy
 from fedscale.models.full.errors import UnsupportedModelError
-from fedscale.part import ConfigError
 
 
 def copy_module(module: nn.Module) -> nn.Module:

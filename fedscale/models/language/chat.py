@@ -18,9 +18,9 @@ from typing import Any
 import numpy as np
 
 from fedscale.data.catalogue import Dataset, Split
-from fedscale.data.custom.conversations import Message
+from fedscale.data.custom.text.conversations import Message
 from fedscale.models.language import tokenization
-from fedscale.models.language._template_date import with_fixed_date
+from fedscale.models.language.template_date import with_fixed_date
 from fedscale.models.language.tokenization import Question, SequenceSplit
 from fedscale.tasks.causal_lm import TOKEN_FLAG
 

@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
-from fedscale import machine
-from fedscale.data.custom.conversations import CHAT_COLUMNS, example_columns
+from fedscale.core import machine
+from fedscale.core.part import RunSettings
 from fedscale.data.custom.table import name_key
+from fedscale.data.custom.text.conversations import CHAT_COLUMNS, example_columns
 from fedscale.models.errors import WeightsUnavailableError
 from fedscale.models.language import library
 from fedscale.models.language.chat import ChatFormat, instruction_dataset, read_conversation
 from fedscale.models.lora import LoRA
-from fedscale.models.named import HuggingFaceBackbone
+from fedscale.models.pretrained.named import HuggingFaceBackbone
+from fedscale.models.pretrained.specs import LanguageModelSpec, Weights
 from fedscale.models.problem import ModelFiles, Problem
-from fedscale.models.specs import LanguageModelSpec, Weights
-from fedscale.part import RunSettings
 from fedscale.tasks.causal_lm import Tokens
 
 if TYPE_CHECKING:
@@ -186,7 +186,7 @@ class Language(HuggingFaceBackbone):
         # The skeleton is the model on the meta device: it has all layers, but no weights.
         skeleton = library.build_skeleton(self.model)
         if self.train == "lora":
-            layers._check_lora(skeleton, run.lora or LoRA(), self.rank)
+            layers.check_lora(skeleton, run.lora or LoRA(), self.rank)
         if self.gradient_checkpointing and not layers.transformer_blocks(skeleton):
             raise ValueError(
                 f"backbone.gradient_checkpointing=True: {self.display_name} does not support "
@@ -211,7 +211,7 @@ class Language(HuggingFaceBackbone):
         from fedscale.models.language import tokenization
 
         # A split keeps its inputs in `images`, even if they are texts.
-        tokenization._check_sizes(data.train.images[0])
+        tokenization.check_sizes(data.train.images[0])
         tokenizer = library.load_tokenizer(self.model)
         causal = self.model.causal
         vocabulary = library.build_skeleton(self.model).config.get_text_config().vocab_size

@@ -14,12 +14,12 @@ from typing import Any
 from safetensors.torch import save
 from torch import Tensor
 
-from fedscale.models import hub
+from fedscale.core.part import ConfigError, RunSettings
+from fedscale.core.payload import PROMPT_COUNTS, Payload
 from fedscale.models.language import library
 from fedscale.models.language.parameters import LoRAParameters
-from fedscale.models.specs import LanguageModelSpec
-from fedscale.part import ConfigError, RunSettings
-from fedscale.payload import PROMPT_COUNTS, Payload
+from fedscale.models.pretrained import hub
+from fedscale.models.pretrained.specs import LanguageModelSpec
 
 
 def adapter_files(run: RunSettings, learner: Any, payload: Payload) -> dict[str, bytes]:

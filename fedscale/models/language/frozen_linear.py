@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale._torch_internals import UnsupportedTorchError, onednn_linear
+from fedscale.core.torch_internals import UnsupportedTorchError, onednn_linear
 from fedscale.models.prompted.fast import has_native_bfloat16
 
 MIN_ONEDNN_TOKENS = 32

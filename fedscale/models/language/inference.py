@@ -15,13 +15,13 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedscale._containers.slicing import batch_slices
+from fedscale.core.containers.slicing import batch_slices
 from fedscale.data.custom.table import BadDataError
-from fedscale.data.custom.texts import Texts
+from fedscale.data.custom.text.texts import Texts
 from fedscale.models.language import library, tokenization
 from fedscale.models.language.chat import ChatFormat
 from fedscale.models.language.full import embed_with_prompts
-from fedscale.models.specs import LanguageModelSpec
+from fedscale.models.pretrained.specs import LanguageModelSpec
 
 GENERATION_BATCH = 16
 """Questions that are answered together, which limits the size of the key-value cache."""
@@ -41,7 +41,7 @@ def encode_texts(source: LanguageModelSpec, texts: Sequence[Any], length: int) -
         return token_ids
     if source.causal:
         rows = [np.array(_text_ids(tokenizer, text), np.int64) for text in texts]
-        tokenized = tokenization._concatenate_texts(rows)
+        tokenized = tokenization.concatenate_texts(rows)
     else:
         # `marked` adds an encoder's special tokens, such as [CLS] and [SEP].
         tokenized = tokenization.tokenize_texts(Texts.of(texts), tokenizer, marked=True)

@@ -21,10 +21,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from fedscale._containers.context import set_temporarily
+from fedscale.core.containers.context import set_temporarily
 from fedscale.models.full.adapters import Adapter
 from fedscale.models.language.frozen_linear import product
-from fedscale.models.lora import LoRA, _check_rank
+from fedscale.models.lora import LoRA, check_rank
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ def linear_layers(model: Any) -> dict[str, Any]:
     }
 
 
-def _adapted_layers(model: Any, options: LoRA) -> dict[str, Any]:
+def adapted_layers(model: Any, options: LoRA) -> dict[str, Any]:
     """Return the layers that `lora.target_modules` selects, by module path."""
     linear = linear_layers(model)
     head = model.get_output_embeddings()
@@ -92,10 +92,10 @@ def _is_lookup(layer: nn.Module) -> bool:
     return isinstance(layer, nn.Embedding) and is_supported
 
 
-def _check_lora(model: Any, options: LoRA, rank: int) -> None:
+def check_lora(model: Any, options: LoRA, rank: int) -> None:
     """Raise a ValueError if the rank is too large, or PEFT would adapt other weights."""
-    layers = _adapted_layers(model, options)
-    _check_rank(rank, (layer.weight.shape for layer in layers.values()))
+    layers = adapted_layers(model, options)
+    check_rank(rank, (layer.weight.shape for layer in layers.values()))
     # Poolers never run here, so it makes no difference that only PEFT would adapt them.
     pooler_paths = [path for path, _ in model.named_modules() if "pooler" in path]
     # `_check_covered` raises the error if PEFT would adapt a layer outside the given paths.

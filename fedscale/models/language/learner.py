@@ -27,27 +27,27 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.func import functional_call
 
-from fedscale._containers.slicing import batch_slices
-from fedscale.models._aliases import alias
-from fedscale.models._client_axis import count_clients, stack_outputs, zero_gradients
-from fedscale.models._inherited import InheritedWeights, entry_names
-from fedscale.models._memory import pass_size, retry_with_smaller_passes
-from fedscale.models._own_losses import OwnLosses
+from fedscale.core.containers.slicing import batch_slices
+from fedscale.core.part import RunSettings, has_custom_hook
+from fedscale.core.payload import BUFFERS, DRAWS, PROMPT_COUNTS, Outputs, Payload
+from fedscale.models.aliases import alias
+from fedscale.models.client_axis import count_clients, stack_outputs, zero_gradients
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.unwrapping import check_shapes_match
+from fedscale.models.inherited import InheritedWeights, entry_names
 from fedscale.models.language import frozen_linear, full, inference, layers, library
-from fedscale.models.language._cross_entropy import backpropagate_cross_entropy
-from fedscale.models.language._modules import LanguageModules
 from fedscale.models.language.chat import ChatFormat
+from fedscale.models.language.cross_entropy import backpropagate_cross_entropy
+from fedscale.models.language.modules import LanguageModules
 from fedscale.models.language.network import LanguageNetwork
 from fedscale.models.language.parameters import LoRAParameters, full_model_entries
 from fedscale.models.language.prompted import sample_prompts
 from fedscale.models.learner import Learner
 from fedscale.models.lora import LoRA
+from fedscale.models.memory import pass_size, retry_with_smaller_passes
+from fedscale.models.own_losses import OwnLosses
 from fedscale.models.passes import UNLIMITED_AHEAD, parallel_map, to_device
 from fedscale.models.problem import Problem
-from fedscale.part import RunSettings, has_custom_hook
-from fedscale.payload import BUFFERS, DRAWS, PROMPT_COUNTS, Outputs, Payload
 from fedscale.tasks.base import NO_LABEL
 
 PASS_VALUES = {"cpu": 5 * 2**20, "cuda": 2**26}

@@ -17,14 +17,14 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from fedscale.data import sources
-from fedscale.install import install_command
-from fedscale.models import hub
-from fedscale.models.checksums import file_sha256
+from fedscale.core.install import install_command
+from fedscale.data.builtin import sources
 from fedscale.models.errors import WeightsUnavailableError
-from fedscale.models.hub import verify_checksum
+from fedscale.models.pretrained import hub
+from fedscale.models.pretrained.checksums import file_sha256
+from fedscale.models.pretrained.hub import verify_checksum
+from fedscale.models.pretrained.specs import LanguageModelSpec, Weights
 from fedscale.models.problem import ModelFiles
-from fedscale.models.specs import LanguageModelSpec, Weights
 
 INSTALL = "language models need the transformers library; install it with"
 TOKENIZER = "tokenizer.json"

@@ -12,12 +12,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from fedscale import seeds
+from fedscale.core import seeds
+from fedscale.core.payload import BUFFERS, Payload
 from fedscale.models.full.adapters import Adapter
 from fedscale.models.language.frozen_linear import weight_matrix
-from fedscale.models.language.layers import _adapted_layers, linear_layers
+from fedscale.models.language.layers import adapted_layers, linear_layers
 from fedscale.models.lora import LoRA
-from fedscale.payload import BUFFERS, Payload
 
 
 class LoRAParameters:
@@ -50,7 +50,7 @@ class LoRAParameters:
         self.prefixes: dict[str, str] = {}
         self.initial = Payload()
         self.frozen = Payload()
-        layers = _adapted_layers(skeleton, options)  # the layers that `options` selects, by path
+        layers = adapted_layers(skeleton, options)  # the layers that `options` selects, by path
         self.embeddings = {path for path in layers if isinstance(layers[path], nn.Embedding)}
         # `linear_layers` are those that LoRA adapts by default. The only others that can be
         # selected are the LM head and the embeddings.

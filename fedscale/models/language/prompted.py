@@ -15,11 +15,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale import seeds
+from fedscale.core import seeds
+from fedscale.core.payload import Payload
 from fedscale.models.language.full import pooled_features
 from fedscale.models.prompted.fast import DTYPES
 from fedscale.models.prompted.learner import PromptLearner
-from fedscale.payload import Payload
 
 
 def sample_prompts(

@@ -22,12 +22,12 @@ from zipfile import BadZipFile
 
 import numpy as np
 
-from fedscale._containers.slicing import batch_slices
+from fedscale.core.containers.slicing import batch_slices
 from fedscale.data.catalogue import Dataset, Split
-from fedscale.data.custom._text_limits import MAX_EXAMPLE_BYTES, check_example_sizes
-from fedscale.data.custom.conversations import as_pair, example_columns
-from fedscale.data.custom.texts import Texts
-from fedscale.data.partitioning import Partition
+from fedscale.data.custom.text.conversations import as_pair, example_columns
+from fedscale.data.custom.text.text_limits import MAX_EXAMPLE_BYTES, check_example_sizes
+from fedscale.data.custom.text.texts import Texts
+from fedscale.data.partition.partitioning import Partition
 from fedscale.tasks.causal_lm import TOKEN_FLAG
 
 PADDING_ID = -1
@@ -51,7 +51,7 @@ class TokenizedTexts:
         return self.ids[start : self.ends[row]]
 
 
-def _concatenate_texts(ids_per_text: Sequence[np.ndarray]) -> TokenizedTexts:
+def concatenate_texts(ids_per_text: Sequence[np.ndarray]) -> TokenizedTexts:
     """Join the token IDs of single texts into one array."""
     ends = np.cumsum([len(ids) for ids in ids_per_text], dtype=np.int64)
     return TokenizedTexts(np.concatenate(ids_per_text), ends)
@@ -171,7 +171,7 @@ def _write_cache(path: Path, tokenized: TokenizedTexts) -> None:
 
 def tokenize_texts(texts: Texts, tokenizer: Any, marked: bool) -> TokenizedTexts:
     """Tokenize texts in batches, adding special tokens if `marked` is true."""
-    _check_sizes(texts)
+    check_sizes(texts)
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "true")  # avoids a warning about forking
     # One counter increases every `BATCH_SIZE` texts, and the other every `MAX_EXAMPLE_BYTES` bytes.
     # A new batch starts wherever either increases, which is where their sum changes.
@@ -183,10 +183,10 @@ def tokenize_texts(texts: Texts, tokenizer: Any, marked: bool) -> TokenizedTexts
         batch = [texts[index] for index in indices]
         for ids in tokenizer(batch, add_special_tokens=marked)["input_ids"]:
             ids_per_text.append(np.array(ids, np.int32))
-    return _concatenate_texts(ids_per_text)
+    return concatenate_texts(ids_per_text)
 
 
-def _check_sizes(texts: Any) -> None:
+def check_sizes(texts: Any) -> None:
     """Raise a ValueError if one of the `Texts` is too long to be tokenized."""
     # `Texts` stores the concatenated bytes (`content`) and the end offset of each text (`ends`).
     check_example_sizes(np.diff(texts.ends, prepend=0))
@@ -267,7 +267,7 @@ def encode_pairs(
             # `TOKEN_FLAG` exceeds every token ID. Adding it to the tokens of the second text
             # lets one array hold both the token IDs and the token type IDs.
             ids_per_pair.append(np.array(ids, np.int64) + TOKEN_FLAG * (np.array(segments) == 1))
-    tokens = _concatenate_texts(ids_per_pair)
+    tokens = concatenate_texts(ids_per_pair)
     return pad_and_truncate(tokens, length, separator_id(tokenizer)), num_truncated
 
 

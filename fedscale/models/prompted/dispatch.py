@@ -8,10 +8,10 @@ import numpy as np
 import torch
 
 from fedscale.models.errors import UnknownModelError
+from fedscale.models.pretrained.specs import BackboneSpec
 from fedscale.models.prompted.bundled import BundledViT
 from fedscale.models.prompted.fast import FastPrompted, preprocess_images
 from fedscale.models.prompted.layers import UnsupportedLayerError
-from fedscale.models.specs import BackboneSpec
 
 _TOLERANCES = {torch.float32: 0.01, torch.bfloat16: 0.25}
 """The relative error of a transformer's features that rounding can explain."""

@@ -20,15 +20,15 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale._containers.slicing import batch_slices
-from fedscale._torch_internals import cpu_has_bfloat16
+from fedscale.core.containers.slicing import batch_slices
+from fedscale.core.torch_internals import cpu_has_bfloat16
 from fedscale.models.passes import parallel_map
 from fedscale.models.prompted.bundled import BundledViT
 from fedscale.models.prompted.frozen import Tape
 from fedscale.models.prompted.layers import Layers
 
 if TYPE_CHECKING:
-    from fedscale.models.specs import BackboneSpec
+    from fedscale.models.pretrained.specs import BackboneSpec
 
 Precision = Literal["float32", "bfloat16"]
 DTYPES: dict[str, torch.dtype] = {"float32": torch.float32, "bfloat16": torch.bfloat16}

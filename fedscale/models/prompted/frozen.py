@@ -22,7 +22,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale._torch_internals import (
+from fedscale.core.torch_internals import (
     UnsupportedTorchError,
     onednn_linear,
     onednn_pack,

@@ -25,11 +25,11 @@ from timm.models.vision_transformer import VisionTransformer
 from timm.models.vision_transformer_relpos import VisionTransformerRelPos
 from torch import Tensor, nn
 
-from fedscale._containers.slicing import batch_slices
-from fedscale._torch_internals import replace_child_of_copy
+from fedscale.core.containers.slicing import batch_slices
+from fedscale.core.torch_internals import replace_child_of_copy
 from fedscale.models.passes import parallel_map
+from fedscale.models.pretrained.specs import BackboneSpec
 from fedscale.models.prompted.fast import DTYPES, preprocess_images
-from fedscale.models.specs import BackboneSpec
 
 TRANSFORMERS = VisionTransformer, Eva, Beit, VisionTransformerRelPos
 """The timm architectures whose blocks attend over all tokens."""

@@ -31,16 +31,16 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale import seeds
-from fedscale.models._client_axis import apply_heads
-from fedscale.models._memory import pass_size
+from fedscale.core import seeds
+from fedscale.core.payload import PROMPT_COUNTS, Outputs, Payload
+from fedscale.models.client_axis import apply_heads
 from fedscale.models.learner import Learner
+from fedscale.models.memory import pass_size
 from fedscale.models.passes import parallel_map, plan_evaluation_passes
-from fedscale.models.prompted._modules import PromptModules
-from fedscale.models.prompted._padding import padded_indices
-from fedscale.models.prompted._pool import majority_vote, select_prompts
 from fedscale.models.prompted.fast import FastPrompted
-from fedscale.payload import PROMPT_COUNTS, Outputs, Payload
+from fedscale.models.prompted.modules import PromptModules
+from fedscale.models.prompted.padding import padded_indices
+from fedscale.models.prompted.pool import majority_vote, select_prompts
 from fedscale.tasks.base import Task, padding_label
 from fedscale.tasks.classification import CLASSES
 
@@ -132,7 +132,7 @@ class PromptLearner(Learner):
         tokens = self.model.tokens(images)
         if not self.selected:
             return tokens
-        queries = _features_without_prompts(self.model, tokens)
+        queries = features_without_prompts(self.model, tokens)
         return torch.cat([tokens, queries[:, None].to(tokens.dtype)], 1)
 
     def initial(
@@ -435,7 +435,7 @@ def _training_chunk_size(
 
 
 @torch.no_grad()
-def _features_without_prompts(model: FastPrompted, tokens: Tensor) -> Tensor:
+def features_without_prompts(model: FastPrompted, tokens: Tensor) -> Tensor:
     """Return the features (images, width), computed in parallel passes of limited size."""
     token_chunks = tokens.split(_default_chunk_size(model, tokens, num_prompts=0))
     return torch.cat([*parallel_map(model.features, token_chunks, model.device)])

@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale import seeds
-from fedscale._containers.slicing import batch_slices
-from fedscale.part import Clients
+from fedscale.core import seeds
+from fedscale.core.containers.slicing import batch_slices
+from fedscale.core.part import Clients
 
 _BATCH_SIZE = 128
 """Images per forward pass, which limits the memory needed for many prompts."""

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedscale.models.prompted.learner import _features_without_prompts
+from fedscale.models.prompted.learner import features_without_prompts
 
 BATCH_SIZE = 128
 """Number of samples that are embedded at once, and the most in a forward pass."""
@@ -80,7 +80,7 @@ class Promptless:
             # and the simulated time would depend on the device's memory.
             features: Tensor = self.model.features(tokens)
             return features
-        return _features_without_prompts(self.model, tokens)
+        return features_without_prompts(self.model, tokens)
 
     def project(self, tokens: Tensor) -> Tensor:
         """Return the cached backbone features (`tokens`) unchanged.

@@ -18,10 +18,10 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import Any, ClassVar
 
+from fedscale.core.part import Fraction, Positive, RunSettings, Step
 from fedscale.models.base import Backbone, Prompts
+from fedscale.models.pretrained.specs import PERSONAL_PROMPT_PREFIX
 from fedscale.models.problem import Problem
-from fedscale.models.specs import PERSONAL_PROMPT_PREFIX
-from fedscale.part import Fraction, Positive, RunSettings, Step
 
 
 class Text(Prompts):

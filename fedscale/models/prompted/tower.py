@@ -21,16 +21,16 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from fedscale import seeds
-from fedscale._containers.slicing import batch_slices
+from fedscale.core import seeds
+from fedscale.core.containers.slicing import batch_slices
+from fedscale.core.part import RunSettings
+from fedscale.core.payload import Outputs, Payload
 from fedscale.models.learner import Learner
 from fedscale.models.passes import parallel_map
+from fedscale.models.pretrained.specs import PERSONAL_PROMPT_PREFIX, BackboneSpec
 from fedscale.models.problem import Problem
-from fedscale.models.prompted._modules import PromptModules
 from fedscale.models.prompted.fast import DTYPES, preprocess_images
-from fedscale.models.specs import PERSONAL_PROMPT_PREFIX, BackboneSpec
-from fedscale.part import RunSettings
-from fedscale.payload import Outputs, Payload
+from fedscale.models.prompted.modules import PromptModules
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
 

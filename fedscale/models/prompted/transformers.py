@@ -11,11 +11,17 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from fedscale._containers.mappings import select_prefix
-from fedscale.lazy import torch
-from fedscale.models import hub
+from fedscale.core.containers.mappings import select_prefix
+from fedscale.core.lazy import torch
 from fedscale.models.errors import UnknownModelError
-from fedscale.models.specs import HALF, Channels, ModelSpec, VisionModelSpec, parse_channels
+from fedscale.models.pretrained import hub
+from fedscale.models.pretrained.specs import (
+    HALF,
+    Channels,
+    ModelSpec,
+    VisionModelSpec,
+    parse_channels,
+)
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -2,5 +2,5 @@
 
 `cycles` defines the protocol and its baselines, `formation` forms the clusters, and `bounds`
 evaluates the paper's bounds during a run. The private modules hold the graph algorithms of the
-clustering, which starts in `_clusters`.
+clustering, which starts in `clusters`.
 """

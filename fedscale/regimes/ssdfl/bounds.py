@@ -27,13 +27,13 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.local._epochs import count_steps, epoch_size
+from fedscale.core.part import RunSettings, Step
+from fedscale.core.payload import ClientStats
+from fedscale.local.epochs import count_steps, epoch_size
 from fedscale.local.optimizers import MOMENTUM
-from fedscale.part import RunSettings, Step
-from fedscale.payload import ClientStats
 from fedscale.regimes.ssdfl import formation
-from fedscale.regimes.ssdfl._partitions import Partitions, Subgraph
-from fedscale.regimes.ssdfl._scores import make_score_inputs, stationarity_bound
+from fedscale.regimes.ssdfl.partitions import Partitions, Subgraph
+from fedscale.regimes.ssdfl.scores import make_score_inputs, stationarity_bound
 
 COLUMNS = (
     "gap",

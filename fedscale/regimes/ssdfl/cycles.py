@@ -19,15 +19,15 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from pydantic import Field
 
-from fedscale.graphs import mixing
-from fedscale.graphs.directed import require_undirected
-from fedscale.graphs.rounds import round_edges
-from fedscale.graphs.topology import EdgeList
-from fedscale.part import Clients, NotNegative, Positive, RunSettings, Step
-from fedscale.payload import ClientStats, Payload
+from fedscale.core.part import Clients, NotNegative, Positive, RunSettings, Step
+from fedscale.core.payload import ClientStats, Payload
+from fedscale.core.steps.mixing import Mixing, SparseVector
 from fedscale.regimes.base import Groups, Regime
+from fedscale.regimes.graphs import mixing
+from fedscale.regimes.graphs.directed import require_undirected
+from fedscale.regimes.graphs.rounds import round_edges
+from fedscale.regimes.graphs.topology import EdgeList
 from fedscale.regimes.ssdfl import formation
-from fedscale.steps.mixing import Mixing, SparseVector
 
 MAX_CLUSTERED_CLIENTS = 5_000
 """Client limit for spectral clustering and diagnostics, whose memory grows quadratically."""

@@ -15,13 +15,13 @@ from typing import Any
 
 import numpy as np
 
-from fedscale import seeds
-from fedscale.graphs.rounds import round_edges
-from fedscale.lazy import torch
+from fedscale.core import seeds
+from fedscale.core.lazy import torch
+from fedscale.core.part import Clients, RunSettings
+from fedscale.core.payload import ClientStats, Payload
 from fedscale.local.optimizers import assign_optimizers
-from fedscale.part import Clients, RunSettings
-from fedscale.payload import ClientStats, Payload
 from fedscale.regimes.base import Groups
+from fedscale.regimes.graphs.rounds import round_edges
 
 CLUSTERING = {
     # Take the fewest clusters that are all well connected. The rule is called "sound", and the
@@ -118,7 +118,7 @@ def _pixels(clients: Clients) -> Payload:
 
     SSD-FL measures how much two clients' inputs differ by the energy distance between these images.
     """
-    from fedscale.regimes.ssdfl._heterogeneity import IMAGES_PER_DEVICE
+    from fedscale.regimes.ssdfl.heterogeneity import IMAGES_PER_DEVICE
 
     train_set = clients.dataset.train
     # A dataset may combine several sources, and `train_set.images` has one array for each of them.
@@ -188,7 +188,7 @@ def form_groups(run: RunSettings, client_stats: ClientStats) -> Groups:
     Raises:
         ValueError: a clustering option or a measured client statistic is invalid.
     """
-    from fedscale.regimes.ssdfl._clusters import form_clusters
+    from fedscale.regimes.ssdfl.clusters import form_clusters
 
     regime: Any = run.regime  # Importing its class, `SSDFL`, would create a cycle.
     formed = form_clusters(
@@ -238,7 +238,7 @@ def build_groups(
         rows: one dict per candidate clustering; if empty, one row is created for `members`.
         warnings: caveats to record with the result.
     """
-    from fedscale.regimes.ssdfl._clusters import COLUMNS
+    from fedscale.regimes.ssdfl.clusters import COLUMNS
 
     edges = round_edges(run)
     if (num_components := len(edges.components())) > 1:

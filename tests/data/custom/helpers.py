@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fedscale.data.custom import _opening, cached, loading
+from fedscale.data.custom import cached, loading, opening
 from fedscale.data.custom.metadata import ReadOptions
 
 
@@ -26,5 +26,5 @@ def warnings_of(data):
 
 def is_corrected(path, natural=False):
     """Return whether the dataset hash marks files that an earlier release misread."""
-    file_hash = _opening.open_files(loading.resolve_path(path), ReadOptions())[1]
+    file_hash = opening.open_files(loading.resolve_path(path), ReadOptions())[1]
     return file_hash not in loading.inspect_dataset(path, natural=natural)._hashes

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.data.custom import _opening, loading
+from fedscale.data.custom import loading, opening
 from fedscale.data.custom.table import BadDataError
 from tests.data.custom.helpers import convert, label_names, warnings_of
 
@@ -45,7 +45,7 @@ def write(name, rows):
 def test_distinct_client_ids_stay_distinct(ids, corrected):
     table = TABLE.assign(client=np.repeat(ids, 30))
     data = convert(write("t.csv", table))
-    file_hash = _opening.open_files(loading.resolve_path("t.csv"), loading.DEFAULT_OPTIONS)[1]
+    file_hash = opening.open_files(loading.resolve_path("t.csv"), loading.DEFAULT_OPTIONS)[1]
     assert (
         (data.metadata.sha256 != file_hash)
         == (loading.cached_metadata(file_hash) is None)

@@ -16,7 +16,7 @@ from torchvision.datasets import ImageFolder
 
 import fedscale as fs
 from fedscale.data.custom import cached
-from fedscale.data.custom._plain_png import common_header
+from fedscale.data.custom.images.plain_png import common_header
 from fedscale.data.custom.table import BadDataError
 from tests.data.custom.helpers import convert, is_corrected, label_names, warnings_of
 from tests.support.named_datasets import encode

@@ -316,7 +316,7 @@ def test_image_size_crops_and_resizes_when_reading(monkeypatch, caplog):
 
 
 def test_resized_images_that_exceed_the_memory_are_refused(monkeypatch):
-    monkeypatch.setattr("fedscale.machine.total_memory", lambda: 10**9)
+    monkeypatch.setattr("fedscale.core.machine.total_memory", lambda: 10**9)
     images = np.random.default_rng(0).integers(256, size=(40, 8, 8, 3), dtype=np.uint8)
     with pytest.raises(fs.ConfigError, match=r"2\.0 GB.*lower data\.image_size"):
         fs.preset("fedavg", data=(images, np.arange(40) % 2), **{"data.image_size": 4096})

@@ -6,7 +6,7 @@ import pytest
 from sklearn import datasets
 
 from fedscale.data.custom import loading
-from fedscale.data.custom._label_leaks import leak_warnings
+from fedscale.data.custom.tables.label_leaks import leak_warnings
 
 RNG = np.random.default_rng(0)
 ROWS = np.arange(400)

@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config.overrides import parse_overrides
-from fedscale.data.custom import _opening, labels, loading
-from fedscale.data.custom._split_names import split_words
+from fedscale.data.custom import labels, loading, opening
+from fedscale.data.custom.folders.split_names import split_words
 from fedscale.data.custom.table import BadDataError
 from fedscale.sweep.options import run_command
 from tests.data.custom.helpers import convert, label_names, warnings_of
@@ -148,7 +148,7 @@ def test_subfolders_of_classes_are_read_as_in_earlier_releases(form):
     found = roles(convert("d"))
     assert all(found[n][2] == truth[n][2] for n in truth)
     assert (
-        run.data.sha256 == _opening.open_files(loading.resolve_path("d"), loading.ReadOptions())[1]
+        run.data.sha256 == opening.open_files(loading.resolve_path("d"), loading.ReadOptions())[1]
     )
     assert any("{client}/{label}" in offer for offer in offers(run.data.dataset_metadata.warnings))
     natural = run.replace({"data.partition": "natural"})
@@ -303,11 +303,11 @@ def test_files_that_are_not_read_do_not_change_the_run_id():
 def test_runs_whose_hash_covered_a_readme_are_found(without_ray, monkeypatch, capsys):
     write("{client}.csv")
     Path("d/README.md").write_text("Three hospitals.")
-    earlier = _opening.open_files(loading.resolve_path("d"), loading.ReadOptions()).sha256
+    earlier = opening.open_files(loading.resolve_path("d"), loading.ReadOptions()).sha256
     command = "sweep fedavg data.name=d data.partition=natural backbone.name=linear rounds=1"
     arguments = [*command.split(), "--seeds", "0", "--name", "s"]
     with monkeypatch.context() as release:
-        release.setattr(_opening.Source, "hash_read", None)
+        release.setattr(opening.Source, "hash_read", None)
         assert run_command(cli, arguments) == 0
     assert {*fs.load("results/s", "runs")["data.sha256"]} == {earlier}
     shutil.rmtree(loading.cached.root())
@@ -328,7 +328,7 @@ def test_baselines_whose_hash_covered_a_readme_stay_valid(without_ray, monkeypat
         f"import fedscale as fs\nOURS = fs.Benchmark('ours', {keys}, baselines=['fedavg'])\n"
     )
     with monkeypatch.context() as release:
-        release.setattr(_opening.Source, "hash_read", None)
+        release.setattr(opening.Source, "hash_read", None)
         assert run_command(cli, ["benchmarks", "ours.py:OURS", *store]) == 0
     shutil.rmtree(loading.cached.root())
     command = "sweep fedprox --benchmark ours.py:OURS --baselines stored --seeds 0"

@@ -24,16 +24,16 @@ from scipy import sparse
 from torch import nn
 
 import fedscale as fs
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import from_json
+from fedscale.core.install import install_command
+from fedscale.core.payload import Payload
 from fedscale.data.catalogue import Split
-from fedscale.data.custom import _opening, hub, loading, readers
+from fedscale.data.custom import hub, loading, opening, readers
 from fedscale.data.custom.labels import hold_out
 from fedscale.data.custom.table import BadDataError
 from fedscale.engine.problems import load_problem
-from fedscale.install import install_command
 from fedscale.local import ondemand
-from fedscale.payload import Payload
 from fedscale.sweep.options import BAD_INPUT, run_command
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -132,7 +132,7 @@ def test_a_large_folder_that_changes_right_after_its_listing_is_read_again(monke
         Image.new("L", (8, 8), number).save(path)
     first = loading.inspect_dataset("photos")
     with monkeypatch.context() as patched:
-        patched.setattr(_opening.hashing, "hash_files", lambda *_: pytest.fail("listed twice"))
+        patched.setattr(opening.hashing, "hash_files", lambda *_: pytest.fail("listed twice"))
         assert loading.inspect_dataset("photos") == first
     if change == "remove":
         files[2].unlink()
@@ -227,7 +227,7 @@ def test_two_array_pairs_are_train_and_test():
     images, labels = squares(60)
     data = (images[:40], labels[:40]), (images[40:], labels[40:])
     run = small_config(data=data)
-    assert (run.data.facts.train, run.data.facts.test) == (40, 20)
+    assert (run.data.dataset_metadata.train, run.data.dataset_metadata.test) == (40, 20)
     assert mlp(data=([[0.0, 1.0], [1.0, 0.0]] * 10, [0, 1] * 10))
 
 
@@ -246,11 +246,11 @@ def test_leaf_integers_stay_integers(tmp_path):
     images, labels = squares(40, 28)
     users = {"a": {"x": images.reshape(40, -1).tolist(), "y": labels.tolist()}}
     Path("pixels.json").write_text(json.dumps({"users": ["a"], "user_data": users}))
-    assert small_config(**{"data.name": "pixels.json"}).data.facts.has_images
+    assert small_config(**{"data.name": "pixels.json"}).data.dataset_metadata.has_images
     users["a"]["x"] = (images[:, :4, 0].astype(int) * 9).tolist()
     Path("tokens.json").write_text(json.dumps({"users": ["a"], "user_data": users}))
     run = mlp(**{"data.name": "tokens.json"})
-    assert run.data.facts.dtype == "int64"
+    assert run.data.dataset_metadata.dtype == "int64"
     run.backbone.check_data(run, load_problem(run))
 
 
@@ -361,7 +361,7 @@ class Small(fs.Backbone):
         return Learner(self.logits)
 
     def initial(self, me):
-        images, classes = me.dataset.train.images[0], me.facts["labels"].shape[1]
+        images, classes = me.dataset.train.images[0], me.client_stats["labels"].shape[1]
         width = 8 if images.dtype == np.int64 else images.shape[1]
         shapes = {"first": (width, 16), "second": (16, classes)}
         if images.dtype == np.int64:

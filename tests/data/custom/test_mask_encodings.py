@@ -83,7 +83,7 @@ def write(folder, first, second=None, ending="png", sites=True):
 def test_binary_masks_need_no_setting(first, second, ending, tmp_path):
     run = config(write(tmp_path, first, second, ending))
     assert np.array_equal(classes_of(run), BINARY)
-    assert "background" not in str(run.data.facts.warnings)
+    assert "background" not in str(run.data.dataset_metadata.warnings)
 
 
 @pytest.mark.slow
@@ -125,10 +125,12 @@ def test_masks_that_a_convention_would_misread(first, second, ending, message, t
 @pytest.mark.parametrize("values", [(255, 0, 128), (2, 1, 3), (255, 0, 1)])
 def test_the_warning_about_the_background_gives_the_right_setting(values):
     masks = np.uint8(values)[CLASSES]
-    stated = re.search(r"background, set data.mask_classes=([\d+]+)", str(config(masks).data.facts))
+    stated = re.search(
+        r"background, set data.mask_classes=([\d+]+)", str(config(masks).data.dataset_metadata)
+    )
     run = config(masks, mask_classes=stated[1])
     assert np.array_equal(classes_of(run), CLASSES)
-    assert not run.data.facts.warnings
+    assert not run.data.dataset_metadata.warnings
 
 
 def test_the_statement_reaches_the_cache_and_the_run_id(tmp_path):

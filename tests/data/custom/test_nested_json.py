@@ -5,8 +5,9 @@ import json
 
 import pytest
 
-from fedscale.data.custom import columns, conversations, table_files
 from fedscale.data.custom.table import BadDataError
+from fedscale.data.custom.tables import columns, table_files
+from fedscale.data.custom.text import conversations
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,9 @@ import pytest
 from PIL import Image
 
 import fedscale as fs
-from fedscale.data._client_splits import partition_clients
-from fedscale.data._unused_samples import unused_sample_warnings
+from fedscale.data.checks.unused_samples import unused_sample_warnings
 from fedscale.data.custom import loading
+from fedscale.data.partition.client_splits import partition_clients
 from fedscale.data.show import PartitionSummary
 from fedscale.models.language.tokenization import TokenizedTexts, next_token_dataset
 

@@ -110,7 +110,7 @@ def test_unrecognized_label_column_requires_data_label():
     typed = unicodedata.normalize("NFD", "qualité")
     keys = {"data.name": "wine.csv", "data.label": typed, "data.clients": 3}
     run = fs.preset("fedavg", overrides={**keys, "backbone.name": "mlp"})
-    assert run.data.facts.classes == ("Barbéra", "Barolo", "Grignolino")
+    assert run.data.dataset_metadata.classes == ("Barbéra", "Barolo", "Grignolino")
     for name, match in (("fashion", "data.label=x: .*table"), ("wine.csv", "matches data.label=x")):
         with pytest.raises(fs.ConfigError, match=match):
             run.replace({"data.name": name, "data.label": "x"})

@@ -10,8 +10,9 @@ import torch
 from torch.utils.data import TensorDataset
 
 import fedscale as fs
-from fedscale._cli.data_show import show_partition
-from fedscale.data.custom import loading, table_files
+from fedscale.cli.data_show import show_partition
+from fedscale.data.custom import loading
+from fedscale.data.custom.tables import table_files
 
 pytestmark = pytest.mark.usefixtures("cache")
 RNG = np.random.default_rng(0)

@@ -9,7 +9,8 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils import data as td
 
-from fedscale.data.custom import conversion, hashing, torch_loaders
+from fedscale.data.custom import conversion, hashing
+from fedscale.data.custom.python import torch_loaders
 from fedscale.data.custom.table import BadDataError
 from tests.data.custom.helpers import convert, is_corrected, label_names, warnings_of
 

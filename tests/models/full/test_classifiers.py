@@ -8,8 +8,8 @@ from torch import nn
 
 import fedscale as fs
 from fedscale.models.full.network import Network
-from fedscale.report._notes._overlap import overlapping_splits
-from fedscale.sweep._stored.suspect_runs import reuse_warnings
+from fedscale.report.notes.overlap import overlapping_splits
+from fedscale.sweep.migrations.suspect_runs import reuse_warnings
 
 SAMPLES = np.random.default_rng(0).normal(size=(30, 5)).astype("float32")
 LABELS = np.arange(30) % 3

@@ -8,11 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from fedscale import seeds
+from fedscale.core import seeds
 from fedscale.local import cohort
 from fedscale.local.base import Train
 from fedscale.local.optimizers import SGD
-from fedscale.models.full.cnn import CHUNK_VALUES, Cnn
+from fedscale.models.builtin.cnn import CHUNK_VALUES, Cnn
 
 POOLED = {28: [1, 1, 1, 0, 0], 32: [1, 1, 1, 1, 0], 8: [1, 1, 0], 5: [1, 0], 3: [0], 1: [0]}
 """Which convolutions are followed by pooling, by image size."""

@@ -14,10 +14,10 @@ import torch.nn.functional as F
 from torch import nn
 
 import fedscale as fs
+from fedscale.engine.client_actors import InlinePool
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.engine.pools import InlinePool
 from fedscale.engine.problems import load_problem
-from fedscale.sweep import reuse
+from fedscale.sweep.planning import reuse
 
 KEYS = {
     "rounds": 4,

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 import fedscale as fs
-from fedscale.models.full import _compiled
+from fedscale.models.fast import compiled
 from tests.models.full.test_direct import configure, convolutional, mlp
 from tests.support import tabular
 from tests.support.tiny_run import same
@@ -30,8 +30,8 @@ class Branching(nn.Sequential):
 
 def use_backend(monkeypatch, backend):
     torch.compiler.reset()
-    call = torch.compile(_compiled._call, backend=backend, dynamic=False, fullgraph=True)
-    monkeypatch.setattr(_compiled, "_compiled_call", lambda: call)
+    call = torch.compile(compiled._call, backend=backend, dynamic=False, fullgraph=True)
+    monkeypatch.setattr(compiled, "_compiled_call", lambda: call)
 
 
 def assert_same_weights(run, expected):

@@ -12,16 +12,16 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import fedscale as fs
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.config import from_json
+from fedscale.core.payload import DRAWS, Payload
 from fedscale.engine.problems import load_problem
 from fedscale.local import ondemand
-from fedscale.models import registry, weights
-from fedscale.models.full import probing
 from fedscale.models.full.network import Network
+from fedscale.models.inspection import probing
+from fedscale.models.pretrained import registry, weights
+from fedscale.models.pretrained.weights import WeightsUnavailableError
 from fedscale.models.prompted.fast import preprocess_images
-from fedscale.models.weights import WeightsUnavailableError
-from fedscale.payload import DRAWS, Payload
 from fedscale.sweep.options import BAD_INPUT, run_command
 from tests.support.tiny_run import same
 

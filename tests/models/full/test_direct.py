@@ -9,12 +9,13 @@ import torch.nn.functional as F
 from torch import nn
 
 import fedscale as fs
+from fedscale.core.payload import DRAWS, Payload
 from fedscale.engine.problems import load_problem
 from fedscale.models import passes
-from fedscale.models._fused_sgd import FusedSGD, clipping_factors
-from fedscale.models.full import _direct, _fourier, _vmap
-from fedscale.models.full._perceptron import PerceptronPasses
-from fedscale.payload import DRAWS, Payload
+from fedscale.models.fast import direct as fast_direct
+from fedscale.models.fast import fourier, vmap
+from fedscale.models.fast.fused_sgd import FusedSGD, clipping_factors
+from fedscale.models.fast.perceptron import PerceptronPasses
 from tests.support import tabular
 from tests.support.tiny_run import finish, same
 
@@ -134,9 +135,9 @@ class Viewing(nn.Module):
 
 @pytest.fixture(autouse=True)
 def small_models_count_as_large(monkeypatch):
-    monkeypatch.setattr(_direct, "MIN_WEIGHTS_ALONE", 2**12)
-    monkeypatch.setattr(_direct, "CACHE_BYTES", 2**16)
-    monkeypatch.setattr(_direct, "WINDOW_BYTES", 2**12)
+    monkeypatch.setattr(fast_direct, "MIN_WEIGHTS_ALONE", 2**12)
+    monkeypatch.setattr(fast_direct, "CACHE_BYTES", 2**16)
+    monkeypatch.setattr(fast_direct, "WINDOW_BYTES", 2**12)
 
 
 def configure(make, method="fedavg", **settings):
@@ -207,8 +208,8 @@ def test_gradients_and_steps_equal_those_of_a_plain_loop(make, together):
 @pytest.mark.parametrize("make", [large_kernels, ViewingLargeKernel])
 def test_only_large_batches_are_convolved_in_the_fourier_domain(make, monkeypatch):
     learner, payload, x, y = prepare(make)
-    conv2d, batches = _fourier.conv2d, []
-    monkeypatch.setattr(_fourier, "conv2d", lambda x, *a: batches.append(len(x)) or conv2d(x, *a))
+    conv2d, batches = fourier.conv2d, []
+    monkeypatch.setattr(fourier, "conv2d", lambda x, *a: batches.append(len(x)) or conv2d(x, *a))
     learner.gradients(payload, x, y, COUNTS)
     assert batches == [40]
 
@@ -228,16 +229,16 @@ def test_runs_in_the_fourier_domain_resume_exactly_and_equal_those_with_vmap(
 ):
     keys = {"data.clients": 3, "data.partition": "iid", "local.batch_size": 40, "eval_every": 1}
     config = configure(large_kernels, method, **keys | settings)
-    conv2d, backward = _fourier.conv2d, []
+    conv2d, backward = fourier.conv2d, []
     monkeypatch.setattr(
-        _fourier, "conv2d", lambda x, *a: backward.append(x.requires_grad) or conv2d(x, *a)
+        fourier, "conv2d", lambda x, *a: backward.append(x.requires_grad) or conv2d(x, *a)
     )
     whole = finish(tabular.start(config)).payload()
     assert sum(backward) > 1
     tabular.start(config, tmp_path).advance()
     resumed = tabular.start(config, tmp_path, resume=True)
     assert resumed.committed == 1 and same(finish(resumed).payload(), whole)
-    monkeypatch.setattr(_direct.DirectPasses, "choose", lambda *_: None)
+    monkeypatch.setattr(fast_direct.DirectPasses, "choose", lambda *_: None)
     tabular.assert_close(whole, finish(tabular.start(config)).payload(), 1e-5)
 
 
@@ -251,7 +252,7 @@ def test_fourier_convolution_equals_the_direct_one(seed):
     x, weight, bias = (torch.randn(s, generator=generator, requires_grad=True) for s in shapes)
     arguments, padding = (x, weight, bias if seed % 2 else None), tuple(padding.tolist())
     expected = F.conv2d(*arguments, 1, padding)
-    result = _fourier.conv2d(*arguments, padding)
+    result = fourier.conv2d(*arguments, padding)
     direction = torch.randn(expected.shape, generator=generator)
     values = [
         (y, *torch.autograd.grad(y, [x, weight, bias], direction, materialize_grads=True))
@@ -262,7 +263,7 @@ def test_fourier_convolution_equals_the_direct_one(seed):
 
 @pytest.mark.parametrize("make", [tied, partly_frozen, with_dropout, Reused])
 def test_models_that_are_not_plain_perceptrons_use_autograd(make):
-    assert type(prepare(make)[0]._direct) is _direct.DirectPasses
+    assert type(prepare(make)[0]._direct) is fast_direct.DirectPasses
 
 
 @pytest.mark.parametrize("make", [mlp, deep])
@@ -271,7 +272,7 @@ def test_perceptron_gradients_are_identical_to_those_of_autograd(make, chunk):
     learner, payload, x, y = prepare(make)
     assert isinstance(learner._direct, PerceptronPasses)
     grads, losses = learner.gradients(payload, x, y, COUNTS, chunk=chunk)
-    learner._direct = _direct.DirectPasses(learner, together=True)
+    learner._direct = fast_direct.DirectPasses(learner, together=True)
     expected, expected_losses = learner.gradients(payload, x, y, COUNTS, chunk=chunk)
     torch.testing.assert_close((dict(grads), losses), (dict(expected), expected_losses), **EXACT)
 
@@ -299,7 +300,7 @@ def test_dropout_masks_and_split_batches_equal_those_of_vmap(chunk):
     learner, payload, x, y = prepare(with_dropout)
     payload[DRAWS] = torch.arange(len(COUNTS)) * 1000
     assert learner._direct.together
-    expected, _ = _vmap.vmap_gradients(learner, copy.deepcopy(payload), x, y, COUNTS, chunk)
+    expected, _ = vmap.vmap_gradients(learner, copy.deepcopy(payload), x, y, COUNTS, chunk)
     grads, _ = learner.gradients(payload, x, y, COUNTS, chunk=chunk)
     torch.testing.assert_close(dict(grads), dict(expected))
 
@@ -342,7 +343,7 @@ def test_a_clients_clipping_does_not_depend_on_the_size_of_its_group(group_size)
 )
 def test_runs_equal_those_with_vmap(make, settings, monkeypatch):
     direct = fs.run(configure(make, **settings))
-    monkeypatch.setattr(_direct.DirectPasses, "choose", lambda *_: None)
+    monkeypatch.setattr(fast_direct.DirectPasses, "choose", lambda *_: None)
     expected = fs.run(configure(make, **settings))
     for name, value in expected.payload.items():
         np.testing.assert_allclose(direct.payload[name], value, atol=1e-5)
@@ -357,5 +358,5 @@ def test_simulated_time_counts_the_same_operations(make, batch_size, monkeypatch
         make, rounds=1, **{"devices.name": "uniform", "local.batch_size": batch_size}
     )
     direct = fs.run(config).rounds.sim_seconds
-    monkeypatch.setattr(_direct.DirectPasses, "choose", lambda *_: None)
+    monkeypatch.setattr(fast_direct.DirectPasses, "choose", lambda *_: None)
     assert direct.equals(fs.run(config).rounds.sim_seconds)

@@ -7,7 +7,7 @@ from torch import nn
 
 import fedscale as fs
 from fedscale.engine.problems import load_problem
-from fedscale.models.full._kernels import Kernels
+from fedscale.models.fast.kernels import Kernels
 from tests.models.full.test_direct import CLASSES, COUNTS, Viewing, convolutional, prepare
 
 

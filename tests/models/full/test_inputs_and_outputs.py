@@ -11,8 +11,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
 import fedscale as fs
-from fedscale.data.custom._packing import InputArrays, common_layout
-from fedscale.models._modules import output_layer
+from fedscale.data.custom.packing import InputArrays, common_layout
+from fedscale.models.modules import output_layer
 from tests.support.modules import assert_module_matches_learner, setup
 
 RNG = np.random.default_rng(0)

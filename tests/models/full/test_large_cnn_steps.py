@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 import torch
 
+from fedscale.core.payload import Payload
 from fedscale.local import optimizers
-from fedscale.models.full import cnn
-from fedscale.payload import Payload
+from fedscale.models.builtin import cnn
 
 
 @pytest.mark.parametrize("channels", [1, 3])

@@ -10,8 +10,8 @@ import torch.nn.functional as F
 from torch import nn
 
 import fedscale as fs
+from fedscale.core.payload import DRAWS
 from fedscale.engine.problems import load_problem
-from fedscale.payload import DRAWS
 
 
 class Net(nn.Module):

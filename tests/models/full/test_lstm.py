@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 
 import fedscale as fs
-from fedscale.algorithms._runtime.models import Models
+from fedscale.algorithms.runtime.models import Models
 from fedscale.engine.problems import load_problem
 
 

@@ -12,9 +12,9 @@ from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 
 import fedscale as fs
-from fedscale.cli import cli
+from fedscale.cli.main import cli
 from fedscale.engine.problems import load_problem
-from fedscale.models.full._writes import written_tensors
+from fedscale.models.inspection.writes import written_tensors
 from fedscale.sweep.options import run_command
 from tests.support import tabular
 from tests.support.tiny_run import finish, same
@@ -157,8 +157,8 @@ def test_the_builtin_cnn_has_a_plain_path_and_prompts_refuse_it():
 
 
 def test_the_dry_run_names_each_path(capsys, monkeypatch):
-    monkeypatch.setattr("fedscale.sweep.duration.BUDGET", 30)
-    monkeypatch.setattr("fedscale.sweep.duration.preview", lambda *_: ())
+    monkeypatch.setattr("fedscale.sweep.estimates.duration.BUDGET", 30)
+    monkeypatch.setattr("fedscale.sweep.estimates.duration.preview", lambda *_: ())
     words = "sweep fedavg data.name=synthetic backbone.name=mlp fast_paths=true,false --dry-run"
     assert run_command(cli, words.split()) == 0
     text = " ".join(capsys.readouterr().out.split())

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import fedscale as fs
-from fedscale import machine
+from fedscale.core import machine
 from fedscale.engine.problems import check_data, load_problem
 from tests.support.named_datasets import encode
 

@@ -18,14 +18,14 @@ from click.testing import CliRunner
 from rouge_score.rouge_scorer import RougeScorer
 
 import fedscale as fs
-from fedscale import machine
-from fedscale.cli import cli
+from fedscale.cli.main import cli
+from fedscale.core import machine
 from fedscale.data.show import partition_warnings
 from fedscale.engine.problems import load_problem, partition_data
 from fedscale.models.language.chat import ChatFormat
-from fedscale.report import html_report
+from fedscale.report.html import html_report
 from fedscale.sweep import Request
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
 from fedscale.tasks.generation import compare_answers
 from tests.support import languages
 from tests.support.tiny_run import assert_order_is_irrelevant

@@ -14,7 +14,7 @@ from fedscale.data.custom.table import BadDataError
 from fedscale.models.language import inference, library, prompted
 from fedscale.models.prompted.promptless import Promptless
 from fedscale.sweep import Request
-from fedscale.sweep.plan import Plan
+from fedscale.sweep.planning.plan import Plan
 from tests.support import languages
 
 RNG = np.random.default_rng(0)
@@ -220,6 +220,6 @@ def test_the_example_sweep_is_valid(models, tmp_path, monkeypatch):
     tiny = {"backbone.name": f"hf:{models[True][0]}"}
     plan = Plan.make(script["SWEEP"], Request(overrides=tiny, seeds=(0, 1), address="local"))
     assert len(plan.run_ids) == 8
-    assert {run.data.facts.clients for run, _ in plan.grid} == {10}
+    assert {run.data.dataset_metadata.clients for run, _ in plan.grid} == {10}
     plan = Plan.make(script["SWEEP"], Request(scale="paper", overrides=tiny, address="local"))
     assert {(run.data.name, run.task.key) for run, _ in plan.grid} == {("shakespeare", "tokens")}

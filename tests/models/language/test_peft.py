@@ -9,11 +9,11 @@ import transformers
 from safetensors.torch import load_file
 
 import fedscale as fs
+from fedscale.core.payload import DRAWS
 from fedscale.engine.problems import load_problem
 from fedscale.models.language import frozen_linear, layers
 from fedscale.models.language.export import adapter_files
 from fedscale.models.lora import LoRA
-from fedscale.payload import DRAWS
 from fedscale.tasks.causal_lm import TOKEN_FLAG
 
 CAUSAL = ["gpt2", "llama", "qwen2", "gemma", "gemma2"]
@@ -179,9 +179,9 @@ def test_targets_that_peft_applies_to_fused_experts_are_refused(targets):
     size = {"hidden_size": 16, "intermediate_size": 8, "num_hidden_layers": 1, "vocab_size": 8}
     config = transformers.MixtralConfig(**size, num_attention_heads=8)
     model = transformers.MixtralForCausalLM(config)
-    layers._check_lora(model, LoRA(target_modules="q_proj+v_proj"), 4)
+    layers.check_lora(model, LoRA(target_modules="q_proj+v_proj"), 4)
     with pytest.raises(ValueError, match=r"PEFT would also adapt .*mlp\.(gate|experts)"):
-        layers._check_lora(model, LoRA(target_modules=targets), 4)
+        layers.check_lora(model, LoRA(target_modules=targets), 4)
 
 
 def test_a_model_saved_without_its_outer_adapters_keeps_its_logits(configure):

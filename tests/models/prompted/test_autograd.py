@@ -8,9 +8,9 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 import fedscale as fs
 from fedscale.models.prompted import frozen
-from fedscale.models.prompted._modules import PromptedModel
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.learner import PromptLearner
+from fedscale.models.prompted.modules import PromptedModel
 from tests.models.prompted.test_prompted import (
     ARCHITECTURES,
     SPEC,

@@ -8,13 +8,13 @@ from timm.models.eva import Eva
 from timm.models.vision_transformer import VisionTransformer
 from timm.models.vision_transformer_relpos import VisionTransformerRelPos
 
-from fedscale.models import sizes, weights
+from fedscale.models.pretrained import sizes, weights
+from fedscale.models.pretrained.registry import UnknownModelError, find
+from fedscale.models.pretrained.sizes import BackboneSpec
 from fedscale.models.prompted.dispatch import with_prompts
 from fedscale.models.prompted.fast import FastPrompted, preprocess_images
 from fedscale.models.prompted.general import SlowPrompted
 from fedscale.models.prompted.learner import PromptLearner
-from fedscale.models.registry import UnknownModelError, find
-from fedscale.models.sizes import BackboneSpec
 
 HALF = (0.5, 0.5, 0.5)
 SPEC = BackboneSpec("tiny", 16, 4, 24, HALF, HALF)

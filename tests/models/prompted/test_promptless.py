@@ -28,7 +28,7 @@ def test_a_large_backbone_takes_few_images_per_pass():
 
 
 def test_passes_use_the_workers_threads(monkeypatch):
-    monkeypatch.setattr(passes, "_threads", 2)
+    monkeypatch.setattr(passes, "thread_count", 2)
     both_passes = threading.Barrier(2, timeout=30)
 
     def features(tokens):

@@ -8,12 +8,12 @@ import torch
 from scipy.optimize import minimize
 
 from fedscale.config import ConfigError
+from fedscale.core.payload import Payload
 from fedscale.models.base import Nano
 from fedscale.models.prompted import tower
 from fedscale.models.prompted.fast import FastPrompted
 from fedscale.models.prompted.learner import PromptLearner
 from fedscale.models.prompted.text import Aligned, Text
-from fedscale.payload import Payload
 from tests.engine.test_methods import config, finish, run
 
 WIDTH, CLASSES, TOKENS = 192, 5, 3

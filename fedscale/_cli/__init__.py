@@ -1,1 +1,0 @@
-"""The longer outputs of the commands that `fedscale.cli` defines."""

@@ -1,0 +1,1 @@
+"""The `fedscale` command line, whose commands are defined in `main`."""

@@ -1,0 +1,5 @@
+"""Run the command line as `python -m fedscale.cli`."""
+
+from fedscale.cli.main import main
+
+main()

@@ -1,0 +1,1 @@
+"""What all other packages build on: components, payloads, steps, seeds and the machine."""

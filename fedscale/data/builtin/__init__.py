@@ -1,0 +1,1 @@
+"""Declare, download, check and read the built-in datasets."""

@@ -1,0 +1,1 @@
+"""Check a dataset and its splits against the run that uses them."""

@@ -1,0 +1,1 @@
+"""Read and decode a user's image files."""

@@ -1,0 +1,79 @@
+"""Handle images whose values are not pixels, such as standardized ones.
+
+They are stored unchanged as float32 features. Only an augmentation, `data.image_size` or a model
+that needs images makes fedscale treat them as images.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from fedscale.core.containers.slicing import batch_slices
+
+MIN_SIDE = 8
+"""Arrays with a shorter side are not taken for images."""
+_CHUNK_SIZE = 256
+"""The number of images that are converted at once, which limits the temporary memory."""
+_NO_CHANNEL_AXIS = 0
+"""The result of `channel_axis` for grayscale images (N, H, W)."""
+
+
+def channel_axis(dtype: Any, shape: Sequence[int]) -> int | None:
+    """Return the channel axis of a batch of float images with this sample shape, else None.
+
+    `shape` lacks the batch axis, but the result counts it: (32, 32, 3) gives 3, and (3, 32, 32)
+    gives 1. Grayscale images such as (28, 28) give 0. None means that the samples are not images.
+    """
+    if dtype != "float32" or len(shape) not in (2, 3):
+        return None
+    if len(shape) == 2:
+        is_narrow = min(shape) < max(MIN_SIDE, max(shape) / 2)  # probably a time series
+        return None if is_narrow else _NO_CHANNEL_AXIS
+    shorter_side = sorted(shape)[1]  # The smallest dimension is that of the channels.
+    if shorter_side < MIN_SIDE:
+        return None
+    # Images have 1 or 3 channels.
+    if shape[2] in (1, 3):
+        return 3
+    if shape[0] in (1, 3):
+        return 1
+    return None
+
+
+def channels_last(images: np.ndarray) -> np.ndarray:
+    """Return a view of float images with the shape (N, H, W, channels)."""
+    axis = channel_axis(images.dtype, images.shape[1:])
+    if axis is None or axis == _NO_CHANNEL_AXIS:
+        return images[..., None]
+    return np.moveaxis(images, axis, 3)
+
+
+def transform(images: np.ndarray, function: Callable[[np.ndarray], np.ndarray]) -> np.ndarray:
+    """Apply a function of (N, H, W, channels) arrays to float images, keeping their layout."""
+    axis = channel_axis(images.dtype, images.shape[1:])
+    result = function(channels_last(images))
+    if axis is None or axis == _NO_CHANNEL_AXIS:
+        return np.ascontiguousarray(result[..., 0])
+    return np.ascontiguousarray(np.moveaxis(result, 3, axis))
+
+
+def channel_range(arrays: Sequence[np.ndarray]) -> tuple[list[float], list[float]]:
+    """Return each channel's minimum and maximum, which are taken to be black and white."""
+    views = [channels_last(array) for array in arrays]
+    black = np.min([view.min(axis=(0, 1, 2)) for view in views], axis=0)
+    white = np.max([view.max(axis=(0, 1, 2)) for view in views], axis=0)
+    return black.tolist(), white.tolist()
+
+
+def to_pixels(images: np.ndarray, black: Sequence[float], white: Sequence[float]) -> np.ndarray:
+    """Undo a per-channel standardization, and return uint8 images (N, H, W, 3)."""
+    view = channels_last(images)
+    low = np.array(black, np.float32)
+    to_255 = 255 / np.maximum(np.array(white, np.float32) - low, 1e-12)
+    pixels = np.empty((*view.shape[:3], 3), np.uint8)
+    for chunk in batch_slices(len(view), _CHUNK_SIZE):
+        pixels[chunk] = np.rint((view[chunk] - low) * to_255).clip(0, 255)
+    return pixels

@@ -1,0 +1,1 @@
+"""Read segmentation masks, and convert them to class indices."""

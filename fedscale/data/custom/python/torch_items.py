@@ -1,0 +1,93 @@
+"""Separate the items of a PyTorch dataset into NumPy samples and labels."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from fedscale.data.custom.images import decoding
+from fedscale.data.custom.packing import FlatInputs
+from fedscale.data.custom.python.torch_loaders import as_pair, sample_of
+from fedscale.data.custom.table import BadDataError, join_first
+
+
+@dataclass
+class Items:
+    """The samples and labels read from one dataset.
+
+    Attributes:
+        indices: each sample's index in the dataset, or None if it is unknown.
+        relabelled: whether a `collate_fn` changed the labels, which invalidates the class names.
+    """
+
+    dataset: Any
+    samples: list[Any]
+    labels: np.ndarray
+    notes: list[str]
+    indices: list[Any] | None = None
+    relabelled: bool = False
+
+
+def unzip(dataset: Any, items: Sequence[Any]) -> Items:
+    """Separate a PyTorch dataset's (sample, label) items into samples and labels."""
+    samples = []
+    labels = []
+    notes: list[str] = []
+    for position, item in enumerate(items):
+        pair = as_pair(item)
+        if pair is None:
+            raise BadDataError(
+                f"item {position} of the dataset is not a (sample, label) pair; make __getitem__ "
+                "return such a tuple, or a dictionary with the keys 'x' and 'label'"
+            )
+        if position == 0:  # The first item stands for all.
+            notes += _ignored_fields_notes(item, pair)
+        sample, label = pair
+        # `lossless_source` keeps a 16-bit colour image as bytes, which Pillow would cut to 8 bits.
+        samples.append(decoding.lossless_source(to_numpy(sample)))
+        is_scalar = getattr(label, "ndim", 1) == 0
+        labels.append(label.item() if is_scalar else to_numpy(label))
+    if not samples:
+        raise BadDataError(
+            "the dataset has no samples; pass a Dataset or DataLoader that yields at least one item"
+        )
+    try:
+        return Items(dataset, samples, np.array(labels), notes)
+    except ValueError:
+        raise BadDataError(
+            "the labels differ in shape between the dataset's items; make __getitem__ return a "
+            "label of the same shape for every sample"
+        ) from None
+
+
+def _ignored_fields_notes(item: Any, pair: tuple[Any, Any]) -> list[str]:
+    """Return one note if an item has fields besides its (sample, label) `pair`, and else none.
+
+    For example, the field "path" of {"x": …, "label": …, "path": …} is ignored.
+    """
+    # `sample_of` is None unless the item is a dictionary with a known sample key, such as "x".
+    if sample_of(item) is None or len(item) <= 2:
+        return []
+    # `pair` has the item's own objects but not their keys, so the fields are matched by identity.
+    unused = [str(key) for key in item if all(item[key] is not used for used in pair)]
+    return [
+        f"these fields of the dataset's items are ignored: {join_first(unused, 8)}; "
+        "for several inputs, return (dictionary of inputs, label)"
+    ]
+
+
+def to_numpy(value: Any) -> Any:
+    """Convert the tensors in a value, on any device, to arrays; leave the rest unchanged."""
+    if isinstance(value, Mapping):
+        return {name: to_numpy(member) for name, member in value.items()}
+    if isinstance(value, tuple | list) and any(hasattr(member, "shape") for member in value):
+        members = tuple(to_numpy(member) for member in value)
+        return FlatInputs(members) if isinstance(value, FlatInputs) else members
+    if not hasattr(value, "detach"):
+        return value
+    if str(value.dtype) == "torch.bfloat16":  # NumPy lacks this dtype.
+        value = value.float()
+    return value.numpy(force=True)

@@ -1,0 +1,1 @@
+"""Read tables in CSV, JSON, Parquet and Arrow files, and encode their columns."""

@@ -1,0 +1,195 @@
+"""Parse the text below a CSV file's header into an Arrow table of strings.
+
+Arrow's fast parser is used where possible, and Python's for ragged rows. In a TSV file, quotation
+marks may be ordinary text, as in the cell 3" disk, so such a file may be parsed a second time.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Sequence
+from io import StringIO
+from typing import TYPE_CHECKING, NamedTuple
+
+from fedscale.data.custom.table import (
+    BadDataError,
+)
+from fedscale.data.custom.tables.csv_header import is_numbering
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+_STRAY_QUOTE = re.compile(r'(?m)(^|\t)"(?:[^"]|"")*"[^"\t\n]')
+"""Matches a cell that starts with a quotation mark but does not end with one."""
+_TAB_BETWEEN_CELLS = r"(^|[^\n\t])\t"
+"""Matches a tab, unless it follows a line break or another tab and so may indent source code."""
+
+
+class ParsedBody(NamedTuple):
+    """The cells below a header."""
+
+    table: pa.Table
+    repeated_headers: int
+    """The number of removed copies of the header row, as left by concatenating files."""
+    quotes_were_misread: bool
+    """Whether earlier releases took quotation marks in the text for the delimiters of cells."""
+
+
+def parse_body(body: str, separator: str, names: Sequence[str]) -> ParsedBody:
+    """Parse the CSV text below the header into a table of whitespace-trimmed strings."""
+    import pyarrow.compute as pc
+
+    if not body.strip(f" \n{separator}"):
+        raise BadDataError(
+            "the file has a header but no rows; add one row per sample below the header"
+        )
+    # The names may be empty or repeated, so the columns first get their positions as keys.
+    column_keys = [str(number) for number in range(len(names))]
+    table, quotes_were_misread = _parse_with_best_quoting(body, separator, column_keys)
+    columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
+
+    # Copies of the header cannot be told from data if it has a single name or only numbers.
+    num_repeated_headers = 0
+    if len(names) > 1 and not is_numbering(names):
+        is_header = _equals_header(columns, names)
+        num_repeated_headers = pc.sum(is_header).as_py() or 0
+        if num_repeated_headers:
+            columns = [column.filter(pc.invert(is_header)) for column in columns]
+    return ParsedBody(_named_table(columns, names), num_repeated_headers, quotes_were_misread)
+
+
+def _parse_with_best_quoting(
+    body: str, separator: str, column_keys: Sequence[str]
+) -> tuple[pa.Table, bool]:
+    """Parse quotation marks as delimiters of cells, unless they are text in a TSV file.
+
+    Also return whether earlier releases read the marks differently.
+    """
+    with_quoting = _parse(body, separator, column_keys)
+    if separator != "\t" or not _has_literal_quotes(body, with_quoting):
+        return with_quoting, False
+    if not _is_ragged(body, separator, len(column_keys)):
+        return _parse(body, separator, column_keys, quotes=False), False
+    # A quoted cell with a tab or a line break also makes the lines look ragged, so here the marks
+    # count as text only if they break the rules of quoting.
+    if _is_validly_quoted(body, separator):
+        return with_quoting, False
+    without_quoting = _parse(body, separator, column_keys, quotes=False)
+    return without_quoting, not without_quoting.equals(with_quoting)
+
+
+def _parse(body: str, separator: str, column_keys: Sequence[str], quotes: bool = True) -> pa.Table:
+    """Parse CSV text into string columns, with Arrow's fast parser if it can."""
+    import pyarrow as pa
+    import pyarrow.csv as pcsv
+
+    quotes = quotes and '"' in body
+    if quotes and f'{separator} "' in body:  # Arrow cannot skip spaces before quotes.
+        return _parse_ragged(body, separator, column_keys, quotes)
+    try:
+        return pcsv.read_csv(
+            pa.BufferReader(body.encode()),
+            pcsv.ReadOptions(column_names=column_keys, block_size=1 << 24),
+            pcsv.ParseOptions(
+                delimiter=separator, quote_char='"' if quotes else False, newlines_in_values=quotes
+            ),
+            pcsv.ConvertOptions(column_types=dict.fromkeys(column_keys, pa.string())),
+        )
+    except pa.ArrowInvalid:  # Arrow rejects rows with too few or too many cells.
+        return _parse_ragged(body, separator, column_keys, quotes)
+
+
+def _parse_ragged(body: str, separator: str, column_keys: Sequence[str], quotes: bool) -> pa.Table:
+    """Parse CSV text with Python's slower parser, padding short rows with empty cells."""
+    import pyarrow as pa
+
+    rows: list[list[str]] = []
+    reader = csv.reader(
+        StringIO(body),
+        delimiter=separator,
+        skipinitialspace=True,
+        quoting=csv.QUOTE_MINIMAL if quotes else csv.QUOTE_NONE,
+    )
+    try:
+        for row in reader:
+            if any(cell.strip() for cell in row[len(column_keys) :]):
+                raise BadDataError(
+                    f"row {len(rows) + 1} has {len(row)} values for {len(column_keys)} columns "
+                    f"({separator.join(row)[:60]!r}); put double quotes around values that contain "
+                    "the delimiter"
+                )
+            padded = row + [""] * len(column_keys)
+            rows.append(padded[: len(column_keys)])
+    except csv.Error as error:
+        raise BadDataError(
+            f"row {len(rows) + 1} cannot be parsed ({error}); check that row for unbalanced quotes"
+        ) from None
+    columns = [pa.array(column) for column in zip(*rows, strict=True)]
+    return pa.table(dict(zip(column_keys, columns, strict=True)))
+
+
+def _has_literal_quotes(body: str, table: pa.Table) -> bool:
+    """Return whether the quotation marks of a TSV file are text, rather than delimiters of cells.
+
+    `table` is the file's `body` as parsed with quoting.
+    """
+    if '"' not in body:
+        return False
+    if _STRAY_QUOTE.search(body):
+        return True
+    # An unmatched quotation mark makes the parser join several cells, so the tabs between them end
+    # up inside one cell, as in "inch<tab>3". Such a tab reveals that the mark was text.
+    return any_cell_matches(table, _TAB_BETWEEN_CELLS)
+
+
+def any_cell_matches(table: pa.Table, pattern: str) -> bool:
+    """Return whether a regular expression matches any cell of a table."""
+    import pyarrow.compute as pc
+
+    return any(
+        pc.any(pc.match_substring_regex(column, pattern)).as_py() for column in table.columns
+    )
+
+
+def _is_ragged(body: str, separator: str, width: int) -> bool:
+    """Return whether some non-empty line does not have `width` cells, disregarding any quotes."""
+    lines = filter(None, body.split("\n"))
+    return any(line.count(separator) + 1 != width for line in lines)
+
+
+def _is_validly_quoted(body: str, separator: str) -> bool:
+    """Return whether every cell that starts with a quotation mark also ends with one."""
+    try:
+        for _ in csv.reader(StringIO(body), delimiter=separator, strict=True):
+            pass
+    except csv.Error:
+        return False
+    return True
+
+
+def _equals_header(columns: Sequence[pa.ChunkedArray], names: Sequence[str]) -> pa.ChunkedArray:
+    """Return a Boolean mask of the rows in which every cell equals its column's name."""
+    import pyarrow.compute as pc
+
+    # Each concatenated file may start with a byte order mark. A quoted cell after that mark also
+    # keeps its quotation marks.
+    is_header = pc.equal(pc.utf8_trim(columns[0], '\ufeff"'), names[0])
+    for name, column in zip(names[1:], columns[1:], strict=True):
+        is_header = pc.and_(is_header, pc.equal(column, name))
+    return is_header
+
+
+def _named_table(columns: Sequence[pa.ChunkedArray], names: Sequence[str]) -> pa.Table:
+    """Build a table with unique names, leaving out columns that have neither a name nor values."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    kept: dict[str, pa.ChunkedArray] = {}
+    for name, column in zip(names, columns, strict=True):
+        if name or pc.any(pc.not_equal(column, "")).as_py():
+            unique_name = name
+            while unique_name in kept:
+                unique_name += ".1"
+            kept[unique_name] = column
+    return pa.table(kept)

@@ -1,0 +1,303 @@
+"""Read CSV and TSV files into Arrow tables, detecting encoding, delimiter and header.
+
+`read_cells` returns a file's cells as strings, in three steps:
+
+1. `detect_structure` finds the delimiter, and the header below any titles.
+2. `parse_body` parses the text below the header.
+3. `drop_non_data_rows` removes units, totals and footnotes.
+
+`read` then gives each column a type. Both functions attach the detected `FileFormat` to the table.
+
+Both also note whether an earlier release misread the file. That never changes the returned cells.
+It only sets the format's `revision`, which keeps the results of the misread data from being reused.
+"""
+
+from __future__ import annotations
+
+import bz2
+import csv
+import gzip
+import lzma
+import os
+import re
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from fedscale.data.custom.table import (
+    LABELS,
+    PATH_LABEL,
+    REVISION,
+    BadDataError,
+    client_keys,
+    name_key,
+)
+from fedscale.data.custom.tables import parsing
+from fedscale.data.custom.tables.chosen_columns import NO_EXCLUSION, Exclusion
+from fedscale.data.custom.tables.columns import (
+    find_column,
+    find_optional_label,
+    joined_label_columns,
+)
+from fedscale.data.custom.tables.csv_body import any_cell_matches, parse_body
+from fedscale.data.custom.tables.csv_header import Structure, detect_structure, is_numbering
+from fedscale.data.custom.tables.csv_non_data_rows import drop_non_data_rows
+from fedscale.data.custom.text import conversations
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+CSV_EXTENSIONS = (".csv", ".tsv", ".tab")
+TEXT_EXTENSIONS = (".txt", ".data")
+"""Extensions of files that may be delimited tables, possibly separated by spaces."""
+DECOMPRESSORS: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
+"""The function that opens each supported compression format, by file extension."""
+SNIFF_LENGTH = 1 << 18
+"""Number of leading characters used to detect a file's structure."""
+_BYTE_ORDER_MARKS = {
+    b"\xef\xbb\xbf": "utf-8-sig",
+    b"\xff\xfe": "utf-16",
+    b"\xfe\xff": "utf-16",
+}
+
+# Each fix to the readers has a number, and a file's revision is the highest number of a fix that
+# changes how this file is read. The revision enters the dataset's hash. Each constant below is the
+# number of one fix, and its docstring describes the mistake that was fixed.
+_HEADER_REVISION = 1
+"""A row of data was taken for the header, or a repeated header was taken for data."""
+_INDENTED_CELL_REVISION = 3
+"""A TSV cell with a tab-indented line could be split into several rows."""
+_DECIMAL_COMMA_REVISION = REVISION  # This fix shares its number with fixes to other readers.
+"""A decimal comma was missed if only cells such as "1,5 €" showed it."""
+_LITERAL_QUOTES_REVISION = 7
+"""Quotation marks in the text of a TSV file were taken for the delimiters of cells."""
+
+
+def read(
+    place: str,
+    label: str = "",
+    text: str = "",
+    client: str = "",
+    _exclusion: Exclusion = NO_EXCLUSION,
+) -> tuple[pa.Table, list[str]]:
+    """Read a CSV or TSV file and infer its column types; return the table and any warnings.
+
+    Args:
+        place: path of the file.
+        label: name of the label column; empty to use the recognized names.
+        text: the value of `data.text`. Prompts and responses are never parsed as numbers or dates.
+        client: name of the client column; empty to use the recognized names.
+        _exclusion: drops the columns of `data.exclude_columns`.
+
+    Raises:
+        BadDataError: the file is empty, has no label column, or contains an ambiguous value.
+    """
+    import pyarrow as pa
+
+    table, notes, separator = read_cells(place, label)
+    table = _exclusion.apply(table)
+    # `label_name` is "" if the table has no labels, and `client_name` is None if it has no IDs.
+    # The third result is an error message for callers that need labels, which this one does not.
+    if label == PATH_LABEL:  # The caller adds this column.
+        label_name = ""
+        client_name = find_column(table.column_names, client_keys(client))
+    else:
+        label_name, client_name, _ = find_optional_label(table, label, client)
+    file_format = parsing.FileFormat.of(table)  # `read_cells` has stored it in the table.
+
+    # Prompts and responses stay strings, and only their empty cells become nulls.
+    verbatim_names = set(conversations.verbatim_columns(table, text)) - {label_name}
+    typed_columns = {name: parsing.mask_empty(table[name]) for name in verbatim_names}
+    if client_name:
+        # `ids_revision` is 1 if earlier releases misread these IDs, and otherwise 0.
+        typed_columns[client_name], ids_revision = parsing.parse_clients(table[client_name])
+        file_format.revision = max(file_format.revision, ids_revision)
+    if label_name and len(joined_label_columns(table.column_names, label)) <= 1:
+        if parsing.has_decimal_labels(table[label_name]):
+            # Such labels are converted below, like the other numbers. The note warns if that will
+            # merge two labels, such as 1.1 and 1.10.
+            notes += parsing.colliding_labels(table[label_name])
+        else:
+            typed_columns[label_name] = parsing.parse_labels(table[label_name])
+
+    string_columns = {name: table[name] for name in table.column_names if name not in typed_columns}
+    converted, decimal_note = _convert_and_record_formats(string_columns, separator, file_format)
+    typed_columns |= converted
+    table = pa.table({name: typed_columns[name] for name in table.column_names})
+    if decimal_note:
+        notes.append(decimal_note)
+    return file_format.attach(table), notes
+
+
+def _convert_and_record_formats(
+    columns: dict[str, pa.ChunkedArray], separator: str, file_format: parsing.FileFormat
+) -> tuple[dict[str, pa.ChunkedArray], str]:
+    """Convert the string columns that hold numbers or dates, and store their format.
+
+    The decimal mark and the date formats are written to `file_format`. Return all columns, and a
+    warning if the decimal mark had to be guessed.
+    """
+    import pyarrow as pa
+
+    has_semicolons = separator == ";"  # Files with this delimiter often have decimal commas.
+    file_format.decimal, note = parsing.detect_decimal_mark(columns, has_semicolons)
+    if file_format.decimal == "," and parsing.decimal_comma_in_formatted(columns):
+        file_format.revision = max(file_format.revision, _DECIMAL_COMMA_REVISION)
+    converted = {}
+    for name, column in columns.items():
+        converted[name] = parsing.parse_column(name, column, file_format.decimal)
+        if pa.types.is_timestamp(converted[name].type):
+            file_format.dates[name] = parsing.date_format(column)
+    return converted, note
+
+
+@contextmanager
+def _long_fields() -> Iterator[None]:
+    """Temporarily lift the `csv` module's limit of 128 kB per field."""
+    previous = csv.field_size_limit(2**31 - 1)
+    try:
+        yield
+    finally:
+        csv.field_size_limit(previous)
+
+
+@_long_fields()
+def read_cells(
+    place: str, label: str = "", features: Sequence[str] = ()
+) -> tuple[pa.Table, list[str], str]:
+    """Read a CSV or TSV file with all cells as strings; return (table, warnings, delimiter).
+
+    Args:
+        place: path of the file.
+        label: name of the label column, or its position if the file has no header.
+        features: for a file without labels, the column names that identify its header.
+    """
+    text, notes = _table_text(place)
+    structure, header_was_misread = _find_structure(text, label, features)
+    separator, column_names, body, title_count = structure
+    if title_count:
+        notes.append(f"{title_count} lines above the header are ignored")
+
+    table, num_repeated_headers, quotes_were_misread = parse_body(body, separator, column_names)
+    has_indented_cell = separator == "\t" and "\n\t" in body and any_cell_matches(table, r"\n\t")
+    if num_repeated_headers:
+        notes.append(f"{num_repeated_headers:,} repeated header rows are ignored")
+    table, row_notes = drop_non_data_rows(table, _label_keys(label, features))
+
+    any_header_was_misread = header_was_misread or num_repeated_headers > 0
+    revision = _revision(quotes_were_misread, has_indented_cell, any_header_was_misread)
+    file_format = parsing.FileFormat(separator, _count_numbered_columns(column_names), revision)
+    return file_format.attach(table), [*notes, *row_notes], separator
+
+
+def _table_text(path: str) -> tuple[str, list[str]]:
+    """Read a delimited file's text, converting space-separated columns to comma-separated ones.
+
+    Also return messages for the user about how the file was read.
+    """
+    text, notes = read_text(path)
+    if file_extension(path) in TEXT_EXTENSIONS and not re.search("[,;\t|]", text[:SNIFF_LENGTH]):
+        text = re.sub(r"(?m)^ +| +$", "", text)  # Strip the spaces at both ends of each line.
+        text = re.sub(" +", ",", text)
+    return text, notes
+
+
+def _find_structure(text: str, label: str, feature_names: Sequence[str]) -> tuple[Structure, bool]:
+    """Detect a file's structure, given the column names that `read_cells` expects.
+
+    Also return whether earlier releases found a different header.
+    """
+    # The header is recognized by a column name that is expected in it.
+    feature_keys = {name_key(name) for name in feature_names if name and not name.isdecimal()}
+    target_keys = {name_key(name) for name in label.split("+") if name and not name.isdecimal()}
+    known = _label_keys(label, feature_names) | feature_keys | target_keys
+    structure = detect_structure(text, known, SNIFF_LENGTH)
+
+    # A `label` such as "3" may be the position of a column instead of its name. The search above
+    # has still expected the name "3", and may thus have taken a data row such as "7,3,1" for the
+    # header. Unless the columns are numbered anyway, the search is repeated without expected names.
+    label_is_position = label.isdecimal() and 0 < int(label) <= len(structure.names)
+    if label_is_position and not is_numbering(structure.names):
+        corrected = detect_structure(text, known=set(), sniff_length=SNIFF_LENGTH)
+        return corrected, corrected.names != structure.names
+    return structure, False
+
+
+def _label_keys(label: str, feature_names: Sequence[str]) -> set[str]:
+    """Return the names that the label column may have, given the arguments of `read_cells`.
+
+    Column names are always compared by their `name_key`, which ignores case and spacing.
+    """
+    if feature_names or label == PATH_LABEL:  # The file has no labels.
+        return set()
+    if label:
+        return {name_key(label)}
+    return set(LABELS)  # "label", "class", "target" and similar names
+
+
+def _revision(quotes_were_misread: bool, has_indented_cell: bool, header_was_misread: bool) -> int:
+    """Return the number of the latest fix that affects a file's cells, or 0 if none does."""
+    if quotes_were_misread:
+        return _LITERAL_QUOTES_REVISION
+    if has_indented_cell:
+        return _INDENTED_CELL_REVISION
+    if header_was_misread:
+        return _HEADER_REVISION
+    return 0
+
+
+def _count_numbered_columns(names: Sequence[str]) -> int:
+    """Return the number of columns if they are named 1, 2, …, and otherwise 0.
+
+    `detect_structure` gives these names to the columns of a file without a header.
+    """
+    return len(names) if names[0] == "1" and is_numbering(names) else 0
+
+
+def read_text(place: str) -> tuple[str, list[str]]:
+    """Return a file's text with Unix line endings, and a warning if its encoding was guessed.
+
+    Raises:
+        BadDataError: the file cannot be read or decoded.
+    """
+    opener = DECOMPRESSORS.get(os.path.splitext(place.lower())[1], open)
+    try:
+        with opener(place, "rb") as stream:
+            content: bytes = stream.read()
+    except (OSError, EOFError, lzma.LZMAError, zlib.error) as error:
+        raise BadDataError(
+            f"the file cannot be read ({error}); check that it is complete and that you have read "
+            "permission"
+        ) from None
+    encoding = _evident_encoding(content)
+    notes = []
+    try:
+        text = content.decode(encoding or "utf-8")
+    except UnicodeDecodeError:
+        if encoding:
+            raise BadDataError(
+                f"the file starts like {encoding} text but cannot be decoded as such; save it "
+                "again as UTF-8"
+            ) from None
+        text = content.decode("cp1252", "replace")
+        notes = ["the file is not UTF-8 and is read as Windows-1252; check accented characters"]
+    return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", ""), notes
+
+
+def _evident_encoding(content: bytes) -> str:
+    """Return the encoding that a file's first bytes reveal, or "" if they reveal none."""
+    for mark, encoding in _BYTE_ORDER_MARKS.items():
+        if content.startswith(mark):
+            return encoding
+    # In UTF-16 without a byte order mark, every second byte of Latin text is zero. This test looks
+    # at 200 such bytes, of which more than half must be zero.
+    if content[1:400:2].count(0) > 100:
+        return "utf-16-le"
+    return ""
+
+
+def file_extension(path: str) -> str:
+    """Return a file's lower-case extension, ignoring a compression suffix such as .gz."""
+    stem, end = os.path.splitext(path.lower())
+    return os.path.splitext(stem)[1] if end in DECOMPRESSORS else end

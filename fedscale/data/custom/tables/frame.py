@@ -1,0 +1,533 @@
+"""Encode table columns as features: column selection, one-hot encoding and mean imputation.
+
+A `Frame` holds a table's input columns. `Frame.text` decides whether they are text data, and
+`Frame.features` encodes them otherwise. Only the training rows decide how a column is used. Notes
+are messages for the user: an `Info` is only printed, and a plain string is also saved as a warning.
+
+`infer_type` first parses a column's strings as numbers or dates where it can. `_reason_to_ignore`
+then rules out the columns that are not features, such as IDs and free text.
+
+`name_key` normalizes the case and spacing of a column name.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedscale.data.custom.labels import similar_names
+from fedscale.data.custom.table import (
+    TEXT_COLUMNS,
+    BadDataError,
+    Info,
+    join_first,
+    name_key,
+    names_by_key,
+)
+from fedscale.data.custom.tables import month_names, parsing
+from fedscale.data.custom.text.text_limits import check_example_sizes
+from fedscale.data.process_memory import process_memory
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+_log = logging.getLogger(__name__)
+
+_LARGE_ENCODING_BYTES = 10**9
+"""Size above which the one-hot encoding of a column is announced."""
+MAX_CATEGORIES = 100
+"""Maximum number of distinct strings in a categorical column."""
+_MAX_KEPT_CATEGORIES = 1000
+"""The same limit for a column in `data.keep_columns`."""
+_ID = re.compile(r"(^|[\W_])(id|uid|uuid|guid)$|^(index|idx|nr|no|row|rows|#)\.?$", re.I)
+_CAMEL_CASE_ID = re.compile(r"[a-z](ID|Id)$")
+"""Together with `_ID`, matches names of identifier columns: PassengerId, customer_id, index."""
+
+
+@dataclass(frozen=True)
+class ColumnEncoder:
+    """Converts one table column to numeric features, identically for training and prediction.
+
+    Attributes:
+        name: the column's name.
+        categories: the one-hot categories, or None for a numeric or date column.
+        mean: the training mean, which replaces missing numbers.
+        origin: for a date column, the earliest date in days since 1970.
+        date_format: how the dates were written, if they were parsed from strings.
+    """
+
+    name: str
+    categories: list[str] | None = None
+    mean: float = 0.0
+    origin: float | None = None
+    date_format: str = ""
+
+    @staticmethod
+    def fit(name: str, column: pa.ChunkedArray, training: np.ndarray) -> ColumnEncoder:
+        """Learn a column's one-hot categories or imputation mean from its `training` rows."""
+        import pyarrow as pa
+        import pyarrow.compute as pc
+
+        if is_string(column):
+            present = pc.unique(column.filter(pa.array(training)).drop_null())
+            return ColumnEncoder(name, sorted(present.to_pylist()))
+        values = _to_floats(name, column)
+        # Dates count from the earliest one: float32 is too coarse for times since 1970.
+        origin = float(np.nanmin(values)) if pa.types.is_temporal(column.type) else None
+        known = values[training & ~np.isnan(values)] - (origin or 0.0)
+        mean = float(known.mean()) if len(known) else 0.0
+        return ColumnEncoder(name, None, mean, origin)
+
+    def encode(self, column: pa.ChunkedArray) -> np.ndarray:
+        """Encode a table column as float32 features (N, d); unseen categories become all zeros."""
+        import pyarrow as pa
+        import pyarrow.compute as pc
+
+        if self.categories is not None:
+            codes = pc.index_in(column, pa.array(self.categories, column.type)).to_numpy()
+            return (codes[:, None] == np.arange(len(self.categories))).astype(np.float32)
+        values = _to_floats(self.name, column) - (self.origin or 0.0)
+        return np.where(np.isnan(values), self.mean, values).astype(np.float32)[:, None]
+
+
+@dataclass(frozen=True)
+class Features:
+    """The feature matrix of a table, and how it was derived.
+
+    Attributes:
+        items: float32 (N, d).
+        names: the names of the d features.
+        used: the columns that were encoded.
+        left: the ignored columns, each with the reason.
+        notes: messages for the user.
+        encoders: one encoder per used column.
+        _revision: the number of the latest fix that changed these features, or 0.
+    """
+
+    items: np.ndarray
+    names: tuple[str, ...]
+    used: tuple[str, ...]
+    left: dict[str, str]
+    notes: tuple[str, ...]
+    encoders: tuple[ColumnEncoder, ...] = ()
+    _revision: int = 0
+
+
+@dataclass(frozen=True)
+class Frame:
+    """The input columns of a table before they are encoded.
+
+    Attributes:
+        columns: the table without its label and client columns.
+        train: number of leading training rows, which decide how a column is used; 0 means all.
+        _kept: the columns that `data.keep_columns` makes features.
+    """
+
+    columns: pa.Table
+    train: int = field(default=0)
+    _kept: tuple[str, ...] = ()
+
+    def __len__(self) -> int:
+        """Return the number of rows."""
+        return int(self.columns.num_rows)
+
+    def hashed(self) -> Iterator[np.ndarray]:
+        """Yield the arrays from which the table's content hash is computed."""
+        columns = self.columns.columns
+        # A table of only numbers is hashed as one matrix, and any other as strings with its names.
+        if all(is_number_or_boolean(column) and not column.null_count for column in columns):
+            yield np.stack([column.to_numpy().astype(np.float32) for column in columns], axis=1)
+            return
+        for name, column in zip(self.columns.column_names, columns, strict=True):
+            yield np.array([name, *map(str, column.to_pylist())], object)
+
+    def joined(self, test: Frame, _split_name: str = "test") -> Frame:
+        """Append the rows of another split to these rows, matching columns by name.
+
+        Raises:
+            BadDataError: a column is missing from the test set or has an incompatible type.
+        """
+        import pyarrow as pa
+
+        names = self.columns.column_names
+        if missing := [name for name in names if name not in test.columns.column_names]:
+            raise BadDataError(
+                f"the {_split_name} set lacks column {join_first(missing)}, which the training set "
+                "has; use the same columns in both sets"
+            )
+        try:
+            both = pa.concat_tables(
+                [self.columns, test.columns.select(names)], promote_options="permissive"
+            )
+        except pa.ArrowException as error:
+            raise BadDataError(
+                f"column types differ between the training and {_split_name} sets "
+                f"({str(error).splitlines()[0][:90]}); give each column the same type in both sets"
+            ) from None
+        return Frame(both, self.train or len(self), self._kept)
+
+    def _why_ignored(self, name: str, column: pa.ChunkedArray) -> str:
+        """Return why a typed column is not a feature, or ""."""
+        training_rows = self._training_rows(column)
+        if name not in self._kept:
+            return _reason_to_ignore(name, column, training_rows)
+        _check_keepable(name, training_rows)
+        return ""
+
+    def _feature_column(self, name: str, raw: pa.ChunkedArray) -> tuple[pa.ChunkedArray, bool]:
+        """Return a column as numbers, dates or strings, and whether it had the names of months.
+
+        Dates with such names are parsed only in a column that would otherwise be ignored. A column
+        that is usable as categories stays so, because released results depend on that.
+        """
+        column = infer_type(name, raw)
+        is_free = is_string(column) and name not in self._kept and not is_id(name)
+        if not (is_free and has_high_cardinality(self._training_rows(column))):
+            return column, False
+        dates = month_names.parse_dates(column)
+        return (column, False) if dates is None else (dates, True)
+
+    def _missing_cells(self, names: Sequence[str]) -> np.ndarray:
+        """Return a mask (columns, N) of the empty cells in the named columns."""
+        columns = (self._feature_column(name, self.columns[name])[0] for name in names)
+        return np.stack([column.is_null(nan_is_null=True).to_numpy() for column in columns])
+
+    def has_features(self) -> bool:
+        """Return whether any column is usable as a numeric or categorical feature."""
+        for name in self.columns.column_names:
+            column = infer_type(name, self.columns[name])
+            if not self._why_ignored(name, column):
+                return True
+        return False
+
+    def _training_rows(self, column: pa.ChunkedArray) -> pa.ChunkedArray:
+        """Return the leading rows that decide how a column is used."""
+        return column[: self.train or len(column)]
+
+    def text(self, asked: str = "") -> str:
+        """Return the name of the column to use as text input, or "" for ordinary tabular data.
+
+        Args:
+            asked: the value of `data.text`. If it is empty, a text column is chosen only when no
+                column is usable as a feature.
+
+        Raises:
+            BadDataError: the column is missing or is not text, or the choice is ambiguous.
+        """
+        names = self.columns.column_names
+        if asked:
+            match = next((name for name in names if name_key(name) == name_key(asked)), None)
+            if match is None:
+                raise BadDataError(
+                    f"no column matches data.text={asked}; the columns are "
+                    f"{join_first(names, 30)}, so set data.text to one of them"
+                )
+            if not is_string(self.columns[match]):
+                raise BadDataError(
+                    f"data.text={asked}: the column has type {self.columns[match].type}; choose a "
+                    "column that contains strings"
+                )
+            return match
+        return self._detect_text_column()
+
+    def _detect_text_column(self) -> str:
+        """Return the column of free text, or "" if there is none or some column is a feature."""
+        names = self.columns.column_names
+        text_names = []
+        for name, raw in zip(names, self.columns.columns, strict=True):
+            column = infer_type(name, raw)
+            training_rows = self._training_rows(column)
+            if not self._why_ignored(name, column):
+                return ""
+            if is_string(column) and not is_id(name) and has_high_cardinality(training_rows):
+                text_names.append(name)
+        # A column with one of the usual names in `TEXT_COLUMNS` takes precedence.
+        by_key = names_by_key(text_names)
+        if match := next((by_key[name] for name in TEXT_COLUMNS if name in by_key), None):
+            return match
+        if len(text_names) > 1:
+            raise BadDataError(
+                f"several columns contain text ({join_first(text_names)}); set data.text=NAME to "
+                "use one of them, or data.text=FIRST+SECOND for a prompt and its response or for a "
+                "sentence pair"
+            )
+        return text_names[0] if text_names else ""
+
+    def features(self, training: np.ndarray) -> Features:
+        """Encode the table's numeric, date and categorical columns as a feature matrix.
+
+        Args:
+            training: (N,) mask of the rows from which categories and means are learned.
+
+        Raises:
+            BadDataError: no column is usable, or a value is infinite.
+        """
+        encoded_columns = []
+        encoders = []
+        feature_names: list[str] = []
+        notes: list[str] = []
+        ignored: dict[str, str] = {}  # the reason, by column name
+        missing_counts: dict[str, int] = {}
+        revision = 0
+        date_formats = parsing.FileFormat.of(self.columns).dates  # by column, where known
+        for name, raw in zip(self.columns.column_names, self.columns.columns, strict=True):
+            column, has_month_names = self._feature_column(name, raw)
+            if reason := self._why_ignored(name, column):
+                ignored[name or "an unnamed column"] = reason
+                continue
+            if has_month_names:
+                revision = month_names.REVISION
+                notes.append(_month_names_note(name))
+            encoder = ColumnEncoder.fit(name, column, training)
+            holds_dates = encoder.origin is not None
+            if holds_dates:
+                date_format = date_formats.get(name) or parsing.date_format(raw)
+                encoder = replace(encoder, date_format=date_format)
+            if encoder.categories:
+                _check_one_hot_size(name, len(self), len(encoder.categories), len(feature_names))
+            encoders.append(encoder)
+            encoded_columns.append(encoder.encode(column))
+            if encoder.categories is not None:
+                feature_names += [f"{name}={category}" for category in encoder.categories]
+                notes += _category_notes(name, column, len(encoder.categories))
+            else:
+                feature_names.append(name)
+                if num_missing := _count_missing(column):
+                    missing_counts[name] = num_missing
+        if not encoded_columns:
+            raise BadDataError(
+                f"no column is usable as a feature: {format_ignored(ignored)}; add a numeric or "
+                "categorical column"
+            )
+        if missing_counts:
+            notes.append(_missing_values_note(missing_counts))
+        if ignored:
+            notes.append(f"ignored columns: {format_ignored(ignored)}")
+            notes.append(Info("to use such a column as a feature, name it in data.keep_columns"))
+        return Features(
+            items=np.concatenate(encoded_columns, axis=1),
+            names=tuple(feature_names),
+            used=tuple(encoder.name for encoder in encoders),
+            left=ignored,
+            notes=tuple(notes),
+            encoders=tuple(encoders),
+            _revision=revision,
+        )
+
+
+def _month_names_note(name: str) -> Info:
+    return Info(
+        f"column {name} is read as dates, which releases before 0.14 ignored; name it in "
+        "data.exclude_columns to leave it out"
+    )
+
+
+def _check_one_hot_size(name: str, rows: int, categories: int, earlier_features: int) -> None:
+    """Refuse one-hot features that cannot fit into memory, and announce large ones."""
+    feature_bytes = rows * np.dtype(np.float32).itemsize
+    size = feature_bytes * categories
+    if size < _LARGE_ENCODING_BYTES:
+        return
+    cause = (
+        f"column {name}: {categories:,} one-hot features of {rows:,} rows take {size / 1e9:.1f} GB"
+    )
+    remedy = "merge rare categories, or name the column in data.exclude_columns"
+    joined_size = size + feature_bytes * earlier_features
+    if 2 * joined_size > process_memory():  # Joining the columns copies them.
+        raise BadDataError(f"{cause}, too much to encode in this machine's memory; {remedy}")
+    _log.warning("%s, so loading may take minutes; to avoid this, %s", cause, remedy)
+
+
+def _count_missing(column: pa.ChunkedArray) -> int:
+    """Count the nulls and NaNs in a column."""
+    import pyarrow.compute as pc
+
+    return int(pc.sum(pc.is_null(column, nan_is_null=True)).as_py() or 0)
+
+
+def _missing_values_note(missing_counts: dict[str, int]) -> str:
+    """Return the warning on imputed values, which lists the columns with the most first."""
+    worst = sorted(missing_counts, key=lambda name: -missing_counts[name])
+    counts = join_first([f"{missing_counts[name]:,} in column {name}" for name in worst], 6)
+    return f"missing values ({counts}) are replaced by the training mean"
+
+
+def _category_notes(name: str, column: pa.ChunkedArray, count: int) -> Iterator[str]:
+    """Yield a message that a column is one-hot encoded, and a warning if spellings vary in it."""
+    empty = f"; {column.null_count:,} rows are empty" if column.null_count else ""
+    yield Info(
+        f"column {name} is one-hot encoded as {count} features{empty}{_text_advice(name, column)}"
+    )
+    if note := similar_names(column.drop_null().unique().to_pylist(), "categories"):
+        yield f"column {name}: {note}"
+
+
+def _text_advice(name: str, column: pa.ChunkedArray) -> str:
+    """Return the advice to append to a message about a column of free text, or else ""."""
+    return f"; set data.text={name} to train on its texts" if is_prose(name, column) else ""
+
+
+def is_prose(name: str, column: pa.ChunkedArray) -> bool:
+    """Return whether a column holds free text, judging by its name or its words per cell."""
+    import pyarrow.compute as pc
+
+    if not is_string(column):
+        return False
+    # The starts of the first cells suffice. Categories rarely have more than three words.
+    starts = pc.utf8_slice_codeunits(column[:200].drop_null(), 0, 100_000)
+    words = pc.count_substring_regex(starts, r"[^\W\d]{2,}")
+    mean_words = pc.mean(words).as_py() or 0
+    return mean_words > 3 or name_key(name) in TEXT_COLUMNS
+
+
+def check_text_sizes(table: pa.Table, requested: str) -> None:
+    """Refuse an overlong text in the columns that are read as texts, before any is parsed."""
+    import pyarrow.compute as pc
+
+    for name in table.column_names:
+        if name_key(name) in (*TEXT_COLUMNS, name_key(requested)) and is_string(table[name]):
+            check_example_sizes(pc.binary_length(table[name]).fill_null(0).to_numpy())
+
+
+def format_ignored(left: dict[str, str]) -> str:
+    """Format the columns excluded from the features, each with its reason, for a message."""
+    return join_first([f"{name} ({reason})" for name, reason in left.items()], 8)
+
+
+def infer_type(name: str, column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Convert a column to numbers, dates or strings, whichever its values represent."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+    import pyarrow.types as kinds
+
+    column = without_dictionary(column)
+    if kinds.is_decimal(column.type) or kinds.is_float16(column.type):  # Arrow lacks their kernels.
+        return column.cast(pa.float64())
+    if is_string(column):
+        return parsing.parse_column(name, pc.utf8_trim_whitespace(column))
+    return column
+
+
+def without_dictionary(column: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Undo Arrow's dictionary encoding, with which it stores a `pandas.Categorical`."""
+    import pyarrow.types as kinds
+
+    return column.cast(column.type.value_type) if kinds.is_dictionary(column.type) else column
+
+
+def is_string(column: pa.ChunkedArray) -> bool:
+    """Return whether a column holds strings."""
+    import pyarrow.types as kinds
+
+    return bool(kinds.is_string(column.type) or kinds.is_large_string(column.type))
+
+
+def is_id(name: str) -> bool:
+    """Return whether a column's name is that of an identifier."""
+    return bool(_ID.search(name.strip()) or _CAMEL_CASE_ID.search(name.strip()))
+
+
+def has_high_cardinality(training_rows: pa.ChunkedArray) -> bool:
+    """Return whether a string column has too many distinct values to be categorical."""
+    import pyarrow.compute as pc
+
+    limit = min(MAX_CATEGORIES, max(2, len(training_rows) / 2))
+    return bool(pc.count_distinct(training_rows).as_py() > limit)
+
+
+def _reason_to_ignore(name: str, column: pa.ChunkedArray, training_rows: pa.ChunkedArray) -> str:
+    """Return why a table column is unusable as a feature, such as "an ID"; otherwise ""."""
+    import pyarrow.compute as pc
+
+    if training_rows.null_count == len(training_rows):
+        return "empty"
+    if not name.strip() or name.startswith("Unnamed: "):  # pandas' name for a nameless column
+        return "row numbers"
+    if is_id(name):
+        return "an ID"
+    if is_string(column):
+        num_distinct = pc.count_distinct(training_rows).as_py()
+        if has_high_cardinality(training_rows):
+            first = next(filter(None, training_rows[:50].to_pylist()), "")
+            if re.match(r"\d{1,2}/\d{1,2}/\d{4}", first):
+                return f"dates like {first} may be day-first or month-first; write 2024-12-31"
+            if month_names.looks_like_date(first):
+                return f"some dates like {first} are unclear or invalid; write 2024-12-31 23:59"
+            return f"{num_distinct:,} distinct strings{_text_advice(name, column)}"
+        # An empty cell counts as another value.
+        varies = num_distinct > 1 or training_rows.null_count > 0
+        return "" if varies else "constant"
+    if not _converts_to_floats(column):
+        return f"{column.type}"  # The reason is the unsupported type itself.
+    return "row numbers" if _is_number(column) and _is_row_number(training_rows) else ""
+
+
+def _is_number(column: pa.ChunkedArray | pa.Array) -> bool:
+    import pyarrow.types as kinds
+
+    return bool(kinds.is_integer(column.type) or kinds.is_floating(column.type))
+
+
+def is_number_or_boolean(column: pa.ChunkedArray | pa.Array) -> bool:
+    """Return whether a column holds numbers or booleans."""
+    import pyarrow.types as kinds
+
+    return bool(_is_number(column) or kinds.is_boolean(column.type))
+
+
+def _converts_to_floats(column: pa.ChunkedArray) -> bool:
+    import pyarrow.types as kinds
+
+    is_date = kinds.is_timestamp(column.type) or kinds.is_date(column.type)
+    return bool(is_number_or_boolean(column) or is_date)
+
+
+def _check_keepable(name: str, training_rows: pa.ChunkedArray) -> None:
+    """Raise a BadDataError if a column in `data.keep_columns` cannot be encoded."""
+    if training_rows.null_count == len(training_rows):
+        problem = "is empty"
+    elif _converts_to_floats(training_rows):
+        return
+    elif not is_string(training_rows):
+        problem = f"has the type {training_rows.type}"
+    elif len(training_rows.unique()) > _MAX_KEPT_CATEGORIES:
+        problem = f"has more than {_MAX_KEPT_CATEGORIES:,} categories"
+    else:
+        return
+    raise BadDataError(
+        f"data.keep_columns: column {name} {problem}, so it cannot be a feature; convert it to "
+        "numbers, or remove it from the setting"
+    )
+
+
+def _is_row_number(column: pa.ChunkedArray) -> bool:
+    """Return whether a column looks like row numbers: consecutive integers in any order."""
+    import pyarrow.compute as pc
+
+    bounds = pc.min_max(column).as_py()
+    if len(column) < 10 or column.null_count or bounds["max"] - bounds["min"] != len(column) - 1:
+        return False
+    values = np.sort(column.to_numpy())
+    return bool((np.diff(values) == 1).all())
+
+
+def _to_floats(name: str, column: pa.ChunkedArray) -> np.ndarray:
+    """Convert a column to float64, with dates as days since 1970 and missing values as NaN."""
+    import pyarrow as pa
+
+    if pa.types.is_temporal(column.type):
+        column = column.cast(pa.timestamp("us"), safe=False).cast(pa.int64()).cast(pa.float64())
+        values = column.to_numpy() / 86_400e6  # microseconds per day
+    else:
+        values = column.cast(pa.float64(), safe=False).to_numpy()
+    if num_infinite := int((np.abs(values) > np.finfo(np.float32).max).sum()):
+        raise BadDataError(
+            f"column {name}: {num_infinite:,} values are infinite or too large for float32; "
+            "correct them or leave those cells empty"
+        )
+    return values

@@ -1,0 +1,1 @@
+"""Read texts, conversations and LEAF's files."""

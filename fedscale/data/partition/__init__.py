@@ -1,0 +1,1 @@
+"""Divide a dataset's samples among clients, splits and folds."""

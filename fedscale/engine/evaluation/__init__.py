@@ -1,0 +1,1 @@
+"""Score the clients' models on test, validation and held-out samples."""

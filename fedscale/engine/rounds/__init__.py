@@ -1,0 +1,1 @@
+"""Execute one round of each protocol: with a server, by gossip or asynchronously."""

@@ -1,0 +1,1 @@
+"""Start a run from the weights of a saved one."""

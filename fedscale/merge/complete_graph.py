@@ -1,0 +1,54 @@
+"""Label the runs on a complete graph whose results a correction has changed.
+
+Releases up to 0.13 compared the clients' mixing weights exactly, and so found them equal only if
+the number of clients was a power of two. Only then did the receivers share their buckets, and only
+otherwise did a receiver's own model come first among its senders.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fedscale.core.introspection.classes import is_builtin_class
+from fedscale.merge.barycenter import Barycenter
+from fedscale.merge.base import Merge
+from fedscale.merge.robust import Krum, RobustMerge
+
+_LABEL = "one rule for any number of clients"
+"""The label of the correction. It is part of run IDs."""
+
+
+def labelled_merge(parts: Mapping[str, Any]) -> Merge:
+    """Return a run's aggregation rule with the label that applies, given its components by slot."""
+    merge: Merge = parts["merge"]
+    if not is_builtin_class(type(merge)):
+        return merge
+    is_affected = _has_changed(merge, parts["data"].clients) and has_complete_graph(parts)
+    label = _LABEL if is_affected else ""
+    if label == vars(merge).get("_correction", ""):
+        return merge
+    labelled = merge.model_copy()
+    # A private attribute of pydantic would enter the hashes of all custom rules.
+    vars(labelled)["_correction"] = label
+    return labelled
+
+
+def _has_changed(merge: Merge, clients: int) -> bool:
+    """Return whether a rule's results on a complete graph have changed by more than rounding."""
+    if clients.bit_count() == 1:  # a power of two
+        # The barycenter's solver starts from the first sender's prompts.
+        return isinstance(merge, Barycenter) and clients > 1
+    if isinstance(merge, Krum) and clients == 3:
+        return True  # The two closest updates have the same score, so their order decides.
+    return isinstance(merge, RobustMerge) and merge.bucket_size > 1
+
+
+def has_complete_graph(parts: Mapping[str, Any]) -> bool:
+    """Return whether the settings let every client receive from all others."""
+    regime = parts["regime"]
+    if regime.server or "all clients" not in regime.offers:
+        return False
+    clients = parts["data"].clients
+    # A ring has no estimate of its degree, and is complete for up to three clients.
+    return bool(clients <= 3 or parts["graph"]._mean_degree(clients) >= clients - 1)

@@ -1,0 +1,1 @@
+"""Per-sample gradient clipping for DP-SGD."""

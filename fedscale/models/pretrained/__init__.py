@@ -1,0 +1,1 @@
+"""Look up, download and load pretrained models."""

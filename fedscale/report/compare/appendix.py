@@ -1,0 +1,335 @@
+"""The appendix table: each configuration's tuned values, search ranges, seeds and compute time.
+
+`fedscale.compare` writes it beside the main table of results. Each cell of the main table is one
+configuration, run with several seeds, and becomes one or more rows of the appendix table. `table`
+builds those rows and adds the caption and the notes.
+
+The texts may contain markup, which is later rendered in each output format. `markup.cite` inserts a
+citation, and `markup.plain` turns any value into text without markup.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from fedscale.core.folds import FOLD, fold_of
+from fedscale.core.install import DISTRIBUTION
+from fedscale.report.compare import citations
+from fedscale.report.compare.arrangement import Arrangement
+from fedscale.report.compare.caption import stored_note
+from fedscale.report.compare.sweeps import Run, Sweeps, by_search, inheritance_note
+from fedscale.report.summary.table_caption import RACE_NOTE
+from fedscale.report.table import markup
+from fedscale.report.table.model import Cell, TextTable
+from fedscale.store import current
+from fedscale.store.parquet import store
+from fedscale.store.searches import caveats, tuning
+from fedscale.store.searches.trials import VALIDATION
+
+_PACKAGES = {
+    DISTRIBUTION: "fedscale",
+    "python": "Python",
+    "torch": "PyTorch",
+    "numpy": "NumPy",
+    "optuna": "Optuna",
+    "ray": "Ray",
+}
+"""The packages whose versions the caption states, and their printed names."""
+_EDGE = "*"
+"""The mark after a tuned value that lies at the edge of its search range."""
+
+
+def table(grid: Arrangement, repeat: bool = False) -> TextTable:
+    """Return a table with one row per configuration, search and tuned setting.
+
+    Args:
+        grid: the arrangement of the main table. Its rows and columns are tuples with the values of
+            the settings `grid.row_keys` and `grid.column_keys`. `grid.cells` maps a (row, column)
+            pair to the runs of that configuration, one per seed.
+        repeat: whether every row must stand alone, as in a CSV file. Each row then repeats the
+            cells that describe its configuration, and has the runs' warnings in a further column.
+    """
+    trial_seconds = _trial_seconds(grid.sweeps)
+    # `run.selection` is the result of `--tune` that chose the run's hyperparameters, or None.
+    is_tuned = any(run.selection for run in grid.runs)
+    has_warnings_column = repeat and bool(warnings(grid.runs))
+
+    rows: list[list[str]] = []
+    caveats_by_row = {}
+    searches = [(place, part) for place, runs in grid.cells.items() for part in by_search(runs)]
+    for (row, column), runs in searches:
+        caveats_by_row[len(rows)] = grid.caveats(runs)
+        name_cells = _name_cells(grid, row + column, runs)
+        if grid.averaged_folds and runs[0].selection and fold_of(runs[0].settings):
+            name_cells[-1] += f", fold {runs[0].settings[FOLD]}"  # Each has its own search.
+        run_cells = _run_cells(runs, has_warnings_column)
+        if is_tuned:
+            search_cells, setting_cells = _tuning_cells(runs[0], trial_seconds)
+            rows += _tuned_rows(name_cells, setting_cells, [*search_cells, *run_cells], repeat)
+        else:
+            rows.append([*name_cells, *run_cells])
+
+    name_headings = [grid.titles.of_key(key, heading=True) for key in grid.keys]
+    value_headings = []
+    if is_tuned:
+        name_headings.append("Tuned setting")
+        value_headings += ["Value", "Search range", "Trials", "Tuning time"]
+    value_headings += ["Seeds", "Time per run"]
+    if has_warnings_column:
+        value_headings.append("Warnings")
+    return TextTable(
+        stubs=name_headings,
+        headings=[(heading,) for heading in value_headings],  # Each heading has a single level.
+        rows=[
+            [Cell(name, caveats=caveats_by_row.get(index, ())), *map(Cell, texts)]
+            for index, (name, *texts) in enumerate(rows)
+        ],
+        caption=" ".join(_caption(grid)),
+        notes=list(_warning_notes(grid)),
+    )
+
+
+def _trial_seconds(sweeps: Sweeps) -> dict[str, float]:
+    """Return the duration of every validation run that is still stored, by run ID."""
+    seconds: dict[str, float] = {}
+    tuned_sweeps = {run.settings["sweep"] for run in sweeps.runs if run.selection}
+    for sweep_name in tuned_sweeps:
+        with suppress(store.StoreError):
+            # The trials of the sweep NAME are stored in the folder NAME-validation.
+            trials = current.load(store.join(sweeps.results, sweep_name + VALIDATION), "runs")
+            timed = trials.dropna(subset="seconds")
+            seconds.update(zip(timed["run_id"], timed["seconds"], strict=True))
+    return seconds
+
+
+def _name_cells(grid: Arrangement, setting_values: Sequence[Any], runs: Sequence[Run]) -> list[str]:
+    """Return the title of a configuration's value for each key, with the method's citations."""
+    names = [*map(grid.titles.of_value, grid.keys, setting_values)]
+    if "method" in grid.keys:
+        papers = sources(grid.sweeps, runs, ["method"])
+        names[grid.keys.index("method")] += "".join(markup.cite(paper.key) for paper in papers)
+    return names
+
+
+def sources(loaded: Sweeps, runs: Iterable[Run], keys: Iterable[str]) -> list[citations.Source]:
+    """Return the distinct papers to cite for the runs' values of the settings `keys`.
+
+    For example, the key "data.name" gives the papers of the runs' datasets.
+    """
+    found = []
+    for run in runs:
+        for key in keys:
+            # `run.row` is the run's record in the result table `runs`. It has the actual method,
+            # whereas `run.settings` has a baseline's label in its place.
+            value = run.row["method"] if key == "method" else run.settings.get(key)
+            found.append(loaded.source(key, value))
+    # `source.key` is a BibTeX key, which is empty if the value has no paper.
+    return [*dict.fromkeys(source for source in found if source.key)]
+
+
+def _run_cells(runs: Sequence[Run], with_warnings: bool) -> list[str]:
+    """Return the cells for a configuration's seeds, time per run and, optionally, warnings."""
+    completed = [run for run in runs if run.is_completed]
+    cells = [_seed_ranges(sorted({run.row["seed"] for run in completed})), _mean_time(completed)]
+    if with_warnings:
+        cells.append("; ".join(warnings(runs)))
+    return cells
+
+
+def _tuning_cells(run: Run, trial_seconds: dict[str, float]) -> tuple[list[str], list[list[str]]]:
+    """Return the cells that describe how a run was tuned, with dashes if it was not.
+
+    Returns:
+        The cells [number of trials, tuning time], and a list that has the cells [key, value, search
+        range] for each tuned setting.
+    """
+    dashes = [["–", "–", "–"]]
+    selection = run.selection
+    if selection is None:
+        return ["–", "–"], dashes
+    times = [trial_seconds[run_id] for run_id in {*selection.trial_runs} if run_id in trial_seconds]
+    num_trials = len(selection.best)  # `best` lists the best score after each trial.
+    search_cells = [str(num_trials), _duration(sum(times)) if times else "–"]
+    cells_by_setting = []
+    for key, value in selection.chosen.items():
+        mark = _EDGE if key in selection.at_edge else ""
+        search_range = markup.plain(selection.ranges.get(key, "–"))
+        if key in selection.unvaried:
+            search_range += " (one value tried)"
+        cells_by_setting.append([markup.plain(key), _number(value) + mark, search_range])
+    return search_cells, cells_by_setting or dashes
+
+
+def _tuned_rows(
+    leading: list[str], cells_by_setting: list[list[str]], trailing: list[str], repeat: bool
+) -> list[list[str]]:
+    """Return one row per tuned setting, with its cells between the `leading` and `trailing` ones.
+
+    The leading and trailing cells describe the whole configuration, so only the first row shows
+    them, unless `repeat` is set.
+    """
+    rows = []
+    for index, setting_cells in enumerate(cells_by_setting):
+        if index == 0 or repeat:
+            rows.append([*leading, *setting_cells, *trailing])
+        else:
+            rows.append([""] * len(leading) + setting_cells + [""] * len(trailing))
+    return rows
+
+
+def _caption(grid: Arrangement) -> Iterator[str]:
+    """Yield the sentences of the appendix table's caption."""
+    runs = grid.runs
+    selections = [run.selection for run in runs if run.selection]
+    yield f"{'Tuned hyperparameters, seeds' if selections else 'Seeds'} and wall-clock times."
+    yield from _citation_sentences(grid)
+    metrics = markup.plain(", ".join(dict.fromkeys(chosen.metric for chosen in selections)))
+    if any(selection.tuner == "race" for selection in selections):
+        yield (
+            f"The trials were scored by {metrics} on validation data, with seeds that the test "
+            f"runs do not use. {RACE_NOTE} The tuning time is the sum over the trials and "
+            "these further runs."
+        )
+    elif selections:
+        yield (
+            f"The chosen trial has the best {metrics} on validation data, with seeds that "
+            "the test runs do not use. The tuning time is the sum over the trials."
+        )
+    yield from _protocol_sentences(grid)
+    # If tuned values were taken from elsewhere, such as another sweep, this sentence says so.
+    yield from inheritance_note(runs)
+    # This sentence names the configurations in which no trial has beaten the starting values.
+    yield from tuning.unimproved_note(_unimproved_titles(grid))
+    if any(selection.at_edge for selection in selections):
+        yield f"{_EDGE} At the edge of the range."
+    # A stored run is a benchmark's baseline, whose results come with the package. The first
+    # sentence explains the mark after its name, and some benchmarks add a caveat on tuning.
+    if grid.has_stored_runs:
+        yield stored_note(grid)
+        yield from caveats.sentences(run.settings["benchmark"] for run in runs)
+    facts = {
+        "Software": _software_versions(runs),
+        "Revision of fedscale": _distinct_texts(runs, "revision"),
+        "Device": _distinct_texts(runs, "device"),
+    }
+    for title, texts in facts.items():
+        if texts:
+            yield markup.plain(f"{title}: {', '.join(texts)}.")
+
+
+def _protocol_sentences(grid: Arrangement) -> Iterator[str]:
+    """Yield the sentences on repeated searches and values inherited from a baseline."""
+    selections = [run.selection for run in grid.runs if run.selection]
+    if any(selection.seeds for selection in selections):
+        yield "Each repeated search has its own rows and test seeds."
+    title = partial(grid.titles.of_value, "method")
+    heirs: dict[str, list[str]] = {}
+    for selection in selections:
+        if selection.inherited_from:
+            heirs.setdefault(selection.inherited_from, []).append(title(selection.name))
+    for baseline, names in heirs.items():
+        listed = ", ".join(dict.fromkeys(names))
+        yield f"The trials of {listed} include the values chosen for {title(baseline)}."
+
+
+def _citation_sentences(grid: Arrangement) -> Iterator[str]:
+    """Yield sentences such as "Data: CIFAR-10.", with a citation after each name."""
+    papers_for = partial(sources, grid.sweeps, grid.runs)
+    methods = papers_for(["method"])
+    cited = {
+        "Data": _all_sources(grid.sweeps, "data.name"),
+        "Benchmark": _all_sources(grid.sweeps, "benchmark"),
+        "Algorithm": [paper for paper in papers_for(["algorithm.name"]) if paper not in methods],
+    }
+    # If the table has a column for the method, `_name_cells` cites the methods there instead.
+    if "method" not in grid.keys:
+        cited["Method"] = methods
+    for title, papers in cited.items():
+        if any(paper.key for paper in papers):
+            names = (markup.plain(paper.title) + markup.cite(paper.key) for paper in papers)
+            yield f"{title}: {', '.join(names)}."
+
+
+def _all_sources(loaded: Sweeps, key: str) -> list[citations.Source]:
+    """Return the runs' datasets or benchmarks, including those without a paper."""
+    found = []
+    for run in loaded.runs:
+        source = loaded.source(key, run.settings.get(key))
+        is_scale = key == "benchmark" and "overridden" not in run.settings  # such as "offline"
+        if source.key or not is_scale:
+            found.append(source)
+    return [*dict.fromkeys(found)]
+
+
+def _unimproved_titles(grid: Arrangement) -> Iterator[str]:
+    """Yield the name of each configuration whose search found nothing better than its start."""
+    for place, runs in grid.cells.items():
+        if all(run.selection and run.selection.is_unimproved for run in runs):
+            yield grid.title_at(place, grid.keys)
+
+
+def _software_versions(runs: Sequence[Run]) -> list[str]:
+    """Return texts such as "PyTorch 2.5.1 and 2.9.0"."""
+    recorded = [json.loads(text) for text in _distinct_texts(runs, "versions")]
+    texts = []
+    for package, title in _PACKAGES.items():
+        if found := {versions[package] for versions in recorded if package in versions}:
+            texts.append(f"{title} {' and '.join(sorted(found))}")
+    return texts
+
+
+def _warning_notes(grid: Arrangement) -> Iterator[str]:
+    """Yield each warning once, with the configurations whose runs gave it."""
+    for text, titles in grid.titles_by_note(warnings).items():
+        concerns_all = len(titles) > 1 and len(titles) == len(grid.cells)
+        subject = "all rows" if concerns_all else "; ".join(titles)
+        yield f"Warning for {subject}: {text.rstrip('.')}."
+
+
+def warnings(runs: Iterable[Run]) -> list[str]:
+    """Return the distinct warnings of runs, such as those of one configuration's seeds."""
+    texts = _distinct_texts([*runs], "warnings")
+    # A run stores its warnings as one text, such as "local.lr=10: cause; remedy; rounds: cause".
+    # A semicolon starts a new warning only if "KEY: " or "KEY=VALUE: " follows it.
+    separator = r"; (?=[\w.]+(?:=[^\s;]+)?: )"
+    parts = (part for text in texts for part in re.split(separator, text))
+    return [*dict.fromkeys(map(markup.plain, parts))]
+
+
+def _distinct_texts(runs: Sequence[Run], column: str) -> list[str]:
+    """Return the distinct non-empty texts that the runs have in a column of their records."""
+    values = (run.row.get(column) for run in runs)
+    return [*dict.fromkeys(value for value in values if isinstance(value, str) and value)]
+
+
+def _number(value: object) -> str:
+    return f"{value:.4g}" if isinstance(value, float) else markup.plain(value)
+
+
+def _seed_ranges(seeds: Sequence[int]) -> str:
+    """Write sorted seeds as "0–4, 7"."""
+    starts = [seed for seed in seeds if seed - 1 not in seeds]
+    ends = [seed for seed in seeds if seed + 1 not in seeds]
+    spans = []
+    for start, end in zip(starts, ends, strict=True):
+        spans.append(f"{start}–{end}" if end > start else str(start))
+    return ", ".join(spans) or "–"
+
+
+def _mean_time(runs: Sequence[Run]) -> str:
+    recorded = [run.row.get("seconds") or math.nan for run in runs]
+    times = [seconds for seconds in recorded if math.isfinite(seconds)]
+    return _duration(sum(times) / len(times)) if times else "–"
+
+
+def _duration(seconds: float) -> str:
+    """Format a time, changing to the next unit at 100 seconds and at 100 minutes."""
+    if seconds >= 100 * 60:
+        return f"{seconds / 3600:.1f} h"
+    return f"{seconds / 60:.1f} min" if seconds >= 100 else f"{seconds:.1f} s"

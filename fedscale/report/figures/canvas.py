@@ -1,0 +1,312 @@
+"""Shared figure layout: size, colours, panels, legends and file output.
+
+Figures are sized for the screen, or for print inside `output_format`. They display automatically in
+notebooks.
+
+A figure function calls `canvas`, draws into the two panels, and calls `finish` for the legend.
+`mean_line` and `mean_band` draw the curves, and `save` writes the figure's files.
+"""
+
+from __future__ import annotations
+
+import io
+import math
+import os
+import re
+import sys
+import textwrap
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from matplotlib import rc_context, rcParams
+from matplotlib.artist import Artist
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.legend import Legend
+
+from fedscale.core.containers.context import set_temporarily
+from fedscale.report.figures import legends
+from fedscale.store.io import files
+
+COLORS = (
+    *("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7a6fd0", "#8a9099"),
+    *("#999933", "#882255", "#8c510a", "#332288"),
+)
+"""The colours of lines. The first six are Okabe and Ito's, which suit colour-blind readers."""
+_PNG_WIDTH = 1200
+"""The width of an image in pixels."""
+LINE_HEIGHT = 0.022
+"""The height of a line of text, in inches per point of font size."""
+CROWDED = 8
+"""More learning curves than this hide each other, unless the plot shows only their upper part."""
+FAINT = 0.04
+"""The opacity of the standard deviation bands in a plot that has many of them."""
+
+
+@dataclass(frozen=True)
+class _Page:
+    """The size of a figure, and the files to which it is saved."""
+
+    width: float
+    """Figure width in inches."""
+    font_size: float
+    """Font size in points."""
+    panel_height: float
+    """The height of one panel, in inches per point of font size."""
+    horizontal: bool
+    """Whether panels are arranged horizontally instead of vertically."""
+    files: dict[str, dict[str, None]]
+    """The extension of each file to write, with the `metadata` argument of its `savefig` call.
+
+    Matplotlib omits the metadata that is set to None, so that equal results give identical files.
+    """
+
+
+IMAGES = {"png": {"Software": None}, "svg": {"Date": None, "Creator": None}}
+"""The files of a figure for the screen, each with the metadata that it omits."""
+PRINT = dict.fromkeys(("CreationDate", "Creator", "Producer"))
+"""The metadata that PDF files omit."""
+_PAGES = {
+    "png": _Page(width=10.0, font_size=10.0, panel_height=0.43, horizontal=True, files=IMAGES),
+    "pdf": _Page(
+        width=7.16, font_size=7.0, panel_height=0.43, horizontal=True, files={"pdf": PRINT}
+    ),
+    "pdf-column": _Page(
+        width=3.5, font_size=7.0, panel_height=0.33, horizontal=False, files={"column.pdf": PRINT}
+    ),
+}
+current_page = ContextVar("page", default=_PAGES["png"])
+
+
+@contextmanager
+def output_format(form: str) -> Iterator[None]:
+    """Select the format of figures created and saved in this context.
+
+    Args:
+        form: "pdf" for a paper's full width (7.16 inches) or "pdf-column" for one column (3.5
+            inches), both without titles; "png" for PNG and SVG at screen size.
+    """
+    page = _PAGES[form]
+    ratio = page.font_size / 10  # Matplotlib's lines and markers suit its 10-point font.
+    with set_temporarily(current_page, page), rc_context():
+        rcParams["font.size"] = page.font_size
+        rcParams["lines.linewidth"] *= ratio
+        rcParams["lines.markersize"] *= ratio
+        yield
+
+
+def canvas(
+    title: str, shared: bool = True, widths: Sequence[float] = (1, 1)
+) -> tuple[Figure, Sequence[Axes]]:
+    """Create a matplotlib figure with two subplots (panels) and return the figure and their axes.
+
+    Args:
+        title: The figure's title, which PDF formats omit.
+        shared: Whether the panels share their x axis.
+        widths: Relative panel widths in a horizontal arrangement.
+    """
+    page = current_page.get()
+    figure = titled_figure(title)
+    if page.horizontal:
+        panels = figure.subplots(1, 2, sharex=shared, width_ratios=widths)
+    else:
+        panels = figure.subplots(2, 1, sharex=shared)
+        panels[0].tick_params(labelbottom=True)
+    _resize(figure, text_lines=1.4)  # room for the title
+    for axes in panels:
+        style_panel(axes)
+    return figure, panels
+
+
+def style_panel(axes: Axes) -> None:
+    """Give a panel the grid and frame of all figures."""
+    axes.grid(color="#e5e5e5", linewidth=0.8)
+    axes.set_axisbelow(True)
+    axes.spines[["top", "right"]].set_visible(False)
+
+
+def titled_figure(title: str) -> Figure:
+    """Return an empty figure with this title."""
+    show_in_notebooks()
+    page = current_page.get()
+    figure = Figure(layout="constrained")
+    is_for_screen = page.files is IMAGES
+    if is_for_screen:  # In a paper, the caption replaces the title.
+        # A character of the title's large font is about `font_size` / 100 inches wide.
+        line_length = int(100 * page.width / page.font_size)
+        suptitle = figure.suptitle(textwrap.fill(title, line_length), fontsize="large")
+        suptitle.set_parse_math(False)
+    return figure
+
+
+def _resize(figure: Figure, text_lines: float) -> None:
+    """Resize a figure to fit its panels and the given number of text lines."""
+    page = current_page.get()
+    panel_rows = 1 if page.horizontal else 2
+    height = page.font_size * (page.panel_height * panel_rows + LINE_HEIGHT * text_lines)
+    figure.set_size_inches(page.width, height)
+
+
+def mean_line(axes: Axes, grouped: Any, color: str, label: str) -> None:
+    """Plot the mean of each pandas group against its key, with standard deviation error bars."""
+    mean = grouped.mean()
+    std = grouped.std(ddof=1).fillna(0)
+    axes.errorbar(mean.index, mean, yerr=std, capsize=3, marker="o", color=color, label=label)
+
+
+def emphasis_options(is_own: bool, width: float) -> dict[str, Any]:
+    """Return the `plot` options for a curve in a figure that also shows stored baselines.
+
+    Stored baselines are results that come with a benchmark. The methods that the sweep has trained
+    itself (`is_own`) are thicker than the usual `width` and lie on top, so that the baselines do
+    not hide them. `report.figures.curves` and the export for papers use this style.
+    """
+    return {"linewidth": 2 * width, "zorder": 3} if is_own else {"linewidth": 0.8 * width}
+
+
+def mean_band(axes: Axes, grouped: Any, unit: float, *, _faint: bool = False, **look: Any) -> None:
+    """Plot the mean of each pandas group as a line, with a band of one standard deviation.
+
+    Values are multiplied by `unit`, such as 100 for percentages. `look` is passed to `axes.plot`.
+    `_faint` makes the band almost transparent, as it is for stored baselines.
+    """
+    mean = unit * grouped.mean()
+    std = unit * grouped.std(ddof=1).fillna(0)
+    axes.plot(mean.index, mean, **look)
+    alpha = FAINT if _faint else 0.12
+    axes.fill_between(
+        mean.index, mean - std, mean + std, color=look["color"], alpha=alpha, linewidth=0
+    )
+
+
+def zoom_if_crowded(axes: Axes) -> None:
+    """With many curves of a score, cut off the early rounds' low values and fade the bands.
+
+    Every curve's end stays visible, and so do the last three quarters of a typical curve.
+    `report.figures.curves` and the export for papers call this after drawing a panel's learning
+    curves.
+    """
+    curves = [np.asarray(line.get_ydata(), float) for line in axes.lines]
+    curves = [curve for curve in curves if len(curve) > 1 and np.isfinite(curve).all()]
+    if len(curves) <= CROWDED:
+        return
+    # This is the typical score after a quarter of the evaluations.
+    early = np.median([curve[(len(curve) - 1) // 4] for curve in curves])
+    low = min(early, *(curve[-1] for curve in curves))
+    high = max(curve.max() for curve in curves)
+    if high > low:
+        margin = 0.08 * (high - low)
+        axes.set_ylim(low - margin, high + margin)
+    for band in axes.collections:
+        band.set_alpha(FAINT)
+
+
+def _labelled_artists(axes: Axes) -> list[Artist]:
+    """Return the plot elements that belong in the legend, even if their label starts with "_"."""
+    artists: list[Any] = [*axes.lines, *axes.patches, *axes.collections, *axes.containers]
+    # Matplotlib gives these labels to elements that have none.
+    automatic = r"(_child\d+|_container\d+|_nolegend_)?"
+    return [artist for artist in artists if not re.fullmatch(automatic, artist.get_label() or "")]
+
+
+def add_legend(parent: Figure | Axes, axes: Axes, **options: Any) -> Legend:
+    """Add a legend for the lines in `axes` to `parent`, without parsing labels as math text."""
+    handles = _labelled_artists(axes)
+    handles.sort(key=lambda handle: legends.position(str(handle.get_label())))
+    # The texts are set afterwards, because `legend` drops labels that start with an underscore.
+    legend = parent.legend(handles, ["label"] * len(handles), **options)
+    for text, handle in zip(legend.get_texts(), handles, strict=True):
+        text.set(text=legends.printed(str(handle.get_label())), parse_math=False)
+    legend.get_title().set_parse_math(False)
+    return legend
+
+
+def finish(figure: Figure, axes: Axes, title: str, note: str) -> Figure:
+    """Complete a figure by adding a legend below its panels, and return the figure.
+
+    The legend lists the lines in `axes`, with the heading `title` and an optional warning `note`.
+    """
+    page = current_page.get()
+    # A character of the heading's small font is about `font_size` / 150 inches wide.
+    heading_line_length = 150 * page.width / page.font_size
+    entry_line_length = 0.8 * heading_line_length  # The entries have a larger font.
+    labels = [legends.printed(str(handle.get_label())) for handle in _labelled_artists(axes)]
+    # Beside its label, an entry's marker and the gaps take as much room as 8 characters.
+    entry_length = max(map(len, labels), default=0) + 8
+    columns = max(1, int(entry_line_length / entry_length))
+    heading_lines = [
+        line for text in (title, note) for line in textwrap.wrap(text, int(heading_line_length))
+    ]
+    entry_lines = math.ceil(len(labels) / columns)
+    _resize(figure, text_lines=entry_lines + len(heading_lines))
+    legend = add_legend(
+        figure,
+        axes,
+        loc="outside lower center",
+        ncols=columns,
+        frameon=False,
+        title="\n".join(heading_lines) or None,
+        title_fontsize="small",
+    )
+    if note:
+        legend.get_title().set_color("#b00020")  # red
+    return figure
+
+
+def save(figure: Figure, path_stem: files.Place) -> list[str]:
+    """Save a figure and return the paths of the files.
+
+    By default this writes `<path_stem>.png`, 1200 pixels wide, and `.svg`. Inside `output_format`
+    it writes `.pdf` or `.column.pdf` instead.
+    """
+    folder, name = _split_path(os.fspath(path_stem))
+    paths = []
+    layout_engine = figure.get_layout_engine()
+    try:
+        for extension, metadata in current_page.get().files.items():
+            buffer = io.BytesIO()
+            file_format = extension.rpartition(".")[2]  # "column.pdf" has the format "pdf".
+            dpi = _PNG_WIDTH / figure.get_figwidth()
+            # A fixed salt makes SVG files reproducible, and font type 42 embeds TrueType fonts.
+            with rc_context({"svg.hashsalt": "fedscale", "pdf.fonttype": 42}):
+                figure.savefig(buffer, format=file_format, metadata=metadata, dpi=dpi)
+            paths.append(files.write_bytes(folder, f"{name}.{extension}", buffer.getvalue()))
+            # The layout takes longer than the drawing, so the next format keeps it.
+            figure.set_layout_engine(None)
+    finally:
+        figure.set_layout_engine(layout_engine)
+    return paths
+
+
+def _split_path(path: str) -> tuple[str, str]:
+    """Split a path or URI into folder and file name. A URI's query stays with the folder."""
+    base, mark, query = path.partition("?")
+    if "://" in base:
+        folder, name = os.path.split(base)
+        return folder + mark + query, name
+    folder, name = os.path.split(path)
+    return folder or ".", name
+
+
+def show_in_notebooks() -> None:
+    """Register a PNG formatter with IPython, if it is running.
+
+    IPython otherwise displays figures only after `%matplotlib inline` or a call to pyplot.
+    """
+    get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", None)
+    shell = get_ipython() if get_ipython else None
+    if shell is None:
+        return
+    formatter = shell.display_formatter.formatters["image/png"]
+    if Figure not in formatter.type_printers:
+        formatter.for_type(Figure, _png)
+
+
+def _png(figure: Figure) -> bytes:
+    buffer = io.BytesIO()
+    figure.savefig(buffer, format="png", dpi=_PNG_WIDTH / figure.get_figwidth())
+    return buffer.getvalue()

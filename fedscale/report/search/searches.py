@@ -1,0 +1,178 @@
+"""Optuna's plots of a hyperparameter search, for the HTML report and the Optuna dashboard."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from html import escape
+from typing import TYPE_CHECKING, Any
+
+from fedscale.report import scales, steps
+from fedscale.report.figures import legends
+from fedscale.report.results import scores
+from fedscale.report.search import tuned
+from fedscale.report.search.optuna_plots import study_figures
+from fedscale.report.search.study import has_several_settings, latest, load_study
+from fedscale.store.io import files
+from fedscale.store.parquet import reading
+from fedscale.store.searches import journal, trials
+
+if TYPE_CHECKING:
+    import optuna
+
+MAX_CONTOUR_PARAMETERS = 4
+"""Maximum number of hyperparameters whose pairs get a contour plot."""
+_BUTTONS = [["toImage", "zoom2d", "pan2d", "resetScale2d"]]
+"""Plotly's default toolbar has a button that uploads the chart."""
+
+
+def html(results: files.Place, names: Sequence[str]) -> str:
+    """Return self-contained HTML with Optuna's plots of each sweep's hyperparameter search."""
+    sections = search_sections(results, names)
+    return sections and plotly_script() + sections
+
+
+def plotly_script() -> str:
+    """Return Plotly's JavaScript, for a page that works offline."""
+    from plotly.offline import get_plotlyjs
+
+    return f"<script>{get_plotlyjs()}</script>"
+
+
+def search_sections(results: files.Place, names: Sequence[str]) -> str:
+    """Return the HTML of the plots of these sweeps' searches."""
+    sections = []
+    for name in dict.fromkeys(names):
+        folder = files.join(results, name)
+        if journal.read(folder):  # Only a sweep that ran a search has a journal.
+            sections += scales.each(folder, partial(_section_of_scale, folder, name))
+    for name in dict.fromkeys(name.removesuffix(trials.VALIDATION) for name in names):
+        sections += _tuning_section(results, name)
+    return "".join(sections)
+
+
+def _section_of_scale(folder: str, name: str) -> list[str]:
+    run_ids = scales.load(folder, "runs")["run_id"].tolist() if scales.name() else None
+    study = latest(folder, run_ids)
+    return [_section(scales.titled(name), study)] if study else []
+
+
+def _section(name: str, study: optuna.Study) -> str:
+    title = f"Hyperparameter search: {len(study.trials)} trials"
+    return (
+        f'<section data-search="{escape(name)}" hidden><h2>{title}</h2>{_charts(study)}</section>'
+    )
+
+
+def _tuning_section(results: files.Place, name: str) -> list[str]:
+    """Return the plots of each search of `--tune`, which the page draws once they are opened."""
+    folder = files.join(results, name)
+    trials_folder = files.join(results, name + trials.VALIDATION)
+    if not trials.has_searches(trials_folder):
+        return []
+    with legends.use_legend(folder, reading.load(trials_folder, "runs")):
+        studies = [*tuned.titled_studies(results, name)]
+    parts: list[str] = []
+    steps.announce("plotting the searches", sum(len(study.trials) for _, study in studies))
+    for title, study in studies:
+        parts.append(
+            f"<details{'' if parts else ' open'}><summary>{escape(title)}</summary>"
+            f"<template>{_charts(study)}</template></details>"
+        )
+    heading = "<h2>Tuning: the trials on validation data</h2>"
+    return [f'<section data-tuned="{escape(name)}" hidden>{heading}{"".join(parts)}</section>']
+
+
+def _charts(study: optuna.Study) -> str:
+    from plotly.io import to_html
+
+    config = {"responsive": True, "displaylogo": False, "modeBarButtons": _BUTTONS}
+    figures = "".join(
+        f"<figure>{to_html(figure, config, include_plotlyjs=False, full_html=False)}</figure>"
+        for figure in study_figures(study, _as_in_tables(study), MAX_CONTOUR_PARAMETERS)
+    )
+    notes = "".join(f'<p class="soft">{escape(note)}</p>' for note in _notes(study))
+    return f'{notes}<div class="charts">{figures}</div>'
+
+
+def _notes(study: optuna.Study) -> list[str]:
+    """Count the trials that Optuna's plots lack, and state the importances as the terminal does."""
+    from optuna.trial import TrialState
+
+    from fedscale.report.search import importance
+
+    states = [trial.state for trial in study.get_trials(deepcopy=False)]
+    words = {TrialState.FAIL: "failed or diverged", TrialState.PRUNED: "pruned"}
+    unscored = [f"{states.count(state)} {words[state]}" for state in words if state in states]
+    notes = []
+    if unscored:
+        notes.append(f"Trials without a final score, which have no point: {', '.join(unscored)}.")
+    if len(study.directions) == 1 and has_several_settings(study):
+        notes.append(importance.sentence(study, study.user_attrs["metric"]))
+    return [*filter(None, notes)]
+
+
+def _shown_choices(choices: Sequence[Any]) -> list[Any]:
+    """Return a setting's choices for Plotly, which sorts text by letter and interprets its HTML."""
+    with suppress(TypeError, ValueError):  # The command line's choices are text, even numbers.
+        numbers = [float(choice) for choice in choices if isinstance(choice, str)]
+        if len({*filter(math.isfinite, numbers)}) == len(choices):
+            return [int(number) if number.is_integer() else number for number in numbers]
+    return [
+        escape(choice, quote=False) if isinstance(choice, str) else choice for choice in choices
+    ]
+
+
+def _as_in_tables(study: optuna.Study) -> optuna.Study:
+    """Copy a study with the tables' trial numbers and units, and with text that Plotly keeps."""
+    import optuna
+    from optuna.distributions import CategoricalDistribution
+    from optuna.trial import TrialState, create_trial
+
+    metric = study.user_attrs["metric"]
+    is_percent = len(study.directions) == 1 and scores.is_percent(metric)
+    factor = 100 if is_percent else 1
+    shown = optuna.create_study(directions=study.directions)
+    shown.set_user_attr("label", escape(metric, quote=False) + (" (%)" if is_percent else ""))
+    # Optuna counts from 0, so failed trials, which no plot shows, fill the unused numbers.
+    by_number = {trial.user_attrs["trial"]: trial for trial in study.get_trials(deepcopy=False)}
+    unused = create_trial(state=TrialState.FAIL)
+    for number in range(max(by_number) + 1):
+        trial = by_number.get(number, unused)
+        params = dict(trial.params)
+        spaces = dict(trial.distributions)
+        for key, space in trial.distributions.items():
+            if isinstance(space, CategoricalDistribution):
+                choices = _shown_choices(space.choices)
+                params[key] = choices[int(space.to_internal_repr(params[key]))]
+                spaces[key] = CategoricalDistribution(choices)
+        steps = trial.intermediate_values.items()
+        copy = create_trial(
+            state=trial.state,
+            values=trial.values and [factor * value for value in trial.values],
+            params=params,
+            distributions=spaces,
+            intermediate_values={step: factor * value for step, value in steps},
+        )
+        shown.add_trial(copy)
+    return shown
+
+
+def dashboard(place: files.Place, port: int) -> None:
+    """Serve Optuna's dashboard for a sweep's hyperparameter search on localhost until interrupted.
+
+    Raises:
+        StoreError: there is no search, or its journal cannot be read.
+    """
+    import optuna
+    from optuna_dashboard import run_server
+
+    study = load_study(place)
+    # The dashboard can edit and delete studies, so it gets a copy.
+    storage = optuna.storages.InMemoryStorage()
+    optuna.copy_study(
+        from_study_name=study.study_name, from_storage=study._storage, to_storage=storage
+    )
+    run_server(storage, host="127.0.0.1", port=port)

@@ -1,0 +1,60 @@
+"""Load the hyperparameter searches behind a sweep with `--tune`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from fedscale.report import tables
+from fedscale.report.search.study import of_searches
+from fedscale.store.io import files
+from fedscale.store.searches import journal, tuning
+from fedscale.store.searches.trials import VALIDATION, tuning_places
+from fedscale.store.searches.tuning import Selection
+
+if TYPE_CHECKING:
+    import optuna
+
+
+def titled_studies(results: files.Place, sweep: str) -> Iterator[tuple[str, optuna.Study]]:
+    """Yield a title and the study of each search that has selected values for the sweep.
+
+    Before any search has ended, these are the searches that have begun.
+    """
+    folder = files.join(results, sweep + VALIDATION)
+    searches = [search for place in tuning_places(folder) for search in journal.read(place)]
+    if not searches:
+        return
+    studies = of_searches(folder, searches)
+    stored = tuning.read(files.join(results, sweep))
+    selections = [selection for selection in stored if selection.trial_runs]
+    for selection in selections:
+        if study := _study_of(selection, studies):
+            yield _title(selection), study
+    if not selections:
+        for search, study in zip(searches, studies, strict=True):
+            yield tables.method_title(search["about"].get("method", "")), study
+
+
+def _study_of(selection: Selection, studies: Sequence[optuna.Study]) -> optuna.Study | None:
+    """Return the latest study with the most runs of a selection. All ranges share the first run."""
+    run_ids = set(selection.trial_runs)
+
+    def num_shared(study: optuna.Study) -> int:
+        trials = study.get_trials(deepcopy=False)
+        return sum(len(run_ids.intersection(trial.user_attrs["run_ids"])) for trial in trials)
+
+    study = max(reversed(studies), key=num_shared)
+    return study if num_shared(study) else None
+
+
+def _title(selection: Selection) -> str:
+    """Return a text such as "FedAvg, data.alpha=0.1: trial 6 was selected"."""
+    repeat = f"repeat {selection.repeat + 1}" if selection.seeds else ""
+    name = ", ".join(
+        filter(None, [tables.method_title(selection.name), selection.condition, repeat])
+    )
+    if selection.trial is None:
+        return name
+    how = "won the race of the finalists" if selection.tuner == "race" else "was selected"
+    return f"{name}: trial {selection.trial + 1} {how}"

@@ -1,0 +1,291 @@
+"""Choose the columns of a printed summary table, and format their cells.
+
+`value_columns` is the entry point. Each `*_columns` function returns one group of columns, or []
+if the table has no values for that group.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import pandas as pd
+
+from fedscale.core.folds import FOLD, FOLDS
+from fedscale.report.figures import legends
+from fedscale.report.results import components, finals, rank, scores
+from fedscale.report.summary.column_names import TO_TARGET
+from fedscale.report.summary.model import SweepSummary
+from fedscale.report.summary.numbers import (
+    bytes_text,
+    mean_std_text,
+    number_text,
+    score_text,
+    status_text,
+)
+from fedscale.report.summary.ranking import has_lost_seeds
+from fedscale.report.table.cells import reached_note
+from fedscale.report.table.model import Cell
+from fedscale.report.tables import format_cell, format_value
+from fedscale.store.parquet.schemas import STATUSES
+from fedscale.store.searches import trials
+from fedscale.tasks import measures
+from fedscale.tasks.measures import Measure
+
+_CONSENSUS = "consensus error"
+_AGGREGATION = "aggregation s/round"
+_SENT = "sent/client-round"
+SECONDARY_HEADINGS = (_CONSENSUS, _AGGREGATION, _SENT)
+"""The headings of the columns that a narrow table omits."""
+CLIENT_COLUMNS = {
+    "worst_tenth": ("worst tenth", "the mean of the 10 % lowest-scoring clients"),
+    "beat_local_only": ("beat local_only", "the clients that score strictly higher than alone"),
+    "unseen": ("unseen clients", "clients that never trained"),
+    "averaged": ("global test", "the shared or averaged model on the global test set"),
+}
+"""The heading and explanation of each `clients.*` column that `data.local_test` adds."""
+
+
+class Column(NamedTuple):
+    """A column of a formatted table, with one cell per row."""
+
+    heading: str
+    cells: Sequence[str | Cell]
+
+
+def value_columns(summary: SweepSummary, *, with_consensus: bool, with_costs: bool) -> list[Column]:
+    """Return the columns that follow the method's name, from left to right.
+
+    The flags say whether the terminal is wide enough for the consensus error and for the costs.
+    """
+    rows = components.summary_with_none(summary.rows).to_dict("records")
+    objective = summary.objective
+    objective_column = objective.column if objective else ""
+    tuning_columns = _tuning_columns(summary)
+    progress_columns = _round_columns(summary) + _target_columns(summary)
+    # The tuning and progress columns take the place of the secondary ones.
+    has_spare_room = not (tuning_columns or progress_columns)
+    fits_consensus = has_spare_room and with_consensus
+    fits_costs = has_spare_room and with_costs
+
+    shown = [
+        Column(legends.name(key), [format_cell(row[key]) for row in rows])
+        for key in summary.swept_keys
+    ]
+    shown += tuning_columns
+    shown.append(Column("seeds" if summary.folds else "runs", [str(row["runs"]) for row in rows]))
+    shown += _score_columns(summary, prefix="test " if tuning_columns else "")
+    shown += _comparison_columns(summary)
+    shown += progress_columns
+    extra_metric_names = [name for name in summary.extra_metrics if name != objective_column]
+    shown += _extra_columns(summary.rows, extra_metric_names, count=3 if fits_costs else 1)
+    shown += _client_columns(summary)
+    if shows_local_scores(summary):
+        shown += _local_score_columns(summary, objective_column)
+    if fits_consensus and summary.rows["consensus_error"].notna().any():
+        errors = [mean_std_text(row["consensus_error"], row["consensus_error_std"]) for row in rows]
+        shown.append(Column(_CONSENSUS, errors))
+    if fits_costs:
+        shown.append(Column(_AGGREGATION, [number_text(row["merge_seconds"]) for row in rows]))
+        shown.append(Column(_SENT, [bytes_text(row["bytes_sent"]) for row in rows]))
+    return shown
+
+
+def trial_columns(summary: SweepSummary) -> list[Column]:
+    """Return the numbers by which a search's messages and legends name its trials."""
+    if trials.COLUMN not in summary.rows or not summary.is_search:
+        return []
+    numbers = summary.rows[trials.COLUMN]
+    return [Column("trial", ["–" if pd.isna(number) else str(number) for number in numbers])]
+
+
+def _tuning_columns(summary: SweepSummary) -> list[Column]:
+    """Return the hyperparameters that `--tune` chose, and their scores on the validation set."""
+    if summary.tuned_keys is None:
+        return []
+    chosen = [_chosen_values(row, summary.tuned_keys) for row in summary.rows.to_dict("records")]
+    validation = [
+        "–" if pd.isna(value) else scores.format_named(summary.tuning_metric, value)
+        for value in summary.rows["tuned.validation"]
+    ]
+    return [Column("chosen values", chosen), Column("validation", validation)]
+
+
+def _chosen_values(row: Mapping[Any, Any], keys: Sequence[str]) -> str:
+    """Return a text such as "local.lr=0.1 (edge), server.lr=1", or a dash for an untuned row.
+
+    "(edge)" marks a value near the end of the searched range.
+    """
+    if (searches := row.get("tuned.searches", 1)) > 1:
+        return f"from {searches} searches"
+    parts = []
+    for key in keys:
+        if value := format_value(row[f"tuned.{key}"]):
+            edge = " (edge)" if key in row["tuned.at_edge"].split() else ""
+            parts.append(f"{legends.name(key)}={value}{edge}")
+    return ", ".join(parts) or "–"
+
+
+def _score_columns(summary: SweepSummary, prefix: str) -> list[Column]:
+    """Return the tasks' scores and the objective, with the best mean in bold."""
+    objective = summary.objective
+    rows = summary.rows.to_dict("records")
+    is_best = _is_best(summary)
+    shown_scores = [*summary.task_scores, objective.measure] if objective else summary.task_scores
+    shown = []
+    for score in shown_scores:
+        cells = []
+        for row, row_is_best in zip(rows, is_best, strict=True):
+            is_bold = row_is_best and score == ranked_measure(summary, row)
+            cells.append(Cell(score_text(row, score.name, score), is_bold))
+        shown.append(Column(prefix + scores.title(score), cells))
+    return shown
+
+
+def _is_best(summary: SweepSummary) -> list[bool]:
+    """Return whether each row has the best printed mean among those of its task and dataset."""
+    table = summary.rows.reset_index(drop=True)
+    sign = summary.objective.sign if summary.objective else 1
+    means = pd.Series([sign * _printed_mean(summary, row) for row in table.to_dict("records")])
+    tasks = [table[name].notna() for name in summary.scores]
+    dataset_keys = ("data.name", "data.test_client", FOLDS, FOLD)
+    datasets = [table[key] for key in summary.swept_keys if key in dataset_keys]
+    has_lost_runs = has_lost_seeds(table)
+    rivals = means.groupby([*tasks, *datasets], dropna=False, observed=True)
+    is_best = rivals.transform(lambda own: rank.bold(own, has_lost_runs[own.index])).astype(bool)
+    if datasets:
+        is_best &= rivals.transform("size") > 1
+    return is_best.tolist()
+
+
+def _printed_mean(summary: SweepSummary, row: Mapping[Any, Any]) -> float:
+    """Return the mean by which a row is ranked, rounded as it is in its cell."""
+    measure = ranked_measure(summary, row)
+    if pd.isna(row[measure.name]):
+        return math.nan
+    return float(score_text(row, measure.name, measure).partition(" ")[0])
+
+
+def ranked_measure(summary: SweepSummary, row: Mapping[Any, Any]) -> Measure:
+    """Return the measure by which a row is ranked."""
+    if summary.objective:
+        return summary.objective.measure
+    return _recorded_score(row, summary.task_scores)
+
+
+def _comparison_columns(summary: SweepSummary) -> list[Column]:
+    """Return the differences from the baseline and the verdicts of `--until`, if there are any."""
+    shown = []
+    if summary.rows["difference"].notna().any():
+        cells = []
+        for row in summary.rows.to_dict("records"):
+            star = "*" if abs(row["difference"]) > row["difference_ci"] + summary.margin else ""
+            cells.append(star + score_text(row, "difference", ranked_measure(summary, row), "ci"))
+        shown.append(Column("difference", cells))
+    if (
+        "verdict" in summary.rows.columns
+    ):  # `--until` adds seeds until each comparison has a verdict.
+        shown.append(Column("verdict", summary.rows["verdict"].tolist()))
+    return shown
+
+
+def _recorded_score(row: Mapping[Any, Any], task_scores: Sequence[Measure]) -> Measure:
+    """Return the score that a row recorded, or the first of `task_scores` if it recorded none."""
+    return next((score for score in task_scores if pd.notna(row[score.name])), task_scores[0])
+
+
+def _round_columns(summary: SweepSummary) -> list[Column]:
+    """Return the score, or the objective, at each of the requested rounds."""
+    rows = summary.rows.to_dict("records")
+    shown = []
+    for number in summary.at:
+        cells = [score_text(row, f"at.{number}", ranked_measure(summary, row)) for row in rows]
+        shown.append(Column(f"at round {number}", cells))
+    return shown
+
+
+def _target_columns(summary: SweepSummary) -> list[Column]:
+    """Return the rounds and bytes needed to reach each target score."""
+    shown = []
+    for target, suffix in finals.target_suffixes(summary.target).items():
+        if f"target.rounds{suffix}" not in summary.rows:  # The user has dropped the columns.
+            continue
+        round_cells = []
+        bytes_cells = []
+        costs = summary.rows[[*(name + suffix for name in TO_TARGET), "runs"]]
+        for rounds, num_bytes, reached, runs in costs.itertuples(index=False):
+            round_cells.append(format_cell(rounds) + reached_note(reached, runs))
+            bytes_cells.append(bytes_text(num_bytes))
+        goal = f"{target:g}" if suffix else "target"
+        shown += [Column(f"rounds to {goal}", round_cells), Column(f"sent to {goal}", bytes_cells)]
+    return shown
+
+
+def _extra_columns(table: pd.DataFrame, names: list[str], count: int) -> list[Column]:
+    """Return the columns for the additional metrics `names`.
+
+    A backdoor attack's success rate is always shown. Of the others, only the last `count` are,
+    because the metrics that the user requested through the `metric` component come last.
+    """
+    rows = table.to_dict("records")
+    rate = measures.KNOWN[measures.ATTACK_SUCCESS_RATE]
+    shown = []
+    if rate.name in names:
+        shown.append(Column(scores.title(rate), [score_text(row, rate.name, rate) for row in rows]))
+    others = [name for name in names if name != rate.name]
+    for name in others[-count:]:
+        shown.append(Column(name, [mean_std_text(row[name], row[f"{name}_std"]) for row in rows]))
+    return shown
+
+
+def _client_columns(summary: SweepSummary) -> list[Column]:
+    """Return the columns that `data.local_test` adds."""
+
+    def cell(row: Mapping[Any, Any], key: str) -> str:
+        value = row[f"clients.{key}"]
+        if pd.isna(value):
+            return "–"
+        if key == "beat_local_only":  # a fraction of the clients
+            return f"{100 * value:.0f} %"
+        return scores.format_score(_recorded_score(row, summary.task_scores), value)
+
+    rows = summary.rows.to_dict("records")
+    shown = []
+    for key in recorded_client_keys(summary.rows):
+        heading, _ = CLIENT_COLUMNS[key]
+        shown.append(Column(heading, [cell(row, key) for row in rows]))
+    return shown
+
+
+def recorded_client_keys(table: pd.DataFrame) -> list[str]:
+    """Return the keys of `CLIENT_COLUMNS` for which some row of the table has a value."""
+    values = table.reindex(columns=[f"clients.{key}" for key in CLIENT_COLUMNS])
+    return [key for key in CLIENT_COLUMNS if values[f"clients.{key}"].notna().any()]
+
+
+def shows_local_scores(summary: SweepSummary) -> bool:
+    """Return whether the scores on the clients' own data get columns besides the main score."""
+    if not summary.shows_local:
+        return False
+    # With `data.local_test`, the main score already comes from each client's own test samples.
+    is_per_client = summary.split.startswith("per-client")
+    main_score_is_local = is_per_client and bool(recorded_client_keys(summary.rows))
+    return not main_score_is_local
+
+
+def _local_score_columns(summary: SweepSummary, objective_column: str) -> list[Column]:
+    """Return the scores on the clients' own data (`*_own`), except one shown as the objective."""
+    rows = summary.rows.to_dict("records")
+    shown = []
+    for score in summary.task_scores:
+        if objective_column != f"{score.name}_own_mean":
+            cells = [score_text(row, f"{score.name}_own", score) for row in rows]
+            shown.append(Column(f"local {scores.title(score)}", cells))
+    return shown
+
+
+def status_column(table: pd.DataFrame) -> Column | None:
+    """Return the column that counts runs which did not complete, or None if all completed."""
+    cells = [status_text(row) for row in table.filter(STATUSES).to_dict("records")]
+    return Column("not completed", cells) if any(cells) else None

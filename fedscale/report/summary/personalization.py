@@ -1,0 +1,215 @@
+"""Table columns and a figure for runs that score each client on its own held-out samples.
+
+With `data.local_test`, each client keeps a fraction of its samples for testing. The stored
+`clients` table then shows how the scores spread over the clients, and who gains over training
+alone. `add_columns` adds this to a sweep's summary table, and `client_figure` plots it.
+
+`rounds` and `runs` are the tables from `fedscale.load`, with one row per round and per run. Their
+dotted columns, such as `local.lr`, hold the run's settings. `keys` are the swept settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from matplotlib.figure import Figure
+
+from fedscale.report.figures.axes import split_label
+from fedscale.report.figures.canvas import canvas, finish, mean_band
+from fedscale.report.figures.lines import COLORS_AND_STYLES, lines
+from fedscale.report.figures.titles import describe
+from fedscale.report.notes import lost_runs
+from fedscale.report.results import scores
+from fedscale.report.results.finals import is_after_best
+from fedscale.report.summary.model import SweepSummary
+from fedscale.report.tables import (
+    completed_rounds,
+    final_rounds,
+    run_names,
+    setting_keys,
+    summarize_runs,
+    sweep_table,
+)
+from fedscale.store.current import load
+from fedscale.store.io import files
+from fedscale.store.searches import baselines
+
+BASELINE = "local_only"
+"""The method whose clients train alone."""
+
+
+def with_local_test(records: pd.DataFrame) -> pd.DataFrame:
+    """Return the result rows of completed runs that set `data.local_test`."""
+    if "data.local_test" not in records:
+        return records[:0]
+    fraction = pd.to_numeric(records["data.local_test"], errors="coerce")
+    return records[(fraction > 0) & (records["status"] == "completed")]
+
+
+def client_scores(folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
+    """Return each client's final `score` and its `gain` over local-only training.
+
+    The result has one row per run and client, with the columns `run_id`, `client`, `score` and
+    `gain`. The gain is NaN if the sweep has no `local_only` run on the same samples.
+    """
+    # `finals` has one row per completed run: its last evaluated round, or its best one if the run
+    # used early stopping.
+    finals = final_rounds(rounds).set_index("run_id")
+    table = _final_client_scores(folder, finals["round"])
+    partners = _local_only_partners(finals, keys)
+    return table.assign(gain=table["score"] - _scores_when_alone(table, partners))
+
+
+def _scores_when_alone(table: pd.DataFrame, partners: dict[Hashable, Hashable]) -> np.ndarray:
+    """Return, for each row of `table`, the score of the same client when it trains alone.
+
+    `partners` maps a run's ID to that of its `local_only` run. With the partners {"a": "b"}, the
+    row of client 3 in run "a" gets the score of client 3 in run "b".
+    """
+    score_by_run_and_client = table.set_index(["run_id", "client"])["score"]
+    # A run without a partner gets the ID "", which matches no row, so `reindex` gives NaN.
+    partner_ids = table["run_id"].map(lambda run_id: partners.get(run_id, ""))
+    wanted = pd.MultiIndex.from_arrays([partner_ids, table["client"]])
+    return score_by_run_and_client.reindex(wanted).to_numpy()
+
+
+def _final_client_scores(folder: files.Place, final_round: pd.Series) -> pd.DataFrame:
+    """Return the columns `run_id`, `client` and `score`, given each run's final round by run ID."""
+    rows = load(folder, "clients", {"round": final_round.unique().tolist()})
+    # Add the results that come with the benchmark, if the sweep shows them.
+    rows = baselines.append_stored(folder, rows)
+    # Runs may end in different rounds, and each keeps only the rows of its own final round.
+    rows = rows[rows["round"] == rows["run_id"].astype(str).map(final_round)]
+    # A sweep may mix tasks with different primary metrics, such as accuracy and R². Each row has a
+    # value only in the column of its own metric, so these columns are merged into one.
+    values = pd.Series(np.nan, rows.index)
+    for metric in scores.primary_metrics(rows):
+        values = values.fillna(rows[metric.name].astype(float))
+    return rows[["run_id", "client"]].astype({"run_id": str}).assign(score=values).dropna()
+
+
+def _local_only_partners(finals: pd.DataFrame, keys: Sequence[str]) -> dict[Hashable, Hashable]:
+    """Map the ID of each run of another method to the ID of the `local_only` run to compare with.
+
+    A partner must have the same seed and data settings, and thus the same samples. Of several, the
+    one that agrees in most swept `keys` is chosen, and among those the one with the best score. A
+    run without a partner is left out.
+    """
+    data_keys = finals.filter(regex=r"^data\.(?!eval_size|split_sha256)").columns
+    required = ["seed", *data_keys]
+    swept = setting_keys(keys)
+    distinct_keys = list({*required, *swept})  # A data setting may be in both lists.
+    settings = finals[distinct_keys].astype(object)
+    is_local_only = finals["method"] == BASELINE
+    # `round_scores` returns each row's primary metric. The best run comes first, because `idxmax`
+    # below returns the first of equal agreements.
+    local_only_ids = scores.round_scores(finals)[is_local_only].sort_values(ascending=False).index
+    candidates = settings.loc[local_only_ids]
+    partners: dict[Hashable, Hashable] = {}
+    for run_id, run_settings in settings.drop(local_only_ids).iterrows():
+        # `is_equal` has a row per candidate and a column per setting; two missing values are equal.
+        is_equal = candidates.eq(run_settings) | (candidates.isna() & run_settings.isna())
+        has_same_samples = is_equal[required].all(axis=1)
+        agreement = is_equal.loc[has_same_samples, swept].sum(axis=1)
+        if len(agreement):
+            partners[run_id] = agreement.idxmax()
+    return partners
+
+
+def add_columns(summary: SweepSummary, folder: files.Place, rounds: pd.DataFrame) -> None:
+    """Add the `clients.*` columns to a summary's rows in place, as means over the seeds."""
+    local_test_rounds = with_local_test(rounds)
+    if local_test_rounds.empty:
+        return
+    statistics = _client_statistics(folder, local_test_rounds, summary.swept_keys)
+    means = []
+    for cell in summary.cells:
+        runs = [run for run in cell.runs if cell.folds is None or run.seed in cell.by_seed]
+        means.append(statistics.reindex([run.run_id for run in runs]).mean())
+    summary.rows[[*statistics.columns]] = pd.DataFrame(means, summary.rows.index)
+
+
+def _client_statistics(
+    folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
+) -> pd.DataFrame:
+    """Return the `clients.*` columns with one row per run, indexed by run ID."""
+    # `summarize_runs` gives the final metrics of each run, as the summary table reports them.
+    final_metrics = summarize_runs(rounds).set_index("run_id")
+    # With a suffix, `round_scores` reads a column such as `accuracy_worst_tenth`.
+    suffixes = (
+        "worst_tenth",  # the score of the worst tenth of the clients
+        "unseen",  # the score of the clients that never trained
+        "averaged",  # the score of the global model, or of the average of the clients' models
+    )
+    values = {suffix: scores.round_scores(final_metrics, suffix) for suffix in suffixes}
+    gains = client_scores(folder, rounds, keys).dropna()
+    # The fraction of each run's clients that score higher than when they train alone
+    values["beat_local_only"] = (gains["gain"] > 0).groupby(gains["run_id"]).mean()
+    return pd.DataFrame(values).add_prefix("clients.")
+
+
+def client_figure(
+    folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str], runs: pd.DataFrame | None = None
+) -> Figure:
+    """Plot the distributions of the clients' scores and of their gains over local-only training.
+
+    Without `local_only` runs, the second panel shows the worst tenth of the clients by round.
+    """
+    evaluated = completed_rounds(with_local_test(rounds))  # This drops rounds without evaluation.
+    # `metric` describes the runs' primary metric, such as accuracy. If the sweep mixes tasks, only
+    # the runs that have the first task's metric are plotted.
+    metric = scores.primary_metrics(evaluated)[0]
+    mean_column = metric.mean  # This is a column name, such as "accuracy_mean".
+    clients = client_scores(folder, evaluated, keys)
+    plotted = evaluated[evaluated[mean_column].notna()]
+    has_gains = clients["gain"].notna().any()
+    title = describe(plotted)
+    figure, (left, right) = canvas(title, shared=False)  # The panels have separate x axes.
+
+    for name, style, line_rounds in _styled_lines(plotted, keys):
+        line_clients = clients[clients["run_id"].isin(line_rounds["run_id"])]
+        # `metric.factor` converts a value for display, and is 100 for a percentage.
+        left.ecdf(metric.factor * line_clients["score"], label=name, **style)
+        if has_gains:
+            gains = line_clients["gain"].dropna()
+            if len(gains):  # The runs of `local_only` itself have no gains.
+                right.ecdf(metric.factor * gains, complementary=True, **style)
+        else:
+            worst = line_rounds.groupby("round")[f"{metric.name}_worst_tenth"]
+            # `mean_band` plots each round's mean over the runs, and their standard deviation.
+            mean_band(right, worst, metric.factor, marker=".", **style)
+
+    left.set(xlabel=split_label(metric, plotted))  # For example, "accuracy on the test set (%)"
+    left.set(ylabel="fraction of clients at or below")
+    if has_gains:
+        right.axvline(0, color="#555555", linewidth=0.8)
+        unit = " (points)" if metric.percent else ""
+        right.set(xlabel=f"gain in {metric.title} over {BASELINE}{unit}")
+        right.set(ylabel="fraction of clients above")
+    else:
+        right.set(xlabel="round", ylabel=f"{metric.label} of the worst tenth of clients")
+    # With early stopping, a run's result is its best round, which later rounds may follow.
+    reported = "best" if is_after_best(plotted).any() else "final"
+    table = sweep_table(rounds, runs=runs, by_fold=False)
+    note = lost_runs.note(table, SweepSummary.from_frame(table).swept_keys)
+    # `finish` adds a legend with this title for the lines of the left panel.
+    return finish(
+        figure, left, title=f"clients of all seeds, after the {reported} round", note=note
+    )
+
+
+def _styled_lines(
+    rounds: pd.DataFrame, keys: Sequence[str]
+) -> Iterator[tuple[str, dict[str, Any], pd.DataFrame]]:
+    """Yield each configuration's name in the legend, its line style, and its rows of `rounds`."""
+    named = rounds.assign(method=run_names(rounds))  # A labelled baseline is named by its label.
+    # If the sweep has named cases, the legend shows those names instead of the methods.
+    line_key = "case" if "case" in keys else "method"
+    # `lines` groups the rows by configuration, and gives each group a colour and a legend name.
+    for index, (color, name, line_rounds) in enumerate(lines(named, line_key)):
+        # Each time that the colours are used up, the next dash pattern is taken.
+        _, dashes = COLORS_AND_STYLES[index % len(COLORS_AND_STYLES)]
+        yield name, {"color": color, "linestyle": dashes}, line_rounds

@@ -1,0 +1,1 @@
+"""The clients' state, and the safetensors files from which runs resume."""

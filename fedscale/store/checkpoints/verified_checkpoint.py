@@ -1,0 +1,32 @@
+"""Read the checkpoint that belongs to a given attempt, or to a run's reported results."""
+
+from __future__ import annotations
+
+from fedscale.store.checkpoints import checkpoint
+from fedscale.store.checkpoints.checkpoint_files import CheckpointFiles
+from fedscale.store.io import files
+from fedscale.store.parquet import reading
+
+
+def of_attempt(source: CheckpointFiles) -> checkpoint.Checkpoint | None:
+    """Return an attempt's latest checkpoint; None if it is missing or damaged."""
+    return checkpoint.read_file(source)
+
+
+def of_results(folder: files.Place, run_id: str) -> checkpoint.Checkpoint | None:
+    """Return the checkpoint of the attempt whose rows count; None if it is missing or damaged.
+
+    Raises:
+        StoreError: The run is completed but its checkpoint is from another round, or a read fails.
+    """
+    copy = reading.read_index(folder).chosen.get(run_id)
+    if copy is None:
+        return None
+    saved = of_attempt(CheckpointFiles(folder, run_id, copy.attempt))
+    if saved and copy.status == "completed" and saved.round != copy.steps:
+        raise files.StoreError(
+            f"{files.display_path(folder)}: the run {run_id} completed round {copy.steps}, but its "
+            f"checkpoint is from round {saved.round}; delete the run with `fedscale runs remove` "
+            "and train it again"
+        )
+    return saved

@@ -1,0 +1,1 @@
+"""The commands, code and input files behind stored runs, and their versions."""

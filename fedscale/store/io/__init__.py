@@ -1,0 +1,1 @@
+"""Files, folders and locks on local disks and object stores."""

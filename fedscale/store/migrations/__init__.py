@@ -1,0 +1,1 @@
+"""Read the tables and settings that earlier releases stored."""

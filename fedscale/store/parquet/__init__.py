@@ -1,0 +1,1 @@
+"""Write, compact and read the Parquet files of the result tables."""

@@ -1,0 +1,1 @@
+"""What searches and tuning store: journals, selections and baselines."""

@@ -1,0 +1,49 @@
+"""Decide whether a run can continue a completed run that differs only in having fewer rounds."""
+
+from __future__ import annotations
+
+from fedscale.config import RunConfig
+from fedscale.models.full.custom import ModuleBackbone
+from fedscale.sweep.estimates.sample_counts import split_size
+
+
+def why_restart(run: RunConfig, length: int) -> str:
+    """Return why a run cannot continue from a run of `length` rounds, or "" if it can.
+
+    It cannot if a fresh run's first rounds could differ from those of the shorter run.
+    """
+    if run.devices and run.devices.budget:
+        return "devices.budget may have ended the shorter run early"
+    # `serves` means that the server trains a final model. A remainder means that the protocol adds
+    # a communication step after the last round, so that 100 rounds take 101 steps, for example.
+    if run.serves or run.total_steps % run.rounds:
+        return "the server takes a final step"
+    # `own_parts` are the user's components. A plain PyTorch module cannot read `rounds`.
+    custom = [part.as_setting for part in run.own_parts if not isinstance(part, ModuleBackbone)]
+    if custom:
+        return f"the custom {' and '.join(custom)} may depend on rounds"
+    if run._depends_on_length:
+        return f"{run.method} depends on the number of rounds"
+    if run.compression and run.graph and run.graph.resample:
+        return "the compressed messages depend on the graphs of all rounds"
+    if run.local and run.local.lr_schedule == "cosine":
+        return "the cosine schedule depends on rounds"
+    if run.privacy and (run.privacy.epsilon or run.head.from_statistics):
+        return "the privacy accounting depends on rounds"
+    if length % run.eval_every:
+        return f"round {length} is not a multiple of eval_every={run.eval_every}"
+    if _may_evaluate_subset(run):
+        return "with data.eval_size, only the last round is evaluated on all samples"
+    return ""
+
+
+def _may_evaluate_subset(run: RunConfig) -> bool:
+    """Return whether `data.eval_size` may be smaller than the set on which a run is evaluated."""
+    data = run.data
+    if not data.eval_size:
+        return False
+    # The size is known here only for the test set of a built-in dataset. It is unknown for custom
+    # or synthetic data (which has `dataset_metadata`), a validation set and local test sets.
+    if data.dataset_metadata or data.validation or data.client_splits.local_test:
+        return True
+    return bool(data.eval_size < split_size(run, train=False))

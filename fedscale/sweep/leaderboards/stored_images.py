@@ -1,0 +1,54 @@
+"""Tell whether stored baselines were trained on the images that a built-in dataset has now.
+
+Run IDs hash the contents of custom data, but only the name of a built-in image dataset. Its folder
+may hold other images than the official ones, such as JPEG copies. Stored baselines therefore keep a
+hash of the decoded images and labels, which does not depend on how the files are packed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fedscale.config import RunConfig
+from fedscale.data import catalogue
+from fedscale.data.builtin.layouts import SOURCES
+from fedscale.store.searches.baselines import Baselines
+
+if TYPE_CHECKING:
+    from fedscale.sweep.planning.plan import Plan
+
+
+def sha256(run: RunConfig) -> str:
+    """Return the hash of a run's images and labels, or "" unless they are a public dataset's."""
+    data = run.data
+    domains = () if data.sha256 else catalogue.CATALOGUE.get(data.name, ())
+    if not any(domain.name in SOURCES for domain in domains):
+        return ""
+    dataset = catalogue.load(data.name, data.train_size, data.test_size)
+    digest = hashlib.sha256()
+    for split in (dataset.train, dataset.test):
+        for array in (*split.images, split.labels):
+            digest.update(np.ascontiguousarray(array).data)
+    return digest.hexdigest()
+
+
+def difference(plan: Plan, stored: Baselines) -> str:
+    """Say that the plan's images differ from those of the baselines, or return "".
+
+    The plan must have the baselines' conditions. Baselines of earlier releases have no hash.
+    """
+    if not stored.images_sha256:
+        return ""
+    name = plan.base.data.name
+    request = plan.request
+    is_local, _ = catalogue.available(name)
+    trains = request.train and not (request.dry_run or request.download)
+    if not is_local and not trains:  # The comparison alone is no reason for a download.
+        return ""
+    if sha256(plan.base) == stored.images_sha256:
+        return ""
+    _, folder = catalogue.available(name)
+    return f"the images or labels of {name} in {folder} differ from those of the stored baselines"

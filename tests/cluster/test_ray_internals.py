@@ -1,0 +1,61 @@
+"""Ray's private interfaces: used in one module, present in the pinned version, and optional."""
+
+import re
+import subprocess
+from pathlib import Path
+
+import psutil
+import pytest
+from ray._private import node, ray_constants
+
+import fedscale
+from fedscale.cluster import local, ray_internals, sessions
+
+
+def test_only_one_module_imports_private_ray_modules():
+    sources = Path(fedscale.__file__).parent.rglob("*.py")
+    private = re.compile(r"(from|import) ray\.(_|experimental)")
+    users = {path.name for path in sources if private.search(path.read_text())}
+    assert users == {"ray_internals.py"}
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("error:this Ray version")
+def test_pinned_ray_needs_no_fallback():
+    import ray
+
+    assert ray_constants.ENABLE_RAY_CLUSTERS_ENV_VAR == "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"
+    with sessions.session("local"):
+        pids = ray_internals.prepare_shutdown(force=False)
+        assert {psutil.Process(pid).name() for pid in pids} == {"gcs_server", "raylet"}
+        assert ray_internals.diagnose_cluster(ray.get_runtime_context().gcs_address, "") == ""
+
+
+def test_missing_interface_warns_and_keeps_the_other_overrides(monkeypatch):
+    monkeypatch.delattr(node.Node, "start_api_server")
+    monkeypatch.setattr(ray_constants, "ENABLE_RAY_CLUSTER", True)
+    with pytest.warns(RuntimeWarning, match="cloud metadata"), ray_internals.isolated_nodes():
+        assert not ray_constants.ENABLE_RAY_CLUSTER
+    assert ray_constants.ENABLE_RAY_CLUSTER and not hasattr(node.Node, "start_api_server")
+    with pytest.warns(RuntimeWarning, match="retry limit"):
+        ray_internals.reset_failure_count(object())
+
+
+def test_start_timeout_is_one_line_and_ends_rays_processes(monkeypatch):
+    started = []
+
+    def time_out(folder, **options):
+        for argument in (folder, "unrelated"):
+            waiting = ["sh", "-c", "echo; read line", argument]
+            started.append(subprocess.Popen(waiting, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+            started[-1].stdout.readline()
+        raise Exception(message)
+
+    message = "The current node timed out during startup"
+    assert message in Path(node.__file__).read_text()
+    monkeypatch.setattr(ray_internals, "init_local", time_out)
+    with pytest.raises(fedscale.ConfigError, match="did not start within"), local.session():
+        pass
+    for process in started:
+        process.communicate(b"\n")
+    assert [process.returncode for process in started] == [-9, 0]

@@ -1,0 +1,1 @@
+"""The maintainers' tools, which are not part of the wheel."""
