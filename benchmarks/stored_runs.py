@@ -55,7 +55,7 @@ def with_column(rows: pa.Table, name: str, values: object) -> pa.Table:
 
 
 def write_sweep(root: Path, count: int) -> None:
-    """Write the sweep, with the file names and columns that earlier releases read too."""
+    """Write the sweep, with the file names and columns that another release can read too."""
     example = fs.preset("fedavg", overrides=TINY | {"local.lr": 0.01})
     fs.run(example, results=str(root))
     content = example.content()

@@ -185,7 +185,7 @@ def regrets(searches: int, names: Sequence[str]) -> Iterator[dict[str, Any]]:
     for table, name, start, number in track([*product(tables(), names, STARTS, range(searches))]):
         plan = plan_of(table, (table.about["method"],), *TUNERS[name])
         task = Task(table, start, number, plan.base.flat()[RATE])
-        (winner,) = replay(plan, task, Race.as_legacy if "fixed" in name else replace)
+        (winner,) = replay(plan, task, Race.with_fixed_ranges if "fixed" in name else replace)
         yield {
             "tuner": name,
             "default": start,

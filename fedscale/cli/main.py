@@ -77,7 +77,8 @@ def cli() -> None:
     "--save-model", metavar="FILE.safetensors", help="Save the trained models and settings."
 )
 @click.option("--dry-run", is_flag=True, help="Print the settings and a memory estimate only.")
-def run_(  # noqa: PLR0917 (a released signature)
+def run_(
+    *,
     method: str,
     overrides: Sequence[str],
     scale: str,
@@ -358,7 +359,8 @@ def doctor_(gpu: bool = False) -> int:
 )
 @paper.paper_options  # Options such as --rows and --columns, which arrive in `layout`
 @legend_options  # --label and --color, which arrive as (name, value) pairs
-def report(  # noqa: PLR0917 (a released signature)
+def report(
+    *,
     results: str,
     name: str | None,
     html: bool,

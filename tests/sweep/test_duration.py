@@ -77,7 +77,7 @@ def test_log_shows_remaining_time_once_a_minute_without_the_start_of_the_workers
     display = progress.Display(Console(file=out), 500, 1, "accuracy", "max", lambda run: None)
     for now in range(70, 151, 10):  # noqa: B007
         display.measured(
-            {"latest": 0.5, "status": "running", "metric": "accuracy", "rounds_done": 10}
+            {"score": 0.5, "status": "running", "metric": "accuracy", "rounds_done": 10}
         )
     assert out.getvalue().splitlines() == [
         "1 runs, 500 rounds in total ...",

@@ -92,7 +92,7 @@ def test_best_so_far_ignores_failed_runs_and_undefined_scores(mode, sign):
     result = {"metric": "m", "run_id": "r", "title": "r", "reason": "", "rounds_done": 1}
     completed = [("completed", value) for value in (math.nan, -7, -5, -6)]
     for status, value in [*completed, ("failed", 0), ("diverged", 0)]:
-        display.measured({**result, "status": status, "latest": sign * value})
+        display.measured({**result, "status": status, "score": sign * value})
     assert display.best == sign * -5
 
 

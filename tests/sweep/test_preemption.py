@@ -49,6 +49,6 @@ def test_a_single_worker_gets_its_own_process_only_after_a_restart(tmp_path):
         for restarts in (0, 1):
             run = fs.preset("fedavg", rounds=1, workers=1, seed=restarts, **small)
             actor = trial.Trial.__new__(trial.Trial)
-            actor.setup({"runs": [run], "restarted": bool(restarts)}, shared)
+            actor.setup({"run": run, "restarted": bool(restarts)}, shared)
             assert actor.step()["status"] == "completed" and make_pool.call_count == restarts
             actor.cleanup()

@@ -33,7 +33,7 @@ def peak(factor):
 
 
 def as_released(plan):
-    return replace(plan, searches=[search.as_legacy() for search in plan.searches])
+    return replace(plan, searches=[search.with_fixed_ranges() for search in plan.searches])
 
 
 @pytest.mark.slow_except("300")
@@ -123,7 +123,7 @@ def test_a_race_of_an_earlier_release_resumes_as_it_began(tmp_path):
     assert len(simulate(plan := plan_of(tmp_path, grid={}), peak(300))) == 16
     assert selections(plan)[0].chosen["local.lr"] <= 30 * DEFAULT
     plan_of(tmp_path, grid={}, request={"fresh": True}).searches[0]._forget()
-    assert not plan_of(tmp_path, grid={}).searches[0].is_legacy
+    assert not plan_of(tmp_path, grid={}).searches[0].has_fixed_ranges
 
 
 def test_the_default_range_surrounds_the_default_effective_rate(tmp_path):

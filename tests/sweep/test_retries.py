@@ -80,7 +80,7 @@ class Cluster(Grid):
                 waiting[trial_id] = config
             for name in list(self.names):
                 if allowed := [key for key in waiting if name not in waiting[key]["avoided"]]:
-                    (run,) = waiting.pop(allowed[0])["runs"]
+                    run = waiting.pop(allowed[0])["run"]
                     self.end(allowed[0], name, run, outcome_of(name, run.run_id))
             self.clock.sleep(5)
             assert self.clock.now < 10_000

@@ -36,7 +36,7 @@ SWEEPS = Path(__file__).parents[2] / "sweeps"
 
 
 def study(folder, fresh=False, mode="max", seed=0, about=ABOUT, space=SPACE):
-    return Study(folder, space, mode, seed, about, fresh)
+    return Study(folder, space, mode, seed, about, fresh=fresh)
 
 
 def value(point):

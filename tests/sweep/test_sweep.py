@@ -96,7 +96,7 @@ def test_deterministic_error_fails_the_run_without_retries(tmp_path):
     bad = config(**keys, **{"data.train_size": 10, "data.clients": 8})
     trial = Trial.__new__(Trial)
     shared = TrialContext(str(tmp_path), "s", "accuracy_mean", 0.0, 0, {}, {}, (), {})
-    trial.setup({"runs": [bad]}, shared)
+    trial.setup({"run": bad}, shared)
     result = trial.step()
     assert (result["status"], result["done"]) == ("failed", True)
     assert result["reason"].startswith("ValueError: data.labels_per_client=9: ")

@@ -18,7 +18,7 @@ def test_a_trial_that_keeps_dying_fails_with_the_penalty(
     tmp_path, monkeypatch, lacked_memory, last_result, skipped_rounds
 ):
     run = fs.preset("fedavg", rounds=10)
-    trial = SimpleNamespace(trial_id="t", config={"runs": [run]}, last_result=last_result)
+    trial = SimpleNamespace(trial_id="t", config={"run": run}, last_result=last_result)
     context = TrialContext(str(tmp_path), "main", "accuracy_mean", -1.0, 0, {}, {}, (), {})
     results = []
     relay = object.__new__(experiment._Relay)

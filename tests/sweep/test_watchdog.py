@@ -33,8 +33,8 @@ class Run:
             tell=self.lines.append, names=",".join, is_alive=lambda node: node in self.alive
         )
         self.dog = watchdog.Watchdog(nodes, limit, title=lambda run: "Mine")
-        runs = [SimpleNamespace(run_id=run_id) for run_id in ("s0", "s1")]
-        self.dog.add(SimpleNamespace(trial_id="t", config={"runs": runs}, status=1, RUNNING=1))
+        run = SimpleNamespace(run_id="s1")
+        self.dog.add(SimpleNamespace(trial_id="t", config={"run": run}, status=1, RUNNING=1))
         if has_result:
             self.dog.note_result("t")
 

@@ -1,7 +1,7 @@
 """The methods and properties that the API reference lists. Settings and attributes are automatic.
 
 An override is listed only with the class that introduces the member. Members that only the package
-calls are left out, although those of earlier releases keep working.
+calls are left out.
 """
 
 MEMBERS = {

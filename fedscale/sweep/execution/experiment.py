@@ -169,7 +169,7 @@ class _Relay(Searcher):
         run = self.retries.start(trial_id)
         if run is not None:
             return {
-                "runs": [run],
+                "run": run,
                 "avoided": self.retries.place(trial_id),
                 "restarted": self.retries.has_lost_process(trial_id),
                 "known_result": self.retries.known_result(trial_id),
@@ -261,7 +261,7 @@ class _Relay(Searcher):
 
     def _note_restart(self, trial: TuneTrial, cause: str) -> None:
         """Say why a run is restarted: in its log, and once for each kind of cause."""
-        (run,) = trial.config["runs"]
+        run = trial.config["run"]
         line = f"{self.stage.context.title(run)} is restarted; its process died with: {cause}"
         self._log(trial, f"{line}\n")
         kind = cause.partition(" (")[0]  # The details differ from one death to the next.
@@ -270,7 +270,7 @@ class _Relay(Searcher):
     def _log(self, trial: TuneTrial, text: str) -> None:
         """Append any text to the log of a trial's run, unless the store fails."""
         context = self.stage.context
-        (run,) = trial.config["runs"]
+        run = trial.config["run"]
         if text:
             with suppress(files.StoreError):
                 logs.append(files.join(context.root, context.sweep), run.run_id, text)
@@ -286,7 +286,7 @@ class _Relay(Searcher):
     ) -> None:
         """Store and report the failure of an attempt whose process can no longer do so."""
         context = self.stage.context
-        (run,) = trial.config["runs"]
+        run = trial.config["run"]
         self._log(trial, f"{log}{reason}\n")
         with suppress(files.StoreError):  # The attempt may have stored nothing yet.
             store.set_status(context.root, context.sweep, run.run_id, "failed", reason)

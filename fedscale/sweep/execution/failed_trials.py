@@ -1,7 +1,7 @@
 """Let a repeated command try the failed trials of its searches again.
 
-A search's log ranks a diverged trial and a failed one last alike, as in all earlier releases. The
-status of the stored runs tells them apart.
+A search's log ranks a diverged trial and a failed one last alike. The status of the stored runs
+tells them apart.
 """
 
 from __future__ import annotations

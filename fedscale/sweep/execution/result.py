@@ -33,12 +33,8 @@ class TrialResult(_AddedByTune):
 
     metric: str
     """The column that the scores come from, such as "accuracy_mean"."""
-    latest: float
-    """The run's most recent score, or the sweep's penalty if it has failed or diverged."""
     score: float
-    """What a search learns: `latest`, averaged with the final scores of any earlier runs."""
-    seed_index: int
-    """The number of the trial's earlier runs; only the searchers in `compat` give it any."""
+    """The run's most recent score, or the sweep's penalty if it has failed or diverged."""
     conclusive: bool
     """False after a failure that says nothing about the hyperparameters, such as a full disk."""
 

@@ -191,12 +191,12 @@ class Watchdog:
 
     def _relay_progress(self, watched: _Watched, now: float) -> None:
         """End a trial's silence if a worker has reported progress within its call."""
-        for run in watched.trial.config["runs"]:
-            if message := take_progress(run.run_id):
-                watched.note_progress()
-                if now - self._progress_shown_at >= PROGRESS_S:
-                    self._progress_shown_at = now
-                    self._nodes.tell(message)
+        run = watched.trial.config["run"]
+        if message := take_progress(run.run_id):
+            watched.note_progress()
+            if now - self._progress_shown_at >= PROGRESS_S:
+                self._progress_shown_at = now
+                self._nodes.tell(message)
 
     def _follow_up(self, watched: _Watched, processes: list[ActorProcess]) -> None:
         if not all(self._nodes.is_alive(process.node_id) for process in processes):
@@ -243,7 +243,7 @@ class Watchdog:
             watched.named_at = watched.silence
             if not wait and self._limit == math.inf:
                 text += "; it may be slow or hung, and only --max-silence SECONDS would end it"
-            title = self._title(watched.trial.config["runs"][0])
+            title = self._title(watched.trial.config["run"])
             self._nodes.tell(f"{title} on {self._nodes.names(node_ids)}: {text}")
 
     def _format(self, stacks: Stacks) -> str:

@@ -38,7 +38,7 @@ def sha256(run: RunConfig) -> str:
 def difference(plan: Plan, stored: Baselines) -> str:
     """Say that the plan's images differ from those of the baselines, or return "".
 
-    The plan must have the baselines' conditions. Baselines of earlier releases have no hash.
+    The plan must have the baselines' conditions. Baselines without a hash are not checked.
     """
     if not stored.images_sha256:
         return ""

@@ -164,14 +164,6 @@ class Display:
         self.bar.stop()
         Display.active = None
 
-    def expect(self, more: int, runs: int = 0) -> None:
-        """Add `more` rounds and `runs` runs to the totals shown in the progress display.
-
-        `more` is negative when fewer rounds are needed than were planned.
-        """
-        self.total += more
-        self.total_runs += runs
-
     def pruned(self, title: str, runs: int, rounds: int) -> None:
         """Update the progress display after a search has stopped an unpromising trial early.
 
@@ -188,7 +180,7 @@ class Display:
 
     def measured(self, result: TrialResult) -> None:
         """Update the sweep's progress bar and best score with a trial's latest evaluation."""
-        latest_score = float(result["latest"])
+        latest_score = float(result["score"])
         status = result["status"]
         run_metric = result["metric"]
         has_ended = status != "running"
@@ -250,9 +242,9 @@ class Display:
         """Record a trial that has been given up after repeated node failures."""
         self.runs += 1
         reason = last_error(trial).cause
-        for config in trial.config["runs"]:
-            if config.run_id not in self.finished:
-                self.reasons[config.run_id] = reason
+        run_id = trial.config["run"].run_id
+        if run_id not in self.finished:
+            self.reasons[run_id] = reason
         self.console.print(f"{self._title()}: failed: {reason}", highlight=False)
 
 
@@ -310,9 +302,7 @@ class ShowProgress(tune.Stopper):
             Display.active.measured(result)
             # In a worker, `breakpoint()` and `input()` fail with the message `NO_TERMINAL`.
             if NO_TERMINAL in result["reason"]:
-                trial_runs = result["config"]["runs"]
-                run = trial_runs[result["seed_index"]]
-                Display.active.stopped_at_breakpoint(run)
+                Display.active.stopped_at_breakpoint(result["config"]["run"])
         return False
 
     def stop_all(self) -> bool:

@@ -104,7 +104,7 @@ class TensorBoard:
         from torch.utils.tensorboard import FileWriter
         from torch.utils.tensorboard.summary import hparams
 
-        # Releases before 0.12 have left the run in a folder that is named by its ID.
+        # A folder that has no description yet is named by the run's ID.
         folder = self._folders.setdefault(run.run_id, self.folder / run.run_id)
         if run.run_id in self.runs:
             self.runs.pop(run.run_id).close()
@@ -215,7 +215,7 @@ class MLflow:
     def begin(self, run: StoredRun, replace: bool) -> None:
         """Create or reopen an MLflow run, with the settings as parameters."""
         run_id = run.run_id
-        if run_id in self.known:  # The run may be from an earlier release, which set no such tag.
+        if run_id in self.known:  # A run that was found by its name may lack the tag.
             self.client.set_tag(self.known[run_id].mlflow_id, self.RUN_ID, run_id)
         self.changed.add(run_id)
         if replace:

@@ -47,7 +47,7 @@ def as_stored(sweep: SweepSpec, request: Request, folder: str) -> dict[str, Axis
 def _respelled(axis: Axis, stored: Iterable[object], computed_zero: float | None) -> Axis:
     numbers = [value for value in stored if isinstance(value, float)]
     spellings = {cleaned(number): number for number in numbers}
-    exact = set(numbers)  # An earlier release may have stored two spellings.
+    exact = set(numbers)  # The stored runs may have two spellings.
     values = []
     for value in axis.values:
         number = _fraction(value)

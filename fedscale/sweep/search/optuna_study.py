@@ -59,13 +59,14 @@ class Study:
         "fail"    it has no finite score             None
     """
 
-    def __init__(  # noqa: PLR0917 (released programs may pass these arguments by position)
+    def __init__(
         self,
         place: files.Place,
         space: Mapping[str, optuna.distributions.BaseDistribution],
         mode: str,
         seed: int,
         about: Mapping[str, Any],
+        *,
         fresh: bool = False,
         applies: Callable[[Point, str], bool] = lambda point, key: True,
         prune: str = "",

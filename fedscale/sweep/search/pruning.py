@@ -54,13 +54,10 @@ class Pruning(Recovery):
     def on_trial_result(self, controller: Any, trial: Any, result: TrialResult) -> str:  # type: ignore[override]
         """Report an evaluation to the pruner and return whether the trial continues or stops."""
         super().on_trial_result(controller, trial, dict(result))
-        # Only the searchers of earlier releases give a Tune trial several seeds.
-        is_first_seed = result["seed_index"] == 0
-        can_be_pruned = is_first_seed and result["status"] == "running" and not result["done"]
-        if not can_be_pruned:
+        if result["done"]:
             return str(TrialScheduler.CONTINUE)
         step = int(result["reached"])
-        value = float(result["latest"])
+        value = float(result["score"])
         pruned_trial = self.search.report(trial.trial_id, step, value)
         if pruned_trial is None:
             return str(TrialScheduler.CONTINUE)

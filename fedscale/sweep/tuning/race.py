@@ -43,7 +43,7 @@ BATCH_SIZE = 8
 WIDENED = ", widened to "
 """In the text of a selection's range, this separates the initial range from the final one."""
 _WIDENS = "widens"
-"""The journal entry with a race's open rates, which releases before 0.9 did not write."""
+"""The journal entry with a race's open rates. A journal without it has fixed ranges."""
 
 
 class _Entrant(NamedTuple):
@@ -70,29 +70,29 @@ class Race(Search):
     baseline: Race | Selection | None = field(default=None, repr=False)
     """The search whose winner this one also tries, or the stored result of that search."""
     _num_further_seeds: ClassVar[int] = FURTHER_SEEDS
-    legacy_space: RaceSpace | None = field(default=None, repr=False)
-    """The space that releases before 0.9 searched, or None if this race follows their protocol."""
+    declared_space: RaceSpace | None = field(default=None, repr=False)
+    """The space with the declared ranges, or None if this race searches only those."""
 
-    # Races that an earlier release has begun
+    # Races whose saved journal has fixed ranges
 
     @property
-    def is_legacy(self) -> bool:
+    def has_fixed_ranges(self) -> bool:
         """Whether the race keeps its declared ranges and does not check its baseline."""
-        return self.legacy_space is None
+        return self.declared_space is None
 
-    def as_legacy(self) -> Race:
-        """Return this race as releases before 0.9 ran it."""
-        return replace(self, space=self.legacy_space or self.space, legacy_space=None)
+    def with_fixed_ranges(self) -> Race:
+        """Return this race with its declared ranges, and without a check of its baseline."""
+        return replace(self, space=self.declared_space or self.space, declared_space=None)
 
     def as_begun(self, other_sweeps: Sequence[str]) -> Race:
         """Return the race under the protocol with which this sweep, or another, has begun it."""
         if self.final.request.fresh:
             return self
-        legacy = self.as_legacy()
+        fixed = self.with_fixed_ranges()
         for sweep_name in dict.fromkeys([validation_name(self.final), *other_sweeps]):
             with suppress(files.StoreError):  # Resuming reports a damaged journal.
                 folder = self._journal_folder(sweep_name)
-                for race in (self, legacy) if journal.read(folder) else ():
+                for race in (self, fixed) if journal.read(folder) else ():
                     if race._load_study(sweep_name).events:
                         return race
         return self
@@ -120,7 +120,7 @@ class Race(Search):
         from fedscale.sweep.tuning.batch_study import BatchStudy
 
         options = self._study_options(sweep_name)
-        if not self.is_legacy:
+        if not self.has_fixed_ranges:
             options["about"][_WIDENS] = self.space.open_rates
         return BatchStudy(
             self.space, startup=self.batch_size, are_stable=self._are_stable, **options
@@ -195,7 +195,7 @@ class Race(Search):
         local = self.space.base.local
         if local is None or local.steps:
             return []
-        if self.space.base.data._uses_validation_files and not self.is_legacy:
+        if self.space.base.data._uses_validation_files and not self.has_fixed_ranges:
             return []  # The trials already train on the samples of the test runs.
         return [key for key in ("local.lr", "local.prompt_lr") if self.space.has_range(key)]
 
@@ -264,7 +264,11 @@ class Race(Search):
     def _max_check_runs(self) -> int:
         """The size of the check. Repeated searches need none, as their intervals include luck."""
         is_repeated = self.final.request.tune_repeats > 1
-        return len(self._all_seeds) if self.baseline and not (self.is_legacy or is_repeated) else 0
+        return (
+            len(self._all_seeds)
+            if self.baseline and not (self.has_fixed_ranges or is_repeated)
+            else 0
+        )
 
     @cached_property
     def _check(self) -> _Check:
@@ -381,14 +385,14 @@ class Race(Search):
     def _saved_trials(self) -> list[dict[str, Any]]:
         inherited = RaceLog.read(self._folder).inherited
         matching = [values for values in inherited if self.space.contains(values)]
-        return [*super()._saved_trials(), *self.as_legacy().study.replaced, *matching]
+        return [*super()._saved_trials(), *self.with_fixed_ranges().study.replaced, *matching]
 
     def _possible_runs(self, values: Mapping[str, Any]) -> list[RunConfig]:
         return [*self.runs(values), *self._further_runs(values)]
 
     def _forget(self) -> None:
-        # The legacy race must go too, or a crash before the first trial would resume it.
-        self.as_legacy().study.forget()
+        # A race with fixed ranges must go too, or a crash before the first trial would resume it.
+        self.with_fixed_ranges().study.forget()
         self.study.others = self._load_study(validation_name(self.final)).others
         super()._forget()
         RaceLog().write(self._folder)
@@ -466,7 +470,7 @@ class Race(Search):
         """Compare the ranges before any widening, under this protocol and that before 0.9."""
         initial_ranges = {key: text.partition(WIDENED)[0] for key, text in selection.ranges.items()}
         initial = replace(selection, ranges=initial_ranges)
-        return any(Search._begins_like(race, initial) for race in (self, self.as_legacy()))
+        return any(Search._begins_like(race, initial) for race in (self, self.with_fixed_ranges()))
 
     def describe(self) -> str:
         """Say what follows this search's trials."""
@@ -482,8 +486,8 @@ class Race(Search):
             text += f"; the range of {' and '.join(self.space.open_rates)} widens if needed"
         if self.baseline and self._max_check_runs:
             text += f"; {self.baseline.name} then tries the winner's values"
-        if self.is_legacy:
-            text += "; an earlier release began this race, so its ranges stay fixed until --fresh"
+        if self.has_fixed_ranges:
+            text += "; this race was begun with fixed ranges, which stay until --fresh"
         return text
 
 

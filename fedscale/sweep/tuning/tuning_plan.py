@@ -221,7 +221,7 @@ def _plan_searches(final: Plan, user_ranges: Mapping[str, Axis]) -> list[Search]
                 rates = default_rates(validation_run, request.benchmark)
                 opened = declared.with_open_rates(key for key in rates if key not in user_ranges)
                 by_run_id[test_run.run_id] = Race(
-                    final, point, test_run, opened, legacy_space=declared
+                    final, point, test_run, opened, declared_space=declared
                 )
             else:
                 by_run_id[test_run.run_id] = Search(final, point, test_run, space)
