@@ -7,6 +7,7 @@ from importlib import metadata
 from pathlib import Path
 
 import torch
+from rich.filesize import decimal
 from rich.table import Table
 from rich.text import Text
 
@@ -57,8 +58,7 @@ def overview() -> Table:
     device = "cuda" if not machine.diagnose_gpus() and machine.local_gpus() else "cpu"
     instruction_set = torch.backends.cpu.get_cpu_capability()
     table.add_row("CPUs", f"{sessions.cpu_count()} ({instruction_set})")
-    memory = machine.total_memory() / 2**30
-    table.add_row("memory", f"{memory:.1f} GiB")
+    table.add_row("memory", decimal(machine.total_memory()))
     table.add_row("GPUs", describe_gpus())
     for conflict in gpu_software.conflicts():
         table.add_row("conflict", Text(conflict))

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from rich.filesize import decimal
 from torch import nn
 
 from fedscale.cluster import capacity, gpu_software, sessions
@@ -117,7 +118,7 @@ def _attempt(name: str, check: Callable[[], Outcome]) -> Outcome:
 
 def _describe_worker() -> Outcome:
     facts = [
-        f"{torch.cuda.get_device_name()} with {machine.gpu_memory() / 1e9:.0f} GB",
+        f"{torch.cuda.get_device_name()} with {decimal(machine.gpu_memory())}",
         f"precision=auto means {resolve_precision('auto', 'cuda')}",
         f"fedscale {__version__}",
         f"torch {torch.__version__}",

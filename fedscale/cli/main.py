@@ -17,6 +17,7 @@ from pathlib import Path
 
 import click
 from rich.console import Console
+from rich.filesize import decimal
 
 import fedscale
 from fedscale.cli import listings, run_output
@@ -223,7 +224,7 @@ def models() -> None:
     from fedscale.models.pretrained import hub
 
     for name, size_bytes, folder in hub.list_cached_models():
-        print(f"{hub.HUB_PREFIX}{name}  {size_bytes / 1e6:,.0f} MB  {folder}")
+        print(f"{hub.HUB_PREFIX}{name}  {decimal(size_bytes)}  {folder}")
     print(f"models are downloaded to {constants.HF_HUB_CACHE}; set HF_HOME to change this")
 
 

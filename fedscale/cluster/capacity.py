@@ -24,6 +24,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from rich.filesize import decimal
+
 from fedscale.config import ConfigError, RunConfig, gpu_share
 
 GROWTH_S = 1200.0
@@ -197,7 +199,7 @@ def describe_shortage(
     """Say what a run that does not fit on `nodes` needs, and which options would let it start."""
     resources = f"{cpus} CPUs and {share:g} GPU" if share else f"{cpus} CPUs"
     if memory_bytes:
-        resources += f" ({memory_bytes / 1e9:,.1f} GB of memory)"
+        resources += f" ({decimal(memory_bytes)} of memory)"
     need = f"{workers} workers at once, each" if workers > 1 else "a worker"
     text = f"a run needs {need} with {resources}, and the nodes have {describe_nodes(nodes)}"
 

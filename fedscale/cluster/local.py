@@ -19,6 +19,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from rich.filesize import decimal
+
 from fedscale.cluster import ray_internals
 from fedscale.config import ConfigError
 from fedscale.core.machine import cpu_count, local_gpus
@@ -95,7 +97,7 @@ def disk_space_warning() -> str:
         return ""
     return (
         f"the disk of {existing} is {100 * (1 - disk.free / disk.total):.0f} % full "
-        f"({disk.free / 1e9:.1f} GB left), so runs may fail; "
+        f"({decimal(disk.free)} left), so runs may fail; "
         "set RAY_TMPDIR to a folder on another disk"
     )
 

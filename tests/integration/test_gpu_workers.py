@@ -60,5 +60,5 @@ def test_doctor_checks_sharing_and_bfloat16(limits, tmp_path, monkeypatch):
     status = run_command(cli, ["doctor", "--gpu"])
     report = Path("fedscale-gpu-report.txt").read_text()
     assert status == 0, report
-    assert "ok     worker: simulated with 8 GB" in report
+    assert "ok     worker: simulated with 8.0 GB" in report
     assert "ok     2 × 0.5 GPU in bfloat16 (dfrost)" in report

@@ -174,7 +174,7 @@ def test_models_command_lists_the_cache(cache, tmp_path, capsys):
     cache("tiny/odd", {}, {"a": torch.zeros(2**20)})
     assert run_command(cli, ["models"]) == 0
     first, last = capsys.readouterr().out.splitlines()
-    assert first == f"hf:tiny/odd  4 MB  {tmp_path / 'models--tiny--odd'}"
+    assert first == f"hf:tiny/odd  4.2 MB  {tmp_path / 'models--tiny--odd'}"
     assert str(tmp_path) in last
 
 

@@ -9,9 +9,10 @@ import torch
 from rich.console import Console
 
 import fedscale as fs
+from fedscale.core.durations import format_duration, format_range
 from fedscale.engine.problems import load_problem
 from fedscale.sweep import Axis, Request, Sweep
-from fedscale.sweep.estimates import duration, miniature, time_text, timing
+from fedscale.sweep.estimates import duration, miniature, timing
 from fedscale.sweep.output import progress
 from fedscale.sweep.planning.plan import Plan
 from tests.support.tiny_run import KEYS, config, finish, orchestrator
@@ -57,7 +58,13 @@ def test_real_sweep_does_not_time_rounds_first(tmp_path):
     ],
 )
 def test_time_range_formatting(low, high, text):
-    assert time_text.format_range(low, high) == text
+    assert format_range(low, high) == text
+
+
+def test_a_duration_has_the_largest_unit_that_shows_it_well():
+    texts = [format_duration(seconds) for seconds in (1, 89, 90, 19 * 3600, 1500 * 86400)]
+    assert texts == ["1 second", "89 seconds", "2 minutes", "19 hours", "1,500 days"]
+    assert format_duration(100, decimals=1) == "1.7 minutes"
 
 
 def test_search_size_is_limited_by_its_distinct_points(tmp_path):

@@ -36,7 +36,8 @@ def test_dry_run_shows_the_estimate(command, monkeypatch, capsys):
     monkeypatch.setattr(machine, "free_memory", lambda: 10**9)
     assert run_command(cli, [command, *ARGUMENTS, "--dry-run"]) == 0
     stdout = capsys.readouterr().out
-    assert 0.3 < float(re.search(r"estimated memory: ([\d.]+) GB per run", stdout)[1]) < 2
+    number, unit = re.search(r"estimated memory: ([\d.]+) ([MG]B) per run", stdout).groups()
+    assert 0.3 < float(number) / {"MB": 1000, "GB": 1}[unit] < 2
     assert command == "run" or ", 1 runs at a time" in stdout
 
 

@@ -25,7 +25,7 @@ METHODS = {
     "dfrost": {"merge.steps": 1},
     "fedopal": {"rounds": 1},
 }
-UNITS = {"MB": 1e6, "GB": 1e9}
+UNITS = {"kB": 1e3, "MB": 1e6, "GB": 1e9}
 
 
 def stated_bytes(output):

@@ -22,12 +22,14 @@ import click
 import pandas as pd
 
 from fedscale.config import ConfigError
+from fedscale.core.durations import format_duration
 from fedscale.papers import PAPERS, tuned
 from fedscale.papers.declaration import Item, Paper
 from fedscale.papers.report import labels, tables, trials, verdict_tables
 from fedscale.papers.report.experiments import Experiments
 from fedscale.papers.report.results import MEASURES, Results
 from fedscale.papers.report.selection import with_columns
+from fedscale.papers.reproduce.overview import estimate_seconds
 from fedscale.papers.reproduce.training import SUBFOLDER
 from fedscale.report.table.typesetting import markdown
 from fedscale.store.io import files
@@ -316,11 +318,12 @@ def _print_progress(results: Results) -> None:
         done = {run_id: config for run_id, (config, _) in runs.items() if run_id in results.values}
         if done:
             measured = sum(results.values[run_id].get("seconds") or 0 for run_id in done)
-            estimated = operations.seconds(experiments, done.values(), ONE_CORE)
+            estimated = estimate_seconds(experiments, done.values(), ONE_CORE)
+            estimate = "unknown" if estimated is None else format_duration(estimated)
             print(
                 f"{item.name}: {len(done)} of {len(runs)} runs took "
-                f"{operations.describe(measured)}; the estimate for one core is "
-                f"{operations.describe(estimated)}"
+                f"{format_duration(measured)}; the estimate for one core is "
+                f"{estimate}"
             )
 
 

@@ -7,11 +7,14 @@ of the completed runs by run ID, and the `experiments`, which list the runs that
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from rich.table import Table
 
+from fedscale.config import RunConfig
+from fedscale.core.durations import format_duration
 from fedscale.papers.declaration import Item
+from fedscale.papers.report.experiments import Experiments
 from fedscale.papers.report.results import Results
 from fedscale.papers.report.verdicts import judge_all
 from fedscale.sweep.estimates import operations
@@ -41,7 +44,8 @@ def table(
         run_ids = experiments.runs(selected).keys()
         complete = run_ids & results.values.keys()
         left = seconds_left(results, selected, hardware, workers)
-        return f"{len(complete)} of {len(run_ids)}", operations.describe(left)
+        time_left = "unknown" if left is None else format_duration(left)
+        return f"{len(complete)} of {len(run_ids)}", time_left
 
     verdicts = [
         (item.name, verdict)
@@ -61,4 +65,18 @@ def seconds_left(
     results: Results, items: Sequence[Item], hardware: operations.Hardware, workers: int
 ) -> float | None:
     """Estimate the wall time of the items' runs that are not complete."""
-    return operations.seconds(results.experiments, results.pending(items), hardware, workers)
+    return estimate_seconds(results.experiments, results.pending(items), hardware, workers)
+
+
+def estimate_seconds(
+    experiments: Experiments,
+    runs: Iterable[RunConfig],
+    hardware: operations.Hardware,
+    workers: int = 1,
+) -> float | None:
+    """Return the wall time of a paper's runs, or None if a model has an unknown cost."""
+    runs = list(runs)
+    reduction = experiments.reduction
+    if reduction and reduction.run_seconds:  # These runs are too small to count their operations.
+        return len(runs) * reduction.run_seconds / hardware.count
+    return operations.wall_seconds(runs, hardware, workers)

@@ -14,6 +14,7 @@ from functools import partial
 
 from fedscale.cluster import sessions
 from fedscale.config import ConfigError, RunConfig
+from fedscale.core.durations import DAY, format_duration
 from fedscale.papers.report import document, tables, trials, verdict_tables
 from fedscale.papers.report.experiments import Experiments
 from fedscale.papers.report.results import Results
@@ -76,8 +77,8 @@ class Reproduction:
             self._say(f"not yet tuned on validation data at this scale: {', '.join(untuned)}")
         if self.earlier_results:
             self._say(
-                "note: the stored runs of this scale's earlier design are not reused; see "
-                "docs/development/upgrading.md"
+                "note: the stored runs of this scale's earlier design are not reused, but "
+                "are still reported"
             )
         return hardware
 
@@ -122,13 +123,12 @@ class Reproduction:
     def _refusal(self, hardware: operations.Hardware) -> str:
         """Return the error message if the pending runs would take too long, and otherwise ""."""
         seconds = overview.seconds_left(self.results, self.items, hardware, self.request.workers)
-        if seconds is None or seconds <= MAX_DAYS * operations.SECONDS_PER_DAY:
+        if seconds is None or seconds <= MAX_DAYS * DAY:
             return ""
         return (
             f"--scale {self.request.scale}: the runs would take about "
-            f"{operations.describe(seconds)} on {hardware}, and the limit is {MAX_DAYS} days; "
-            "use --scale cpu or offline, fewer "
-            "tables or --seeds, or more GPUs"
+            f"{format_duration(seconds)} on {hardware}, and the limit is {MAX_DAYS} days; "
+            "use --scale cpu or offline, fewer tables or --seeds, or more GPUs"
         )
 
     def _download(self, runs: Sequence[RunConfig]) -> set[str]:

@@ -1,6 +1,6 @@
 """State a sweep's GPU-hours and core-hours before any data is downloaded or any step is timed.
 
-The figures come from the cost model of `fedscale reproduce`, which counts operations.
+The figures come from the cost model in `operations`.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from fedscale.config import ConfigError, RunConfig
+from fedscale.core.durations import HOUR
 from fedscale.data.catalogue import CATALOGUE
 from fedscale.sweep.estimates.schedule import Wave
 
@@ -78,7 +79,7 @@ def _mean_hours(work: Sequence[Wave], is_gpu: bool) -> float:
     from fedscale.sweep.estimates import operations
 
     seconds = sum(operations.run_seconds(run, is_gpu) * size for run, size in work)
-    return seconds / sum(wave.size for wave in work) / 3600
+    return seconds / sum(wave.size for wave in work) / HOUR
 
 
 def _advice(work: Sequence[Wave]) -> Iterator[str]:

@@ -11,6 +11,8 @@ import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
+from rich.filesize import decimal
+
 from fedscale.config import RunConfig
 from fedscale.data import catalogue
 from fedscale.data.builtin import download, sources
@@ -40,7 +42,7 @@ def _missing_datasets(runs: Iterable[RunConfig]) -> Iterator[str]:
         kind = SOURCES[name].kind  # It identifies the download, if there is one.
         size = download.download_size(kind) if kind else 0
         if size:
-            yield f"{name}: {size / 1e6:,.0f} MB will be downloaded to {sources.cache_directory()}"
+            yield f"{name}: {decimal(size)} will be downloaded to {sources.cache_directory()}"
         else:
             yield f"{name}: not found; {sources.how_to_get(name)}"
 
@@ -51,7 +53,7 @@ def _missing_weights(runs: Iterable[RunConfig]) -> Iterator[str]:
         if hub.cached_path(repo, file):
             continue
         if size := hub.download_size(repo, file):
-            yield f"{repo}: {size / 1e6:,.0f} MB will be downloaded"
+            yield f"{repo}: {decimal(size)} will be downloaded"
 
 
 def with_advice(message: str, command: str) -> str:

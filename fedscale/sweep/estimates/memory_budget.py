@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import TYPE_CHECKING
 
+from rich.filesize import decimal
+
 from fedscale.cluster.unattended import no_breakpoints
 from fedscale.config import RunConfig
 from fedscale.core import machine
@@ -82,11 +84,11 @@ class MemoryBudget:
 
     def describe(self) -> str:
         """Return a one-line message with the estimated memory use of the sweep's runs."""
-        total_gb = self.largest.total_bytes / 1e9
-        worker_gb = self.largest.worker_bytes / 1e9
-        text = f"estimated memory: {total_gb:,.1f} GB per run ({worker_gb:,.1f} GB per worker)"
+        per_run = decimal(self.largest.total_bytes)
+        per_worker = decimal(self.largest.worker_bytes)
+        text = f"estimated memory: {per_run} per run ({per_worker} per worker)"
         if self.disk_bytes:
-            text += f", and {self.disk_bytes / 1e9:,.1f} GB of temporary files"
+            text += f", and {decimal(self.disk_bytes)} of temporary files"
         return text
 
     def check_local(self) -> None:

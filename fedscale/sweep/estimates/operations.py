@@ -1,15 +1,13 @@
-"""Estimate the duration of a paper's runs by counting operations, without data or weights.
+"""Estimate the duration of runs by counting operations, without data or weights.
 
-`fedscale reproduce` prints this estimate before it trains. Costs are counted in forward passes of
-one image, multiplied by the model's operations per image, and divided by an assumed speed. The
-miniature version of a paper's experiments (the scale "offline") uses a measured time per run
-instead.
+Costs are counted in forward passes of one image, multiplied by the model's operations per image,
+and divided by an assumed speed.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fedscale.cluster import capacity, sessions
@@ -19,7 +17,6 @@ from fedscale.merge.distilled import Distilled
 from fedscale.models.base import CNN
 from fedscale.models.builtin.cnn_sizes import parameter_shapes, pooled_sides
 from fedscale.models.builtin.mlp import MLP
-from fedscale.papers.report.experiments import Experiments
 from fedscale.regimes.ssdfl.formation import GRADIENT_SAMPLES
 from fedscale.sweep.estimates.sample_counts import gradient_count, split_size, training_size
 
@@ -46,7 +43,6 @@ TRANSFORMERS = {
 RESNET_FLOPS = {"timm:resnet18": 3.6e9, "timm:resnet50": 8.2e9}
 """The operations in a forward pass of one image of the full size."""
 FULL_IMAGE_SIZE = 224
-SECONDS_PER_DAY = 86400
 
 
 @dataclass(frozen=True)
@@ -81,16 +77,11 @@ class Hardware:
         return f"assuming {speed} each"
 
 
-def seconds(
-    experiments: Experiments, runs: Iterable[RunConfig], hardware: Hardware, workers: int = 1
-) -> float | None:
+def wall_seconds(runs: Sequence[RunConfig], hardware: Hardware, workers: int = 1) -> float | None:
     """Return the runs' wall time, or None if an override has chosen a model of unknown cost.
 
     `workers` is the number of processes among which a single run divides its clients.
     """
-    runs = list(runs)
-    if experiments.reduction and experiments.reduction.run_seconds:
-        return len(runs) * experiments.reduction.run_seconds / hardware.count
     if not all(map(forward_flops, runs)):
         return None
     durations = [run_seconds(run, hardware.is_gpu) for run in runs]
@@ -193,15 +184,3 @@ def run_seconds(run: RunConfig, is_gpu: bool) -> float:
         return operations / CORE_FLOPS + passes * CORE_PASS_SECONDS
     steps = gradient_count(run) / run.local.batch_size if run.trains else 0
     return max(operations / GPU_FLOPS, steps * GPU_STEP_SECONDS)
-
-
-def describe(duration: float | None) -> str:
-    """Format a number of seconds, such as "19 hours"."""
-    if duration is None:
-        return "unknown"
-    if duration >= 10 * SECONDS_PER_DAY:
-        return f"{duration / SECONDS_PER_DAY:,.0f} days"
-    for size, unit in ((3600, "hours"), (60, "minutes")):
-        if duration >= 1.5 * size:
-            return f"{duration / size:.0f} {unit}"
-    return f"{duration:.0f} s"

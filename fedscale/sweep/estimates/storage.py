@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from rich.filesize import decimal
+
 from fedscale.config import RunConfig
 from fedscale.engine.footprint import PayloadSizes
 from fedscale.engine.problems import EVALUATED_CLIENTS
@@ -37,13 +39,13 @@ _LARGE_BYTES = 10**9
 class ResultsSize(NamedTuple):
     """The bytes that some runs add to a results folder."""
 
-    checkpoints: float
-    tables: float
+    checkpoints: int
+    tables: int
     is_complete: bool
     """False if the model of some runs is unknown, so that their checkpoints are not included."""
 
     @property
-    def total(self) -> float:
+    def total(self) -> int:
         """The bytes of the checkpoints and the tables."""
         return self.checkpoints + self.tables
 
@@ -65,8 +67,8 @@ def estimate(work: Sequence[Wave]) -> ResultsSize:
     num_samples = {run.data.name: training_size(run) for run, _ in sample}
     shared_bytes = _SWEEP_BYTES + _INTEGER_BYTES * sum(num_samples.values())
     return ResultsSize(
-        checkpoints=runs_per_sampled_run * checkpoint_bytes,
-        tables=runs_per_sampled_run * table_bytes + shared_bytes,
+        checkpoints=round(runs_per_sampled_run * checkpoint_bytes),
+        tables=round(runs_per_sampled_run * table_bytes + shared_bytes),
         is_complete=is_complete,
     )
 
@@ -112,10 +114,10 @@ def describe(work: Sequence[Wave], folder: str) -> list[str]:
     if not size.checkpoints:
         return ["the size of the results can be estimated once the model can be built"]
     amount = "about" if size.is_complete else "at least"
-    line = f"estimated size of the results: {amount} {_format(size.total)}"
+    line = f"estimated size of the results: {amount} {decimal(size.total)}"
     if size.checkpoints >= _LARGE_BYTES:
         line += (
-            f", of which {_format(size.tables)} are not checkpoints; `{_clean_command(folder)}` "
+            f", of which {decimal(size.tables)} are not checkpoints; `{_clean_command(folder)}` "
             "later deletes the models and keeps the scores"
         )
     return [line, *_disk_warnings(size, folder)]
@@ -138,17 +140,11 @@ def _disk_warnings(size: ResultsSize, folder: str) -> list[str]:
     if size.total <= free_bytes:
         return []
     return [
-        f"warning: the results need about {_format(size.total)}, but the disk of "
-        f"{files.display_path(folder)} has {_format(free_bytes)} free; choose a larger disk or a "
+        f"warning: the results need about {decimal(size.total)}, but the disk of "
+        f"{files.display_path(folder)} has {decimal(free_bytes)} free; choose a larger disk or a "
         f"bucket with --results, or train in parts and run `{_clean_command(folder)}` between them"
     ]
 
 
 def _clean_command(folder: str) -> str:
     return shlex.join(["fedscale", "runs", "clean", files.display_path(folder), "status=completed"])
-
-
-def _format(size: float) -> str:
-    """Format a number of bytes, such as "0.3 MB", "69 MB" or "119 GB"."""
-    value, unit = (size / 1e9, "GB") if size >= 1e9 else (size / 1e6, "MB")
-    return f"{value:.1f} {unit}" if value < 10 else f"{value:,.0f} {unit}"

@@ -31,6 +31,7 @@ from fedscale.cluster.output import in_notebook
 from fedscale.cluster.unattended import NO_TERMINAL
 from fedscale.config import RunConfig
 from fedscale.config.rerun import rerun_advice
+from fedscale.core.durations import format_clock
 from fedscale.report.results import scores
 from fedscale.sweep.execution.interrupt import qualify_commands
 from fedscale.sweep.execution.result import TrialResult
@@ -121,14 +122,14 @@ class Display:
         """Format the finished rounds, the elapsed time and the estimated remaining time."""
         text = f"{self.done}/{self.total} rounds"
         if self.done:
-            times = (_clock(time.monotonic() - self.started), self._format_time_left())
+            times = (format_clock(time.monotonic() - self.started), self._format_time_left())
             text += f" · {', '.join(filter(None, times))}"
         return text
 
     def _format_time_left(self) -> str:
         """Format the remaining time at the pace since the first result, or "" if it is unknown."""
         if self.done >= self.total:
-            return f"{_clock(0)} left"
+            return f"{format_clock(0)} left"
         if self._first_result is None:
             return ""
         first_time, first_rounds = self._first_result
@@ -138,7 +139,7 @@ class Display:
         # in bursts, so the pace counts only once it has been measured for at least as long.
         if not rounds or seconds < first_time - self.started:
             return ""
-        return f"{_clock(seconds / rounds * (self.total - self.done))} left"
+        return f"{format_clock(seconds / rounds * (self.total - self.done))} left"
 
     def _show(self, note: str) -> None:
         """Redraw the live progress line. It ends with `note`, which is usually the best score."""
@@ -272,10 +273,6 @@ def _notebook_line() -> Callable[[str], None] | None:
 
     handle = display({"text/plain": ""}, raw=True, display_id=True)
     return lambda text: handle.update({"text/plain": text}, raw=True)
-
-
-def _clock(seconds: float) -> str:
-    return f"{int(seconds) // 60}:{int(seconds) % 60:02d}"
 
 
 class SilentReporter(tune.ProgressReporter):
