@@ -19,7 +19,6 @@ from fedscale.core.part import RunSettings, Step
 from fedscale.core.steps.position import seed_round
 from fedscale.local.base import Local
 from fedscale.local.epochs import epoch_size
-from fedscale.local.seed_sequence import PrecomputedSeed, generator_states
 
 
 class BatchSchedule:
@@ -141,11 +140,6 @@ def current_batch(
 def client_streams(
     seed: int, purpose: str, round: int, clients: Sequence[int]
 ) -> Iterator[np.random.Generator]:
-    """Yield one seeded random generator per client, as `seeds.stream` would, but faster.
-
-    Building one SeedSequence per client takes longer than training a small model, so the states
-    of all generators are computed at once.
-    """
-    for state in generator_states(seed, purpose, round, clients):
-        sequence: Any = PrecomputedSeed(state)
-        yield np.random.Generator(np.random.PCG64(sequence))
+    """Yield one seeded random generator per client."""
+    for client in clients:
+        yield seeds.stream(seed, purpose, round, int(client))

@@ -221,7 +221,8 @@ def test_each_epoch_uses_every_sample_once():
 def test_client_streams_match_numpy_seeding(seed, clients):
     for purpose, round in (("batches", 0), ("dropout", 10**6)):
         for client, rng in zip(clients, client_streams(seed, purpose, round, clients), strict=True):
-            expected = seeds.stream(seed, purpose, round, int(client))
+            key = seeds.PURPOSES.index(purpose), round, int(client)
+            expected = np.random.default_rng(np.random.SeedSequence(seed, spawn_key=key))
             assert rng.bit_generator.state == expected.bit_generator.state
 
 
