@@ -25,6 +25,7 @@ from fedscale.core.introspection.bytecode import names_used
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.core.part import ConfigError, Origin, Part
 from fedscale.identity import modules
+from fedscale.identity.files import file_sha256
 from fedscale.identity.sources import remember_source
 
 # Silence the notices about missing notebook widgets that Ray and tqdm print on import.
@@ -54,10 +55,10 @@ class _File:
     def changed(self) -> bool:
         """Whether the user's file or a sibling module it imports has changed since loading."""
         namespaces = [vars(module) for module in (self.module, *self.siblings.values())]
-        # `modules.digest` hashes a file as it is now, and the attribute `modules.HASH` holds the
+        # `file_sha256` hashes a file as it is now, and the attribute `modules.HASH` holds the
         # hash from the time of loading.
         return any(
-            modules.digest(namespace.get("__file__")) != namespace[modules.HASH]
+            file_sha256(namespace.get("__file__")) != namespace[modules.HASH]
             for namespace in namespaces
         )
 

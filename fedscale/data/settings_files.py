@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from fedscale.data.text_tables import COMMENT, Line
-from fedscale.identity import modules
+from fedscale.identity.files import file_sha256
 
 
 def read_lines(path: str, comments: bool = False) -> list[Line]:
@@ -68,11 +68,6 @@ def _detect_delimiter(lines: list[str]) -> str:
     return next((mark for mark in "\t;," if mark in lines[0]), " ")
 
 
-def file_hash(path: str) -> str:
-    """Return the SHA-256 of a file's content, or "" if it cannot be read."""
-    return modules.digest(path) if os.path.isfile(path) else ""
-
-
 def with_file_hash(values: Any, slot: str) -> Any:
     """Return a copy of the settings `values` with an absolute `file` path and that file's `sha256`.
 
@@ -82,7 +77,7 @@ def with_file_hash(values: Any, slot: str) -> Any:
     if not isinstance(values, Mapping) or not values.get("file") or values.get("sha256"):
         return values
     path = os.path.abspath(os.path.expanduser(str(values["file"])))
-    if not (digest := file_hash(path)):
+    if not (digest := file_sha256(path)):
         raise ValueError(
             f"{slot}.file={values['file']}: there is no readable file at this path; check the path "
             "and the file's permissions"
@@ -92,7 +87,7 @@ def with_file_hash(values: Any, slot: str) -> Any:
 
 def read_unchanged(path: str, digest: str, comments: bool = False) -> list[Line]:
     """Read a text table's rows, raising ValueError if the file's SHA-256 is not `digest`."""
-    if file_hash(path) != digest:
+    if file_sha256(path) != digest:
         raise ValueError(
             "the file has changed or is missing on this machine since the run was configured; "
             "restore the original file at the same path and retry"

@@ -29,7 +29,7 @@ from fedscale.core.install import PACKAGE_FOLDER
 from fedscale.core.introspection.bytecode import referenced_names
 from fedscale.core.introspection.classes import PACKAGE
 from fedscale.identity.code import IMPORTS
-from fedscale.identity.files import hash_file
+from fedscale.identity.files import cached_file_sha256, file_sha256
 
 SIBLINGS = "__fedscale_beside__"
 """The name of an attribute that fedscale adds to each module that it loads from a user's folder.
@@ -115,21 +115,7 @@ def compiled_module_hash(value: Any) -> tuple[str, str] | None:
     is_definition = is_module or isinstance(value, type) or hasattr(value, "__qualname__")
     if not is_definition:
         return None  # `value` is an instance, which the caller hashes by its class and state.
-    return module.__name__, _cached_digest(file, os.stat(file).st_mtime_ns)
-
-
-def digest(file: str | None) -> str:
-    """Return the SHA-256 of a file, or "" if it cannot be read."""
-    try:
-        return hash_file(file or "").hex()
-    except OSError:
-        return ""
-
-
-@lru_cache(maxsize=64)
-def _cached_digest(file: str, modified_ns: int) -> str:
-    """Return a file's hash; the modification time only serves as part of the cache key."""
-    return digest(file)
+    return module.__name__, cached_file_sha256(file)
 
 
 def folder_of(space: Mapping[str, Any]) -> str:
@@ -228,7 +214,7 @@ def import_from_folder(folder: str, own: dict[str, ModuleType]) -> Iterator[None
             if _is_users_module_in(sys.modules[name], path):
                 imported[name] = sys.modules[name]
         for module in imported.values():
-            source_hash = digest(getattr(module, "__file__", None))
+            source_hash = file_sha256(getattr(module, "__file__", None))
             vars(module).update({SIBLINGS: own, HASH: source_hash})
         own.update(imported)
         for name in own:

@@ -25,6 +25,7 @@ from fedscale.identity import code, modules
 from fedscale.identity.architecture import without_weights
 from fedscale.identity.arguments import hash_arguments
 from fedscale.identity.definitions import ModuleSource, SourceText, definitions, digest
+from fedscale.identity.files import file_sha256
 from fedscale.identity.fingerprint import LENGTH, walked
 from fedscale.identity.graph import hash_subgraph
 from fedscale.identity.portable_hash import portable_hash
@@ -236,7 +237,7 @@ def _was_edited(namespace: _Namespace, content: bytes, functions: Iterable[Funct
     """Return whether a module's file no longer has the code that this process imported."""
     file = namespace["__file__"]
     if modules.HASH in namespace:
-        return bool(namespace[modules.HASH] != modules.digest(file))
+        return bool(namespace[modules.HASH] != file_sha256(file))
     if type(namespace.get("__loader__")) is not SourceFileLoader:  # It may transform the code.
         return False
     running = [each.__code__ for each in functions if each.__code__.co_filename == file]

@@ -25,6 +25,7 @@ from fedscale.core.introspection.signatures import own_annotations
 from fedscale.core.keys import LATER
 from fedscale.core.part import Part
 from fedscale.identity import modules
+from fedscale.identity.files import file_sha256
 from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH, identify
 from fedscale.identity.sources import loaded_from
 
@@ -117,7 +118,7 @@ class _Hasher:
         top_file = getattr(sys.modules.get(top_name), "__file__", None)
         file = Path(top_file or getattr(sys.modules.get(module_name), "__file__", None) or "")
         paths = file.parent.rglob("*.py") if file.name == "__init__.py" else [file]
-        return _combine_digests(modules.digest(str(path)) for path in paths)
+        return _combine_digests(file_sha256(str(path)) for path in paths)
 
     def _script_texts(self, root: Any) -> list[str]:
         """Return the texts to hash for `root`, a class or function defined in a user's script.

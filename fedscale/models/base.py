@@ -23,10 +23,10 @@ from pydantic import Field, model_validator
 
 from fedscale.core.part import Clients, NotNegative, Part, RunSettings
 from fedscale.core.payload import Payload
+from fedscale.identity.files import cached_file_sha256
 from fedscale.models.errors import WeightsUnavailableError
 from fedscale.models.feature_storage import stores_features
 from fedscale.models.pretrained import registry, sizes
-from fedscale.models.pretrained.checksums import file_sha256
 from fedscale.models.pretrained.specs import BackboneSpec, ModelSpec, VisionModelSpec, Weights
 from fedscale.models.problem import ModelFiles, Problem
 
@@ -368,7 +368,7 @@ class BackboneWithWeights(Backbone):
             return values
         # An empty path stays empty, so that the field's validation rejects it.
         path = os.path.abspath(os.path.expanduser(weights)) if weights else weights
-        return {**values, "weights": path, "sha256": file_sha256(path)}
+        return {**values, "weights": path, "sha256": cached_file_sha256(path)}
 
     def check(self, run: RunSettings) -> None:
         """Validate the `backbone.weights` and `backbone.sha256` settings.
@@ -391,8 +391,8 @@ class BackboneWithWeights(Backbone):
 
     def unchanged(self) -> None:
         """Raise an error if the weights file has changed since the configuration was created."""
-        # `file_sha256` returns "" if `weights` is not a readable file, which is not a change.
-        if self.sha256 and file_sha256(self.weights) not in ("", self.sha256):
+        # The hash is "" if `weights` is not a readable file, which is not a change.
+        if self.sha256 and cached_file_sha256(self.weights) not in ("", self.sha256):
             raise WeightsUnavailableError(
                 f"backbone.weights={self.weights}: the file no longer matches "
                 f"backbone.sha256={self.sha256}; restore it or start a new run"

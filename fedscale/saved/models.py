@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import json
 import logging
-import tempfile
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from pathlib import Path
@@ -48,6 +47,7 @@ from fedscale.saved.rebuilding import LoadedClient, client_number, rebuild_clien
 from fedscale.saved.runs import is_sweep_folder, load_selected_run
 from fedscale.saved.stand_in import worker_without_data
 from fedscale.store.io import files
+from fedscale.store.io.atomic import atomic_path
 
 if TYPE_CHECKING:
     from fedscale.models.full.stacked import Stacked
@@ -228,13 +228,10 @@ def _write_adapter(contents: Mapping[str, bytes], folder: str | Path) -> None:
     target = Path(folder).expanduser().absolute()
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
-        # Renaming a complete folder ensures that a failure leaves no partial adapter.
-        with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
-            complete = Path(scratch, "adapter")
-            complete.mkdir()
+        with atomic_path(target) as temporary:
+            temporary.mkdir()
             for name, content in contents.items():
-                (complete / name).write_bytes(content)
-            complete.rename(target)
+                (temporary / name).write_bytes(content)
     except OSError as error:
         raise ConfigError(
             f"{folder}: the adapter cannot be written ({error.strerror}); choose a new or empty "

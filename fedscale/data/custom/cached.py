@@ -13,12 +13,8 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import shutil
-import tempfile
-import uuid
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -37,6 +33,7 @@ from fedscale.data.custom.table import NO_CLIENTS, NOT_A_FOLDER, BadDataError, I
 from fedscale.data.custom.text.texts import Texts
 from fedscale.data.custom.values import TEXT_NOT_IMAGES, resize_to_square
 from fedscale.data.process_memory import address_space
+from fedscale.store.io.atomic import atomic_path, remove_leftovers
 
 log = logging.getLogger(__name__)
 
@@ -133,7 +130,9 @@ def ensure_cached(
         folder.parent.mkdir(parents=True, exist_ok=True)
         with FileLock(folder.parent / f".{folder.name}.lock"):
             if not folder.is_dir():  # Another process may have written it in the meantime.
-                with _atomic_folder(folder) as temporary:
+                remove_leftovers(folder)
+                with atomic_path(folder) as temporary:
+                    temporary.mkdir()
                     _write(
                         temporary,
                         name,
@@ -161,22 +160,6 @@ def _existing_entry(usual_entry: Path, natural_entry: Path, natural: bool) -> Pa
     if natural and read_metadata(usual_entry).two_readings:
         return None  # The usual entry treats the outer folders as classes, and not as clients.
     return usual_entry
-
-
-@contextmanager
-def _atomic_folder(folder: Path) -> Iterator[Path]:
-    """Yield an empty temporary folder, and rename it to `folder` if the `with` block succeeds.
-
-    An entry thus appears only when it is complete. The caller must hold the entry's lock.
-    """
-    # Remove partial entries left by killed processes.
-    for left_over in folder.parent.glob(f".{folder.name}.*.part"):
-        shutil.rmtree(left_over)
-    with tempfile.TemporaryDirectory(".part", f".{folder.name}.", root()) as scratch:
-        complete = Path(scratch) / "complete"
-        complete.mkdir()
-        yield complete
-        os.rename(complete, folder)
 
 
 def _reject_unused_options(options: ReadOptions, train: RawSplit) -> None:
@@ -211,9 +194,8 @@ def _link_and_read_metadata(folder: Path, options: ReadOptions) -> DatasetMetada
     for sha in metadata._hashes:
         link = entry_path(sha, options)
         if not link.is_symlink() or link.readlink().name != folder.name:
-            temporary_link = link.with_name(f".{link.name}.{uuid.uuid4().hex}")
-            temporary_link.symlink_to(folder.name)
-            temporary_link.replace(link)  # Renaming is atomic.
+            with atomic_path(link) as temporary:
+                temporary.symlink_to(folder.name)
     return metadata
 
 

@@ -10,7 +10,6 @@ folder (`repo`), whether it is `causal` or an encoder, and the contents of confi
 from __future__ import annotations
 
 import hashlib
-import os
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import lru_cache
@@ -19,12 +18,13 @@ from typing import Any
 
 from fedscale.core.install import install_command
 from fedscale.data.builtin import sources
+from fedscale.identity.files import cached_file_sha256
 from fedscale.models.errors import WeightsUnavailableError
 from fedscale.models.pretrained import hub
-from fedscale.models.pretrained.checksums import file_sha256
 from fedscale.models.pretrained.hub import verify_checksum
 from fedscale.models.pretrained.specs import LanguageModelSpec, Weights
 from fedscale.models.problem import ModelFiles
+from fedscale.store.io.atomic import atomic_path, remove_leftovers
 
 INSTALL = "language models need the transformers library; install it with"
 TOKENIZER = "tokenizer.json"
@@ -173,7 +173,7 @@ def fetch_files(source: LanguageModelSpec, sha256: str) -> ModelFiles:
     other_names = "config.json", hub.SHARD_INDEX, TOKENIZER, *OPTIONAL_FILES, *VOCABULARY_FILES
     files = [*shards, *(folder / name for name in other_names)]
     files = [file for file in files if file.is_file() and file.stat().st_size]
-    checksums = "".join(file_sha256(str(file)) for file in files)
+    checksums = "".join(cached_file_sha256(str(file)) for file in files)
     key = hashlib.sha256(checksums.encode()).hexdigest()
     return ModelFiles(folder, tuple(file.name for file in files), key)
 
@@ -195,9 +195,9 @@ def localize(source: LanguageModelSpec, files: ModelFiles | None) -> LanguageMod
         with FileLock(folder / ".lock"):
             for name, content in files.contents.items():
                 if not (folder / name).exists():
-                    # Rename after writing, so that an interruption leaves no incomplete model file.
-                    content.tofile(folder / ".partial")
-                    os.replace(folder / ".partial", folder / name)
+                    remove_leftovers(folder / name)
+                    with atomic_path(folder / name) as temporary:
+                        content.tofile(temporary)
     return replace(source, repo=str(folder))
 
 

@@ -28,6 +28,7 @@ from fedscale.data.custom.text.conversations import as_pair, example_columns
 from fedscale.data.custom.text.text_limits import MAX_EXAMPLE_BYTES, check_example_sizes
 from fedscale.data.custom.text.texts import Texts
 from fedscale.data.partition.partitioning import Partition
+from fedscale.store.io.atomic import atomic_path
 from fedscale.tasks.causal_lm import TOKEN_FLAG
 
 PADDING_ID = -1
@@ -160,11 +161,10 @@ def _read_cache(path: Path) -> TokenizedTexts | None:
 
 
 def _write_cache(path: Path, tokenized: TokenizedTexts) -> None:
-    temporary = path.with_name(f".{os.getpid()}-{path.name}")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        np.savez(temporary, ids=tokenized.ids, ends=tokenized.ends)
-        os.replace(temporary, path)
+        with atomic_path(path) as temporary, temporary.open("wb") as file:
+            np.savez(file, ids=tokenized.ids, ends=tokenized.ends)
     except OSError:  # without a cache entry, the next run tokenizes again
         pass
 

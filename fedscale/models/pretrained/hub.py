@@ -16,8 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
+from fedscale.identity.files import cached_file_sha256
 from fedscale.models.errors import WeightsUnavailableError
-from fedscale.models.pretrained.checksums import file_sha256
 
 HUB_PREFIX = "hf:"
 """Prefix of the `backbone.name` values that refer to Hugging Face models."""
@@ -235,7 +235,7 @@ def verify_checksum(name: str, file: Path, sha256: str, repo: str = "") -> None:
     Raises:
         WeightsUnavailableError: the checksums differ.
     """
-    if sha256 and file_sha256(str(file)) != sha256:
+    if sha256 and cached_file_sha256(str(file)) != sha256:
         raise WeightsUnavailableError(
             f"{name}: {file.name} does not match backbone.sha256, so it is damaged or has "
             f"changed; {_how_to_replace(repo, file)}"
@@ -331,7 +331,7 @@ def _sha256(repo: str, name: str) -> str:
         blob = file.readlink()
         if blob.parent.name == "blobs" and _SHA256.fullmatch(blob.name):
             return blob.name
-    return file_sha256(str(file))
+    return cached_file_sha256(str(file))
 
 
 def _metadata(repo: str, name: str) -> Any:

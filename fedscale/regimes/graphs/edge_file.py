@@ -23,8 +23,9 @@ import numpy as np
 from fedscale.core.lazy import nx
 from fedscale.data.custom.table import join_first
 from fedscale.data.partition.client_names import NameIndex
-from fedscale.data.settings_files import file_hash, read_unchanged
+from fedscale.data.settings_files import read_unchanged
 from fedscale.data.text_tables import Line, TextTable, split_header, to_number
+from fedscale.identity.files import file_sha256
 from fedscale.regimes.graphs.graph_file import missing_matrix_entry, parse_markup, parse_matrix
 
 _SENDER_WORDS = {
@@ -75,7 +76,7 @@ def graph_with_repeated_labels(path: str, digest: str) -> nx.Graph | None:
     """Return the graph of a GML or GraphML file if its node labels repeat, and otherwise None."""
     from fedscale.data.custom.tables.delimited import read_text
 
-    if not path or file_hash(path) != digest:
+    if not path or file_sha256(path) != digest:
         return None
     try:
         graph = parse_markup(read_text(path)[0])

@@ -18,7 +18,8 @@ from fedscale.data.catalogue import Dataset
 from fedscale.data.custom.table import join_first, normalize_name
 from fedscale.data.partition.client_names import NameIndex, id_key
 from fedscale.data.partition.client_splits import client_names, partition_clients
-from fedscale.data.settings_files import file_hash, with_file_hash
+from fedscale.data.settings_files import with_file_hash
+from fedscale.identity.files import file_sha256
 from fedscale.regimes.timing.device_file import read_device_file, was_misread
 from fedscale.regimes.timing.devices import Device, Devices
 
@@ -78,7 +79,7 @@ class DeviceTable(Devices):
                 "devices.name=csv: no file of client devices was given; set devices.file to the "
                 "path of the CSV file"
             )
-        if file_hash(self.file) != self.sha256:
+        if file_sha256(self.file) != self.sha256:
             return
         rows = read_devices(self.file, self.sha256, self._legacy)
         clients = run.data.clients

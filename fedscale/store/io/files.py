@@ -15,6 +15,7 @@ import re
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import BinaryIO, TypeAlias, TypeVar
 from urllib.parse import parse_qs, quote, unquote
 
@@ -23,6 +24,7 @@ from pyarrow import fs
 
 from fedscale.core.credentials import without_credentials
 from fedscale.store.io import folders
+from fedscale.store.io.atomic import TEMPORARY_NAME, atomic_path
 from fedscale.store.io.retries import should_retry
 
 Place: TypeAlias = "str | os.PathLike[str]"
@@ -33,11 +35,8 @@ ATTEMPTS = 6
 """Attempts per S3 request: about 25 s for an unresponsive server, instead of pyarrow's 100 s."""
 _UNSHARED_SCHEMES = ("mock://", "fsspec+memory://", "fsspec+file://", "fsspec+local://")
 """URI schemes that other processes cannot see, or that bypass local file locking."""
-TEMP_SUFFIX = ".tmp"
-"""Suffix of the temporary files used for atomic writes."""
 GCS_RETRY_SECONDS = 20
 """Retry time limit for Google Cloud Storage, in seconds. Its default is 15 minutes."""
-_TEMPORARY_NAME = re.compile(rf"\..+\.[0-9a-f]{{32}}{re.escape(TEMP_SUFFIX)}")
 _BUCKET_URI = re.compile(r"((?:s3|gs|gcs)://(?:[^/?]*@)?([^/?@:]+))(/[^?]*)?(\?.*)?")
 """The groups are the URI up to its bucket, the bucket, the path and the query."""
 _CLIENT_VARIABLES = ("AWS_", "GOOGLE_", "CLOUD_STORAGE_")
@@ -235,19 +234,11 @@ def put(files: fs.FileSystem, path: str, data: bytes) -> None:
 
 
 def _write_to_disk(path: str, data: bytes) -> None:
-    folder, name = os.path.split(path)
-    partial = os.path.join(folder, f".{name}.{uuid.uuid4().hex}{TEMP_SUFFIX}")
-    try:
-        with _create_file(partial) as file:
-            file.write(data)
-            file.flush()
-            _sync(file.fileno())
-        os.replace(partial, path)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            os.unlink(partial)
-        raise
-    _sync_folder(folder)
+    with atomic_path(Path(path)) as temporary, _create_file(str(temporary)) as file:
+        file.write(data)
+        file.flush()
+        _sync(file.fileno())
+    _sync_folder(os.path.dirname(path))
 
 
 def _create_file(path: str) -> BinaryIO:
@@ -264,7 +255,7 @@ def remove_partial(files: fs.FileSystem, folder: str) -> None:
     if files.type_name != "local":
         return
     for parent, _, names in os.walk(folder):  # It skips links and folders that it cannot read.
-        for name in filter(_TEMPORARY_NAME.fullmatch, names):
+        for name in filter(TEMPORARY_NAME.fullmatch, names):
             with contextlib.suppress(OSError):
                 os.unlink(os.path.join(parent, name))
 

@@ -9,7 +9,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.config.recorded import from_json
-from fedscale.data.settings_files import file_hash
+from fedscale.identity.files import file_sha256
 from fedscale.regimes.graphs.edge_file import NodeNames, read_edges
 from tests.support.tabular import config
 
@@ -30,7 +30,9 @@ def folder(tmp_path, monkeypatch):
 def read(text=None, clients=5, names=(), held_out=()):
     if text is not None:
         Path("file").write_text(text)
-    pairs, warnings = read_edges("file", file_hash("file"), "", clients, NodeNames(names, held_out))
+    pairs, warnings = read_edges(
+        "file", file_sha256("file"), "", clients, NodeNames(names, held_out)
+    )
     return {*map(tuple, pairs.tolist())}, warnings
 
 
