@@ -2,13 +2,12 @@
 
 import pandas as pd
 
-from analysis.common import completed_rows, main, ranked_means
-from fedscale.report.results.view import SweepView
+from analysis.common import completed_rows, load_sweep, main, ranked_means
 
 
 def ablation(folder: str) -> pd.DataFrame:
     """Rank configurations by final score, with each one's gap to the best on the same data."""
-    view = SweepView.load(folder)
+    view = load_sweep(folder)
     final, keys = completed_rows(view, "final")
     table = ranked_means(view, final, keys)
     data = ["metric", *(key for key in keys if key in ("case", "scale") or key.startswith("data."))]

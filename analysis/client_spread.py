@@ -2,8 +2,7 @@
 
 import pandas as pd
 
-from analysis.common import completed_rows, main
-from fedscale.report.results.view import SweepView
+from analysis.common import completed_rows, load_sweep, main
 
 
 def client_spread(folder: str) -> pd.DataFrame:
@@ -11,7 +10,7 @@ def client_spread(folder: str) -> pd.DataFrame:
 
     The "global" rows use the whole test set; the "local" rows use each client's local test data.
     """
-    view = SweepView.load(folder)
+    view = load_sweep(folder)
     clients, keys = completed_rows(view, "clients")
     runs, _ = completed_rows(view, "final")
     final = clients.merge(runs[["run_id", "round"]])

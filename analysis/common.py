@@ -1,10 +1,16 @@
-"""Data loading and the command line that the analyses share."""
+"""Data loading and the command line that the analyses share.
+
+Only this file imports fedscale's internal modules, so a copy of any other script needs none.
+"""
 
 from __future__ import annotations
 
 import argparse
 from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
 
+import numpy as np
 import pandas as pd
 
 import fedscale as fs
@@ -17,6 +23,11 @@ from fedscale.store.parquet import store
 FOLD = "data.fold"
 
 
+def load_sweep(folder: str) -> SweepView:
+    """Read a sweep once, for the functions below that take a `view`."""
+    return SweepView.load(folder)
+
+
 def load_completed(folder: str, table: str = "rounds") -> tuple[pd.DataFrame, list[str]]:
     """Return a table's rows for completed runs, and the columns that identify a configuration.
 
@@ -26,7 +37,7 @@ def load_completed(folder: str, table: str = "rounds") -> tuple[pd.DataFrame, li
     Values that tuning chose do not identify a configuration. The fold of a cross-validation does
     only if some seed lacks a fold, because means over different folds cannot be compared.
     """
-    return completed_rows(SweepView.load(folder), table)
+    return completed_rows(load_sweep(folder), table)
 
 
 def completed_rows(view: SweepView, table: str) -> tuple[pd.DataFrame, list[str]]:
@@ -50,6 +61,17 @@ def _lacks_folds(rows: pd.DataFrame, keys: Sequence[str]) -> bool:
     return bool((num_folds < rows[FOLD].nunique()).any())
 
 
+def as_grid_points(view: SweepView, rows: pd.DataFrame) -> pd.DataFrame:
+    """Count a reference that is also a point of the grid as that point, named by its method."""
+    rows = view.as_swept(rows)
+    return rows.assign(name=tables.run_names(rows))
+
+
+def setting_values(table: pd.DataFrame, key: str) -> pd.Series:
+    """Return a setting's column, with "none" for a component that a row lacks."""
+    return components.with_none(table)[key]
+
+
 def ranked_means(view: SweepView, final: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
     """Return each configuration's `seeds`, `mean` and `std`, from the best to the worst.
 
@@ -65,6 +87,27 @@ def ranked_means(view: SweepView, final: pd.DataFrame, keys: Sequence[str]) -> p
 def seed_means(rows: pd.DataFrame, keys: Sequence[str], columns: Sequence[str]) -> pd.DataFrame:
     """Return one row per configuration and seed, which averages a cross-validation's folds."""
     return rows.groupby([*keys, "seed"], dropna=False)[[*columns]].mean().reset_index()
+
+
+def heart_arrays(folder: Path, *, pooled: bool) -> dict[str, Any]:
+    """Read UCI's four heart disease files, as the arrays of a dataset's `.npz` file."""
+    # The analyses do not need the data package, which takes long to import.
+    from fedscale.data.builtin.layouts import SOURCES
+    from fedscale.data.custom.folders.listing import File
+    from fedscale.data.custom.tables import heart
+
+    files = [File(name, str(folder / name), 0, 0) for name in SOURCES["heart"].forms[0]]
+    train, test = heart.read(files, pooled)
+    _, client = np.unique(np.asarray(train.clients), return_inverse=True)
+    _, client_test = np.unique(np.asarray(test.clients), return_inverse=True)
+    return {
+        "x": train.items,
+        "y": train.labels,
+        "client": client,
+        "x_test": test.items,
+        "y_test": test.labels,
+        "client_test": client_test,
+    }
 
 
 def _table_text(table: pd.DataFrame) -> str:
@@ -98,7 +141,7 @@ def main(
                 print("No completed runs to compare.\n")
                 continue
             table = analyse(folder)
-            view = SweepView.load(folder)
+            view = load_sweep(folder)
             print(_table_text(table) if len(table) else if_empty)
             if lost := lost_runs.listed([*view.lost_runs.values()], "not completed, left out"):
                 print(lost)

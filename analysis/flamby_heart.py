@@ -9,9 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fedscale.data.builtin.layouts import SOURCES
-from fedscale.data.custom.folders.listing import File
-from fedscale.data.custom.tables import heart
+from analysis.common import heart_arrays
 
 
 def prepare(folder: Path) -> None:
@@ -20,22 +18,12 @@ def prepare(folder: Path) -> None:
     Their training sets are standardized per hospital and jointly, respectively. Both have the
     pooled test set, standardized with the pooled training statistics.
     """
-    files = [File(name, str(folder / name), 0, 0) for name in SOURCES["heart"].forms[0]]
     for name, pooled in (("heart", False), ("heart_pooled", True)):
-        train, test = heart.read(files, pooled)
-        client, client_test = (
-            np.unique(np.asarray(s.clients), return_inverse=True)[1] for s in (train, test)
-        )
-        np.savez(
-            name,
-            x=train.items,
-            y=train.labels,
-            client=client,
-            x_test=test.items,
-            y_test=test.labels,
-            client_test=client_test,
-        )
-        print(f"wrote {name}.npz: {len(client)} training and {len(client_test)} test patients")
+        arrays = heart_arrays(folder, pooled=pooled)
+        np.savez(name, **arrays)
+        num_train = len(arrays["client"])
+        num_test = len(arrays["client_test"])
+        print(f"wrote {name}.npz: {num_train} training and {num_test} test patients")
 
 
 if __name__ == "__main__":

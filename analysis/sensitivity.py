@@ -2,10 +2,15 @@
 
 import pandas as pd
 
-from analysis.common import FOLD, completed_rows, main, ranked_means
-from fedscale.report.results.components import with_none
-from fedscale.report.results.view import SweepView
-from fedscale.report.tables import run_names
+from analysis.common import (
+    FOLD,
+    as_grid_points,
+    completed_rows,
+    load_sweep,
+    main,
+    ranked_means,
+    setting_values,
+)
 
 NO_PAIRS = (
     "No two configurations of a method differ in just one setting, so there is nothing to compare. "
@@ -15,17 +20,16 @@ NO_PAIRS = (
 
 def sensitivity(folder: str) -> pd.DataFrame:
     """Measure how much the final score changes with each setting while the others are fixed."""
-    view = SweepView.load(folder)
+    view = load_sweep(folder)
     final, keys = completed_rows(view, "final")
-    final = view.as_swept(final)  # A reference that is a point of the grid counts as that point.
-    means = ranked_means(view, final.assign(name=run_names(final)), keys)
+    means = ranked_means(view, as_grid_points(view, final), keys)
     rows = []
     settings = [key for key in keys if key not in ("metric", "name", FOLD)]
     for key in settings:
         fixed = [other for other in keys if other != key]
         for values, group in means.groupby(fixed, dropna=False):
             if len(group) > 1:
-                best, *_, worst = with_none(group)[key]
+                best, *_, worst = setting_values(group, key)
                 spread = group["mean"].max() - group["mean"].min()
                 row = {"setting": key, "best": best, "worst": worst}
                 row |= {"range": spread, "seed_std": group["std"].mean()}

@@ -156,7 +156,7 @@ class Scale:
     objection: str = ""
     """Why the design is known to fail the positive control."""
     earlier: Scale | None = None
-    """The design that earlier releases ran under this name, whose runs are still reported."""
+    """A superseded design with this name, whose stored runs get a report of their own."""
     run_seconds: float | None = None
     """The measured mean CPU time of a run, if runs are too small to count their operations."""
 
@@ -188,7 +188,7 @@ class Paper:
     row_settings: Mapping[str, Settings] = field(default_factory=dict)
     """Our values for single rows at the paper's scale. `choices` says how they were chosen."""
     earlier: Paper | None = None
-    """What earlier releases ran at the paper's scale, whose runs are still reported."""
+    """A superseded design of the paper's scale, whose stored runs get a report of their own."""
 
     @property
     def headline_claim(self) -> Claim:

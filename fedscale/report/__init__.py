@@ -2,14 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from importlib import import_module
 from typing import Any
 
-_PAPERS = ("costs", "cycles", "leads", "networks", "perplexity", "tradeoffs")
-_MODULES = ("build", "figures.curves", "progress", *(f"sweep_figures.{name}" for name in _PAPERS))
-"""The submodules in which `declare` looks up report and figure functions by name."""
+_REPORTS = {
+    "report": "build",
+    "cycles_report": "sweep_figures.cycles",
+    "lead_report": "sweep_figures.leads",
+    "progress_report": "progress",
+}
+"""The functions that write a report, each with the submodule that defines it."""
+_FIGURES = {
+    "bytes_curve": "sweep_figures.tradeoffs",
+    "epsilon_curve": "figures.curves",
+    "head_error_curve": "sweep_figures.costs",
+    "one_shot_curve": "sweep_figures.costs",
+    "perplexity_by_bytes": "sweep_figures.perplexity",
+    "rule_table": "sweep_figures.tradeoffs",
+    "score_and_bytes": "sweep_figures.tradeoffs",
+}
+"""The functions that can draw the standard report's main figure, each with its submodule."""
 _CURVES = ("", "epsilon_curve", "one_shot_curve")
 """The figures that have the key on their x axis. The others give each of its values a line."""
 
@@ -26,7 +40,13 @@ def declare(
         function: The name of the function that writes the report, such as "progress_report".
         figure: The name of the standard report's main figure, such as "bytes_curve".
         **options: Further arguments of `function`, such as the `order` of the key's values.
+
+    Raises:
+        ConfigError: No built-in report or figure has the name.
     """
+    _check_name("function", function, _REPORTS)
+    if figure:
+        _check_name("figure", figure, _FIGURES)
 
     def write(results: str, sweep: str) -> list[str]:
         from fedscale.report import scales
@@ -37,27 +57,34 @@ def declare(
         folder = files.join(results, sweep)
         if any(search.chosen.keys() & keys for search in tuning.read(folder)):
             # A tuned setting is no axis: its column would show the untuned value.
-            return list(_find("report")(results, sweep))
+            return list(_import("report")(results, sweep))
         return scales.each(folder, partial(write_scale, results, sweep, keys))
 
     def write_scale(results: str, sweep: str, keys: Sequence[str]) -> list[str]:
         from fedscale.report import axis_that_ran
 
-        figure_option = {"figure": _find(figure)} if figure else {}
+        figure_option = {"figure": _import(figure)} if figure else {}
         is_curve = function == "report" and figure in _CURVES
         new_keys = axis_that_ran.replacement(results, sweep, keys, or_method=is_curve)
         if not new_keys or figure == "rule_table":  # Its rows already name any other setting.
-            return list(_find(function)(results, sweep, key, **figure_option, **options))
+            return list(_import(function)(results, sweep, key, **figure_option, **options))
         if function in ("report", "lead_report"):  # The lead's figure needs a numeric axis.
-            return list(_find("report")(results, sweep, new_keys, **figure_option))
-        return list(_find(function)(results, sweep, new_keys[0], **options))
+            return list(_import("report")(results, sweep, new_keys, **figure_option))
+        return list(_import(function)(results, sweep, new_keys[0], **options))
 
     return write
 
 
-def _find(name: str) -> Callable[..., Any]:
-    """Import and return the built-in report or figure function of this name."""
-    for module in _MODULES:
-        if found := vars(import_module(f"{__name__}.{module}")).get(name):
-            return found
-    raise ValueError(f"{name}: no built-in report or figure has this name; see the shipped sweeps")
+def _check_name(argument: str, name: str, choices: Collection[str]) -> None:
+    from fedscale.config import ConfigError
+
+    if name not in choices:
+        raise ConfigError(
+            f"declare({argument}={name!r}): this name is unknown; omit the argument, or choose "
+            f"from {', '.join(choices)}"
+        )
+
+
+def _import(name: str) -> Callable[..., Any]:
+    module = import_module(f"{__name__}.{(_REPORTS | _FIGURES)[name]}")
+    return getattr(module, name)

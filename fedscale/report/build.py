@@ -16,8 +16,7 @@ from matplotlib.figure import Figure
 from rich.console import Console
 
 from fedscale.core.keys import RUNS
-from fedscale.papers import claims
-from fedscale.report import fold_means_table, scales, steps
+from fedscale.report import claims, fold_means_table, scales, steps
 from fedscale.report.effects.api import for_report
 from fedscale.report.effects.figure import effects_figure
 from fedscale.report.escaping import csv_text
@@ -217,7 +216,7 @@ def _show_worst_cases_and_claims(results: files.Place, sweep: str, view: SweepVi
         table = replace(summary_table(displayed, title, PAGE), data=worst_cases.rows)
         paths += save_text_table(results, f"{sweep}_worst_case", table)
 
-    # A sweep that repeats a paper's experiment gets a table of measured and published accuracies.
+    # A sweep that repeats a published experiment gets a table of its and the published accuracies.
     rounds = view.rounds
     claim_rows = claims.compare(rounds, sweep)
     if len(claim_rows):

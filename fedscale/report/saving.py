@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from fedscale.report import scales
-from fedscale.report.table import latex, typesetting
+from fedscale.report.table import floats, latex, typesetting
 from fedscale.report.table.model import TextTable
 from fedscale.store.io import files
 
 
 def save_text_table(results: files.Place, name: str, table: TextTable) -> list[str]:
     """Save a table as CSV and LaTeX, and return the paths of the files."""
-    texts = {"csv": typesetting.csv(table), "tex": typesetting.plain_latex(table)}
+    texts = {"csv": typesetting.csv(table), "tex": floats.plain_latex(table)}
     latex.warn_of_problems(f"figures/{name}.tex", [texts["tex"]])
     return [
         files.write_bytes(scales.figures_folder(results), f"{name}.{extension}", text.encode())

@@ -50,7 +50,7 @@ def each(folder: files.Place, write: Callable[[], Sequence[Output]]) -> list[Out
 def _find(folder: files.Place) -> list[_ShownScale]:
     problem = ["data.name", "backbone.name"]
     runs = current.load(folder, "runs").reindex(columns=["run_id", "scale", *problem])
-    # The first releases stored no scale, so later runs on the same problem supply it.
+    # A run without a stored scale gets that of the other runs on the same problem.
     inferred = runs.groupby(problem, dropna=False)["scale"].transform("first")
     scales = runs["scale"].fillna(inferred).astype(object).fillna("unknown")
     names = sorted(scales.unique(), key=lambda name: (_SIZES.get(name, 0), name))

@@ -5,7 +5,7 @@ dotted columns, such as `local.lr`, hold the settings, which the code also calls
 is a baseline run that the sweep declares for comparison. Only references have a non-empty `label`.
 A run's score is the primary metric of its task, such as accuracy.
 
-The main function is `sweep_table`, which works in three steps:
+The main function is `sweep_summary`, which works in three steps:
 
 1. `summarize_runs` reduces each run to its final metrics.
 2. `compared_runs` adds the settings that vary, and each run's difference from the baseline.
@@ -95,15 +95,14 @@ table_options = ContextVar("summary", default=DEFAULT_OPTIONS)
 """The options of the enclosing `summary_options` block. Functions below read them with `get`."""
 
 
-def sweep_table(
+def sweep_summary(
     rounds: pd.DataFrame,
     key: str | Sequence[str] = (),
     *,
     runs: pd.DataFrame | None = None,
     order: Sequence[Any] = (),
     until: float | None = None,
-    by_fold: bool | None = None,
-) -> pd.DataFrame:
+) -> SweepSummary:
     """Summarize a sweep over seeds, with one row per configuration or baseline (reference).
 
     Runs with different settings are never averaged: every setting that varies becomes a column.
@@ -116,33 +115,25 @@ def sweep_table(
         runs: `fedscale.load(folder, "runs")`, to also count runs that ended before storing a round.
         order: Values of the first key in display order; sorted by default.
         until: The `--until` precision in points; adds sequential intervals and a `verdict` column.
-        by_fold: True gives each fold its own row. Without this argument, averaged folds cause a
-            warning.
 
     Returns:
-        A table with `name` (method or reference label), `reference`, the keys (null where they do
-        not apply) and `runs` (completed seeds). The primary metric (such as `accuracy`), its local
-        version (`accuracy_own`), `consensus_error`, `prompt_spread` and any extra metrics have
-        their final mean and, in `*_std`, their sample standard deviation. `difference` is the
-        paired difference from the baseline named in `attrs["compared"]`. `difference_ci` is the
+        A summary whose rows have `name` (method or reference label), `reference`, the keys (null
+        where they do not apply) and `runs` (completed seeds). The primary metric (such as
+        `accuracy`), its local version (`accuracy_own`), `consensus_error`, `prompt_spread` and any
+        extra metrics have their final mean and, in `*_std`, their sample standard deviation.
+        `difference` is the paired difference from the summary's `baseline`. `difference_ci` is the
         half-width of its t-interval, null with fewer than 3 seeds or identical nonzero differences.
-        The `attrs["comparisons"]` intervals hold simultaneously with 95 % confidence.
-        `merge_seconds` is per round and summed over workers, `bytes_sent` is per client and round,
-        and one column per status counts the runs that did not complete. If the sweep has an
-        objective, it is in `objective.value`, and determines the baseline and `difference`. A
-        search adds `trial`.
+        All intervals hold simultaneously with 95 % confidence. `merge_seconds` is per round and
+        summed over workers, `bytes_sent` is per client and round, and one column per status counts
+        the runs that did not complete. If the sweep has an objective, it is in `objective.value`,
+        and determines the baseline and `difference`. A search adds `trial`.
 
     Raises:
         ValueError: A key is unknown, or a completed run was never evaluated.
     """
     all_runs = rounds if runs is None else runs
-    keys = _checked_keys(all_runs, key)
-    if by_fold is None and FOLD not in keys:
-        cross_validation.warn_of_default("sweep_table", all_runs, averages=True)
-    if by_fold:
-        keys = shown_keys(all_runs.drop_duplicates("run_id"), keys)
-    by_run, keys = compared_runs(rounds, keys, runs)
-    return summarize(rounds, all_runs, by_run, keys, order=order, until=until).to_frame()
+    by_run, keys = compared_runs(rounds, key, runs)
+    return summarize(rounds, all_runs, by_run, keys, order=order, until=until)
 
 
 def summarize(
@@ -155,7 +146,7 @@ def summarize(
     until: float | None = None,
     evidence: Evidence | None = None,
 ) -> SweepSummary:
-    """Average the result of `compared_runs` over seeds; see `sweep_table`."""
+    """Average the result of `compared_runs` over seeds; see `sweep_summary`."""
     options = table_options.get()
     keys_without_method = setting_keys(keys)
     objective = current(rounds)  # It is None if the runs are ranked by their score.
@@ -279,7 +270,7 @@ def compared_runs(
     `score` and `difference` are higher for better runs, even if the objective is minimized. The
     fold of a cross-validation is among the settings only if `key` names it.
 
-    The arguments are those of `sweep_table`.
+    The arguments are those of `sweep_summary`.
     """
     distinct_runs = (rounds if runs is None else runs).drop_duplicates("run_id")
     keys = shown_keys(distinct_runs, key)

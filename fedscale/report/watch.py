@@ -19,7 +19,6 @@ from rich.table import Table
 from rich.text import Text
 
 from fedscale.core.keys import RUNS
-from fedscale.report.layout import add_row
 from fedscale.report.notes import subsets
 from fedscale.report.results import objective as results_objective
 from fedscale.report.results import roles, scores
@@ -128,7 +127,7 @@ def _plan(place: files.Place) -> dict[str, Any]:
 
     The dict has the keys `runs` (total runs), `rounds` (rounds left to train), `since` (start time)
     and `begun` (the number of rounds that each resumed run had already completed, by run ID).
-    Since release 0.8, `reused` lists the runs that were already complete.
+    If present, `reused` lists the runs that were already complete.
     """
     content = files.read_bytes(place, "_plan.json")
     try:
@@ -217,14 +216,14 @@ def _run_tables(
             latest_score = (
                 scores.format_score(measures.score(dict(run)), curve[-1]) if curve else "–"
             )
-            add_row(
-                table,
+            cells = (
                 run["run_id"],
                 *(setting_cell(key, run[key]) for key in setting_keys),
                 f"{last_round}/{total_rounds}",
                 latest_score,
                 sparkline(curve),
             )
+            table.add_row(*map(Text, cells))  # Rich would parse a string as markup.
         tables.append(table)
     return tables
 

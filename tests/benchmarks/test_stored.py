@@ -20,6 +20,7 @@ from fedscale.data import catalogue
 from fedscale.report import build, dispatch
 from fedscale.report.figures import legends
 from fedscale.report.html import html_report
+from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
 from fedscale.store.parquet.store import write_rows, write_run
 from fedscale.store.searches import baselines, caveats
@@ -242,7 +243,7 @@ def test_only_the_own_method_is_trained_and_paired_with_the_stored_ones(lab, mon
     assert table["clients.beat_local_only"].notna().tolist() == [False, True, True]
     Path("lab.py").unlink()  # A report needs only the results.
     Path("ours.baselines.jsonl").unlink()
-    _, reported = tuning.load_for_report("results", "Mine-ours-tuned")
+    reported = SweepView.load("results/Mine-ours-tuned").runs
     assert {*reported.loc[reported["stored"], "method"]} == {"local_only", "fedavg"}
     with legends.use_legend("results/Mine-ours-tuned", reported):
         page = html_report.sweep_data("results/Mine-ours-tuned", "Mine-ours-tuned")

@@ -7,10 +7,11 @@ import torch
 import fedscale as fs
 from fedscale.engine import client_actors, problems
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
-from fedscale.report import layout, tables
+from fedscale.report import tables
 from fedscale.report.html import html_report
 from fedscale.store.checkpoints import checkpoint, state
 from fedscale.store.io import files
+from tests.support.summaries import render, sweep_table
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(360, 20)).astype(np.float32)
@@ -139,9 +140,10 @@ def test_tables_report_the_best_round_and_say_so(tmp_path):
     run = fs.run(config("dpsgd"), results=str(tmp_path))
     score = run.summary["accuracy_mean"]
     assert score != run.rounds["accuracy_mean"].iloc[-1]
-    table = tables.sweep_table(fs.load(tmp_path / "runs"))
+    summary = tables.sweep_summary(fs.load(tmp_path / "runs"))
+    table = summary.rows
     assert table[["accuracy", "best_round"]].iloc[0].tolist() == [score, run.summary["round"]]
-    assert "best round (chosen on validation data)" in str(layout.render(table).caption)
+    assert "best round (chosen on validation data)" in str(render(summary).caption)
     (shown,) = html_report.sweep_data(tmp_path / "runs", "runs")["runs"]
     assert np.mean(shown["clients"]) == pytest.approx(score, abs=1e-4)
     assert shown["reported"] == run.summary["round"]
@@ -267,7 +269,7 @@ def test_the_starting_model_can_be_the_best_round(method, keys, start, tmp_path,
     np.testing.assert_array_equal(fs.load_model(tmp_path / "runs")(X[240:]), logits)
     rounds = fs.load(tmp_path / "runs")
     assert "no round improved" in fs.load(tmp_path / "runs", "runs")["warnings"][0]
-    assert tables.sweep_table(rounds)["accuracy"].tolist() == [accuracy]
+    assert sweep_table(rounds)["accuracy"].tolist() == [accuracy]
 
 
 @pytest.mark.slow

@@ -111,14 +111,8 @@ def test_sweeps_that_name_a_table_run_its_methods():
         plan = resolve_command(f"fedscale sweep {name} --scale paper --seeds 0")
         return [run for run, _ in plan.grid]
 
-    for name in ("topology", "consensus", "robustness", "backbones"):
-        methods = {run.method for run in runs(f"dfrost_{name}")}
-        assert methods == {"dfrost", "dfedavgm_pt", "dfedsam_pt", "dpsgd_pt"}
-    for name in ("mu", "lambda", "epochs"):
-        assert "fedopal" in {run.method for run in runs(f"fedopal_{name}")}
+    assert "fedopal" in {run.method for run in runs("fedopal_mu")}
     assert {r.regime.clustering for r in runs("ssdfl_taur") if r.method == "ssdfl"} == {"paper"}
-    backbones = {run.method: run.backbone.display_name for run in runs("fedopal_tables")}
-    assert (backbones["fedopal"], backbones["fedcgs"]) == ("clip_b16", "timm:resnet18")
 
 
 @pytest.mark.slow

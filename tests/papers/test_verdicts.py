@@ -291,7 +291,7 @@ def test_the_direction_agrees_with_a_t_test():
         expected = verdicts.DIRECTION_HOLDS if leads.mean() > 0 else verdicts.FAILS
         if stats.ttest_1samp(leads, 0).pvalue > 0.05:
             expected = verdicts.UNDECIDED
-        assert verdicts.direction([pd.Series(leads)]) == expected
+        assert direction([pd.Series(leads)]) == expected
 
 
 def test_the_first_crossing_is_interpolated():
@@ -308,7 +308,7 @@ def test_the_bonferroni_correction(rivals, claims):
     interval = Evidence([[*map(Mean.of, samples)]]).smallest(claims)
     assert interval.low == pytest.approx(test.confidence_interval(1 - 0.05 / claims).low)
     assert interval.high == pytest.approx(test.confidence_interval(1 - 0.05 / claims / rivals).high)
-    assert verdicts.direction(samples) == (verdicts.FAILS if rivals == 1 else verdicts.UNDECIDED)
+    assert direction(samples) == (verdicts.FAILS if rivals == 1 else verdicts.UNDECIDED)
 
 
 @pytest.mark.slow
@@ -346,3 +346,9 @@ def test_a_wide_interval_can_decide_the_direction_without_the_size():
     claim = PAPERS["dfrost"].headline_claim
     verdict = verdicts.decide(evidence, claim, verdicts.PublishedLead(4, 0), tested_leads=10)
     assert verdict.text == "direction holds, size undecided"
+
+
+def direction(leads):
+    """Judge whether all paired differences, each given per seed, are positive."""
+    evidence = verdicts.Evidence([[*map(verdicts.Mean.of, leads)]])
+    return verdicts._direction(evidence, verdicts.POSITIVE)[0]

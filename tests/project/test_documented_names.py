@@ -10,7 +10,6 @@ import click
 import pytest
 
 import fedscale as fs
-from fedscale.cli.main import cli
 from fedscale.config import BASES, benchmarks
 from fedscale.config.methods import METHODS
 from fedscale.config.settings import choices

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 import fedscale as fs
-from fedscale.report.search.tuning import comparison_table
 from fedscale.store.parquet.attempt import Attempt
 from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.planning.request import Request
 from tests.support import grids, records
+from tests.support.summaries import summary_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache")]
 
@@ -57,7 +57,7 @@ def store(sweep, seeds, stored, **overrides):
 def assert_recipe_matches_table(name):
     means = run_recipe("import fedscale\n\nfinal", name)["means"].reset_index()
     place = f"results/{name}"
-    table = comparison_table(place, fs.load(place), fs.load(place, "runs"))
+    table = summary_of(place).rows
     table = table[~table["reference"]].rename(columns={"name": "method"})
     keys = [key for key in means.columns[:-3] if key != "label"]
     paired = means.merge(table, on=keys, validate="1:1")
@@ -132,7 +132,7 @@ def made_up_scores(monkeypatch):
 def test_leaving_one_component_out_gives_the_tables_differences(made_up_scores):
     differences = run_recipe("# leave_one_out.py")["differences"]
     place = "results/components"
-    table = comparison_table(place, fs.load(place), fs.load(place, "runs"))
+    table = summary_of(place).rows
     expected = table[~table["reference"]].set_index("case")["difference"]
     assert differences.mean().to_dict() == pytest.approx(expected.to_dict())
 

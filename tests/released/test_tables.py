@@ -8,8 +8,8 @@ import pytest
 
 import fedscale as fs
 from fedscale.core.keys import LATER
-from fedscale.report.search.tuning import comparison_table
 from tests.support.grids import assert_final_matches
+from tests.support.summaries import summary_of
 
 KEYS = fs.RunConfig().flat()
 HERE = Path(__file__).parent
@@ -35,8 +35,9 @@ def test_a_stored_sweep_has_the_recorded_rows_settings_and_differences(name, tmp
         with tarfile.open(archive_path) as archive:
             archive.extractall(tmp_path, filter="data")
     folder = tmp_path / "results" / path.stem
-    actual = comparison_table(folder, fs.load(folder), fs.load(folder, "runs"))
-    assert_final_matches(folder, actual)
+    summary = summary_of(folder)
+    assert_final_matches(folder, summary)
+    actual = summary.rows
     expected = pd.read_csv(path)
     if name.startswith("a9610d0"):
         expected["name"] = expected["name"].replace("fedavg", "fedavg_oneshot")

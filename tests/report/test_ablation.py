@@ -8,10 +8,11 @@ from matplotlib.figure import Figure
 from scipy import stats
 
 import fedscale as fs
-from fedscale.report import declare, steps, tables
-from fedscale.report.build import compare_report
+import fedscale.report
+from fedscale.report import declare, steps
 from fedscale.report.html import html_report
 from tests.support import grids
+from tests.support.summaries import sweep_table
 
 EPS, LAM, BETA = "merge.epsilon", "merge.lam", "optimizer.beta2"
 
@@ -62,13 +63,13 @@ def test_a_trial_with_one_seed_changes_no_interval(tmp_path):
     for epsilon, lam in product((1, 2), (1, 2)):
         write(tmp_path, {EPS: epsilon, LAM: lam}, epsilon / 10 + lam / 5)
     effects = fs.effects(tmp_path / "s")
-    table = tables.sweep_table(fs.load(tmp_path / "s"))
+    table = sweep_table(fs.load(tmp_path / "s"))
     for epsilon, lam in product((1, 2), (1, 2)):
         write(tmp_path, {EPS: epsilon, LAM: lam, "rounds": 1}, 0.9, seeds=[0])
     with pytest.warns(UserWarning, match="omit rounds=1, where some combinations lack the seeds"):
         later_effects = fs.effects(tmp_path / "s").dropna(subset="effect")
     np.testing.assert_allclose(*(t[["effect", "effect_ci"]] for t in (later_effects, effects)))
-    later = tables.sweep_table(fs.load(tmp_path / "s")).query("rounds == 2")
+    later = sweep_table(fs.load(tmp_path / "s")).query("rounds == 2")
     np.testing.assert_allclose(*(t[["difference", "difference_ci"]] for t in (later, table)))
 
 
@@ -126,7 +127,7 @@ def test_one_seed_asks_for_three_and_the_page_has_the_transports_note(tmp_path):
         (declare(EPS, figure="epsilon_curve"), [1], LAM),
         (declare("local.mu", order=["a"]), [1], LAM),
         (declare("local.steps", function="lead_report", method="dfrost"), [1], LAM),
-        (compare_report(EPS), [1], LAM),
+        (declare(EPS), [1], LAM),
         (declare(EPS, figure="epsilon_curve"), [1, 2], EPS),
     ],
 )
@@ -151,3 +152,14 @@ def test_only_a_large_report_announces_its_steps(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(steps, "LARGE", 3)
     html_report.write(tmp_path, ["s"])
     assert "report: computing the table of 3 runs ..." in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("argument", ["function", "figure"])
+def test_an_unknown_report_or_figure_is_refused_before_the_sweep_starts(argument):
+    with pytest.raises(fs.ConfigError, match=rf"declare\({argument}='bars'\): .* choose from"):
+        declare(EPS, **{argument: "bars"})
+
+
+def test_every_name_that_declare_accepts_is_defined():
+    names = fedscale.report._REPORTS | fedscale.report._FIGURES
+    assert all(fedscale.report._import(name).__name__ == name for name in names)

@@ -3,6 +3,7 @@
 import importlib
 import pkgutil
 import runpy
+import subprocess
 import sys
 from itertools import product
 
@@ -147,3 +148,11 @@ def test_every_re_export_is_the_original_object():
         module = importlib.import_module(info.name)
         for name, value in vars(getattr(module, "_module", module)).items():
             assert name.startswith("_") or getattr(module, name) is value
+
+
+def test_a_users_analysis_folder_adds_to_the_shipped_scripts(tmp_path):
+    (tmp_path / "analysis").mkdir()
+    (tmp_path / "analysis/ablation.py").write_text("print('mine')")
+    code = "import importlib.util as u, analysis.ablation; assert u.find_spec('analysis.common')"
+    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True)
+    assert (done.returncode, done.stdout) == (0, b"mine\n")

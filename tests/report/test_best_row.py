@@ -12,9 +12,9 @@ from fedscale.report import simulated_time, watch
 from fedscale.report.html import html_report
 from fedscale.report.results import objective, rank, swept_references
 from fedscale.report.results.view import SweepView
-from fedscale.report.search import tuning
 from fedscale.report.search.pareto.front import trade_off
 from tests.support import grids, shown_tables
+from tests.support.summaries import summary_of
 
 EPS = "merge.epsilon"
 
@@ -62,7 +62,7 @@ def test_a_reference_at_one_of_two_values_leaves_the_setting_swept(tmp_path):
     folder = tmp_path / "s"
     (run_id,) = fs.load(folder, "runs", {"reference": True})["run_id"]
     swept_references.add(folder, {run_id: ""})
-    assert EPS in tuning.comparison_table(folder, fs.load(folder), fs.load(folder, "runs"))
+    assert EPS in summary_of(folder).rows
     assert EPS in fs.load(folder, "runs", short=True).attrs["keys"]
     view = SweepView.load(folder)
     with objective.use("accuracy,total_bytes_sent"):

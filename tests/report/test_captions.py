@@ -8,7 +8,7 @@ import pytest
 import fedscale as fs
 from fedscale.report.compare import appendix
 from fedscale.report.compare.paper_files import _appendix_files
-from fedscale.report.table import typesetting
+from fedscale.report.table import floats, typesetting
 from fedscale.store.parquet import store
 from tests.report.test_export import body, write
 from tests.support import records
@@ -82,7 +82,7 @@ def test_long_notes_follow_the_float_so_that_they_can_span_pages():
     table = typesetting.TextTable(
         ["a"], [("b",)], [[typesetting.Cell("c")] * 2], "", ["word " * 400]
     )
-    assert "word" in typesetting.latex(table, "t").split(r"\end{table}")[1]
+    assert "word" in floats.latex(table, "t").split(r"\end{table}")[1]
 
 
 def test_a_cost_that_most_rows_share_is_not_bold(tmp_path):

@@ -18,13 +18,14 @@ from fedscale.papers.report import selection
 from fedscale.papers.report import tables as paper_tables
 from fedscale.papers.report.experiments import Experiments
 from fedscale.papers.report.results import Results
-from fedscale.report import build, layout, tables
+from fedscale.report import build, tables
 from fedscale.report.compare import appendix
 from fedscale.report.figures import curves, legends
 from fedscale.report.notes import evidence
+from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
 from fedscale.report.summary.layout import summary_table
-from fedscale.report.table import typesetting
+from fedscale.report.table import floats, typesetting
 from fedscale.store.parquet import packs, store
 from fedscale.store.searches import baselines, inherited
 from fedscale.store.searches.tuning import Selection
@@ -34,6 +35,7 @@ from tests.report import test_effort
 from tests.report.test_export import body, write
 from tests.report.test_table_model import terminal
 from tests.support import records
+from tests.support.summaries import render, summary_of, sweep_table
 from tools.manual.published import resolve_command
 
 SCORES = {"fedavg_oneshot": [0.70, 0.74, 0.78], "fedlc": [0.61, 0.63, 0.65]}
@@ -75,7 +77,7 @@ def formats(table):
     yield from (terminal(table), typesetting.markdown(table), typesetting.html(table))
     yield json.dumps(typesetting.for_page(table), ensure_ascii=False)
     symbols = {r"$\pm$": "±", "$-$": "−", r"$\ddagger$": "‡", r"\textsuperscript{a}": "ᵃ"}
-    for source in (typesetting.latex(table, "t"), typesetting.plain_latex(table)):
+    for source in (floats.latex(table, "t"), floats.plain_latex(table)):
         yield re.sub("|".join(map(re.escape, symbols)), lambda found: symbols[found[0]], source)
 
 
@@ -86,7 +88,8 @@ def test_all_four_kinds_of_table_agree_in_every_format(tmp_path, monkeypatch):
 
     monkeypatch.setattr(evidence, "CHECKS", [*evidence.CHECKS, check])
     results, item = reproduction(tmp_path)
-    rounds, runs = tuning.load_for_report(tmp_path, "s")
+    view = SweepView.load(tmp_path / "s")
+    rounds, runs = view.rounds, view.runs
     with legends.use_legend(tmp_path / "s", runs):
         sweep = summary_table(tuning.full_summary(tmp_path / "s", rounds, runs))
     export = fs.compare(tmp_path, versus="fedavg_oneshot")._table
@@ -115,14 +118,14 @@ def test_an_exact_tie_has_an_interval_and_no_star(tmp_path):
     for method in ("fedavg", "fedprox"):
         test_effort.write(tmp_path, method, seeds=range(3))
     assert "(+0.0 ± 0.0)" in body(fs.compare(tmp_path, versus="fedavg"))[1]
-    shown = layout.render(tables.sweep_table(fs.load(tmp_path / "s")))
+    shown = render(tables.sweep_summary(fs.load(tmp_path / "s")))
     assert {*map(str, shown.columns[3].cells)} == {"–", "0.0 ± 0.0"}
 
 
 def test_the_terminal_explains_a_round_without_a_score(tmp_path):
     test_effort.write(tmp_path, "fedavg")
     with tables.summary_options(at=9):
-        summary = tuning.full_summary(tmp_path / "s", *tuning.load_for_report(tmp_path, "s"))
+        summary = summary_of(tmp_path / "s")
     assert "not evaluated in that round" in terminal(summary_table(summary))
 
 
@@ -130,7 +133,7 @@ def test_an_attacked_row_is_not_compared_with_an_unattacked_one(tmp_path):
     for method, fraction, score in (("fedavg", 0.0, 0.9), ("fedavg", 0.2, 0.3), ("b", 0.2, 0.7)):
         attack = {"attack.name": "sign_flip", "attack.fraction": fraction}
         test_effort.write(tmp_path, method, score=score, settings=attack)
-    differences = tables.sweep_table(fs.load(tmp_path / "s"))["difference"]
+    differences = sweep_table(fs.load(tmp_path / "s"))["difference"]
     assert differences.dropna().tolist() == pytest.approx([-0.4])
 
 
@@ -142,7 +145,8 @@ def test_a_row_that_changes_an_inherited_value_is_not_tuned(tmp_path):
     for lr in (0.1, 0.2):
         test_effort.write(tmp_path, "fedprox", settings=chosen | {"local.lr": lr})
     inherited.write(tmp_path / "s", [inherited.Inherited("fedprox", "the benchmark", winner)])
-    assert test_effort.summary(tmp_path)["effort.note"].tolist() == ["12 trials against 0", "", ""]
+    notes = test_effort.summary(tmp_path).rows["effort.note"]
+    assert notes.tolist() == ["12 trials against 0", "", ""]
     text = fs.compare(tmp_path, where={"local.lr": 0.2}).to_markdown()
     assert "trials" not in text and "were tuned" not in text and "does not count as tuned" in text
 
@@ -171,7 +175,8 @@ def test_a_method_has_one_name_position_and_colour_in_all_figures(tmp_path):
     expected = entries(fs.compare(tmp_path).figure())
     assert [title for title, _ in expected] == ["FedAvg", "FedAdam", "Mine"]
     assert entries(fs.compare(tmp_path, where={"method": "fedadam,Mine"}).figure()) == expected[1:]
-    rounds, runs = tuning.load_for_report(tmp_path, "s")
+    view = SweepView.load(tmp_path / "s")
+    rounds, runs = view.rounds, view.runs
     searches = [Selection(name, "", {}, [], "accuracy_mean", [0.5], {}, {}) for name in names[:2]]
     with legends.use_legend(tmp_path / "s", runs):
         assert entries(curves.rounds_curve(rounds)) == expected

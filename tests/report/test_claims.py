@@ -4,8 +4,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedscale.papers import claims
-from fedscale.report import progress, tables
+from fedscale.core.install import shipped_scripts
+from fedscale.report import claims, progress, tables
 from fedscale.report.figures import lines
 from fedscale.report.results import objective
 from fedscale.report.sweep_figures import costs, cycles
@@ -47,67 +47,34 @@ def rounds(methods, cases=("",), seeds=2, count=4, **columns):
 def test_claims_and_queries_are_consistent():
     table = claims.load()
     assert len(table) == table["id"].nunique() and set(claims.QUERIES) <= set(table["id"])
-    assert {*table["verdict"]} <= {"", *claims.VERDICTS}
-    # Every verdict names the setting in which it was reached.
-    assert (table["verdict"] == "").equals(table["setting_tested"] == "")
+    assert {*table["verdict"]} <= {"reproduces", "does not", "not tested"}
+    # Every verdict names the setting in which it was reached, or that a test would need.
+    assert table["setting_tested"].ne("").all()
+    assert {query.sweep for query in claims.QUERIES.values()} <= {*shipped_scripts()}
+    assert {*table.loc[table["id"].isin(claims.QUERIES), "unit"]} == {"accuracy %"}
 
 
 def test_measured_and_published_values_are_listed():
-    records = rounds(("dfrost", "davg_adam_pt", "dpsgd_pt", "dfedsam_pt"), ("extreme",))
-    result = claims.compare(records, "dfrost_baselines").set_index("id")
-    assert list(result.index) == ["F3"]
-    row = result.loc["F3"]
-    assert row["claimed"] == "70.46" and row["against_claimed"] == "51.89"
-    assert row["measured"] == pytest.approx(40.5)
-    # dfedsam_pt is the best of the paper's baselines, which exclude davg_adam_pt.
-    assert row["against"] == "dfedsam_pt" and row["against_measured"] == pytest.approx(55.5)
-    text = claims.render(result.reset_index(), "offline")
-    assert len(text.rows) == 1
-    assert claims.compare(records, "dfrost_eps").empty
+    records = rounds(("fedavg", "scaffold"), ("3 labels each",), **{"data.name": "cifar10"})
+    result = claims.compare(records, "niid_bench")
+    assert result[["id", "claimed"]].values.tolist() == [["N10", "58.1"], ["N12", "60.0"]]
+    assert result["measured"].tolist() == pytest.approx([40.5, 45.5])
+    first, _ = claims.claims_table(result, "paper", "test").rows
+    assert [cell.text for cell in first[2:5]] == ["fedavg", "58.1", "40.5"]
+    assert claims.compare(records.assign(**{"data.name": "scenes"}), "niid_bench").empty
 
 
-def test_a_sweep_is_judged_by_its_own_runs_and_dataset():
-    def judged(methods, dataset):
-        records = rounds(methods, ("extreme",), 3, **{"regime.tau_a": 5, "data.name": dataset})
-        table = claims.compare(records, "ssdfl_taua")
-        return [(row.id, row.claimed, row.verdict) for row in table.itertuples()]
-
-    weakest_first = ("sdfl", "pdfl", "cstc", "stc", "ssdfl")
-    assert judged(weakest_first, "cifar10") == [("S3", "35", "direction holds")]
-    assert judged(("ssdfl", "stc"), "cifar10") == [("S3", "35", "does not hold")]
-    assert judged(("stc", "ssdfl"), "mnist") == []
+def test_a_sweep_gives_no_verdict_on_the_three_papers():
+    records = rounds(("sdfl", "pdfl", "ssdfl"), ("extreme",), 3, **{"regime.tau_a": 5})
+    assert claims.compare(records, "ssdfl_taua").empty
 
 
-@pytest.mark.slow_except("weakest_first0-*")
-@pytest.mark.parametrize(
-    ("weakest_first", "verdict"),
-    [
-        (("sdfl", "pdfl", "ssdfl"), "direction holds"),
-        (("sdfl", "ssdfl", "pdfl"), "does not hold"),
-        (("sdfl", "ssdfl"), "none: a baseline has not run"),
-    ],
-)
-def test_a_claim_is_judged_against_all_its_rivals(weakest_first, verdict):
-    records = rounds(weakest_first, ("extreme",), 3, **{"regime.tau_a": 5})
-    assert claims.compare(records, "ssdfl_taua").set_index("id").loc["S2", "verdict"] == verdict
-
-
-def test_baselines_on_another_backbone_give_no_verdict():
-    records = rounds(("fedopal", "fedcgs"), ("alpha 0.01",), 3)
-    assert claims.compare(records, "fedopal_alpha")["verdict"].item().startswith("none")
-
-
-def test_only_seeds_that_both_methods_have_are_compared():
-    """The weaker method lacks the seed in which all are weak."""
-    records = rounds(("dfrost", "dpsgd_pt", "dfedsam_pt"), ("extreme",))
-    records.loc[records["seed"] == 0, "accuracy_mean"] -= 0.3
-    records = records[~((records["method"] == "dpsgd_pt") & (records["seed"] == 0))]
-    row = claims.compare(records, "dfrost_baselines").iloc[0]
-    assert row["against"] == "dfedsam_pt"
-    assert row["against_measured"] - row["measured"] == pytest.approx(10)
-    alone = records[records["method"] != "dfedsam_pt"]
-    row = claims.compare(alone, "dfrost_baselines").iloc[0]
-    assert row["against_measured"] - row["measured"] == pytest.approx(5)
+def test_runs_with_other_settings_are_listed_apart():
+    slow = rounds(("dpsgd",), rounds=10, **{"local.lr": 0.1})
+    fast = slow.assign(accuracy_mean=0.9, run_id=slow["run_id"] + "-fast", **{"local.lr": 0.2})
+    result = claims.compare(pd.concat([slow, fast]), "ring_cifar")
+    assert result["setting"].str.rpartition(", ")[2].tolist() == ["local.lr=0.1", "local.lr=0.2"]
+    assert result["measured"].tolist() == pytest.approx([40.5, 90])
 
 
 @pytest.mark.slow
@@ -116,9 +83,8 @@ def test_different_settings_get_separate_lines():
     other = more.assign(**{"local.lr": 0.2})
     other["run_id"] += "-other"
     both = pd.concat([more, other])
-    for draw in (costs.prompts_curve, costs.head_error_curve):
-        lines = draw(both, "method").axes[0].get_legend_handles_labels()[1]
-        assert len(lines) == 4 and "pfpt_dec, local.lr=0.2" in lines[2].replace(" (2 runs)", "")
+    lines = costs.head_error_curve(both, "method").axes[0].get_legend_handles_labels()[1]
+    assert len(lines) == 4 and "pfpt_dec, local.lr=0.2" in lines[2].replace(" (2 runs)", "")
 
 
 def test_a_method_has_one_colour_in_both_panels_of_cycles():
@@ -135,16 +101,17 @@ def test_a_method_has_one_colour_in_both_panels_of_cycles():
 def test_curves_thresholds_and_claims_follow_the_objective_of_the_average_model():
     records = rounds(("ssdfl", "stc"), ("extreme",), seeds=1, **{"regime.tau_a": 5})
     records["accuracy_averaged"] = 2 * records["accuracy_mean"]
+    ring = records[records["method"] == "ssdfl"].assign(method="dpsgd", rounds=10)
     with objective.use("accuracy_averaged"):
         panel = cycles.cycles_curve(records, "regime.tau_a").axes[0]
         assert max(line.get_ydata()[-1] for line in panel.lines) == pytest.approx(90)
         assert "average model" in panel.get_ylabel()
         assert cycles.cycles_to(records, 0.55).tolist() == [3, 3]
         assert cycles.threshold_table(records, ["regime.tau_a"])["threshold"].min() == 0.72
-        claim = claims.compare(records, "ssdfl_taua").iloc[0]
+        claim = claims.compare(ring, "ring_cifar").iloc[0]
         assert claim["measured"] == pytest.approx(80) and "average model" in claim["setting"]
     with objective.use("accuracy", default="accuracy_averaged"):
-        assert claims.compare(records, "ssdfl_taua").iloc[0]["measured"] == pytest.approx(40)
+        assert claims.compare(ring, "ring_cifar").iloc[0]["measured"] == pytest.approx(40)
 
 
 def test_cycles_to_a_threshold_count_the_seeds_that_reach_it():
@@ -190,9 +157,9 @@ def test_bytes_between_two_measurements_are_interpolated():
 
 
 def test_scales_are_not_averaged():
-    both = rounds(("fedopal", "fedcgs"), ("alpha 0.01", "CIFAR-100, alpha 0.01"))
-    both.loc[both["case"].str.startswith("CIFAR"), "scale"] = "paper"
-    result = claims.compare(both, "fedopal_alpha")
+    both = rounds(("dpsgd",), rounds=10)
+    both.loc[both["seed"] == 0, "scale"] = "paper"
+    result = claims.compare(both, "ring_cifar")
     assert len(result) == 2 and result["setting"].str.contains("scale=").all()
 
 
@@ -238,20 +205,13 @@ def test_figures_show_every_method():
     records = rounds(("ssdfl", "sdfl"), ("mild", "extreme"), **{"regime.tau_a": 1})
     figure = cycles.cycles_curve(records, "regime.tau_a")
     assert [line.get_label() for line in figure.axes[0].lines] == ["ssdfl", "sdfl"]
-    bars = costs.cost_bars(records)
-    heights = [patch.get_height() for patch in bars.axes[0].patches]
-    assert heights[:2] == pytest.approx([1.5, 1.5]) and heights[2:] == pytest.approx([0.5, 0.5])
-    growth = costs.prompts_curve(rounds(("pfpt_dec",)))
-    assert list(growth.axes[0].lines[0].get_ydata()) == [2, 4, 8, 16]
     errors = costs.head_error_curve(records.assign(**{"graph.name": "ring"}))
     assert errors.axes[0].get_yscale() == "log"
 
 
-@pytest.mark.parametrize(
-    "draw", [costs.cost_bars, costs.prompts_curve, costs.head_error_curve, progress.progress_curve]
-)
+@pytest.mark.parametrize("draw", [costs.head_error_curve, progress.progress_curve])
 def test_missing_data_raises(draw):
-    records = rounds(("dfrost",)).assign(status="failed", prompts_mean=np.nan, head_error=np.nan)
+    records = rounds(("dfrost",)).assign(status="failed", head_error=np.nan)
     with pytest.raises(ValueError, match="nothing to draw"):
         draw(records)
 
@@ -261,9 +221,3 @@ def test_decay_rate_is_fitted_on_later_rounds():
     error = pd.Series(0.8**rounds + 5 * 0.3**rounds, index=rounds)
     assert costs.decay_rate(error) == pytest.approx(0.8, rel=0.01)
     assert np.isnan(costs.decay_rate(pd.Series(1e-8, index=rounds)))
-
-
-@pytest.mark.parametrize(("scale", "verdict"), [("paper", "does not hold"), ("offline", "none: ")])
-def test_a_reduced_sweep_cannot_judge_a_claim_on_prompts(scale, verdict):
-    records = rounds(("dfrost", "dfedsam_pt"), ("extreme",), 3).assign(scale=scale)
-    assert claims.compare(records, "dfrost_baselines")["verdict"].item().startswith(verdict)

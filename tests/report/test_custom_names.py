@@ -11,13 +11,13 @@ from rich.console import Console
 
 import fedscale as fs
 from fedscale.core.keys import LATER
-from fedscale.report import escaping, layout, tables, watch
+from fedscale.report import escaping, tables, watch
 from fedscale.report.dispatch import report_all
 from fedscale.report.figures import curves
 from fedscale.report.html import html_report
-from fedscale.report.sweep_figures import costs
 from fedscale.store.parquet import packs, store
 from tests.support import records
+from tests.support.summaries import render, sweep_table
 
 NAMES = ["=1+1", "[12] prox", "_base", "*new", "[/b] :smile:", "$$", "@a", "-x--y", "+ a\\"]
 
@@ -48,7 +48,7 @@ def test_swept_values_stay_literal(tmp_path, capsys):
         records.write(tmp_path, "s", records.config(rounds=2, kind=name))
     Console(width=200).print(watch.render_status(tmp_path, ["s"]))
     assert "[/b] :smile:" in capsys.readouterr().out
-    costs.cost_bars(fs.load(tmp_path / "s"), "merge.kind").draw_without_rendering()
+    curves.sweep_curve(fs.load(tmp_path / "s"), "merge.kind").draw_without_rendering()
 
 
 def test_csv_headers_and_line_breaks():
@@ -88,7 +88,7 @@ def test_custom_metrics_named_like_summary_columns(tmp_path):
     clashing = ["name", "runs", "difference", "failed", "measure", "f1_std"]
     values = {name: float(k) for k, name in enumerate([*clashing, "f1", "accuracy_score", "bytes"])}
     write_metrics(tmp_path, values)
-    (row,) = tables.sweep_table(fs.load(tmp_path / "s")).to_dict("records")
+    (row,) = sweep_table(fs.load(tmp_path / "s")).to_dict("records")
     assert (row["name"], row["runs"], row["accuracy"]) == ("dfrost", 1, 0.5)
     (run,) = html_report.sweep_data(tmp_path / "s", "s")["runs"]
     for name, value in values.items():
@@ -101,14 +101,14 @@ def test_custom_metrics_named_like_summary_columns(tmp_path):
 def test_primary_metric_named_like_a_built_in_column(tmp_path, primary):
     write_metrics(tmp_path, {}, primary)
     packs.pack(tmp_path, "s")
-    assert tables.sweep_table(fs.load(tmp_path / "s"))[primary].tolist() == [0.5]
+    assert sweep_table(fs.load(tmp_path / "s"))[primary].tolist() == [0.5]
     assert html_report.sweep_data(tmp_path / "s", "s")["runs"][0]["clients"] == [0.5]
 
 
 @pytest.mark.slow
 def test_evaluated_clients_is_optional_and_appears_in_captions(tmp_path):
     def caption():
-        return str(layout.render(tables.sweep_table(fs.load(tmp_path / "s"))).caption)
+        return str(render(tables.sweep_summary(fs.load(tmp_path / "s"))).caption)
 
     write_metrics(tmp_path, {"evaluated_clients": 3})
     assert "fixed random sample of 3 of 4 clients" in caption()

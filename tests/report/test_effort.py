@@ -6,14 +6,14 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.report import build, layout
 from fedscale.report.html import html_report
 from fedscale.report.notes import footnotes
-from fedscale.report.search.tuning import comparison_table
-from fedscale.report.summary.model import SweepSummary
+from fedscale.report.saving import save_text_table
+from fedscale.report.summary.layout import summary_table
 from fedscale.store.parquet import store
 from fedscale.store.searches import tuning
 from tests.support import records
+from tests.support.summaries import latex, render, summary_of
 
 USUAL = {"gradient_samples": 1000, "trained_weights": 500, "finetuning_samples": 0}
 USUAL |= {"gradient_steps": 50, "bytes_sent": 4000, "bytes_downloaded": 4000}
@@ -41,13 +41,12 @@ def test_a_method_with_its_own_batch_size_is_marked(tmp_path):
 
 
 def summary(root):
-    folder = root / "s"
-    return comparison_table(folder, fs.load(folder), fs.load(folder, "runs"))
+    return summary_of(root / "s")
 
 
 def notes(root, **options):
     """Return the notes by method, after checking that the sweep's table and the export agree."""
-    table = summary(root)
+    table = summary(root).rows
     own = dict(zip(table["name"], table.get("effort.note", [""] * len(table)), strict=True))
     exported = fs.compare(root, **options)._summary.flat_frame()
     assert sorted(exported.get("effort.note", [""] * len(exported))) == sorted(own.values())
@@ -91,15 +90,15 @@ def test_every_format_has_the_mark_and_its_footnote(tmp_path):
     write(tmp_path, "Mine", ignored="optimizer.weight_decay", gradient_samples=2000)
     note = "2.0 times the gradient computations; ignores weight decay"
     table, comparison = summary(tmp_path), fs.compare(tmp_path)
-    shown = layout.render(table)
+    shown = render(table)
     assert [*map(str, shown.columns[0].cells)] == ["Mine ᵃ", "fedavg", "fedprox"]
     assert str(shown.caption).endswith(f"\nCompared with fedavg: ᵃ {note}.")
-    page = html_report._comparison_table(SweepSummary.from_frame(table), "s")
+    page = html_report._comparison_table(table, "s")
     assert page["rows"][0][0]["text"] == "Mine ᵃ" and note in page["findings"][0]
-    build.save_table(tmp_path, "s", table, shown)
+    save_text_table(tmp_path, "s", summary_table(table))
     row = pd.read_csv(tmp_path / "figures/s.csv").iloc[0]
     assert (row["effort.note"], row["effort.baseline"]) == (note, "fedavg")
-    for source in (layout.latex(shown), comparison.to_latex()):
+    for source in (latex(table), comparison.to_latex()):
         above, below = source.split(r"\end{tabular}")
         assert r"Mine \textsuperscript{a} &" in above and above.count("superscript") == 1
         assert rf"\textsuperscript{{a}} {note}." in below
@@ -130,8 +129,8 @@ def test_unmeasured_runs_are_named_and_cause_no_false_marks(tmp_path):
     assert notes(tmp_path) == {"Other": "ignores weight decay"}
     assert "effort was not measured for FedAvg." in fs.compare(tmp_path).to_markdown()
     table = summary(tmp_path)
-    assert "not measured for fedavg" in str(layout.render(table).caption)
-    assert table["effort.measured"].tolist() == [True, True, False]
+    assert "not measured for fedavg" in str(render(table).caption)
+    assert table.rows["effort.measured"].tolist() == [True, True, False]
 
 
 @pytest.mark.slow
@@ -140,7 +139,7 @@ def test_rows_are_compared_within_their_conditions(tmp_path):
         same = {"settings": {"data.clients": clients}, "bytes_sent": 1000 * clients}
         write(tmp_path, "fedavg", **same)
         write(tmp_path, "Mine", trained_weights=500 if clients == 4 else 1000, **same)
-    assert summary(tmp_path)["effort.note"].tolist() == [
+    assert summary(tmp_path).rows["effort.note"].tolist() == [
         "",
         "2.0 times the trained weights",
         "",
@@ -162,7 +161,7 @@ def test_unequal_tuning_is_marked(tmp_path):
         selections.append(tuning.Selection(method, "", *about))
     tuning.write(tmp_path / "s", selections)
     assert notes(tmp_path) == {"fedprox": "2 trials against 12"}
-    caption = str(layout.render(summary(tmp_path)).caption)
+    caption = str(render(summary(tmp_path)).caption)
     assert "No trial beat the starting values of fedavg, fedprox," in caption
 
 

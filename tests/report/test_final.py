@@ -3,8 +3,8 @@
 import pytest
 
 import fedscale as fs
-from fedscale.report.search.tuning import comparison_table
 from tests.support import grids, tabular
+from tests.support.summaries import summary_of
 
 STATUSES = ("completed", "diverged", "pruned", "failed", "running")
 
@@ -63,8 +63,7 @@ def test_real_runs_of_each_protocol_have_the_scores_of_their_table(tmp_path):
         settings = {"backbone.name": "mlp", "rounds": 2, "eval_every": 1} | changes
         fs.run(tabular.config(method, 10, 20, **settings), results=str(tmp_path))
     folder = tmp_path / "runs"
-    table = comparison_table(folder, fs.load(folder), fs.load(folder, "runs"))
-    grids.assert_final_matches(folder, table)
+    grids.assert_final_matches(folder, summary_of(folder))
     final = fs.load(folder, "final").set_index("method")
     assert final.loc["fedavg", "round"] < final.loc["fedavg", "steps"]
     assert final.loc["ssdfl", "round"] > 2

@@ -9,18 +9,19 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale.report import dispatch, simulated_time, tables
+from fedscale.report import dispatch, simulated_time
 from fedscale.report.figures.curves import rounds_curve, sweep_curve
 from fedscale.report.html import html_report
 from fedscale.report.notes import decisions
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.results import objective, sequential
 from fedscale.report.results.cross_validation import Folds
-from fedscale.report.search import tuning
+from fedscale.report.results.view import SweepView
 from fedscale.report.search.pareto.front import trade_off
 from fedscale.report.summary import worst_case
 from fedscale.report.table.samples import RunValue, collect, mean_of, with_differences
 from tests.support import grids
+from tests.support.summaries import summary_of, sweep_table
 
 EPS, LAM = "merge.epsilon", "merge.lam"
 
@@ -157,23 +158,20 @@ def test_figures_and_until_use_each_seeds_mean(study):
     np.testing.assert_allclose(np.sort(axes.lines[-1].get_ydata()), np.sort(means.ravel()))
     curves = rounds_curve(rounds, runs=runs).axes[0].lines
     np.testing.assert_allclose([line.get_ydata()[-1] for line in curves], means.mean(1))
-    adaptive = tables.sweep_table(rounds, runs=runs, until=0, by_fold=False)
+    adaptive = sweep_table(rounds, runs=runs, until=0)
     assert adaptive["verdict"].tolist() == ["", "worse"]
     assert adaptive["difference_ci"][1] == pytest.approx(corrected(scores[1] - scores[0]))
-    assert len(tables.sweep_table(rounds, "data.fold", runs=runs)) == 6
+    assert len(sweep_table(rounds, "data.fold", runs=runs)) == 6
 
 
-def test_rows_per_fold_are_an_argument_that_a_warning_names(study):
+def test_rows_per_fold_are_an_argument(study):
     root, scores = study
-    rounds, runs = load(root / "s")
-    with pytest.warns(UserWarning, match=r"comparison_table\(by_fold=True\)"):
-        assert len(tuning.comparison_table(root / "s", rounds, runs)) == 2
-    with pytest.warns(UserWarning, match=r"sweep_table\(by_fold=True\)"):
-        assert len(tables.sweep_table(rounds)) == 2
-    table = tuning.comparison_table(root / "s", rounds, runs, by_fold=True)
+    rounds, _ = load(root / "s")
+    assert len(summary_of(root / "s").rows) == len(sweep_table(rounds)) == 2
+    table = SweepView.load(root / "s").to_frame(by_fold=True)
     assert table["data.fold"].tolist() == [0, 0, 1, 1, 2, 2]
     np.testing.assert_allclose(table["accuracy"][::2], scores[0].mean(0))
-    assert tables.sweep_table(rounds, by_fold=True)["accuracy"].equals(table["accuracy"])
+    assert sweep_table(rounds, "data.fold")["accuracy"].equals(table["accuracy"])
 
 
 @pytest.mark.slow
@@ -229,7 +227,7 @@ def test_one_fold_of_five_is_marked_with_the_remedy(tmp_path):
 def test_a_custom_setting_named_fold_is_not_averaged(tmp_path):
     for fold in (0, 1):
         grids.write(tmp_path, {"data.fold": fold}, 0, 0.5)
-    assert tables.sweep_table(fs.load(tmp_path / "s"))["data.fold"].tolist() == [0, 1]
+    assert sweep_table(fs.load(tmp_path / "s"))["data.fold"].tolist() == [0, 1]
 
 
 @pytest.mark.slow

@@ -10,8 +10,8 @@ import fedscale as fs
 from fedscale.report.figures import curves, titles
 from fedscale.report.results import swept_references
 from fedscale.report.results.view import SweepView
-from fedscale.report.search import tuning
 from tests.support import grids
+from tests.support.summaries import summary_of
 
 EPS, LAM = "merge.epsilon", "merge.lam"
 SCORES = {0.1: 0.3, 0.2: 0.6, 0.4: 0.65}
@@ -116,7 +116,7 @@ def test_two_spellings_of_a_value_share_a_row(tmp_path):
     for value, seed in [(0.1 + 0.2, 0), (0.1 + 0.2, 1), (0.3, 1), (0.3, 2), (0.2, 0)]:
         grids.write(tmp_path, {EPS: value}, seed, 0.5)
     folder = tmp_path / "s"
-    table = tuning.comparison_table(folder, fs.load(folder), fs.load(folder, "runs"))
+    table = summary_of(folder).rows
     assert table[[EPS, "runs"]].to_numpy().tolist() == [[0.2, 1], [0.3, 3]]
     assert sorted(fs.load(folder, "final", {EPS: 0.3})["seed"]) == [0, 1, 2]
     grids.write(tmp_path, {EPS: float(np.float32(0.3))}, 3, 0.5, sweep="other")

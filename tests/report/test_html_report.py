@@ -13,6 +13,7 @@ from fedscale.report.html import html_report
 from fedscale.store.searches.journal import load_study as read_study
 from fedscale.sweep.options import run_command
 from tests.support import records
+from tests.support.summaries import sweep_table
 
 
 @pytest.fixture(scope="module")
@@ -109,7 +110,7 @@ def test_plotted_means_follow_the_options_of_the_table(page):
     folder = page.parent / "eps"
     with tables.summary_options(last=2):
         shown = html_report.sweep_data(folder, "eps")
-        table = tables.sweep_table(fs.load(folder))
+        table = sweep_table(fs.load(folder))
     table = table.sort_values(["reference", "accuracy"], ascending=[True, False])
     for statistic, column in {"mean": "accuracy", "std": "accuracy_std"}.items():
         plotted = [row[statistic]["final"]["accuracy_mean"] for row in shown["rows"]]

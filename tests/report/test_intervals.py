@@ -11,16 +11,15 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale.report import layout
 from fedscale.report.compare import appendix
 from fedscale.report.results.intervals import interval
 from fedscale.report.search.tuning import _with_stored_baselines
-from fedscale.report.summary.model import SweepSummary
 from fedscale.report.table import samples, typesetting
 from fedscale.store.parquet import store
 from fedscale.store.searches import baselines, tuning
 from tests.report.test_effort import summary
 from tests.support import records
+from tests.support.summaries import render
 
 LEADS = [0.10, 0.14, 0.12, 0.11, 0.15, 0.13]
 
@@ -91,7 +90,7 @@ def test_both_tables_take_the_interval_over_the_repeats(tmp_path):
             selections.append(replace(found, repeat=repeat, seeds=[*seeds]))
     tuning.write(tmp_path / "s", selections)
     low, high = stats.ttest_1samp([0.105, 0.145, 0.125], 0).confidence_interval()
-    table = summary(tmp_path)
+    table = summary(tmp_path).rows
     assert table["tuned.searches"].tolist() == [3, 3]
     assert table["difference_ci"][0] == pytest.approx((high - low) / 2, rel=1e-4)
     comparison = fs.compare(tmp_path, versus="fedavg")
@@ -99,7 +98,7 @@ def test_both_tables_take_the_interval_over_the_repeats(tmp_path):
     saved = pd.read_csv(io.StringIO(typesetting.csv(comparison._table)))
     baseline, other = saved[["accuracy_difference", "accuracy_difference_ci"]].to_numpy()
     assert np.isnan(baseline).all() and other == pytest.approx([12.5, 50 * (high - low)], rel=1e-4)
-    for text in (str(layout.render(table).caption), comparison.to_markdown()):
+    for text in (str(render(summary(tmp_path)).caption), comparison.to_markdown()):
         assert "over repeated searches" in text and "chosen values only" not in text
         assert "spiked or diverged in 1 of 6 test runs" in text
     details = typesetting.markdown(appendix.table(comparison._grid))
@@ -125,11 +124,11 @@ def test_one_search_gets_a_caveat_and_a_star_only_beyond_the_margin(tmp_path):
     methods = ("fedavg", "fedprox")
     tuning.write(tmp_path / "s", [write_search(tmp_path, name, 0.1, range(3)) for name in methods])
     assert "for the chosen values only" in fs.compare(tmp_path, versus="fedavg").to_markdown()
-    table = SweepSummary.from_frame(summary(tmp_path))
+    table = summary(tmp_path)
     board = baselines.Baselines("", "", {}, "accuracy_mean", "max", 2, {}, [], {}, {}, {})
     for margin, cell in ((0.06, "*-12.0 ± 5.0"), (0.08, "-12.0 ± 5.0")):
         on_board = _with_stored_baselines(table, replace(board, margin=margin), pd.DataFrame())
-        shown = layout.render(on_board.to_frame())
+        shown = render(on_board)
         assert cell in [str(text) for column in shown.columns for text in column.cells]
         assert f"spanned {100 * margin:.2f} points" in str(shown.caption)
         assert "for the chosen values only" in str(shown.caption)
@@ -140,6 +139,6 @@ def test_one_search_gets_a_caveat_and_a_star_only_beyond_the_margin(tmp_path):
 def test_captions_say_how_the_tuner_chose(tmp_path, tuner):
     tuning.write(tmp_path / "s", [write_search(tmp_path, "fedavg", 0.1, [0], tuner=tuner)])
     details = appendix.table(fs.compare(tmp_path)._grid)
-    for caption in (str(layout.render(summary(tmp_path)).caption), details.caption):
+    for caption in (str(render(summary(tmp_path)).caption), details.caption):
         assert ("first by stability" in caption) == (tuner == "race")
         assert ("the best" in caption) == (tuner == "tpe")

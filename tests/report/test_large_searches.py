@@ -4,7 +4,8 @@ import numpy as np
 import optuna
 import pytest
 
-from fedscale.report.search import importance, main_effects, searches
+from fedscale.report.search import importance, main_effects
+from tests.support.summaries import figures_of
 
 SPACE = dict.fromkeys("abc", optuna.distributions.FloatDistribution(0, 1))
 
@@ -30,7 +31,7 @@ def test_the_summary_and_the_page_share_one_estimate(monkeypatch):
 
     monkeypatch.setattr(main_effects, "shares", recorded)
     _, line = importance.format_importances(search(), "score")
-    figures = searches.figures_of(search())
+    figures = figures_of(search())
     assert sizes == [150]
     assert "contour" not in {trace.type for figure in figures for trace in figure.data}
     assert len(figures) == 6

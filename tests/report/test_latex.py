@@ -3,14 +3,14 @@
 import shutil
 import subprocess
 
-import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.report import build, layout
 from fedscale.report.escaping import latex_text
 from fedscale.report.figures import legends
+from fedscale.report.saving import save_text_table
 from fedscale.report.table import latex, markup
+from fedscale.report.table.model import TextTable
 from tests.report.test_export import write
 
 
@@ -49,7 +49,7 @@ def test_saved_tables_warn_once(tmp_path, capsys):
     fs.compare(tmp_path).save()
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("warning: paper/s: pdflatex cannot typeset some characters (U+0434")
-    build.save_table(tmp_path, "s", pd.DataFrame(), layout.new_table("данные", "", ["method"]))
+    save_text_table(tmp_path, "s", TextTable(["method"], [], [], title="данные"))
     assert capsys.readouterr().err.startswith("warning: figures/s.tex: pdflatex cannot")
 
 

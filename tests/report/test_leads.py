@@ -5,8 +5,8 @@ import pytest
 
 import fedscale as fs
 from fedscale.report.sweep_figures import leads
-from fedscale.report.tables import sweep_table
 from tests.support import records
+from tests.support.summaries import sweep_table
 
 LEADS = {12: (0.01, -0.02, 0.01), 48: (0.02, 0.03, 0.04), 312: (-0.05, -0.04, -0.06)}
 

@@ -3,9 +3,10 @@
 import pytest
 
 import fedscale as fs
-from fedscale.report import build, tables
+from fedscale.report import tables
 from fedscale.report.figures import curves
 from fedscale.report.html import html_report
+from fedscale.report.summary.shortening import shorten
 from tests.support import grids
 
 NOTE = "not completed, not drawn: 2 diverged (FedAvg, local.lr=9); 3 failed (FedAvg, local.lr=0.5)"
@@ -30,10 +31,9 @@ def legend_of(figure):
     return title, [text.get_text() for text in legend.get_texts()]
 
 
-def test_the_best_rows_have_all_their_seeds(folder, monkeypatch):
-    monkeypatch.setattr(build, "ROWS", 2)
-    rows, _ = build.best_rows(tables.sweep_table(fs.load(folder)), "s")
-    assert rows["local.lr"].tolist() == [3, 2]
+def test_the_best_rows_have_all_their_seeds(folder):
+    best, _ = shorten(tables.sweep_summary(fs.load(folder)), "s", 2)
+    assert best.rows["local.lr"].tolist() == [3, 2]
 
 
 @pytest.mark.slow

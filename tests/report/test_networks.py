@@ -1,4 +1,4 @@
-"""Figures of SSD-FL's clusters and clustering scores."""
+"""Figures of SSD-FL's clusters."""
 
 import numpy as np
 import pytest
@@ -71,24 +71,3 @@ def test_run_can_be_selected_by_id(place):
     assert count_markers(networks.topology_figure(place, name))[0] == 10
     with pytest.raises(ValueError, match="run_id='other': this run has no clusters in"):
         networks.topology_figure(place, "other")
-
-
-@pytest.mark.slow
-def test_scores_over_the_number_of_clusters(place):
-    clusters = store.load(place, "clusters")
-    table = networks.score_table(clusters, ["regime.clustering", "regime.tau_a"])
-    assert len(table) == 4 and (table["runs"] == 1).all()
-    rows = clusters.query("`regime.clustering` == 'paper' and `regime.tau_a` == 3")
-    row = table.query("`regime.clustering` == 'paper' and `regime.tau_a` == 3").iloc[0]
-    finite = rows[np.isfinite(rows["score"].astype(float))]
-    assert row["lowest"] == finite.loc[finite["score"].astype(float).idxmin(), "S"]
-    assert row["chosen"] == rows.loc[rows["chosen"], "S"].iloc[0]
-    figure = networks.score_curve(clusters)
-    assert [panel.get_title() for panel in figure.axes] == [
-        "bound (28), mean over clusters",
-        "bound (33) of a cycle",
-    ]
-    line = figure.axes[0].lines[0]
-    assert min(line.get_ydata()) == pytest.approx(1)
-    paths = networks.score_report(place.removesuffix("/tiny"), "tiny")
-    assert [path.rsplit("/", 1)[1] for path in paths][:3] == ["tiny.csv", "tiny.tex", "tiny.png"]

@@ -7,9 +7,9 @@ import pytest
 
 import fedscale as fs
 from fedscale.report import build
-from fedscale.report.search import tuning
 from fedscale.report.summary import personalization
 from fedscale.report.sweep_figures import tradeoffs
+from tests.support.summaries import summary_of
 
 KEYS = {"backbone.name": "linear", "data.clients": 12, "data.min_size": 8, "data.train_size": 400}
 KEYS |= {"data.local_test": 0.25, "data.unseen_clients": 2, "rounds": 2, "data.test_size": 20}
@@ -44,7 +44,7 @@ def test_the_final_score_is_plotted_beside_the_total_upload(results):
 @pytest.mark.slow
 def test_clients_are_paired_with_local_only_by_data_seed_and_client(results):
     folder, runs = results
-    table = tuning.comparison_table(folder / "runs", *tuning.load_for_report(folder, "runs"))
+    table = summary_of(folder / "runs").rows
     table = table.set_index(["name", "data.alpha"])
     for alpha, seeds in ((0.1, (0, 1)), (5.0, (0,))):
         ours, alone = ([runs[name, alpha, s] for s in seeds] for name in ("fedavg", "local_only"))

@@ -15,14 +15,12 @@ from scipy import stats
 
 from fedscale.cli.main import cli
 from fedscale.config import preset
-from fedscale.papers import claims
-from fedscale.report import build, layout, progress, tables, watch
+from fedscale.report import build, declare, progress, tables, watch
 from fedscale.report.figures import canvas, curves, legends, titles
 from fedscale.report.figures.axes import set_x_scale
 from fedscale.report.html import html_report
 from fedscale.report.results import scores
 from fedscale.report.summary.numbers import number_text
-from fedscale.report.sweep_figures import costs
 from fedscale.store import loading
 from fedscale.store.loading import load
 from fedscale.store.parquet import reading, store
@@ -30,6 +28,7 @@ from fedscale.store.searches.tuning import Selection
 from fedscale.store.searches.tuning import write as write_selections
 from fedscale.sweep.options import run_command
 from tests.support import records
+from tests.support.summaries import latex, render, sweep_table
 
 EPSILONS = (0.001, 0.01, 0.1, 1.0)
 
@@ -46,9 +45,9 @@ def rounds(written):
     return reading.load(written[0] / "eps")
 
 
-def shown(table, title=""):
+def shown(summary, title=""):
     console = Console(width=160, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
-    console.print(layout.render(table, title))
+    console.print(render(summary, title))
     return console.export_text()
 
 
@@ -72,7 +71,7 @@ def line(axes, label):
 
 def test_seed_statistics_match_numpy(written, rounds):
     _, truth = written
-    table = tables.sweep_table(rounds, "merge.epsilon")
+    table = sweep_table(rounds, "merge.epsilon")
     assert list(table["merge.epsilon"][:4]) == list(EPSILONS)
     assert list(table["name"]) == ["dfrost"] * 4 + [records.LABEL]
     assert list(table["reference"]) == [False] * 4 + [True]
@@ -91,14 +90,15 @@ def test_seed_statistics_match_numpy(written, rounds):
 
 def test_differences_are_paired_by_seed(written, rounds):
     _, truth = written
-    table = tables.sweep_table(rounds, "merge.epsilon")
+    summary = tables.sweep_summary(rounds, "merge.epsilon")
+    table = summary.rows
     for row, epsilon in zip(table.to_dict("records"), EPSILONS, strict=False):
         differences = [truth[epsilon, s][0] - truth[records.LABEL, s][0] for s in (0, 1, 2)]
         low, high = stats.ttest_1samp(differences, 0).confidence_interval(1 - 0.05 / 4)
         assert row["difference"] == pytest.approx(np.mean(differences))
         assert row["difference_ci"] == pytest.approx((high - low) / 2)
-    assert np.isnan(table["difference"][4]) and "difference" in shown(table)
-    alone = tables.sweep_table(rounds[rounds["label"] == ""])
+    assert np.isnan(table["difference"][4]) and "difference" in shown(summary)
+    alone = sweep_table(rounds[rounds["label"] == ""])
     assert alone["difference"].isna().tolist() == [
         row == alone["accuracy"].idxmax() for row in alone.index
     ]
@@ -124,10 +124,11 @@ def test_regression_reports_r2(tmp_path):
         write_regression(tmp_path, "fedavg", seed, 0.9 + 0.01 * seed)
         write_regression(tmp_path, "scaffold", seed, -0.5)
     rounds = load(tmp_path / "s")
-    table = tables.sweep_table(rounds)
+    summary = tables.sweep_summary(rounds)
+    table = summary.rows
     assert "accuracy" not in table and table["r2"].tolist() == pytest.approx([0.91, -0.5])
     assert table["difference"].tolist()[1] == pytest.approx(-1.41)
-    text = shown(table)
+    text = shown(summary)
     assert "R²" in text and "0.910 ± 0.010" in text and "*-1.410" in text and "%" not in text[:900]
     figure = curves.rounds_curve(rounds)
     assert figure.axes[0].get_ylabel() == "R² on the test set"
@@ -151,14 +152,13 @@ def test_different_tasks_are_not_compared(tmp_path):
         write_regression(tmp_path, "fedavg", seed, 0.9)
         records.write(tmp_path, "s", records.config(seed, 2), accuracy=0.3)
         records.write(tmp_path, "s", records.config(seed, 2, "dpsgd_pt"), accuracy=0.2)
-    table = tables.sweep_table(load(tmp_path / "s")).set_index("name")
+    summary = tables.sweep_summary(load(tmp_path / "s"))
+    table = summary.rows.set_index("name")
     assert table["difference"].dropna().to_dict() == {"dpsgd_pt": pytest.approx(-0.1)}
     assert table["r2"].dropna().index.tolist() == ["fedavg"] and np.isnan(
         table["accuracy"]["fedavg"]
     )
-    assert "Scores of different tasks are not compared" in " ".join(
-        shown(table.reset_index()).split()
-    )
+    assert "Scores of different tasks are not compared" in " ".join(shown(summary).split())
     assert "best R²" in watched(tmp_path) and "best accuracy" in watched(tmp_path)
     labels = [axes.get_ylabel() for axes in curves.rounds_curve(load(tmp_path / "s")).axes]
     assert sorted(labels) == ["R² on the test set", "accuracy on the test set (%)"]
@@ -169,18 +169,20 @@ def test_caption_names_methods_without_shared_seeds(tmp_path):
     for seed in range(3):
         records.write(tmp_path, "s", records.config(seed), accuracy=0.5)
         records.write(tmp_path, "s", records.config(seed + 5, method="afl"), accuracy=0.4)
-    table = tables.sweep_table(load(tmp_path / "s"))
+    summary = tables.sweep_summary(load(tmp_path / "s"))
+    table = summary.rows
     assert table["difference"].isna().all()
-    output = " ".join(shown(table).split())
+    output = " ".join(shown(summary).split())
     assert "No difference is given for afl: no seed matches" in output
 
 
 @pytest.mark.slow
 def test_deterministic_methods_have_no_interval(rounds):
     same = rounds.assign(accuracy_mean=np.where(rounds["label"] == "", 0.501, 0.5))
-    table = tables.sweep_table(same, "merge.epsilon")
+    summary = tables.sweep_summary(same, "merge.epsilon")
+    table = summary.rows
     assert table["difference"].head(4).tolist() == pytest.approx([0.001] * 4)
-    assert table["difference_ci"].isna().all() and "*0.1" not in shown(table)
+    assert table["difference_ci"].isna().all() and "*0.1" not in shown(summary)
 
 
 @pytest.mark.slow
@@ -192,7 +194,8 @@ def test_default_baseline_is_the_best_method(tmp_path):
         for seed, more in enumerate(noise[["fedopal", "afl", "local"].index(method)]):
             config = records.config(seed, method=method, graph=graph)
             records.write(tmp_path, "m", config, accuracy=mean + more)
-    table = tables.sweep_table(reading.load(tmp_path / "m"), "graph.name")
+    summary = tables.sweep_summary(reading.load(tmp_path / "m"), "graph.name")
+    table = summary.rows
     result = table.set_index(["name", "graph.name"])[["difference", "difference_ci"]]
     for (method, graph), other in {
         ("afl", "ring"): (noise[1] - noise[0], -0.1),
@@ -204,7 +207,7 @@ def test_default_baseline_is_the_best_method(tmp_path):
             [(low + high) / 2, (high - low) / 2]
         )
     assert result.loc["fedopal", "ring"].isna().all() and result.loc["afl", "grid"].isna().all()
-    text = shown(table)
+    text = shown(summary)
     assert "to the best method at the same graph.name, paired" in " ".join(text.split())
     assert "*-8.7 ±" in text and " -0.7 ±" in text  # One is significant, the other is not.
 
@@ -225,7 +228,8 @@ def test_at_most_five_percent_of_tables_have_a_false_star(
     runs = runs.assign(run_id=runs.index.astype(str), method=method.astype(str), seed=seed)
     runs["label"] = np.where(reference & (method == 0), "base", "")
     runs["data.clients"], runs["accuracy_mean"] = 4 + condition, noise[0].ravel()
-    table = tables.sweep_table(runs)
+    summary = tables.sweep_summary(runs)
+    table = summary.rows
 
     best = noise.mean(3, keepdims=True).argmax(2, keepdims=True) * (not reference)
     differences = noise - np.take_along_axis(noise, best, 2)
@@ -234,7 +238,7 @@ def test_at_most_five_percent_of_tables_have_a_false_star(
     assert factors == pytest.approx(factors[0])
     has_star = (abs(differences.mean(3)) > factors[0] * errors).any((1, 2))
     assert 0.005 < has_star.mean() <= 0.05
-    assert f"for {table.attrs['comparisons']} possible" in layout.latex(layout.render(table))
+    assert f"for {summary.comparisons} possible" in latex(summary)
 
 
 def mixed(folder, *sweeps):
@@ -248,7 +252,7 @@ def mixed(folder, *sweeps):
                 config[slot] = {**config[slot], name: value} if name else value
             records.write(folder, "s", config, accuracy=rng.uniform(0.4, 0.6))
     runs = load(folder / "s", "runs")
-    return tables.sweep_table(load(folder / "s"), runs=runs)
+    return tables.sweep_summary(load(folder / "s"), runs=runs)
 
 
 @pytest.mark.slow
@@ -265,7 +269,8 @@ def mixed(folder, *sweeps):
     ],
 )
 def test_differing_conditions_become_columns(one, other, column, tmp_path):
-    table = mixed(tmp_path, ("fedavg", range(3), one), ("fedprox", range(3), other))
+    summary = mixed(tmp_path, ("fedavg", range(3), one), ("fedprox", range(3), other))
+    table = summary.rows
     added = [
         name
         for name in table.columns[2:]
@@ -274,7 +279,7 @@ def test_differing_conditions_become_columns(one, other, column, tmp_path):
     assert added == [column] * bool(column)
     is_data = bool(column) and column.startswith("data.")
     assert table["difference"].isna().all() == is_data
-    caption = layout.render(table).caption
+    caption = render(summary).caption
     assert ("same test set" in caption) == (not is_data)
     assert ("validation" in caption) == (column == "data.validation")
 
@@ -287,7 +292,7 @@ def test_intervals_match_scipy(tmp_path):
         ("fedprox", range(1, 6), easy),  # seeds 1 to 4 are those of both
         ("fedavg", range(3), hard),
         ("scaffold", range(4), hard),
-    )
+    ).rows
     finals = tables.final_rounds(load(tmp_path / "s"))
     assert table["difference"].notna().sum() == 2
     for alpha, rows in table.groupby("data.alpha"):
@@ -308,9 +313,10 @@ def test_custom_component_is_compared_with_baselines(tmp_path):
         for seed in (0, 1):
             config = records.config(seed, method=method, name=merge)
             records.write(tmp_path, "s", config, accuracy=mean + 0.01 * seed)
-    table = tables.sweep_table(reading.load(tmp_path / "s"))
+    summary = tables.sweep_summary(reading.load(tmp_path / "s"))
+    table = summary.rows
     assert table["difference"].tolist()[:2] == pytest.approx([-0.1, -0.2])
-    assert "to the best row, paired" in " ".join(shown(table).split())
+    assert "to the best row, paired" in " ".join(shown(summary).split())
 
 
 @pytest.mark.slow
@@ -332,9 +338,10 @@ def test_methods_are_compared_on_the_same_topology(tmp_path):
             config = records.config(method=method, graph=graph)
             config["merge"] = {"name": "ot"} | ({"epsilon": epsilon} if epsilon else {})
             records.write(tmp_path, "s", config, accuracy=mean + more)
-    table = tables.sweep_table(reading.load(tmp_path / "s"))
+    summary = tables.sweep_summary(reading.load(tmp_path / "s"))
+    table = summary.rows
     assert table["difference"].dropna().tolist() == pytest.approx([-0.1, -0.1, -0.05, -0.05])
-    assert "to the best row at the same graph.name" in " ".join(shown(table).split())
+    assert "to the best row at the same graph.name" in " ".join(shown(summary).split())
 
 
 @pytest.mark.slow
@@ -345,7 +352,7 @@ def test_shared_label_includes_the_method(tmp_path):
             records.write(tmp_path, "s", custom, label="baseline", accuracy=mean)
             records.write(tmp_path, "s", records.config(seed), accuracy=0.6)
     rounds = reading.load(tmp_path / "s")
-    table = tables.sweep_table(rounds, "merge.epsilon")
+    table = sweep_table(rounds, "merge.epsilon")
     assert list(table["name"]) == ["dfrost", "baseline (davg)", "baseline (dpsgd)"]
     assert list(table["accuracy"]) == pytest.approx([0.6, 0.5, 0.7])
     assert table["difference"][0] == pytest.approx(0.1)
@@ -362,11 +369,12 @@ def test_single_method_is_compared_with_its_best_configuration(tmp_path):
             if lam is None:
                 config["merge"] = {"name": "mean"}
             records.write(tmp_path, "l", config, accuracy=mean + more)
-    table = tables.sweep_table(reading.load(tmp_path / "l"))
+    summary = tables.sweep_summary(reading.load(tmp_path / "l"))
+    table = summary.rows
     result = table.set_index(table["merge.lam"].fillna(-1))["difference"]
     assert result[0.01] == pytest.approx(-0.1 + np.mean(noise[0] - noise[1]))
     assert result[-1] == pytest.approx(-0.3 + np.mean(noise[2] - noise[1]))
-    assert np.isnan(result[1.0]) and table.attrs["compared"] == "the best row"
+    assert np.isnan(result[1.0]) and summary.baseline == "the best row"
 
 
 def test_runs_not_completed_are_counted_not_averaged(tmp_path):
@@ -375,13 +383,14 @@ def test_runs_not_completed_are_counted_not_averaged(tmp_path):
         records.write(tmp_path, "s", config, status=status, upto=upto, accuracy=0.6)
     records.write(tmp_path, "s", records.config(0, epsilon=9.0), status="diverged", upto=2)
     rounds, runs = reading.load(tmp_path / "s"), reading.load(tmp_path / "s", "runs")
-    table = tables.sweep_table(rounds, runs=runs)
+    summary = tables.sweep_summary(rounds, runs=runs)
+    table = summary.rows
     counts = table[["merge.epsilon", "runs", "running", "diverged", "failed"]]
     assert counts.to_numpy().tolist() == [[0.1, 1, 0, 1, 1], [9.0, 0, 0, 1, 0]]
     assert table["accuracy"][0] == pytest.approx(0.6) and np.isnan(table["accuracy_std"][0])
     assert np.isnan(table["accuracy"][1])
-    assert "1 diverged, 1 failed" in shown(table) and "60.0" in shown(table)
-    without = tables.sweep_table(rounds)
+    assert "1 diverged, 1 failed" in shown(summary) and "60.0" in shown(summary)
+    without = sweep_table(rounds)
     assert list(without["failed"]) == [0, 0] and list(without["diverged"]) == [1, 1]
     figure = curves.sweep_curve(rounds, "merge.epsilon", runs=runs)
     note = " ".join(figure.legends[0].get_title().get_text().split())
@@ -410,7 +419,7 @@ def test_completed_run_without_evaluation_raises(tmp_path):
     row = [records.round_row(1)]
     store.write_rows(tmp_path, "s", records.run_id(config), "rounds", row)
     with pytest.raises(ValueError, match="completed but never evaluated: dfrost-s0-"):
-        tables.sweep_table(reading.load(tmp_path / "s"))
+        sweep_table(reading.load(tmp_path / "s"))
 
 
 @pytest.fixture(scope="module")
@@ -431,7 +440,7 @@ def grid(tmp_path_factory):
 @pytest.mark.slow
 def test_two_keys_are_never_averaged_into_one(grid):
     for keys in (["merge.lam", "graph.name"], "merge.lam"):
-        table = tables.sweep_table(grid, keys)
+        table = sweep_table(grid, keys)
         assert list(table.columns[2:5]) == ["merge.lam", "graph.name", "runs"]
         assert list(table["runs"]) == [2] * 8
         swept = table[~table["reference"]].set_index(["merge.lam", "graph.name"])["accuracy"]
@@ -470,13 +479,14 @@ def lacking(tmp_path_factory):
 def test_missing_setting_is_shown_as_a_dash(lacking):
     rounds = reading.load(lacking / "l")
     assert tables.varying_keys(rounds) == ["merge.name", "merge.lam"]
-    table = tables.sweep_table(rounds, "merge.lam")
+    summary = tables.sweep_summary(rounds, "merge.lam")
+    table = summary.rows
     assert list(table.columns[2:5]) == ["merge.lam", "merge.name", "runs"]
     assert list(table["name"]) == ["davg_adam_pt", *["dfrost"] * 3, "server"]
     assert list(table["runs"]) == [2] * 5
     assert list(table["accuracy"]) == pytest.approx([0.605, 0.105, 0.305, 0.505, 0.705])
     assert table["merge.lam"].isna().tolist() == [True, False, False, True, True]
-    rows = [line.split("│")[1:4] for line in shown(table).splitlines() if line.startswith("│")]
+    rows = [line.split("│")[1:4] for line in shown(summary).splitlines() if line.startswith("│")]
     assert [[cell.strip() for cell in row] for row in rows] == [
         ["davg_adam_pt", "–", "mean"],
         ["dfrost", "0.01", "ot"],
@@ -542,7 +552,7 @@ def test_only_the_newest_code_counts(tmp_path):
     assert len(load(tmp_path / "s", "runs", {"merge.trim": 0.1})) == 2
     assert len(load(tmp_path / "s", "runs", {"merge.trim": 0.1}, replaced=True)) == 4
     # With superseded runs included, the two code versions are still not averaged.
-    assert len(tables.sweep_table(reading.load(tmp_path / "s"))) == 6
+    assert len(sweep_table(reading.load(tmp_path / "s"))) == 6
 
 
 @pytest.mark.slow
@@ -578,7 +588,7 @@ def test_rerun_supersedes_only_when_completed(tmp_path):
 
 @pytest.fixture(scope="module")
 def lengths(tmp_path_factory):
-    """The sweep for claims F1 to F3, with both 6 and 12 rounds."""
+    """Two methods and a reference, with both 6 and 12 rounds."""
     place = tmp_path_factory.mktemp("lengths")
     for rounds, accuracy in ((6, 0.3), (12, 0.5)):
         for method, less, label in (
@@ -594,16 +604,11 @@ def lengths(tmp_path_factory):
 
 @pytest.mark.slow
 def test_runs_of_different_lengths_are_not_averaged(lengths):
-    table = tables.sweep_table(lengths)
+    table = sweep_table(lengths)
     assert table["rounds"].tolist() == [6, 12] * 3 and (table["runs"] == 3).all()
     # Each run is compared with the reference of the same length.
     np.testing.assert_allclose(table["difference"], [0.2, 0.2, 0.1, 0.1, np.nan, np.nan])
-    claimed = claims.compare(lengths, "dfrost_baselines")
-    assert claimed["setting"].str.endswith(("rounds=6", "rounds=12")).tolist() == [True, True]
-    np.testing.assert_allclose(claimed["measured"], [30, 50])
-    np.testing.assert_allclose(claimed["against_measured"], [20, 40])
     assert len(progress.progress_curve(lengths).axes[0].lines) == 6
-    assert len(costs.cost_bars(lengths).axes[0].get_xticks()) == 6
 
 
 @pytest.mark.slow
@@ -612,14 +617,15 @@ def test_methods_with_different_components_are_compared_with_the_best_row(tmp_pa
         for seed in (0, 1, 2):
             config = records.config(seed, method=method, name=merge)
             records.write(tmp_path, "s", config, accuracy=accuracy)
-    table = tables.sweep_table(load(tmp_path / "s"), "merge.name")
+    summary = tables.sweep_summary(load(tmp_path / "s"), "merge.name")
+    table = summary.rows
     np.testing.assert_allclose(table["difference"], [-0.2, np.nan])
-    assert table.attrs["compared"] == "the best row"
+    assert summary.baseline == "the best row"
 
 
 def test_tables_name_unknown_keys(rounds):
     with pytest.raises(ValueError, match=r"'epsilon': there is no such column .* merge.epsilon\?"):
-        tables.sweep_table(rounds, "epsilon")
+        sweep_table(rounds, "epsilon")
 
 
 @pytest.mark.slow
@@ -671,8 +677,9 @@ def test_title_lists_non_default_settings():
 
 
 def test_render_has_percent_bytes_and_the_best_row(written, rounds):
-    table = tables.sweep_table(rounds)
-    text = shown(table, "title")
+    summary = tables.sweep_summary(rounds)
+    table = summary.rows
+    text = shown(summary, "title")
     best = table.loc[table["accuracy"].idxmax()]
     assert f"{100 * best['accuracy']:.1f} ± {100 * best['accuracy_std']:.1f}" in text
     assert "1.0 kB" in text and "0.0350" in text and "not completed" not in text
@@ -697,7 +704,7 @@ def test_numbers_have_three_digits(value, text):
 
 
 def test_curve_matches_the_table(written, rounds):
-    table = tables.sweep_table(rounds)
+    table = sweep_table(rounds)
     swept, reference = table[~table["reference"]], table[table["reference"]].iloc[0]
     figure = curves.epsilon_curve(rounds)
     assert isinstance(figure, Figure) and len(figure.axes) == 2
@@ -882,8 +889,7 @@ def test_figures_for_a_paper(tmp_path, rounds, form, inches):
 
 
 def test_tables_for_latex(rounds):
-    table = tables.sweep_table(rounds, "merge.epsilon")
-    text = layout.latex(layout.render(table, "50 % of_all", build.PAGE))
+    text = latex(tables.sweep_summary(rounds, "merge.epsilon"), "50 % of_all", build.PAGE)
     assert r"\caption{50 \% of\_all. Mean $\pm$ standard deviation" in text
     body = text.partition(r"\toprule")[2].partition(r"\bottomrule")[0]
     rows = [
@@ -909,12 +915,12 @@ def test_figures_are_saved_to_uris(rounds):
 @pytest.mark.slow
 def test_report_returns_the_written_paths(tmp_path, capsys):
     records.write_sweep(tmp_path, seeds=(0, 1))
-    written = build.compare_report("merge.epsilon")(str(tmp_path), "eps")
+    written = declare("merge.epsilon")(str(tmp_path), "eps")
     names = ["eps.csv", "eps.tex", "eps.png", "eps.svg", "eps_rounds.png", "eps_rounds.svg"]
     assert written == [f"{tmp_path}/figures/{name}" for name in names]
     assert sorted(p.name for p in (tmp_path / "figures").iterdir()) == sorted(names)
     assert "eps: D-FROST · offline" in capsys.readouterr().out
-    table = tables.sweep_table(reading.load(tmp_path / "eps"))
+    table = sweep_table(reading.load(tmp_path / "eps"))
     saved = pd.read_csv(written[0])
     pd.testing.assert_frame_equal(saved, table, check_dtype=False, rtol=1e-5)
     assert reading.sweeps(tmp_path) == ["eps"]
@@ -1020,7 +1026,7 @@ def test_display_names_and_colours_apply_everywhere(tmp_path, capsys):
 def test_averaging_the_last_evaluations_keeps_running_totals(rounds):
     spent = rounds.assign(privacy_epsilon=rounds["round"] / 2, sim_seconds=rounds["round"])
     with tables.summary_options(last=3):
-        table = tables.sweep_table(spent)
+        table = sweep_table(spent)
         axes = curves.sweep_curve(rounds, "merge.epsilon").axes[0]
     assert {*table["privacy_epsilon"]} == {3} and {*table["sim_seconds"]} == {6}
     (dots,) = (drawn.get_ydata() for drawn in axes.lines if drawn.get_alpha() == 0.4)

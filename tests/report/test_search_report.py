@@ -16,6 +16,7 @@ from fedscale.report.search import searches, signal
 from fedscale.report.search.figure import search_figure
 from fedscale.report.search.optuna_plots import study_figures
 from tests.support import grids
+from tests.support.summaries import figures_of
 
 SPACE = {f"merge.{name}": FloatDistribution(0.1, 0.9) for name in ("epsilon", "lam", "x")}
 
@@ -71,7 +72,7 @@ def test_a_search_has_a_panel_per_setting_and_no_penalty_wins(tmp_path):
     assert "best so far" in (tmp_path / "figures/s.svg").read_text()
     note = f"which have no point: {means.isna().sum()} failed or diverged."
     assert note in searches.search_sections(tmp_path, ["s"])
-    assert [plot.data[0].type for plot in searches.figures_of(study)].count("contour") == 3
+    assert [plot.data[0].type for plot in figures_of(study)].count("contour") == 3
 
 
 @pytest.mark.slow

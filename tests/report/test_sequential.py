@@ -5,12 +5,12 @@ import pytest
 from scipy import stats
 
 import fedscale as fs
-from fedscale.report import layout, tables
+from fedscale.report import tables
 from fedscale.report.results import sequential
-from fedscale.report.search.tuning import comparison_table
 from fedscale.store.loading import load
 from tests.report import test_export
 from tests.support import records
+from tests.support.summaries import render, summary_of, sweep_table
 
 
 def test_false_positive_rate_is_5_percent():
@@ -60,7 +60,7 @@ def test_chance_ties_are_not_significant(tmp_path, correct, lead, decided):
     for seed, count in enumerate(correct):
         records.write(tmp_path, "s", records.config(seed, 2), accuracy=(count + lead) / 100)
         records.write(tmp_path, "s", records.config(seed, 2, "b"), label="b", accuracy=count / 100)
-    row = tables.sweep_table(load(tmp_path / "s"), until=0).iloc[0]
+    row = sweep_table(load(tmp_path / "s"), until=0).iloc[0]
     assert row["verdict"] == ("better" if decided else "open")
     if len({*correct}) > 1:
         assert row["difference_ci"] == pytest.approx(sequential.half_width(0.01, 3))
@@ -71,7 +71,7 @@ def test_configuration_with_a_diverged_seed_is_not_the_baseline(tmp_path):
     for seed, status in enumerate(("completed", "diverged")):
         records.write(tmp_path, "s", records.config(seed, 2, "fragile"), status, accuracy=0.9)
         records.write(tmp_path, "s", records.config(seed, 2, "stable"), accuracy=0.5)
-    table = tables.sweep_table(load(tmp_path / "s"), until=0)
+    table = sweep_table(load(tmp_path / "s"), until=0)
     assert table["verdict"].tolist() == ["not completed", ""]
 
 
@@ -84,13 +84,14 @@ def test_table_shows_verdicts(tmp_path):
     folder = str(tmp_path / "s")
     assert sequential.load_precision(folder) is None
     rounds = load(folder)
-    uncorrected = tables.sweep_table(rounds)
+    uncorrected = sweep_table(rounds)
     sequential.save_precision(folder, 1.0)
-    table = tables.sweep_table(rounds, until=sequential.load_precision(folder))
+    summary = tables.sweep_summary(rounds, until=sequential.load_precision(folder))
+    table = summary.rows
     assert table["verdict"].tolist() == ["", "open", "worse"]
     np.testing.assert_allclose(table["difference"], uncorrected["difference"])
     assert (table["difference_ci"] > 2 * uncorrected["difference_ci"])[1:].all()
-    shown = layout.render(table)
+    shown = render(summary)
     assert "verdict" in [str(column.header) for column in shown.columns]
     assert "corrected for adaptive stopping" in shown.caption
 
@@ -138,9 +139,7 @@ def test_an_export_has_the_intervals_of_the_sweeps_own_table(tmp_path, is_adapti
     folder = str(tmp_path / "s")
     if is_adaptive:
         sequential.save_precision(folder, 1.0)
-    table = comparison_table(folder, fs.load(folder), fs.load(folder, "runs")).dropna(
-        subset="difference"
-    )
+    table = summary_of(folder).rows.dropna(subset="difference")
     for row in table.to_dict("records"):
         # The export shows one comparison, but `--until` stopped in view of all three.
         shown = fs.compare(tmp_path, where={"method": ["fedavg", row["name"]]}, versus="fedavg")

@@ -8,6 +8,8 @@ import fedscale as fs
 from fedscale.report import simulated_time
 from fedscale.report.dispatch import report_of
 from fedscale.report.html import html_report
+from fedscale.report.table.typesetting import for_terminal
+from fedscale.report.times_table import keys_of, times_table
 from tests.regimes.timing.support import three
 from tests.report.test_browser import browser, open_tab  # noqa: F401
 from tests.support.tabular import start
@@ -31,7 +33,8 @@ def test_table_and_curve_follow_each_seed(results):
         ["fedavg", 2, 3],
         ["fedavg", 0, 3],
     ]
-    cells = [next(each.cells) for each in simulated_time.render_times(table, rounds).columns]
+    shown = for_terminal(times_table(table, keys_of(table), rounds, simulated_time.MAX_ROWS))
+    cells = [next(each.cells) for each in shown.columns]
     assert [*map(str, cells)] == ["fedavg", "16.5 ± 7.8 (2 of 3)", "–"]
     (line,) = simulated_time.time_curve(rounds).axes[0].lines
     assert line.get_xydata().ravel() == pytest.approx([11, 50, 22, 75])

@@ -10,7 +10,7 @@ from fedscale.config import subsets
 from fedscale.report import dispatch
 from fedscale.report.figures import titles
 from fedscale.report.html import html_report
-from fedscale.report.search.tuning import comparison_table
+from fedscale.report.results.view import SweepView
 from fedscale.sweep.options import run_command
 from tests.support import records
 
@@ -82,7 +82,8 @@ def test_stored_results_give_the_counts_in_every_form(tmp_path, capsys):
 def test_each_row_has_its_own_counts(tmp_path):
     whole = FMNIST | {"train_size": 0, "test_size": 0}
     rounds, runs = stored_sweep(tmp_path, whole, FMNIST, FMNIST | {"train_size": 100})
-    table = comparison_table(tmp_path / "s", rounds, runs).sort_values("data.train_size")
+    summary = SweepView(tmp_path / "s", runs, rounds).summary
+    table = summary.rows.sort_values("data.train_size")
     assert table["subset.train_samples"].tolist() == [pd.NA, 100, 2000]
-    assert table.attrs["subset"].startswith("Some runs use a subset")
+    assert summary.subset.startswith("Some runs use a subset")
     assert "samples" not in titles.describe(runs[runs["data.train_size"] == 0])

@@ -10,15 +10,15 @@ from matplotlib.figure import Figure
 from rich.console import Console
 
 import fedscale as fs
-from fedscale.report import layout, tables
+from fedscale.report import tables
 from fedscale.report.figures import axes
 from fedscale.report.notes import evidence, experiment
 from fedscale.report.results import order
-from fedscale.report.search import tuning
 from fedscale.report.summary.layout import summary_table
-from fedscale.report.table import fitting, typesetting
+from fedscale.report.table import fitting, floats, typesetting
 from tests.report import test_effort
 from tests.report.test_export import body, report, write
+from tests.support.summaries import render, summary_of, sweep_table
 
 
 @pytest.fixture(scope="module")
@@ -51,9 +51,9 @@ def test_a_new_caveat_takes_one_edit_and_appears_in_every_format(results, monkey
         return dict.fromkeys(runs["run_id"], "Odd in {share} runs \x01\\input{x}\x01 <i>.")
 
     monkeypatch.setattr(evidence, "CHECKS", [*evidence.CHECKS, check])
-    summary = tuning.full_summary(results / "s", *tuning.load_for_report(results, "s"))
+    summary = summary_of(results / "s")
     for table in (summary_table(summary), fs.compare(results, columns="data.name")._table):
-        latex = [typesetting.latex(table, "t"), typesetting.plain_latex(table)]
+        latex = [floats.latex(table, "t"), floats.plain_latex(table)]
         latex = [source.replace(r"$\ddagger$", "‡") for source in latex]
         html = typesetting.html(table)
         page = json.dumps(typesetting.for_page(table), ensure_ascii=False)
@@ -70,14 +70,15 @@ def test_both_tables_give_scores_at_rounds_and_rounds_to_several_targets(results
     names = ["accuracy@1", "accuracy@2", "rounds_to_target@21", "rounds_to_target@70"]
     assert row[names].tolist() == pytest.approx([20, 40, 2, 4])
     with tables.summary_options(**options):
-        table = tables.sweep_table(fs.load(results / "s"))
+        summary = tables.sweep_summary(fs.load(results / "s"))
+    table = summary.rows
     names = ["at.1", "at.2", "target.rounds@21", "target.rounds@70"]
     assert table.loc[1, names].tolist() == pytest.approx([0.2, 0.4, 2, 4])
-    shown = layout.render(table)
+    shown = render(summary)
     cells = {str(column.header): [*map(str, column.cells)] for column in shown.columns}
     assert cells["at round 2"][1] == "40.0 ± 1.0" and cells["rounds to 70"][0] == "– (0 of 3)"
     assert "hold for this test set only" in str(shown.caption)
-    table.to_parquet(tmp_path / "table.parquet")  # This needs `attrs` that JSON can hold.
+    table.to_parquet(tmp_path / "table.parquet")
 
 
 @pytest.mark.parametrize(
@@ -127,7 +128,7 @@ def test_datasets_are_neither_ranked_nor_subtracted(results):
     comparison = fs.compare(results, rows="data.name", where=fedavg, versus="mnist")
     assert body(comparison) == ["| CIFAR-10 | 40.0 ± 2.0 |", "| MNIST | 80.0 ± 2.0 |"]
     rounds = fs.load(results / "s", where=fedavg)
-    table = tables.sweep_table(rounds.assign(**{"data.sha256": rounds["data.name"]}))
+    table = sweep_table(rounds.assign(**{"data.sha256": rounds["data.name"]}))
     assert table["difference"].isna().all() and "data.sha256" not in table
 
 
@@ -137,9 +138,10 @@ def test_a_reference_is_the_baseline_only_for_its_own_partition(tmp_path):
     test_effort.write(tmp_path, "fedavg", label="plain", settings=skewed)
     test_effort.write(tmp_path, "fedprox", score=0.6, settings=skewed)
     test_effort.write(tmp_path, "fedprox", score=0.9)
-    table = tables.sweep_table(fs.load(tmp_path / "s")).set_index("data.partition")
+    summary = tables.sweep_summary(fs.load(tmp_path / "s"))
+    table = summary.rows.set_index("data.partition")
     assert table["difference"].dropna().to_dict() == pytest.approx({"dirichlet": 0.1})
-    assert "than the reference have no difference" in str(layout.render(table).caption)
+    assert "than the reference have no difference" in str(render(summary).caption)
     assert "α = 0.37" in fs.compare(tmp_path, columns="data.partition").to_markdown()
 
 

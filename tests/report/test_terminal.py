@@ -2,30 +2,35 @@
 
 import io
 import re
+from dataclasses import replace
 
 import pandas as pd
 import pytest
 from rich.console import Console
 
-from fedscale.report import build, layout
+from fedscale.report import build
 from fedscale.report.figures import legends
 from fedscale.report.results import objective
-from fedscale.report.search import tuning
+from fedscale.report.results.view import SweepView
 from fedscale.report.summary import ranking, terminal
-from fedscale.report.summary.model import SweepSummary
 from tests.report.test_export import write
+from tests.support.summaries import render
 
 
 def summary(results):
-    rounds, runs = tuning.load_for_report(results, "s")
-    with legends.use_legend(results / "s", runs):
-        return tuning.comparison_table(results / "s", rounds, runs)
+    view = SweepView.load(results / "s")
+    with legends.use_legend(results / "s", view.runs):
+        return view.summary
+
+
+def with_columns(summary, **columns):
+    return replace(summary, rows=summary.rows.assign(**columns))
 
 
 def printed(table, width=150, ordered_key="", labels=()):
     console = Console(file=io.StringIO(), width=width)
-    ranked = ranking.ranked(SweepSummary.from_frame(table), ordered_key)
-    token = legends.current_legend.set(legends.Legend(dict(labels), methods=[*table["name"]]))
+    ranked = ranking.ranked(table, ordered_key)
+    token = legends.current_legend.set(legends.Legend(dict(labels), methods=[*table.rows["name"]]))
     try:
         terminal.print_comparison(console, ranked, "title")
     finally:
@@ -72,10 +77,9 @@ def test_all_formats_but_csv_rank_and_name_the_methods(results, monkeypatch, cap
 
 @pytest.mark.slow
 def test_printing_leaves_the_table_unchanged(table):
-    before = table.copy(deep=True)
+    before = table.rows.copy(deep=True)
     printed(table)
-    pd.testing.assert_frame_equal(table, before)
-    assert table.attrs == before.attrs
+    pd.testing.assert_frame_equal(table.rows, before)
 
 
 def test_labels_take_priority_and_stored_baselines_keep_their_mark(table):
@@ -91,8 +95,11 @@ def test_a_minimized_objective_puts_the_lowest_value_first(results):
 
 
 def test_references_and_rows_with_lost_seeds_come_last(table):
-    is_best = table["name"] == "scaffold"
-    for changed in (table.assign(diverged=is_best.astype(int)), table.assign(reference=is_best)):
+    is_best = table.rows["name"] == "scaffold"
+    for changed in (
+        with_columns(table, diverged=is_best.astype(int)),
+        with_columns(table, reference=is_best),
+    ):
         assert cells(printed(changed), 0) == ["Mine ᵃ", "FedAvg", "SCAFFOLD ᵇ"]
 
 
@@ -126,28 +133,30 @@ def test_one_methods_settings_are_ranked_within_each_case(tmp_path):
 def test_only_columns_that_apply_are_shown(table):
     text = printed(table, width=200)
     assert "fairness" in text and "local accuracy" in text and "drift" not in text
-    assert "drift" in printed(table[table["name"] == "scaffold"], width=200)
+    assert "drift" in printed(
+        replace(table, rows=table.rows.query("name == 'scaffold'")), width=200
+    )
 
     nothing = float("nan")
-    empty = table.assign(consensus_error=0.0, accuracy_own=nothing, merge_seconds=nothing)
+    empty = with_columns(table, consensus_error=0.0, accuracy_own=nothing, merge_seconds=nothing)
     text = printed(empty, width=200)
     assert not re.search("consensus|[Ll]ocal accuracy|Local:|aggregation", text)
-    assert "consensus error" in printed(table.assign(consensus_error=0.5), width=200)
+    assert "consensus error" in printed(with_columns(table, consensus_error=0.5), width=200)
 
 
 def test_a_privacy_budget_is_shown_even_if_only_one_method_has_it(table):
-    private = table.rename(columns=lambda name: name.replace("drift", "privacy_epsilon"))
-    private.attrs["noted"] = ["fairness", "privacy_epsilon"]
+    rows = table.rows.rename(columns=lambda name: name.replace("drift", "privacy_epsilon"))
+    private = replace(table, rows=rows, extra_metrics=["fairness", "privacy_epsilon"])
     assert "privacy_epsilon" in printed(private, width=200)
 
 
 @pytest.mark.slow_except("40")
 @pytest.mark.parametrize("width", [40, 60, 80, 110])
 def test_no_number_is_broken_or_cut_off(table, width):
-    table = table.assign(consensus_error=0.00123, consensus_error_std=0.0001)
+    table = with_columns(table, consensus_error=0.00123, consensus_error_std=0.0001)
     text = printed(table, width)
     assert max(len(line) for line in text.splitlines() if line[0] in "┏┃│") <= width
-    for column in layout.render(table).columns[1:4]:  # runs, accuracy and difference
+    for column in render(table).columns[1:4]:  # runs, accuracy and difference
         assert all(f" {cell} │" in text for cell in column.cells)
     assert "…" not in text and not re.search("± +│|│ +±", text)
 
@@ -173,4 +182,4 @@ def test_a_table_without_a_completed_run_is_printed(tmp_path):
     write(tmp_path, "s", "fedavg", 0, 0.5, status="diverged", rounds=1)
     table = summary(tmp_path)
     assert cells(printed(table), 0, -1) == ["FedAvg 1 diverged"]
-    assert cells(printed(table[:0]), 0) == []
+    assert cells(printed(replace(table, rows=table.rows[:0])), 0) == []

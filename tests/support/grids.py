@@ -5,7 +5,6 @@ import numpy as np
 import fedscale as fs
 from fedscale.report import tables
 from fedscale.report.search import tuning
-from fedscale.report.summary.model import SweepSummary
 from fedscale.store.parquet.attempt import Attempt
 from fedscale.sweep.search.optuna_study import Study
 from tests.support import records
@@ -38,12 +37,12 @@ def search(root, space, score, trials, seeds=(0, 1, 2), sweep="s", fixed=None):
     return study
 
 
-def assert_final_matches(folder, table):
+def assert_final_matches(folder, summary):
     """Check that the means of the table "final" are those of a sweep's summary."""
     final = fs.load(folder, "final")
     as_grid = tuning.as_grid(folder, fs.load(folder, "runs")).set_index("run_id")
     settings = as_grid.loc[final["run_id"]].reset_index()
-    summary = SweepSummary.from_frame(table)
+    table = summary.rows
     columns = {score: f"{score}_mean" for score in summary.scores} | {"bytes_sent": "bytes_sent"}
     trained = table[~table["stored"]] if "stored" in table else table
     assert trained["runs"].sum() == final["round"].count()

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import fedscale
-from fedscale.report.build import compare_report
+from fedscale.report import declare
 from fedscale.store.searches import journal
 from fedscale.sweep import Request, Sweep
 from fedscale.sweep.execution import running
@@ -37,7 +37,7 @@ def test_sweep_records_failed_and_diverged_runs_and_continues(tmp_path, capsys):
         name="bad",
         methods=("dpsgd_pt",),
         cases={"faulty": {"local": Faulty()}, "wild": DIVERGING, "good": {}},
-        report=compare_report("case"),
+        report=declare("case"),
     )
     known = config("dpsgd_pt").flat()
     keys = {key: value for key, value in SMALL.items() if key in known}

@@ -9,7 +9,6 @@ import pytest
 import fedscale as fs
 from fedscale.cli.main import cli
 from fedscale.report.results import objective
-from fedscale.report.search import searches
 from fedscale.report.search.pareto.front import trade_off
 from fedscale.store.searches import journal
 from fedscale.store.searches.dominance import non_dominated
@@ -17,6 +16,7 @@ from fedscale.sweep.options import run_command
 from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.tuning.pareto_study import ParetoStudy
 from tests.support import grids
+from tests.support.summaries import figures_of
 
 BOTH = "accuracy,total_bytes_sent"
 SMALL = {"data.name": "synthetic", "backbone.name": "linear", "data.clients": 4, "rounds": 2}
@@ -147,7 +147,7 @@ def test_a_sweeps_front_equals_that_of_its_stored_runs(budgets, tmp_path, withou
         study = journal.load_study(tmp_path / "p")
         told = sorted(trial.values for trial in study.trials if trial.values)
         assert np.allclose(told, sorted(points.values()))
-        assert len(searches.figures_of(study)) == 1
+        assert len(figures_of(study)) == 1
     else:
         assert not run_command(cli, ["report", str(tmp_path)])
         assert f"Pareto front, {len(front)} of 4" in capsys.readouterr().out

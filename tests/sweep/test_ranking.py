@@ -9,17 +9,17 @@ from scipy import stats
 
 import fedscale as fs
 from fedscale.cli.main import cli
-from fedscale.report import layout, watch
+from fedscale.report import watch
 from fedscale.report.figures import curves
 from fedscale.report.html import html_report
 from fedscale.report.results import objective, sequential
-from fedscale.report.search.tuning import comparison_table
 from fedscale.store.parquet import store
 from fedscale.sweep import Request
 from fedscale.sweep.options import run_command
 from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.tuning.tuning_plan import TuningPlan
 from tests.support import records, tabular
+from tests.support.summaries import render, summary_of
 from tests.sweep.test_tuning import SMALL, plan_of, search
 
 SCORES = {  # The best method differs by column.
@@ -44,7 +44,7 @@ def folder(tmp_path):
 
 
 def table_of(folder):
-    return comparison_table(folder, fs.load(folder), fs.load(folder, "runs"))
+    return summary_of(folder).rows
 
 
 @pytest.mark.slow_except("accuracy_own-*")
@@ -70,7 +70,7 @@ def test_the_objective_determines_baseline_differences_and_bold_row(
         assert row["objective.value"] == pytest.approx(values[row["name"]].mean())
         assert row["difference"] == pytest.approx((low + high) / 2)
         assert row["difference_ci"] == pytest.approx((high - low) / 2)
-    shown = layout.render(table)
+    shown = render(summary_of(folder))
     bold = [
         (str(each.header), name)
         for each in shown.columns

@@ -13,9 +13,8 @@ import fedscale as fs
 from fedscale.cli.main import cli
 from fedscale.config.methods import METHODS
 from fedscale.regimes.asynchronous import FedAsync, FedBuff
-from fedscale.report.layout import render
-from fedscale.report.search.tuning import budget_curve, comparison_table
-from fedscale.report.tables import summary_options, sweep_table
+from fedscale.report.search.tuning import budget_curve
+from fedscale.report.tables import summary_options, sweep_summary
 from fedscale.store import loading
 from fedscale.store.parquet import reading
 from fedscale.sweep import Request, shipped
@@ -25,6 +24,7 @@ from fedscale.sweep.tuning.tuning_plan import TuningPlan
 from fedscale.sweep.tuning.tuning_stage import adopt_winners
 from tests.support import languages, records, tabular
 from tests.support.simulated_cluster import simulate
+from tests.support.summaries import render, summary_of, sweep_table
 
 SMALL = {"backbone.name": "linear", "data.clients": 4, "rounds": 2, "eval_every": 1}
 
@@ -169,8 +169,8 @@ def test_longer_cycles_buy_no_training(tmp_path):
     for run, budget in [(winner, 120), *((only.space.run(point), 30) for point in points)]:
         assert budget - run.regime.tau_a < run.rounds * run.regime.tau_a <= budget
     edges = {"regime.tau_a": 1, "regime.tau_r": 5, "local.lr": 0.5}  # τ_a cannot be lower
-    assert only.space.keys_at_edge(edges) == ["regime.tau_r", "local.lr"]
-    assert not only.space.keys_at_edge({"local.lr": 0.02})
+    assert [*dict(only.space._near_ends(edges))] == ["regime.tau_r", "local.lr"]
+    assert not dict(only.space._near_ends({"local.lr": 0.02}))
 
 
 def test_minimized_metrics_and_methods_that_always_diverge(tmp_path):
@@ -190,12 +190,13 @@ def test_the_table_pairs_the_current_winners_at_each_grid_point(tmp_path):
         search(plan, lambda run: run.local.lr * (run.data.alpha - 2))
         adopt_winners(plan, final := plan.searches[0].final)
         scores |= {r.run_id: train(r, tmp_path) for r, _ in final.grid if r.run_id not in scores}
-    table = comparison_table(final.folder, fs.load(final.folder), fs.load(final.folder, "runs"))
+    summary = summary_of(final.folder)
+    table = summary.rows
     means = np.reshape([scores[run.run_id] for run, _ in final.grid], (2, 2, 3)).mean(2)
     assert len(scores) > 12 and table["accuracy"].tolist() == pytest.approx(means.ravel())
     assert table["difference"].fillna(0).tolist() == pytest.approx((means - means.max(0)).ravel())
     assert table["tuned.local.lr"].tolist() == [run.local.lr for run, _ in final.grid[::3]]
-    assert "test set" in str(render(table).caption)
+    assert "test set" in str(render(summary).caption)
 
 
 def natural_clients(_):
@@ -255,12 +256,13 @@ def test_other_kinds_of_experiments_are_tuned_and_reported(settings, ranges, tmp
     winner = final.grid[0][0]
     assert winner.run_id == only.base.replace(points[np.argmax(validation)]).run_id
     score = train(winner, tmp_path)
-    table = comparison_table(final.folder, fs.load(final.folder), fs.load(final.folder, "runs"))
+    summary = summary_of(final.folder)
+    table = summary.rows
     (row,) = table.to_dict("records")
     assert row["tuned.validation"] == max(validation)
     assert row[winner.task.main_measure.name] == pytest.approx(score)
-    assert {*table.attrs["tuned"]} == {*ranges}
-    assert "test set" in str(render(table).caption)
+    assert {*summary.tuned_keys} == {*ranges}
+    assert "test set" in str(render(summary).caption)
     assert len(budget_curve([only.select()[1]]).axes[0].lines) == 1
 
 
@@ -333,12 +335,12 @@ def test_last_evaluations_and_costs_to_a_target(tmp_path):
         records.write(tmp_path, "s", {**records.config(seed), "rounds": 6}, accuracy=accuracy)
     rounds = fs.load(tmp_path / "s")
     with summary_options(last=2, target=60):
-        table = sweep_table(rounds)
-    (row,) = table.to_dict("records")
+        summary = sweep_summary(rounds)
+    (row,) = summary.rows.to_dict("records")
     assert row["accuracy"] == pytest.approx((0.6 + 0.9 + 0.3 + 0.45) / 4)
     assert (row["target.rounds"], row["target.reached"]) == (4, 1)
     assert row["target.bytes"] == rounds["bytes_sent"][:4].sum()
-    assert ["4 (1 of 2)"] in [[*map(str, column.cells)] for column in render(table).columns]
+    assert ["4 (1 of 2)"] in [[*map(str, column.cells)] for column in render(summary).columns]
     with summary_options(target=99):
         assert sweep_table(rounds)["target.rounds"].isna().all()
 

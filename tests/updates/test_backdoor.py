@@ -13,11 +13,12 @@ from torch.nn.functional import cross_entropy
 
 import fedscale as fs
 from fedscale.engine.problems import load_problem, partition_data, shifted_problem
-from fedscale.report import layout, tables
+from fedscale.report import tables
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.summary import worst_case
 from tests.support import tabular, tiny_run
 from tests.support.fake_gpu import simulated_gpu
+from tests.support.summaries import render
 
 RATE, CLIENTS, TARGET, LR = "attack_success_rate", 4, 2, 0.02
 LABELS = np.arange(240) % 3
@@ -259,9 +260,9 @@ def test_tables_show_the_rate_and_rank_strengths_by_it(tmp_path):
         run = config(keys={"attack.scale": scale, "attack.poisoned_fraction": 1})
         tiny_run.finish(tabular.start(run, tmp_path))
     rounds, runs = (fs.load(tmp_path / "tiny", table) for table in ("rounds", "runs"))
-    table = tables.sweep_table(rounds, runs=runs)
-    (console := Console(file=io.StringIO(), width=200)).print(layout.render(table, width=80))
+    summary = tables.sweep_summary(rounds, runs=runs)
+    (console := Console(file=io.StringIO(), width=200)).print(render(summary, width=80))
     assert "attack success %" in console.file.getvalue()
-    assert f"{100 * table[RATE].max():.1f}" in console.file.getvalue()
+    assert f"{100 * summary.rows[RATE].max():.1f}" in console.file.getvalue()
     rounds["accuracy_mean"] = rounds["attack.scale"] / 4  # The stronger attack looks harmless.
     assert worst_case.table(Evidence(rounds, runs)).rows["attack.scale"].tolist() == [4]

@@ -19,7 +19,7 @@ from fedscale.papers.report import figures, tables, trials, verdict_tables
 from fedscale.papers.report.experiments import Experiments
 from fedscale.papers.report.results import Results
 from fedscale.papers.report.verdicts import RULE
-from fedscale.report.table import typesetting
+from fedscale.report.table import floats, typesetting
 from fedscale.report.table.markup import plain, to_latex, to_markdown
 from fedscale.report.table.typesetting import TextTable
 from fedscale.store.io import files
@@ -152,7 +152,7 @@ def _latex(title: str, sections: Sequence[_Section]) -> Iterator[str]:
             # paper's. For the section "table3", LaTeX's counter is set to 2 and then stepped to 3.
             if number := section.name.partition("table")[2]:
                 yield rf"\setcounter{{table}}{{{int(number) - 1}}}\refstepcounter{{table}}"
-            yield typesetting.latex(section.table, section.name)
+            yield floats.latex(section.table, section.name)
         if section.png:
             yield rf"\includegraphics[width=\linewidth]{{{section.name}.png}}"
         yield from map(to_latex, section.paragraphs)

@@ -162,7 +162,7 @@ class Experiments:
         return next(row for row in rows if rows[row] == {"method": self.paper.host})
 
     def earlier(self) -> Experiments | None:
-        """Return what the same command ran in earlier releases, if the scale has changed since."""
+        """Return the same command's experiments in the scale's superseded design, if it has one."""
         if self.reduction is None:
             return replace(self, paper=self.paper.earlier) if self.paper.earlier else None
         if not self.reduction.earlier:

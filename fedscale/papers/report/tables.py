@@ -13,10 +13,9 @@ from dataclasses import replace
 
 from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.keys import LAYOUT_KEYS
-from fedscale.papers.declaration import Heading, Item, Position
+from fedscale.papers.declaration import NEVER, Heading, Item, Position
 from fedscale.papers.report import labels
 from fedscale.papers.report.experiments import Experiments
-from fedscale.papers.report.listing import format_published
 from fedscale.papers.report.results import MEASURES, MOVED_MASS, Measure, Results
 from fedscale.report.compare.citations import method_title
 from fedscale.report.notes.footnotes import marked_names
@@ -174,7 +173,7 @@ def _column(
     for row, cell in cells.items():
         value = published(experiments, item, (row, *heading))
         if value is not None:
-            cells[row] = cell._replace(suffix=f"{cell.suffix} [{format_published(value)}]")
+            cells[row] = cell._replace(suffix=f"{cell.suffix} [{_format_published(value)}]")
     return cells
 
 
@@ -261,3 +260,7 @@ def _changes(experiments: Experiments, item: Item) -> list[str]:
                 if change not in changes:
                     changes.append(change)
     return [f"{key} {', '.join(changes)}" for key, changes in changes_by_key.items()]
+
+
+def _format_published(value: float) -> str:
+    return "never" if value == NEVER else f"{value:g}"

@@ -370,14 +370,3 @@ def _seeds_needed(
         if decide(evidence.forecast(seeds), claim, published, tested_leads).is_decided:
             return f"about {seeds}"
     return f"over {_SEED_COUNTS[-1]:,}"
-
-
-def has_direction(claim: Claim) -> bool:
-    """Return whether a claim says only which cell is better, whatever the scale."""
-    return claim.between == POSITIVE and not claim.needs_paper_scale
-
-
-def direction(leads: Sequence[Iterable[float]]) -> str:
-    """Judge whether all paired differences, each given per seed, are positive."""
-    outcome, _ = _direction(Evidence([[*map(Mean.of, leads)]]), POSITIVE)
-    return outcome

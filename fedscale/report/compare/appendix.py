@@ -23,7 +23,8 @@ from fedscale.core.install import DISTRIBUTION
 from fedscale.report.compare import citations
 from fedscale.report.compare.arrangement import Arrangement
 from fedscale.report.compare.caption import stored_note
-from fedscale.report.compare.sweeps import Run, Sweeps, by_search, inheritance_note
+from fedscale.report.compare.run import Run
+from fedscale.report.compare.sweeps import Sweeps, by_search, inheritance_note
 from fedscale.report.summary.table_caption import RACE_NOTE
 from fedscale.report.table import markup
 from fedscale.report.table.model import Cell, TextTable

@@ -28,7 +28,8 @@ from fedscale.config import ConfigError
 from fedscale.config.matching import matches
 from fedscale.core.folds import FOLD, fold_of
 from fedscale.report.compare import citations, sweeps
-from fedscale.report.compare.sweeps import Run, Sweeps
+from fedscale.report.compare.run import CLIENT, Run
+from fedscale.report.compare.sweeps import Sweeps
 from fedscale.report.compare.titles import SELECTOR_SUFFIXES, STORED, Titles
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.results import cross_validation
@@ -163,8 +164,8 @@ class Arrangement:
         # The entries of any one client therefore cover all runs.
         first_client = self.sweeps.runs[0].client
         runs = [run for run in self.sweeps.runs if run.client == first_client]
-        row_keys = [key for key in self.row_keys if key != sweeps.CLIENT]
-        column_keys = [key for key in self.column_keys if key != sweeps.CLIENT]
+        row_keys = [key for key in self.row_keys if key != CLIENT]
+        column_keys = [key for key in self.column_keys if key != CLIENT]
         if not row_keys and not column_keys:
             row_keys = ["method"]
         whole = replace(self.sweeps, runs=runs)
@@ -230,7 +231,7 @@ class Arrangement:
             "method": self.sweeps.legend.methods,
             "sweep": [*self.sweeps.names],
             "benchmark": [*citations.BENCHMARKS],
-            sweeps.CLIENT: [*self.sweeps.by_client],  # the clients' names
+            CLIENT: [*self.sweeps.by_client],  # the clients' names
         }
 
         def rank(key: str, value: Any) -> tuple[Any, ...]:

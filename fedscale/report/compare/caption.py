@@ -13,7 +13,8 @@ import pandas as pd
 
 from fedscale.report.compare import citations, clients, folds
 from fedscale.report.compare.arrangement import Arrangement
-from fedscale.report.compare.sweeps import Run, inheritance_note
+from fedscale.report.compare.run import Run
+from fedscale.report.compare.sweeps import inheritance_note
 from fedscale.report.compare.titles import STORED
 from fedscale.report.compare.values import Quantity
 from fedscale.report.notes import experiment, subsets

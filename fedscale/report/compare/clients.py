@@ -15,7 +15,8 @@ from dataclasses import replace
 import pandas as pd
 
 from fedscale.config import ConfigError
-from fedscale.report.compare.sweeps import CLIENT, Sweeps
+from fedscale.report.compare.run import CLIENT
+from fedscale.report.compare.sweeps import Sweeps
 from fedscale.report.compare.values import Quantity, parse
 from fedscale.report.results import scores
 from fedscale.store import current
@@ -215,7 +216,7 @@ def _instead_of_pooled(value: Quantity, local_column: str, loaded: Sweeps) -> Qu
     if value.column not in _test_metrics(loaded.rounds):  # An algorithm has computed or logged it.
         warnings.warn(f"value {value.name}: all sites of a run have the same value", stacklevel=6)
         return value
-    with_local_metrics = _runs_with(loaded.rounds, "own_max")  # none before release 0.10
+    with_local_metrics = _runs_with(loaded.rounds, "own_max")
     if local_column not in loaded.rounds or with_local_metrics < _runs_with(loaded.rounds, "mean"):
         raise ConfigError(
             f"value {value.name}: it is not recorded per client in all runs; a local metric needs "

@@ -22,12 +22,12 @@ from fedscale.report.compare import clients, sweeps
 from fedscale.report.compare import values as quantities
 from fedscale.report.compare.arrangement import Arrangement
 from fedscale.report.compare.figure import Plot
-from fedscale.report.compare.paper_files import FOLDER as FOLDER  # a released name
 from fedscale.report.compare.paper_files import render_figure, write_paper_files
+from fedscale.report.compare.run import CLIENT
 from fedscale.report.compare.summary import Summary
 from fedscale.report.notes import merged
 from fedscale.report.results import scores
-from fedscale.report.table import latex, typesetting
+from fedscale.report.table import floats, latex, typesetting
 
 
 def compare(
@@ -84,10 +84,10 @@ def compare(
     if mean and mean not in keys:
         raise ConfigError(f"mean {mean}: the table has no such key; add it to the rows or columns")
     # Unlike the other keys, "client" is applied after loading: it divides each run into clients.
-    is_by_client = sweeps.CLIENT in keys
-    if sweeps.CLIENT in wanted_values and not is_by_client:
+    is_by_client = CLIENT in keys
+    if CLIENT in wanted_values and not is_by_client:
         raise ConfigError("where client: the table shows whole runs; add client to its columns")
-    wanted_clients = wanted_values.pop(sweeps.CLIENT, [])
+    wanted_clients = wanted_values.pop(CLIENT, [])
     with tables.summary_options(last, target, at):  # This validates them.
         options = tables.table_options.get()
         loaded = sweeps.load(os.fspath(results), _items(sweep), wanted_values, keys, versus)
@@ -107,7 +107,7 @@ def compare(
         loaded, row_keys, column_keys, order=wanted_values, distinct=keys_that_must_agree
     )
     shown = _shown_quantities(values, loaded, options.target, options.at)
-    if mean == sweeps.CLIENT:  # A table by client has their mean in any case.
+    if mean == CLIENT:  # A table by client has their mean in any case.
         mean = ""
     return Comparison(Summary(grid, shown, last, options.target, versus, mean))
 
@@ -202,7 +202,7 @@ class Comparison:
         Args:
             name: The float gets the label `tab:NAME`.
         """
-        source = typesetting.latex(self._table, _checked(name))
+        source = floats.latex(self._table, _checked(name))
         latex.warn_of_problems(name, [source])
         return source
 
@@ -234,7 +234,7 @@ class Comparison:
         """
         name = _checked(name or "-".join(self._grid.sweeps.names)[:80])
         table_files = {
-            f"{name}.tex": typesetting.latex(self._table, name),
+            f"{name}.tex": floats.latex(self._table, name),
             f"{name}.md": self.to_markdown(),
             f"{name}.csv": typesetting.csv(self._table),
         }

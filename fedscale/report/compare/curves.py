@@ -25,7 +25,7 @@ from fedscale.report.compare.figure_data import (
     wrapped,
 )
 from fedscale.report.compare.folds import count_seeds, of_cell
-from fedscale.report.compare.sweeps import Run
+from fedscale.report.compare.run import Run
 from fedscale.report.compare.values import Quantity
 from fedscale.report.figures import axes as scales
 from fedscale.report.figures import canvas

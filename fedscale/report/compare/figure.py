@@ -23,9 +23,10 @@ from matplotlib.figure import Figure
 
 from fedscale.config import ConfigError
 from fedscale.report import tables
-from fedscale.report.compare import curves, dots, points, sweeps, values
+from fedscale.report.compare import curves, dots, points, values
 from fedscale.report.compare.arrangement import Arrangement, Position
 from fedscale.report.compare.figure_data import FONT_SIZE, ROUND, FigureData, drawn_length, wrapped
+from fedscale.report.compare.run import CLIENT
 from fedscale.report.compare.summary import Summary
 from fedscale.report.compare.titles import capitalize
 from fedscale.report.compare.values import Quantity
@@ -164,7 +165,7 @@ class Plot:
     def _default_x(self, quantities: Sequence[Quantity]) -> str:
         """Choose the x axis that suits the table."""
         # If the table has a column per client or per held-out client, the clients form the x axis.
-        for key in (sweeps.CLIENT, "data.test_client"):
+        for key in (CLIENT, "data.test_client"):
             if key in self.grid.column_keys:
                 return key
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from fedscale.core.folds import FOLD
 from fedscale.report.compare.arrangement import Arrangement, Place
 from fedscale.report.compare.clients import MEAN
-from fedscale.report.compare.sweeps import CLIENT, Run
+from fedscale.report.compare.run import CLIENT, Run
 from fedscale.report.results import cross_validation
 from fedscale.report.table.samples import Sample, mean_of
 

@@ -17,7 +17,7 @@ from fedscale.report.compare.arrangement import Arrangement
 from fedscale.report.compare.caption import with_stored_remarks
 from fedscale.report.compare.figure import Plot
 from fedscale.report.figures import canvas
-from fedscale.report.table import latex, markup, typesetting
+from fedscale.report.table import floats, latex, markup, typesetting
 from fedscale.store.io import files
 
 FOLDER = "paper"
@@ -113,7 +113,7 @@ def _appendix_files(grid: Arrangement, name: str) -> dict[str, str]:
     repeated = appendix.table(grid, repeat=True)  # In CSV, every row names its configuration.
     data = with_stored_remarks(typesetting.text_frame(repeated), grid)
     return {
-        f"{name}_appendix.tex": typesetting.latex(table, f"{name}_appendix"),
+        f"{name}_appendix.tex": floats.latex(table, f"{name}_appendix"),
         f"{name}_appendix.md": typesetting.markdown(table),
         f"{name}_appendix.csv": typesetting.csv(replace(repeated, data=data)),
     }

@@ -12,7 +12,7 @@ from fedscale.config import ConfigError
 from fedscale.config.matching import matches
 from fedscale.core.folds import FOLD, FOLDS
 from fedscale.report.compare.arrangement import Arrangement, Place, Position
-from fedscale.report.compare.sweeps import CLIENT
+from fedscale.report.compare.run import CLIENT
 from fedscale.report.compare.titles import MEAN, STORED
 from fedscale.store.experiments import defines_experiment
 

@@ -35,8 +35,8 @@ from fedscale.report.compare.caption import (
     with_stored_remarks,
 )
 from fedscale.report.compare.effort_notes import effort_notes
+from fedscale.report.compare.run import CLIENT, Run
 from fedscale.report.compare.samples import Samples, cell_samples
-from fedscale.report.compare.sweeps import CLIENT, Run
 from fedscale.report.compare.titles import STORED, Aggregate, capitalize
 from fedscale.report.compare.values import Quantity
 from fedscale.report.notes import decisions

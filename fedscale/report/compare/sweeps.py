@@ -25,8 +25,7 @@ from fedscale.core.folds import fold_of
 from fedscale.core.install import PACKAGE_FOLDER
 from fedscale.report import tables
 from fedscale.report.compare import citations, references
-from fedscale.report.compare.run import CLIENT as CLIENT
-from fedscale.report.compare.run import Run as Run
+from fedscale.report.compare.run import Run
 from fedscale.report.figures import legends
 from fedscale.report.results import components, objective, sequential
 from fedscale.report.results.view import SweepView

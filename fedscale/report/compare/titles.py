@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import Any
 
-from fedscale.report.compare.sweeps import CLIENT, Sweeps
+from fedscale.report.compare.run import CLIENT
+from fedscale.report.compare.sweeps import Sweeps
 from fedscale.report.table import markup
 from fedscale.report.tables import HASH
 

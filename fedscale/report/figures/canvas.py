@@ -4,7 +4,7 @@ Figures are sized for the screen, or for print inside `output_format`. They disp
 notebooks.
 
 A figure function calls `canvas`, draws into the two panels, and calls `finish` for the legend.
-`mean_line` and `mean_band` draw the curves, and `save` writes the figure's files.
+`mean_band` draws the curves, and `save` writes the figure's files.
 """
 
 from __future__ import annotations
@@ -149,13 +149,6 @@ def _resize(figure: Figure, text_lines: float) -> None:
     panel_rows = 1 if page.horizontal else 2
     height = page.font_size * (page.panel_height * panel_rows + LINE_HEIGHT * text_lines)
     figure.set_size_inches(page.width, height)
-
-
-def mean_line(axes: Axes, grouped: Any, color: str, label: str) -> None:
-    """Plot the mean of each pandas group against its key, with standard deviation error bars."""
-    mean = grouped.mean()
-    std = grouped.std(ddof=1).fillna(0)
-    axes.errorbar(mean.index, mean, yerr=std, capsize=3, marker="o", color=color, label=label)
 
 
 def emphasis_options(is_own: bool, width: float) -> dict[str, Any]:

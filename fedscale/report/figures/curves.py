@@ -4,7 +4,7 @@
 many lines. `rounds_curve` plots learning curves. Every figure has two panels, which usually show
 two different metrics.
 
-The figures start from the summary table that `sweep_table` returns. It has one row per
+The figures start from the summary table that `sweep_summary` returns. It has one row per
 configuration, averaged over seeds, and these columns in this order:
 
     name        the method, or the label of a reference
@@ -40,7 +40,6 @@ from fedscale.report.figures.axes import (
 from fedscale.report.figures.canvas import canvas, finish, zoom_if_crowded
 from fedscale.report.figures.learning_curves import draw_learning_curves, shade_attack
 from fedscale.report.figures.lines import line_colors
-from fedscale.report.figures.setting_curve import MARKERS as MARKERS  # a released name
 from fedscale.report.figures.setting_curve import SettingCurve
 from fedscale.report.figures.titles import describe
 from fedscale.report.notes import lost_runs
@@ -54,7 +53,7 @@ from fedscale.report.tables import (
     format_value,
     sort_rows,
     summarize_runs,
-    sweep_table,
+    sweep_summary,
     varying_keys,
 )
 
@@ -63,7 +62,7 @@ MAX_LINES = 24
 _CHOSEN = "_chosen"
 """The name of an extra column with a copy of the metric that the user chose with the argument `y`.
 
-`sweep_table` takes this column for a custom metric, and therefore averages it over seeds.
+`sweep_summary` takes this column for a custom metric, and therefore averages it over seeds.
 """
 
 
@@ -99,14 +98,15 @@ def sweep_curve(
     if y:  # Filling forward puts each run's last recorded value into its final round.
         rounds = rounds.assign(**{_CHOSEN: rounds.groupby("run_id")[y].ffill()})
     rounds = rounds.assign(**{LOSS.column: rounds.get(LOSS.recorded)})  # as for `_CHOSEN`
-    table = sweep_table(rounds, key, runs=runs, order=order, by_fold=False)
-    table = components.summary_with_none(table)
+    summary = sweep_summary(rounds, key, runs=runs, order=order)
+    table = components.summary_with_none(summary.rows)
     table = sort_rows(table, _swept_columns(table), components.none_first(key, order))
+    summary = replace(summary, rows=table)
     finals = summarize_runs(rounds)  # one row per completed run, with its final metrics
     if finals.empty:
         raise ValueError(NOTHING_TO_DRAW)
     records = rounds if runs is None else runs
-    folds = _averaged_folds(table, records)
+    folds = _averaged_folds(summary, records)
     swept_keys = varying_keys(records)
     swept_keys = [name for name in swept_keys if name != FOLD or not folds]
     other_keys = _line_keys(table, key, swept_keys)
@@ -114,9 +114,9 @@ def sweep_curve(
     title = describe(finals)  # It names the methods, the data and the number of clients.
     records = components.with_none(records.drop_duplicates("run_id"))
     if num_lines > MAX_LINES:
-        return _scatter(table, [key, *other_keys], title, y, records)
+        return _scatter(summary, [key, *other_keys], title, y, records)
 
-    drawn = reference_places.placed(table, records, key, other_keys)
+    drawn = reference_places.placed(summary, records, key, other_keys)
     curve = SettingCurve(drawn, components.with_none(finals), key, other_keys, folds)
     figure, all_axes = canvas(title)  # a figure with two panels
     # `panels` chooses two metrics, usually the primary metric and `beside`. For each, it returns a
@@ -154,9 +154,11 @@ def epsilon_curve(
     return sweep_curve(rounds, key, runs=runs, order=order, beside="prompt_spread")
 
 
-def _averaged_folds(table: pd.DataFrame, records: pd.DataFrame) -> cross_validation.FoldsByDataset:
+def _averaged_folds(
+    summary: SweepSummary, records: pd.DataFrame
+) -> cross_validation.FoldsByDataset:
     """Return the cross-validations whose folds a summary table averages."""
-    if not SweepSummary.from_frame(table).folds:
+    if not summary.folds:
         return {}
     return cross_validation.of_runs(records)
 
@@ -193,11 +195,11 @@ def _set_diagnostic_scale(axes: Axes, table: pd.DataFrame, panel: Panel) -> None
 
 
 def _scatter(
-    table: pd.DataFrame, keys: Sequence[str], title: str, y: str, runs: pd.DataFrame | None
+    summary: SweepSummary, keys: Sequence[str], title: str, y: str, runs: pd.DataFrame
 ) -> Figure:
-    """Draw `configuration_scatter`. Only `runs` tell under which conditions a reference ran."""
+    """Draw a point per configuration. Only `runs` tell under which conditions a reference ran."""
     figure, all_axes = canvas(title, shared=False)  # The panels have different x axes.
-    summary = SweepSummary.from_frame(table)
+    table = summary.rows
     score = summary.task_scores[0]
     if y:
         column = _CHOSEN
@@ -209,7 +211,7 @@ def _scatter(
         best_word = "best"
     x_keys = [*keys, *keys][:2]  # A single setting is drawn in both panels.
     for axes, key in zip(all_axes, x_keys, strict=True):
-        drawn = table if runs is None else reference_places.placed(table, runs, key)
+        drawn = reference_places.placed(summary, runs, key)
         with_results = drawn[drawn["runs"] > 0]
         x_by_value = x_positions(with_results[key].dropna())
         groups = with_results.groupby(["reference", "name"])
@@ -264,16 +266,16 @@ def rounds_curve(
         ValueError: A key is unknown or no run has completed.
     """
     requested = cross_validation.without_fold([key] if isinstance(key, str) else key, rounds)
-    table = sweep_table(rounds, requested, runs=runs, by_fold=False)
-    table = components.summary_with_none(table)
+    summary = sweep_summary(rounds, requested, runs=runs)
+    table = components.summary_with_none(summary.rows)
     keys = _swept_columns(table)
     evaluated = completed_rounds(rounds)
-    folds = _averaged_folds(table, rounds if runs is None else runs)
+    folds = _averaged_folds(summary, rounds if runs is None else runs)
     captions = ["averaged over the folds"] if folds else []
     note = lost_runs.note(table, keys)
     num_swept = int((~table["reference"]).sum())
     if num_swept > MAX_LINES:
-        table = _best_and_references(table)
+        table = _best_and_references(replace(summary, rows=table))
         num_best = int((~table["reference"]).sum())
         captions.append(f"the best {num_best} of {num_swept:,} configurations")
     if table["runs"].max() > 1:
@@ -304,10 +306,11 @@ def _swept_columns(table: pd.DataFrame) -> list[str]:
     return columns[columns.index("reference") + 1 : columns.index("runs")]
 
 
-def _best_and_references(table: pd.DataFrame) -> pd.DataFrame:
+def _best_and_references(summary: SweepSummary) -> pd.DataFrame:
     """Return the best swept rows of a summary table, followed by all its references."""
+    table = summary.rows
     is_reference = table["reference"]
-    best = best_first(SweepSummary.from_frame(table[~is_reference]))[: MAX_LINES // 2]
+    best = best_first(replace(summary, rows=table[~is_reference]))[: MAX_LINES // 2]
     return table.loc[[*best, *table.index[is_reference]]]
 
 

@@ -1,6 +1,6 @@
 """Draw one panel of `figures.rounds_curve`: a metric against the communication round.
 
-`done` has the per-round results of completed runs. `table` is their summary from `sweep_table`,
+`done` has the per-round results of completed runs. `table` is their summary from `sweep_summary`,
 with one row per configuration: its `name`, its swept settings `keys`, and its number of completed
 `runs`. Its last rows are the references, the baselines that the sweep declares for comparison.
 """

@@ -54,7 +54,7 @@ def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
     optimizer, the default values of that component are not reported as changes.
     """
     # A run's `scale` names the set of defaults that it started from: "offline", "paper",
-    # "pretrained" or a benchmark. The results of early releases lack this column.
+    # "pretrained" or a benchmark. Stored results may lack this column.
     if "scale" not in runs.columns:
         return {}
     if _has_benchmark_runs(runs):  # `_benchmark_text` lists the changes of such runs.
@@ -69,7 +69,7 @@ def non_default_settings(runs: pd.DataFrame) -> dict[str, Any]:
     for method, scale, *components in combinations:
         try:
             preset_values = preset(method, scale).flat()  # the defaults, by dotted key
-        except ConfigError:  # The method is unknown to this release.
+        except ConfigError:  # No preset has this name.
             return {}
         selected = dict(zip(selectors, components, strict=True))
         settings = _without_defaults(settings, preset_values, selected)
@@ -86,7 +86,7 @@ def _without_defaults(
     """
     changed = {}
     for key, value in settings.items():
-        # Loading older results fills in the settings that later releases have added, with the
+        # Loading fills in the settings that a stored configuration lacks, with their
         # values in `LATER`. Such a value counts as the default if the preset lacks the setting.
         preset_default = preset_values.get(key, LATER.get(key))
         is_component_default = _comes_with_component(key, value, preset_values, selected)

@@ -30,10 +30,12 @@ from fedscale.report.html.answers import answers_html
 from fedscale.report.html.effects import effects_data
 from fedscale.report.html.means import lost_data, rows_data
 from fedscale.report.html.references import places_data
-from fedscale.report.html.runs import MAX_CLIENT_SCORES as MAX_CLIENT_SCORES  # a released name
-from fedscale.report.html.runs import SECONDS as SECONDS  # a released name
-from fedscale.report.html.runs import Tables, measurements, runs_data, sites_of
-from fedscale.report.html.topologies import MAX_NODES as MAX_NODES  # a released name
+from fedscale.report.html.runs import (
+    Tables,
+    measurements,
+    runs_data,
+    sites_of,
+)
 from fedscale.report.html.values import json_value
 from fedscale.report.notes import privacy, subsets, transport
 from fedscale.report.notes.evidence import Evidence

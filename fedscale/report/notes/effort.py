@@ -253,6 +253,6 @@ def is_measured(runs: Iterable[Effort]) -> bool:
 def _is_partly_counted(run: Effort) -> bool:
     """Return whether a run has counted gradients in some of its rounds, but not in all.
 
-    An earlier release started it, or a backward pass could not be attributed.
+    Some of its stored rounds lack the count, or a backward pass could not be attributed.
     """
     return math.isnan(run.gradients) and not math.isnan(run.trained_weights)

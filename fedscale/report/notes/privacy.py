@@ -10,10 +10,7 @@ _CLIENT_LEVEL = "client-level"
 _LOGGED = "unverified"
 _CAVEATS = {
     _SAMPLE_LEVEL: "ε is sample-level (DP-SGD): it protects one sample, not a whole client.",
-    _LOGGED: (
-        "The method's own code logged ε, so it is unverified and may be sample-level. Releases "
-        "before 0.10 stored the clients' mean instead of the largest value."
-    ),
+    _LOGGED: "The method's own code logged ε, so it is unverified and may be sample-level.",
 }
 
 

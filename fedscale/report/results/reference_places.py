@@ -49,16 +49,17 @@ def drawn_values(reference: pd.DataFrame, runs: pd.DataFrame, key: str) -> list[
 
 
 def placed(
-    table: pd.DataFrame, runs: pd.DataFrame, key: str, line_keys: Sequence[str] = ()
+    summary: SweepSummary, runs: pd.DataFrame, key: str, line_keys: Sequence[str] = ()
 ) -> pd.DataFrame:
     """Repeat each reference of a summary table at its values of `key`, unless it is a level.
 
     The references also regain the experimental conditions among `line_keys`, for the legend.
     """
+    table = summary.rows
     if not table["reference"].any():
         return table
     runs = runs.drop_duplicates("run_id")
-    swept_keys = [name for name in SweepSummary.from_frame(table).swept_keys if name in runs]
+    swept_keys = [name for name in summary.swept_keys if name in runs]
     conditions = [name for name in line_keys if defines_experiment(name)]
     rows = table[~table["reference"]].to_dict("records")
     for row in table[table["reference"]].to_dict("records"):

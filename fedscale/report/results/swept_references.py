@@ -24,7 +24,7 @@ def read(folder: files.Place) -> dict[str, str]:
 
 
 def is_declared(folder: files.Place) -> bool:
-    """Return whether a sweep has listed these runs, which releases before 0.12 did not."""
+    """Return whether a sweep has stored a list of these runs."""
     return bool(revisions.read(folder, NAME))
 
 

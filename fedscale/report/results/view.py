@@ -121,7 +121,7 @@ class SweepView:
         summary = tuning.full_summary(
             self.folder, self.rounds, self.runs, self.swept_keys, by_fold=by_fold
         )
-        return summary.to_frame()
+        return summary.rows
 
     def ranked(self, summary: SweepSummary) -> SweepSummary:
         """Sort some or all rows of the summary for display, with the best of each group first."""

@@ -34,7 +34,6 @@ from fedscale.report.results import (
     cross_validation,
     intervals,
     objective,
-    roles,
     scores,
     sequential,
 )
@@ -47,12 +46,6 @@ from fedscale.store.run_ids import selections_by_run_id
 from fedscale.store.searches import baselines, caveats, tuning
 from fedscale.store.searches import inherited as searches_inherited
 from fedscale.store.searches.tuning import Selection
-
-
-def load_for_report(results: files.Place, sweep: str) -> tuple[pd.DataFrame, pd.DataFrame]:
-    """Load a sweep's `rounds` and `runs` tables, without runs of outdated tuning selections."""
-    folder = files.join(results, sweep)
-    return as_grid(folder, load(folder)), as_grid(folder, load(folder, "runs"))
 
 
 def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
@@ -160,41 +153,6 @@ def _tuned_keys(selections: Sequence[Selection]) -> list[str]:
     return sorted(_changed_keys(selections) | searched_keys)
 
 
-def comparison_table(
-    folder: files.Place,
-    rounds: pd.DataFrame,
-    runs: pd.DataFrame,
-    keys: Sequence[str] = (),
-    order: Sequence[Any] = (),
-    *,
-    by_fold: bool | None = None,
-) -> pd.DataFrame:
-    """Summarize a sweep over seeds, with one row per configuration.
-
-    `keys` are the swept settings, and `order` is the display order of the first key's values.
-    The folds of a cross-validation are averaged, unless `by_fold` is True; see `sweep_table`.
-    Sweeps that add seeds adaptively get sequential confidence intervals. `sweep_table` builds the
-    table, and this function adds the following, where they apply:
-
-    - For a tuned sweep: `tuned.KEY` for each chosen value, `tuned.at_edge`, `tuned.trials`, and
-      `tuned.validation`, the winner's validation score. Repeated searches add `tuned.searches`,
-      leave `tuned.KEY` empty, and give intervals over the repeats.
-    - With `data.local_test`: `clients.worst_tenth`, `clients.beat_local_only`, `clients.unseen` and
-      `clients.averaged`.
-    - For runs on a subset of the data: `subset.train_samples` and `subset.test_samples`.
-    - If a row's effort or conditions differ from its baseline's: `effort.note`, which says how, and
-      `effort.baseline`, which names the baseline.
-    - `attrs["rising"]`, the names of the rows whose score was still rising at the last round.
-    - `caveats.row`, the sentences that qualify a row, such as that its tuned values are unstable.
-    """
-    if by_fold is None:
-        cross_validation.warn_of_default("comparison_table", runs, averages=True)
-    rounds = as_grid(folder, rounds)
-    runs = as_grid(folder, runs)
-    keys = keys or roles.swept_keys(runs, roles.swept_references(folder, runs))
-    return full_summary(folder, rounds, runs, keys, order, by_fold=bool(by_fold)).to_frame()
-
-
 def full_summary(
     folder: files.Place,
     rounds: pd.DataFrame,
@@ -204,7 +162,24 @@ def full_summary(
     *,
     by_fold: bool = False,
 ) -> SweepSummary:
-    """Return the summary that `comparison_table` describes, given the rows of `as_grid`."""
+    """Summarize the rows of `as_grid` over seeds, with one row per configuration.
+
+    `keys` are the swept settings, and `order` is the display order of the first key's values.
+    The folds of a cross-validation are averaged, unless `by_fold` is True. Sweeps that add seeds
+    adaptively get sequential confidence intervals. The result is that of `tables.sweep_summary`,
+    with the following additions where they apply:
+
+    - For a tuned sweep: `tuned.KEY` for each chosen value, `tuned.at_edge`, `tuned.trials`, and
+      `tuned.validation`, the winner's validation score. Repeated searches add `tuned.searches`,
+      leave `tuned.KEY` empty, and give intervals over the repeats.
+    - With `data.local_test`: `clients.worst_tenth`, `clients.beat_local_only`, `clients.unseen` and
+      `clients.averaged`.
+    - For runs on a subset of the data: `subset.train_samples` and `subset.test_samples`.
+    - If a row's effort or conditions differ from its baseline's: `effort.note`, which says how, and
+      `effort.baseline`, which names the baseline.
+    - `rising`, the names of the rows whose score was still rising at the last round.
+    - `caveats.row`, the sentences that qualify a row, such as that its tuned values are unstable.
+    """
     keys = tables.shown_keys(runs, keys) if by_fold else cross_validation.without_fold(keys, runs)
     evidence = tuning_evidence(folder, rounds, runs)
     until = sequential.load_precision(folder)
@@ -308,7 +283,7 @@ def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selectio
 
 def flat_settings(config_json: str) -> dict[str, Any]:
     """Return the settings of a stored configuration by dotted key, such as "local.lr"."""
-    # A configuration from an older release lacks the settings that were added since.
+    # A stored configuration may lack the settings that run IDs omit at their default.
     nested = fill_added_settings(json.loads(config_json))
     return dict(leaves(nested))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 
 import pandas as pd
 
@@ -26,18 +26,6 @@ _OPTION_PREFIXES = (
     "effort.",
     "caveats.",
 )
-_RELEASED_ATTRS = {
-    "extra_metrics": "noted",
-    "objective": "ranked_by",
-    "baseline": "compared",
-    "reported_round": "round",
-    "client_sample": "sample",
-    "stored_remarks": "caveats",
-    "tuned_keys": "tuned",
-    "tuning_metric": "objective",
-    "is_effort_measured": "effort.measured",
-}
-"""The fields that have another name in the `attrs` of the public functions' DataFrames."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -45,11 +33,11 @@ class SweepSummary:
     """A sweep's results, averaged over seeds."""
 
     rows: pd.DataFrame
-    """One row per configuration, with the columns that `tables.sweep_table` describes."""
+    """One row per configuration, with the columns that `tables.sweep_summary` describes."""
     scores: Sequence[str]
     """The names of the tasks' primary metrics."""
     cells: Sequence[Sample] = ()
-    """The score's cell for each label of the index of `rows`. `to_frame` drops cells and groups."""
+    """The score's cell for each label of the index of `rows`."""
     groups: Sequence[Group] = ()
     extra_metrics: Sequence[str] = ()
     objective: Objective | None = None
@@ -120,23 +108,3 @@ class SweepSummary:
             return self.objective.sign * self.rows[VALUE]
         # A row has a value only for the score of its own task.
         return self.rows[[*self.scores]].astype(float).max(axis=1)
-
-    def to_frame(self) -> pd.DataFrame:
-        """Return the DataFrame of the public functions, which carries the facts in `attrs`."""
-        frame = self.rows.copy()
-        frame.attrs = {key: getattr(self, name) for name, key in _attr_keys().items()}
-        if self.tuned_keys is None:
-            del frame.attrs["tuned"]
-        return frame
-
-    @classmethod
-    def from_frame(cls, frame: pd.DataFrame) -> SweepSummary:
-        """Undo `to_frame`. The user may have selected or sorted the rows in between."""
-        facts = {name: frame.attrs[key] for name, key in _attr_keys().items() if key in frame.attrs}
-        return cls(frame, **facts)
-
-
-def _attr_keys() -> dict[str, str]:
-    data = ("rows", "cells", "groups")
-    names = [field.name for field in fields(SweepSummary) if field.name not in data]
-    return {name: _RELEASED_ATTRS.get(name, name) for name in names}

@@ -72,7 +72,7 @@ def annotated_summary(
     order: Sequence[Any] = (),
     until: float | None = None,
 ) -> SweepSummary:
-    """Return the summary of `tables.sweep_table`, with each row's effort and caveats."""
+    """Return the summary of `tables.sweep_summary`, with each row's effort and caveats."""
     by_run, keys = tables.compared_runs(evidence.rounds, key, evidence.runs)
     summary = tables.summarize(
         evidence.rounds, evidence.runs, by_run, keys, order=order, until=until, evidence=evidence

@@ -31,7 +31,7 @@ from fedscale.report.tables import (
     run_names,
     setting_keys,
     summarize_runs,
-    sweep_table,
+    sweep_summary,
 )
 from fedscale.store.current import load
 from fedscale.store.io import files
@@ -193,8 +193,8 @@ def client_figure(
         right.set(xlabel="round", ylabel=f"{metric.label} of the worst tenth of clients")
     # With early stopping, a run's result is its best round, which later rounds may follow.
     reported = "best" if is_after_best(plotted).any() else "final"
-    table = sweep_table(rounds, runs=runs, by_fold=False)
-    note = lost_runs.note(table, SweepSummary.from_frame(table).swept_keys)
+    summary = sweep_summary(rounds, runs=runs)
+    note = lost_runs.note(summary.rows, summary.swept_keys)
     # `finish` adds a legend with this title for the lines of the left panel.
     return finish(
         figure, left, title=f"clients of all seeds, after the {reported} round", note=note

@@ -29,7 +29,7 @@ COSTS = {"gradient_steps": "steps", "bytes_sent": "bytes"}
 def _evaluations(done: pd.DataFrame) -> pd.DataFrame:
     """Return the evaluated rounds, with the costs so far in place of each round's costs."""
     done = done.sort_values("round", kind="stable")
-    # The first releases did not count the steps.
+    # Stored runs may lack the count of steps.
     totals = {cost: running_total(done, cost) if cost in done else np.nan for cost in COSTS}
     return done.assign(**totals).dropna(subset="score")
 

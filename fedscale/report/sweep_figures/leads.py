@@ -21,7 +21,7 @@ from fedscale.report.figures.canvas import COLORS, canvas, finish
 from fedscale.report.figures.lines import line_colors
 from fedscale.report.figures.titles import describe
 from fedscale.report.results import scores, sequential
-from fedscale.report.tables import format_value, sweep_table
+from fedscale.report.tables import format_value, sweep_summary
 from fedscale.store.parquet import store
 
 
@@ -29,7 +29,7 @@ def leads(table: pd.DataFrame, key: str, method: str) -> pd.DataFrame:
     """Return the difference in primary metric between two methods at each swept value.
 
     Args:
-        table: The `sweep_table` of exactly two methods.
+        table: The rows of the `sweep_summary` of exactly two methods.
         key: The name of the swept setting.
         method: The method whose advantage counts as positive.
 
@@ -71,7 +71,7 @@ def lead_curve(
     Raises:
         ValueError: There are not exactly two methods, or they share no seed.
     """
-    table = sweep_table(rounds, key, runs=runs, order=order, until=until, by_fold=False)
+    table = sweep_summary(rounds, key, runs=runs, order=order, until=until).rows
     method_names = [method, *sorted({*table["name"]} - {method})]
     if len(method_names) != 2 or method not in {*table["name"]}:
         raise ValueError(

@@ -1,4 +1,4 @@
-"""Render a `TextTable` for the terminal, or as LaTeX, Markdown, HTML or CSV."""
+"""Render a `TextTable` for the terminal, or as Markdown, HTML or CSV. `floats` renders LaTeX."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ from rich.table import Table
 from rich.text import Text
 
 from fedscale.report.escaping import csv_text
-from fedscale.report.table.floats import latex as latex
-from fedscale.report.table.floats import plain_latex as plain_latex
 from fedscale.report.table.markup import to_markdown, to_text
 from fedscale.report.table.model import ROW_CAVEATS, SEPARATOR, TABLE_CAVEATS, Cell, TextTable
 

@@ -94,18 +94,10 @@ class TuningSpace(EqualTrainingSpace):
         is_untuned = all(value == untuned_value(self.base, key) for key, value in point.items())
         return super().run({} if is_untuned else point, seed)
 
-    def keys_at_edge(self, point: Mapping[str, Any]) -> list[str]:
-        """Return the hyperparameters whose value in `point` is near a bound of the search range.
-
-        A wider range might give a better result for these. A bound is ignored if values beyond it
-        would be invalid.
-        """
-        return [key for key, _ in self._near_ends(point)]
-
     def _keys_rising_at_edge(
         self, winner: int, trials: Sequence[tuple[Mapping[str, Any], float]]
     ) -> list[str]:
-        """Return the `keys_at_edge` of trial `winner` towards whose bound the merits rise."""
+        """Return the keys at which trial `winner` is near a bound towards which merits rise."""
         keys = []
         winning_point, _ = trials[winner]
         for key, end in self._near_ends(winning_point):
@@ -120,7 +112,11 @@ class TuningSpace(EqualTrainingSpace):
         return keys
 
     def _near_ends(self, point: Mapping[str, Any]) -> Iterator[tuple[str, float]]:
-        """Yield each of the `keys_at_edge` with the position of its bound."""
+        """Yield each hyperparameter that is near a bound in `point`, with the bound's position.
+
+        A wider range might give a better result for these. A bound is ignored if values beyond it
+        would be invalid.
+        """
         for key in point:
             axis = self.axes[key]
             if not axis.searched:

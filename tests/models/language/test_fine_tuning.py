@@ -26,9 +26,15 @@ from fedscale.models.language.chat import ChatFormat
 from fedscale.report.html import html_report
 from fedscale.sweep import Request
 from fedscale.sweep.planning.plan import Plan
-from fedscale.tasks.generation import compare_answers
+from fedscale.tasks.answer_scores import answer_scores
 from tests.support import languages
 from tests.support.tiny_run import assert_order_is_irrelevant
+
+
+def compare_answers(answers, references):
+    """Return the answers' mean ROUGE-L F1 and their rate of exact matches."""
+    rouge, is_exact = answer_scores(answers, references)
+    return float(rouge.mean()), float(is_exact.mean())
 
 
 def prompt_ids(example):
