@@ -16,7 +16,6 @@ from torchvision.datasets import ImageFolder
 
 import fedscale as fs
 from fedscale.data.custom import cached
-from fedscale.data.custom.images.plain_png import common_header
 from fedscale.data.custom.table import BadDataError
 from tests.data.custom.helpers import convert, is_corrected, label_names, warnings_of
 from tests.support.named_datasets import encode
@@ -511,7 +510,6 @@ def test_plain_png_files_decode_to_their_pixels(shape, monkeypatch):
     monkeypatch.setattr(cached, "MANY_IMAGES", 10)
     pixels = np.random.randint(0, 256, (20, *shape), np.uint8).cumsum(1, np.uint8)
     files = [*map(encode, pixels)]
-    assert common_header(files) and not common_header([*files, encode(pixels[0, 1:])])
     pd.DataFrame({"image": files, "label": np.arange(20) % 2}).to_parquet("a.parquet")
     expected = np.broadcast_to(pixels.reshape(20, *shape[:2], -1), (20, *shape[:2], 3))
     data = convert("a.parquet")

@@ -1,9 +1,8 @@
 """Decode image files to upright 8-bit RGB arrays of one common size.
 
 `EncodedImages` gives the path or the bytes of each file. A `Decoder` first scans all files for
-their size and bit depth, and then decodes them in blocks. If all are PNG files of one format
-without metadata, `plain_png` decodes them faster. 16-bit pixels are shifted right until the
-brightest one in the dataset fits into 8 bits.
+their size and bit depth, and then decodes them in blocks. 16-bit pixels are shifted right until
+the brightest one in the dataset fits into 8 bits.
 """
 
 from __future__ import annotations
@@ -20,13 +19,12 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from fedscale.core.machine import cpu_count
-from fedscale.data.custom.images import plain_png
 from fedscale.data.custom.table import BadDataError, EncodedImages, join_first
 
 BLOCK = 256
 """Number of images decoded at a time."""
-_MIN_THREADED_PIXELS = 64 * 64
-"""For smaller plain PNG images, threads cost more time than they save."""
+_MIN_THREADED_BYTES = 4096
+"""For smaller images that are already in memory, threads cost more time than they save."""
 _MIN_PROGRESS_IMAGES = 5_000
 _COLOUR16 = re.compile(r"(RGB[AX]?|LA);16([BLN])")
 """Pillow's raw modes for 16-bit multi-channel pixels: the channels, then the byte order."""
@@ -41,6 +39,8 @@ class _ImageProperties(NamedTuple):
     """The largest value of a 16-bit image, and 0 for an 8-bit image."""
     is_colour16: bool
     has_frames: bool
+    plain_mode: str
+    """The mode, L or RGB, for a PNG file whose pixels need no conversion, and otherwise empty."""
 
 
 class _Scan(NamedTuple):
@@ -48,12 +48,14 @@ class _Scan(NamedTuple):
 
     `sizes` counts the images of each (width, height). The brightest values are those of the 16-bit
     grey images and of the 16-bit colour images; each is 0 if there are no images of that kind.
+    `plain_mode` is the one that all images have, or else empty.
     """
 
     sizes: Counter[tuple[int, int]]
-    brightest_grey: int = 0
-    brightest_colour: int = 0
-    multi_frame_count: int = 0
+    brightest_grey: int
+    brightest_colour: int
+    multi_frame_count: int
+    plain_mode: str
 
 
 class Decoder:
@@ -79,11 +81,6 @@ class Decoder:
         """
         self.encoded = encoded
         self.threads = cpu_count()
-        # This is the header that all files share if the fast PNG decoder applies, or else None.
-        self._png_header = plain_png.common_header(map(encoded.get, range(len(encoded))))
-        if self._png_header and side and self._png_header.size != (side, side):
-            self._png_header = None  # The fast decoder cannot resize.
-        self.grey = self._png_header is not None and self._png_header.mode == "L"
         scan = self._scan()
 
         # 16-bit grey and colour images each need some shift to fit into 8 bits, and all images use
@@ -102,6 +99,8 @@ class Decoder:
         self.side = side
         self.size = (side, side) if side else common_size
         self.resized = 0 if side else len(encoded) - common_count
+        self._plain_mode = scan.plain_mode if scan.sizes.keys() == {self.size} else ""
+        self.grey = self._plain_mode == "L"
 
         self.notes: list[str] = []
         if scan.multi_frame_count:
@@ -116,19 +115,20 @@ class Decoder:
 
     def _scan(self) -> _Scan:
         """Count the images of each size, and find the brightest 16-bit values."""
-        if self._png_header:  # The common header already describes all files.
-            return _Scan(Counter({self._png_header.size: len(self.encoded)}))
+        plain_modes = set()
         sizes: Counter[tuple[int, int]] = Counter()
         brightest_grey = brightest_colour = multi_frame_count = 0
         for block in self._map_in_blocks(_inspect, "Checking images"):
-            for size, brightest, is_colour16, has_frames in block:
+            for size, brightest, is_colour16, has_frames, plain_mode in block:
+                plain_modes.add(plain_mode)
                 multi_frame_count += has_frames
                 sizes[size] += 1
                 if is_colour16:
                     brightest_colour = max(brightest_colour, brightest)
                 else:
                     brightest_grey = max(brightest_grey, brightest)
-        return _Scan(sizes, brightest_grey, brightest_colour, multi_frame_count)
+        common_mode = plain_modes.pop() if len(plain_modes) == 1 else ""
+        return _Scan(sizes, brightest_grey, brightest_colour, multi_frame_count, common_mode)
 
     def __iter__(self) -> Iterator[np.ndarray]:
         """Yield batches of decoded images as uint8 (n, H, W, 3)."""
@@ -140,14 +140,12 @@ class Decoder:
         Raises:
             BadDataError: some files are truncated.
         """
-        if self._png_header is None:
+        if not self._plain_mode:
             decode = partial(decode_image, size=self.size, shift=self.shift, shrink=bool(self.side))
             yield from map(np.stack, self._map_in_blocks(decode, "Decoding images"))
             return
-        # The fast PNG decoder returns the bytes of each image's grey or RGB pixels.
         width, height = self.size
-        threaded = width * height >= _MIN_THREADED_PIXELS
-        for block in self._map_in_blocks(self._png_header.decode, "Decoding images", threaded):
+        for block in self._map_in_blocks(_pixel_bytes, "Decoding images"):
             images = np.frombuffer(b"".join(block), np.uint8).reshape(len(block), height, width, -1)
             repeats = channels // images.shape[3]  # 3 if grey images are requested as RGB, else 1
             yield np.concatenate([images] * repeats, axis=3)
@@ -163,7 +161,7 @@ class Decoder:
             return starts
         return track(starts, title, console=console, transient=True)
 
-    def _map_in_blocks(self, work: Any, title: str, threaded: bool = True) -> Iterator[list[Any]]:
+    def _map_in_blocks(self, work: Any, title: str) -> Iterator[list[Any]]:
         """Apply `work` to each file's path or bytes, and yield the results in lists of `BLOCK`.
 
         Raises:
@@ -171,6 +169,7 @@ class Decoder:
                 raised, so that the message can count them.
         """
         broken_names: list[str] = []
+        threaded = not _is_small(self.encoded.get(0))
 
         def process(index: int) -> Any:
             try:
@@ -192,6 +191,18 @@ class Decoder:
                 f"{len(broken_names):,} of {len(self.encoded):,} files are not readable 8-bit or "
                 f"16-bit images: {join_first(sorted(broken_names))}; replace or remove them"
             )
+
+
+def _is_small(source: str | bytes) -> bool:
+    return isinstance(source, bytes) and len(source) < _MIN_THREADED_BYTES
+
+
+def _pixel_bytes(source: str | bytes) -> bytes:
+    """Return the pixels of a plain PNG file, row by row."""
+    from PIL import Image
+
+    with Image.open(image_file(source), formats=["PNG"]) as image:
+        return image.tobytes()
 
 
 def decode_image(
@@ -271,7 +282,10 @@ def _inspect(source: str | bytes) -> _ImageProperties:
         size = (height, width) if is_rotated else (width, height)
         # The further frames of a camera's JPEG file (MPO) are only previews.
         has_frames = image.format != "MPO" and getattr(image, "is_animated", False)
-        return _ImageProperties(size, brightest, is_colour16, has_frames)
+        # `info` holds metadata that may change the pixels, such as a rotation or transparency.
+        is_plain = image.format == "PNG" and not (image.info or is_colour16)
+        plain_mode = image.mode if is_plain and image.mode in ("L", "RGB") else ""
+        return _ImageProperties(size, brightest, is_colour16, has_frames, plain_mode)
 
 
 def brightest_value(image: Any) -> int:
