@@ -200,6 +200,6 @@ def test_errors_name_the_invalid_setting(words):
     key, value = list(words.items())[-1]
     with pytest.raises(ConfigError) as error:
         typed = {f"optimizer.{name}": each for name, each in words.items()}
-        preset.__wrapped__("dpsgd_pt", "offline", typed)  # as on a command line
+        preset("dpsgd_pt", "offline", typed)
     assert str(error.value).startswith(f"optimizer.{key}={value}: ")
     assert "\n" not in str(error.value)
