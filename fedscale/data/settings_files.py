@@ -10,10 +10,41 @@ import csv
 import os
 import unicodedata
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any
 
+from fedscale.data import utf8
 from fedscale.data.text_tables import COMMENT, Line
 from fedscale.identity.files import file_sha256
+
+
+def read_text(path: str) -> str:
+    """Return a file's text.
+
+    Raises:
+        ValueError: the file cannot be read, is not UTF-8, or is a spreadsheet workbook.
+    """
+    if path.lower().endswith((".xlsx", ".xls", ".ods", ".numbers")):
+        raise ValueError("spreadsheet workbooks are not supported; save the sheet as CSV")
+    return utf8.read_text(path, name="the file")
+
+
+def is_readable(path: str, digest: str) -> bool:
+    """Return whether a file is on this machine, has the SHA-256 `digest`, and can be read as text.
+
+    Checks skip any other file, so that a stored run opens without it.
+    """
+    return file_sha256(path) == digest and not _text_error(path, digest)
+
+
+@lru_cache(maxsize=16)
+def _text_error(path: str, digest: str) -> str:
+    """Return why a file cannot be read as text, or "". `digest` only serves as a cache key."""
+    try:
+        read_text(path)
+    except ValueError as error:
+        return str(error)
+    return ""
 
 
 def read_lines(path: str, comments: bool = False) -> list[Line]:
@@ -22,13 +53,9 @@ def read_lines(path: str, comments: bool = False) -> list[Line]:
     The delimiter is a tab, a semicolon, a comma, a vertical bar or spaces.
 
     Raises:
-        ValueError: the file cannot be read, is empty, or is a spreadsheet workbook.
+        ValueError: the file cannot be read as text, or is empty.
     """
-    from fedscale.data.custom.tables.delimited import read_text
-
-    if path.lower().endswith((".xlsx", ".xls", ".ods", ".numbers")):
-        raise ValueError("spreadsheet workbooks are not supported; save the sheet as CSV")
-    text, _ = read_text(path)
+    text = read_text(path)
     lines = []
     comment_lines = []
     for number, line in enumerate(unicodedata.normalize("NFKC", text).split("\n"), 1):
@@ -82,6 +109,8 @@ def with_file_hash(values: Any, slot: str) -> Any:
             f"{slot}.file={values['file']}: there is no readable file at this path; check the path "
             "and the file's permissions"
         )
+    if error := _text_error(path, digest):
+        raise ValueError(f"{slot}.file={path}: {error}")
     return {**values, "file": path, "sha256": digest}
 
 

@@ -12,6 +12,7 @@ from fedscale.data import catalogue
 from fedscale.data.builtin import sources
 from fedscale.data.catalogue import CATALOGUE, DataUnavailableError, Domain, available, load
 from tests.support import tiny_datasets as tiny
+from tests.support.served_files import serve
 
 
 @pytest.fixture
@@ -21,7 +22,7 @@ def root(tmp_path, monkeypatch):
     fmnist = replace(sources.SOURCES["fmnist"], system=())
     monkeypatch.setitem(sources.SOURCES, "fmnist", fmnist)
     monkeypatch.setattr(
-        sources, "remote", lambda kind: [("x", [(tmp_path / "absent").as_uri()], "0")]
+        sources, "remote", lambda kind: [("x", [serve(tmp_path / "absent", monkeypatch)], "0")]
     )
     return tmp_path / "data"
 

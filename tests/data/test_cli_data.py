@@ -11,6 +11,7 @@ from fedscale.data import catalogue
 from fedscale.data.builtin import check, download, formats, layouts, sources
 from fedscale.sweep.options import run_command
 from tests.support import tiny_datasets as tiny
+from tests.support.served_files import serve
 
 FMNIST_FOLDER = sources.find("fmnist")  # before the fixture hides it
 
@@ -22,7 +23,7 @@ def root(tmp_path, monkeypatch):
     fmnist = replace(layouts.SOURCES["fmnist"], system=())
     monkeypatch.setitem(layouts.SOURCES, "fmnist", fmnist)
     monkeypatch.setattr(
-        sources, "remote", lambda kind: [("x", [(tmp_path / "absent").as_uri()], "0")]
+        sources, "remote", lambda kind: [("x", [serve(tmp_path / "absent", monkeypatch)], "0")]
     )
     return tmp_path / "my data"
 
@@ -58,7 +59,9 @@ def fedscale(capsys):
 def test_fetch_downloads_once_and_prints_the_location(root, fedscale, monkeypatch, tmp_path):
     tiny.svhn(tmp_path / "origin")
     files = sorted((tmp_path / "origin").iterdir())
-    listing = [(f.name, [f.as_uri()], hashlib.md5(f.read_bytes()).hexdigest()) for f in files]
+    listing = [
+        (f.name, [serve(f, monkeypatch)], hashlib.md5(f.read_bytes()).hexdigest()) for f in files
+    ]
     calls = []
     monkeypatch.setattr(sources, "remote", lambda kind: calls.append(kind) or listing)
     status, out, err = fedscale("fetch", "svhn")

@@ -1,7 +1,6 @@
 """HTTP downloads: concurrent processes download once, and partial files are never read."""
 
 import contextlib
-import email.utils
 import hashlib
 import http.server
 import os
@@ -12,19 +11,24 @@ import sys
 import tarfile
 import threading
 import time
-import urllib.request
 from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from huggingface_hub import constants
+from rich.filesize import decimal
 
 from fedscale import __version__
 from fedscale.data.builtin import sources
-from fedscale.data.builtin.download import download, unpack
+from fedscale.data.builtin.download import download, download_size, unpack
 from fedscale.data.builtin.layouts import SOURCES
+from fedscale.data.builtin.origins import HubRepository
 from fedscale.data.builtin.sources import DataUnavailableError
 from tests.support import tiny_datasets as tiny
+from tests.support.served_files import serve
+
+COMMIT = "c" * 40
 
 
 class Server:
@@ -72,8 +76,14 @@ class Server:
                     self.wfile.write(content[len(content) // 2 :])
 
             def do_HEAD(self):
+                file = folder / self.path.removeprefix("/")
+                if not file.is_file():
+                    self.send_error(404)
+                    return
                 self.send_response(200)
-                size = (folder / self.path.removeprefix("/")).stat().st_size
+                self.send_header("X-Repo-Commit", COMMIT)  # The Hub's client needs these two.
+                self.send_header("ETag", hashlib.sha256(file.read_bytes()).hexdigest())
+                size = file.stat().st_size
                 self.send_header("Content-Length", str(size))
                 self.end_headers()
 
@@ -93,7 +103,7 @@ def svhn(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     for name in ("no_proxy", "NO_PROXY"):
         monkeypatch.setenv(name, "127.0.0.1")
-    monkeypatch.setattr("fedscale.data.builtin.download._RETRY_DELAYS_S", (0, 0, 0))
+    monkeypatch.setattr("pooch.core.time", SimpleNamespace(sleep=lambda _: None))
     content = tiny.svhn(tmp_path / "origin")
     server = Server(tmp_path / "origin")
     listing = [
@@ -147,64 +157,65 @@ def test_interrupted_download_fails_cleanly_and_can_be_retried(svhn, behave):
     assert np.array_equal(sources.load("svhn", True)[0], content[True][0])
 
 
-def test_only_transient_failures_are_retried(svhn, tmp_path):
+def test_a_failed_transfer_is_retried_twice(svhn, tmp_path):
     server, [(file, addresses, md5), _], *_ = svhn
-    server.script = ["cut", 503, "chunks", "whole"]
+    server.script = ["cut", 503, "whole"]
     download(tmp_path / file, addresses, md5, print)
     assert (tmp_path / file).read_bytes() == (tmp_path / "origin" / file).read_bytes()
-    for server.behave, attempts in [(404, 1), ("whole", 1), (503, 4)]:
-        server.requests.clear()
-        with pytest.raises(OSError, match=r"HTTP Error|expected 0"):
-            download(tmp_path / file, addresses, "0", print)
-        assert len(server.requests) == attempts
+    server.requests.clear()
+    server.behave = 503
+    with pytest.raises(OSError, match="503"):
+        download(tmp_path / "other", addresses, md5, print)
+    assert len(server.requests) == 3
 
 
-@pytest.fixture
-def waits(monkeypatch):
-    """The seconds for which downloads would have slept."""
-    seconds = []
-    monkeypatch.setattr(
-        "fedscale.data.builtin.download.time", SimpleNamespace(sleep=seconds.append)
-    )
-    return seconds
-
-
-def limited(wait, status=429):
-    return status, {"Retry-After": str(wait)}
-
-
-def test_a_download_waits_as_long_as_the_server_asks(svhn, tmp_path, waits):
-    server, [(file, addresses, md5), _], *_ = svhn
-    date = email.utils.formatdate(time.time() + 100, usegmt=True)
-    server.script = [*[limited(40)] * 4, limited(date, 503), limited("soon"), limited(0), "whole"]
-    messages = []
-    download(tmp_path / file, addresses, md5, messages.append)
-    assert waits == [40, 40, 40, 40, pytest.approx(90, abs=10), 0, 0]
-    assert messages[0].startswith(f"retrying {file} in 40 s (HTTPError: HTTP Error 429")
-
-
-def test_a_mirror_is_tried_before_any_wait(svhn, tmp_path, waits):
-    server, [(file, [address], md5), _], *_ = svhn
-    server.script = [limited(40), "whole"]
-    download(tmp_path / file, [f"{address}.limited", address], md5, print)
-    assert not waits
-
-
-@pytest.mark.parametrize(("asked", "expected"), [(3600, []), (120, [120, 120])])
-def test_beyond_the_limit_the_error_says_where_to_put_the_files(svhn, waits, asked, expected):
+def test_the_error_says_where_to_put_the_files(svhn):
     server, listing, content, root = svhn
-    server.behave = limited(asked)
-    with pytest.raises(DataUnavailableError, match=f"wait {asked:,} s, .* 300 s") as caught:
+    server.behave = 429
+    with pytest.raises(DataUnavailableError, match="429") as caught:
         sources.load("svhn", True)
-    assert waits == expected and listing[0][1][0] in str(caught.value)
+    assert listing[0][1][0] in str(caught.value)
     assert f"put train_32x32.mat and test_32x32.mat into {root / 'svhn'}" in str(caught.value)
     (root.parent / "origin").rename(root / "svhn")
     assert np.array_equal(sources.load("svhn", True)[0], content[True][0])
 
 
-def test_all_redirects_are_followed_and_the_client_is_named(svhn, tmp_path, monkeypatch):
-    # Python 3.10 lacks this method.
-    monkeypatch.delattr(urllib.request.HTTPRedirectHandler, "http_error_308", raising=False)
+def test_downloaded_files_have_the_usual_permissions(svhn, tmp_path):
+    (tmp_path / "usual").touch()
+    modes = {file.stat().st_mode for file in sources.fetch("svhn").iterdir()}
+    assert modes == {(tmp_path / "usual").stat().st_mode}
+
+
+def test_a_file_on_the_hub_is_verified_and_stored_once(svhn, tmp_path, monkeypatch):
+    server, listing, content, root = svhn
+    endpoint = server.address.rstrip("/")
+    template = constants.HUGGINGFACE_CO_URL_TEMPLATE.replace(constants.ENDPOINT, endpoint)
+    monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
+    monkeypatch.setattr(constants, "ENDPOINT", endpoint)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+    folder = tmp_path / "origin/datasets/a/b/resolve" / COMMIT / "data"
+    folder.mkdir(parents=True)
+    for file, _, _ in listing:
+        (tmp_path / "origin" / file).rename(folder / file)
+
+    def publish(checksums):
+        repository = HubRepository("a/b", COMMIT, checksums)
+        for module in ("sources", "download"):
+            target = f"fedscale.data.builtin.{module}.remote"
+            monkeypatch.setattr(target, lambda kind: repository.listing())
+
+    publish({f"data/{file}": "0" * 64 for file, _, _ in listing})
+    assert download_size("SVHN") == sum(file.stat().st_size for file in folder.iterdir())
+    with pytest.raises(DataUnavailableError, match="SHA256 hash of downloaded file"):
+        sources.fetch("svhn")
+    publish({f"data/{file}": md5 for file, _, md5 in listing})
+    assert np.array_equal(sources.load("svhn", True)[0], content[True][0])
+    assert list(root.rglob("train_32x32.mat")) == [root / "svhn/train_32x32.mat"]
+    assert not list((tmp_path / "hub").rglob("*.mat"))
+
+
+def test_all_redirects_are_followed_and_the_client_is_named(svhn, tmp_path):
     server, [(file, _, md5), _], *_ = svhn
     server.script = [(status, {"Location": f"/{status}"}) for status in (301, 302, 303, 307)]
     server.script += [(308, {"Location": file, "Set-Cookie": "session=1"}), "whole"]
@@ -236,10 +247,9 @@ def test_download_falls_back_to_a_mirror_and_reports_the_size(svhn, tmp_path):
         closed.bind(("127.0.0.1", 0))
         refused = f"http://127.0.0.1:{closed.getsockname()[1]}/"
         download(tmp_path / file, [refused, address], md5, messages.append)
-        size = (tmp_path / file).stat().st_size / 2**20
-        assert messages == [f"downloading {file} ({size:,.1f} MiB)"]
-        with pytest.raises(OSError, match=rf"{refused}.*; .*MD5 is .*, expected 0"):
-            download(tmp_path / file, [refused, address], "0", messages.append)
+        assert messages == [f"downloading {file} ({decimal((tmp_path / file).stat().st_size)})"]
+        with pytest.raises(OSError, match=rf"{refused}.*; .*MD5 hash .* expected MD5:0 "):
+            download(tmp_path / "other", [refused, address], "0", messages.append)
 
 
 @pytest.mark.slow_except("cinic10-cinic10-")
@@ -268,7 +278,11 @@ def test_only_required_folders_are_extracted(tmp_path, monkeypatch, name, write,
         link.type, link.linkname = tarfile.SYMTYPE, str(tmp_path / "origin" / "readme")
         tar.addfile(link)
     listing = [
-        (archive.name, [archive.as_uri()], hashlib.md5(archive.read_bytes()).hexdigest()),
+        (
+            archive.name,
+            [serve(archive, monkeypatch)],
+            hashlib.md5(archive.read_bytes()).hexdigest(),
+        ),
     ]
     monkeypatch.setattr(sources, "remote", lambda kind: listing)
     folder = sources.fetch(name)

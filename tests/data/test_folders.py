@@ -14,6 +14,7 @@ from fedscale.data.builtin import folders, layouts, legacy_tensors, mnist_m, sou
 from fedscale.data.builtin.sources import DataUnavailableError
 from fedscale.data.partition.partitioning import balanced_subset
 from tests.support import tiny_datasets as tiny
+from tests.support.served_files import serve
 
 
 @pytest.fixture(autouse=True)
@@ -21,7 +22,7 @@ def root(tmp_path, monkeypatch):
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path / "data"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(
-        sources, "remote", lambda kind: [("x", [(tmp_path / "absent").as_uri()], "0")]
+        sources, "remote", lambda kind: [("x", [serve(tmp_path / "absent", monkeypatch)], "0")]
     )
     return tmp_path / "data"
 

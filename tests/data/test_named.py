@@ -19,12 +19,15 @@ from fedscale.data.builtin.layouts import SOURCES
 from fedscale.data.builtin.origins import HubRepository
 from fedscale.data.custom.named import NAMED
 from tests.support import named_datasets
+from tests.support.served_files import serve
 
 
 @pytest.fixture(autouse=True)
 def root(cache, tmp_path, monkeypatch):
     monkeypatch.setenv("FEDSCALE_DATA", str(tmp_path / "public"))
-    monkeypatch.setattr(sources, "remote", lambda kind: [("a", [(tmp_path / "a").as_uri()], "")])
+    monkeypatch.setattr(
+        sources, "remote", lambda kind: [("a", [serve(tmp_path / "a", monkeypatch)], "")]
+    )
     return tmp_path / "public"
 
 
@@ -113,11 +116,13 @@ def test_a_download_is_verified_and_states_the_licence(root, tmp_path, monkeypat
     (file,) = named_datasets.write(tmp_path / "origin", "femnist").iterdir()
 
     def fetch(digest):
-        monkeypatch.setattr(sources, "remote", lambda kind: [(file.name, [file.as_uri()], digest)])
+        monkeypatch.setattr(
+            sources, "remote", lambda kind: [(file.name, [serve(file, monkeypatch)], digest)]
+        )
         return sources.fetch("femnist")
 
     digest = hashlib.sha256(file.read_bytes()).hexdigest()
-    with pytest.raises(sources.DataUnavailableError, match=f"SHA256 is {digest}, expected 000"):
+    with pytest.raises(sources.DataUnavailableError, match=f"expected SHA256:0+ but got {digest}"):
         fetch("0" * 64)
     with pytest.raises(sources.DataUnavailableError, match="310 rows, not the published 814,277"):
         fetch("")
@@ -134,7 +139,7 @@ def test_every_repository_is_pinned_to_a_commit():
     assert len(hosted) == 6
     for source in hosted:
         for _, (address,), _ in download.remote(source.kind):
-            assert re.search("/resolve/[0-9a-f]{40}/", address)
+            assert re.search("/resolve/[0-9a-f]{40}/", str(address))
 
 
 def test_a_copy_with_other_shards_is_read_but_fails_the_check(root):
@@ -146,7 +151,7 @@ def test_a_copy_with_other_shards_is_read_but_fails_the_check(root):
 def test_offline_mode_sends_no_request_to_the_hub(monkeypatch):
     monkeypatch.setattr(sources, "remote", download.remote)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
-    monkeypatch.setattr("urllib.request.build_opener", lambda *_: pytest.fail("sent a request"))
+    monkeypatch.setattr("socket.getaddrinfo", lambda *_: pytest.fail("sent a request"))
     with pytest.raises(sources.DataUnavailableError, match="HF_HUB_OFFLINE forbids"):
         sources.fetch("pacs")
     assert download.download_size("pacs") == 0

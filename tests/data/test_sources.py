@@ -19,6 +19,7 @@ from fedscale.data.builtin import download, sources
 from fedscale.data.builtin.layouts import SOURCES
 from fedscale.data.builtin.sources import DataUnavailableError
 from tests.support import tiny_datasets as tiny
+from tests.support.served_files import serve
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +29,9 @@ def root(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setitem(SOURCES, "fmnist", replace(SOURCES["fmnist"], system=()))
     monkeypatch.setattr(
-        sources, "remote", lambda kind: [("file", [(tmp_path / "absent").as_uri()], "0" * 32)]
+        sources,
+        "remote",
+        lambda kind: [("file", [serve(tmp_path / "absent", monkeypatch)], "0" * 32)],
     )
     return tmp_path / "my data"
 
@@ -211,10 +214,10 @@ def test_search_order_is_environment_system_cache(root, tmp_path, monkeypatch):
 
 @pytest.fixture
 def origin(tmp_path, monkeypatch):
-    """SVHN's two files at file: addresses, with their true checksums."""
+    """SVHN's two files on a local server, with their true checksums."""
     content = tiny.svhn(tmp_path / "origin")
     listing = [
-        (path.name, [path.as_uri()], hashlib.md5(path.read_bytes()).hexdigest())
+        (path.name, [serve(path, monkeypatch)], hashlib.md5(path.read_bytes()).hexdigest())
         for path in sorted((tmp_path / "origin").iterdir())
     ]
     monkeypatch.setattr(sources, "remote", lambda kind: listing)
@@ -243,7 +246,7 @@ def test_checksum_mismatch_leaves_no_files(root, origin, monkeypatch):
     monkeypatch.setattr(sources, "remote", lambda kind: [first, (*second[:2], "0" * 32)])
     with pytest.raises(DataUnavailableError) as caught:
         sources.load("svhn", True)
-    assert_one_line(caught, "MD5 is", second[0])
+    assert_one_line(caught, "MD5 hash of downloaded file", second[0])
     assert sources.find("svhn") is None
     assert {path.name for path in root.iterdir()} <= {".svhn.lock"}
 
@@ -273,7 +276,7 @@ def test_only_required_files_are_extracted(root, tmp_path, monkeypatch):
             info.size = 4
             tar.addfile(info, io.BytesIO(b"evil"))
     md5 = hashlib.md5(archive.read_bytes()).hexdigest()
-    listing = [(archive.name, [archive.as_uri()], md5)]
+    listing = [(archive.name, [serve(archive, monkeypatch)], md5)]
     monkeypatch.setattr(sources, "remote", lambda kind: listing)
     assert np.array_equal(sources.load("cifar10", True)[0], content[True][0])
     assert {path.name for path in (root / "cifar10").iterdir()} == {*SOURCES["cifar10"].forms[0]}
@@ -287,7 +290,7 @@ def test_a_zip_is_unpacked_like_other_archives(root, tmp_path, monkeypatch):
         for name in ("../../A/evil", "__MACOSX/notMNIST_large/A/._evil", "readme"):
             more.writestr(name, b"evil")
     md5 = hashlib.md5(archive.read_bytes()).hexdigest()
-    listing = [(archive.name, [archive.as_uri()], md5)]
+    listing = [(archive.name, [serve(archive, monkeypatch)], md5)]
     monkeypatch.setattr(sources, "remote", lambda kind: listing)
     assert len(sources.load("notmnist", True)[0]) == pytest.approx(180, abs=2)
     assert {path.name for path in (root / "notmnist").iterdir()} == set("ABCDEFGHIJ")
@@ -300,8 +303,8 @@ def test_every_download_has_addresses_and_a_checksum():
     assert [len(addresses) for _, addresses, _ in download.remote("CIFAR10")] == [2]
     for kind, source in fetched.items():
         for file, addresses, md5 in (listing := download.remote(kind)):
-            assert all(address.startswith("http") for address in addresses)
-            assert addresses[0].endswith(file)
+            assert all(str(address).startswith("http") for address in addresses)
+            assert str(addresses[0]).endswith(file)
             assert len(bytes.fromhex(md5)) in (16, 32) or (not md5 and source.rows)
         files = {file for file, _, _ in listing}
         if not all(file.endswith((".tar.gz", ".zip")) for file in files):

@@ -25,6 +25,7 @@ from fedscale.sweep.execution import requeue
 from fedscale.sweep.options import run_command
 from tests.models.test_hub_downloads import forget_models, server  # noqa: F401
 from tests.support import languages, tiny_datasets
+from tests.support.served_files import serve
 
 SMALL = {"backbone.name": "linear", "data.name": "synthetic", "data.clients": 2, "rounds": 3}
 SMALL |= {"data.train_size": 80, "data.test_size": 20, "eval_every": 1, "data.partition": "iid"}
@@ -209,7 +210,7 @@ def test_collecting_reuses_tuning(trains, capsys):
 def test_an_offline_job_names_the_command_that_downloads_its_data(monkeypatch, capsys):
     tiny_datasets.svhn(Path("origin"))
     listing = [
-        (file.name, [file.absolute().as_uri()], hashlib.md5(file.read_bytes()).hexdigest())
+        (file.name, [serve(file, monkeypatch)], hashlib.md5(file.read_bytes()).hexdigest())
         for file in Path("origin").iterdir()
     ]
     monkeypatch.delenv("FEDSCALE_DATA", raising=False)

@@ -6,35 +6,35 @@ a class in `torchvision.datasets`.
 
 from __future__ import annotations
 
-import hashlib
-import http.client
-import math
 import os
 import shutil
-import ssl
+import sys
 import tarfile
-import time
-import urllib.error
-import urllib.request
 import zipfile
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING
+
+from rich.filesize import decimal
 
 from fedscale.core.version import __version__
 from fedscale.data.builtin.layouts import SOURCES
-from fedscale.data.builtin.origins import Listing, Origin, Torchvision
+from fedscale.data.builtin.origins import Address, HubFile, Listing, Origin, Torchvision
 
-DOWNLOAD_TIMEOUT = 20.0
-HEAD_TIMEOUT = 5.0
-AGENT = {"User-Agent": f"fedscale/{__version__}"}
-_MAX_WAIT_S = 300
-"""How long the download of one file waits in total for servers that send `Retry-After`."""
-_RETRY_DELAYS_S = (1.0, 4.0, 15.0)
+if TYPE_CHECKING:
+    from requests import Response
+
+_DOWNLOAD_TIMEOUT_S = 20.0
+_HEAD_TIMEOUT_S = 5.0
+_RETRIES = 2
 _BLOCK_BYTES = 2**16
-_TRANSIENT_STATUSES = (408, 429, 500, 502, 503, 504)
+_HEADERS = {
+    "User-Agent": f"fedscale/{__version__}",
+    "Accept-Encoding": "identity",  # Sizes and checksums are those of the stored files.
+}
 
 
 def _origin(kind: str) -> Origin:
@@ -43,7 +43,7 @@ def _origin(kind: str) -> Origin:
 
 
 def remote(kind: str) -> Listing:
-    """Return (file name, mirror URLs, checksum) for each file to download for a public dataset.
+    """Return (file name, mirrors, checksum) for each file to download for a public dataset.
 
     `kind` is that of a `Source`, or a class name in `torchvision.datasets`.
     """
@@ -55,36 +55,40 @@ def checksums(kind: str) -> dict[str, str]:
     return _origin(kind).checksums() if kind else {}
 
 
-class _Redirects(urllib.request.HTTPRedirectHandler):
-    """Also follows status 308, which Python 3.10 does not know."""
-
-    def http_error_308(self, request: Any, body: Any, _: int, reason: str, headers: Any) -> Any:
-        return self.http_error_307(request, body, HTTPStatus.TEMPORARY_REDIRECT, reason, headers)
-
-
-def _request(
-    address: str, method: str, timeout: float, headers: dict[str, str] | None = None
-) -> Any:
-    """Send a request and return the response. In offline mode, none goes to the Hub."""
-    from huggingface_hub import constants
-
-    if constants.HF_HUB_OFFLINE and address.startswith(f"{constants.ENDPOINT}/"):
-        raise OSError("HF_HUB_OFFLINE forbids requests to the Hugging Face Hub")
-    request = urllib.request.Request(address, headers=AGENT | (headers or {}), method=method)
-    opener = urllib.request.build_opener(_Redirects, urllib.request.HTTPCookieProcessor)
-    return opener.open(request, timeout=timeout)
-
-
 def download_size(kind: str) -> int:
     """Return the download size of a dataset in bytes, or 0 if the server does not report it."""
     total_bytes = 0
-    try:
-        for _, addresses, _ in remote(kind):
-            with _request(addresses[0], "HEAD", HEAD_TIMEOUT) as response:
-                total_bytes += int(response.headers["Content-Length"])
-    except (OSError, http.client.HTTPException, TypeError, ValueError):
-        return 0
+    for _, addresses, _ in remote(kind):
+        if not (size := _size(addresses[0])):
+            return 0
+        total_bytes += size
     return total_bytes
+
+
+def _size(address: Address) -> int:
+    """Return a file's size in bytes, or 0 if the server does not report it."""
+    import requests
+    from huggingface_hub import get_hf_file_metadata
+
+    try:
+        _check_offline_mode(address)
+        if isinstance(address, HubFile):
+            return get_hf_file_metadata(str(address), timeout=_HEAD_TIMEOUT_S).size or 0
+        response = requests.head(
+            address, headers=_HEADERS, timeout=_HEAD_TIMEOUT_S, allow_redirects=True
+        )
+        response.raise_for_status()
+        return int(response.headers["Content-Length"])
+    except Exception:  # The HTTP clients' exceptions have no common base class.
+        return 0
+
+
+def _check_offline_mode(address: Address) -> None:
+    """Raise OSError for an address on the Hub, such as a mirror, if `$HF_HUB_OFFLINE` is set."""
+    from huggingface_hub import constants
+
+    if constants.HF_HUB_OFFLINE and str(address).startswith(f"{constants.ENDPOINT}/"):
+        raise OSError("HF_HUB_OFFLINE forbids requests to the Hugging Face Hub")
 
 
 def hash_algorithm(digest: str) -> str:
@@ -92,180 +96,83 @@ def hash_algorithm(digest: str) -> str:
     return "SHA256" if len(digest) == 64 else "MD5"
 
 
-def download(path: Path, addresses: list[str], digest: str, tell: Callable[[str], None]) -> None:
-    """Download a file to `path`, trying each URL until the checksum, if any, matches.
-
-    URLs with a transient failure, such as a timeout or an interrupted transfer, are tried again,
-    from the first missing byte if possible. Only retries that get no further are limited. If a
-    server sends `Retry-After`, the download waits as asked, for up to five minutes in total.
+def download(
+    path: Path, addresses: Sequence[Address], digest: str, tell: Callable[[str], None]
+) -> None:
+    """Download a file to `path` from the first address whose content has the checksum, if any.
 
     Raises:
-        OSError: all URLs failed; the message gives the last reason for each.
+        OSError: all addresses failed; the message gives the reason for each.
     """
-    reasons: dict[str, str] = {}
-    transfer = _Transfer(path, digest)
-    delays = iter(_RETRY_DELAYS_S)
-    most_bytes = 0
-    waited_s = 0
-    while True:
-        to_retry: dict[str, int] = {}  # the seconds that each server has asked for, or 0
-        for address in addresses:
-            try:
-                transfer.attempt(address, tell)
-                return
-            # An interrupted chunked response raises HTTPException rather than OSError.
-            except (OSError, http.client.HTTPException) as error:
-                reasons[address] = one_line(error)
-                asked_s = _retry_after(error)
-                if waited_s + asked_s > _MAX_WAIT_S:
-                    reasons[address] += (
-                        f", and the server asks to wait {asked_s:,} s, but a download waits at "
-                        f"most {_MAX_WAIT_S} s in total"
-                    )
-                elif asked_s or _is_transient(error):
-                    to_retry[address] = asked_s
-        if transfer.size > most_bytes:
-            most_bytes = transfer.size
-            delays = iter(_RETRY_DELAYS_S)
-        if not to_retry:
-            break
-        slowest = max(to_retry, key=to_retry.__getitem__)
-        waited_s += to_retry[slowest]
-        delay_s = to_retry[slowest] or next(delays, None)
-        if delay_s is None:
-            break
-        tell(f"retrying {path.name} in {delay_s:g} s ({reasons[slowest]})")
-        time.sleep(delay_s)
-        addresses = list(to_retry)
-    raise OSError("; ".join(f"{address}: {reason}" for address, reason in reasons.items()))
 
+    def announce(size: int) -> None:
+        tell(f"downloading {path.name} ({decimal(size)})" if size else f"downloading {path.name}")
 
-class _Transfer:
-    """The download of one file, which each attempt continues with an HTTP range request."""
-
-    def __init__(self, path: Path, digest: str) -> None:
-        self._path = path
-        self._digest = digest
-        self._restart()
-
-    def _restart(self) -> None:
-        self.size = 0
-        self._hasher = hashlib.new(hash_algorithm(self._digest).lower(), usedforsecurity=False)
-        self._validators: dict[str, str] = {}  # the ETag or date of the received bytes, by URL
-
-    def attempt(self, address: str, tell: Callable[[str], None]) -> None:
-        """Download the rest of the file from one URL, and verify its length and any checksum."""
-        with self._open(address) as response:
-            start = self.size
-            content_length = response.headers.get("Content-Length") or ""
-            _, _, total = response.headers.get("Content-Range", "").partition("/")
-            if not total.isdecimal() and content_length.isdecimal():
-                total = str(start + int(content_length))
-            size_text = f" ({int(total) / 2**20:,.1f} MiB)" if total.isdecimal() else ""
-            start_text = f", continuing at {start / 2**20:,.1f} MiB" if start else ""
-            tell(f"downloading {self._path.name}{size_text}{start_text}")
-            with _with_progress(response, content_length) as stream:
-                self._append(stream)
-        checksum = self._hasher.hexdigest()
-        if checksum == self._digest:
-            return
-        if total.isdecimal() and self.size != int(total):
-            raise ConnectionError(f"received {self.size:,} of {int(total):,} bytes")
-        if self._digest:
-            self._restart()
-            # If the file was joined from parts, a retry from its start may succeed.
-            error = ConnectionError if start else OSError
-            raise error(f"{hash_algorithm(self._digest)} is {checksum}, expected {self._digest}")
-
-    def _open(self, address: str) -> Any:
-        """Return a response that starts at byte `size`, which is reset if that is necessary."""
-        headers = self._range_headers(address)
+    reasons = []
+    for address in addresses:
         try:
-            response = _request(address, "GET", DOWNLOAD_TIMEOUT, headers)
-        except urllib.error.HTTPError as error:
-            if not headers or error.code != HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
-                raise
-            self._restart()
-            return self._open(address)
-        content_range = response.headers.get("Content-Range", "")
-        if headers and content_range.startswith(f"bytes {self.size}-"):
-            return response
-        self._restart()
-        if headers and content_range:  # The server has sent another range.
-            response.close()
-            return self._open(address)
-        validator = response.headers.get("ETag") or response.headers.get("Last-Modified")
-        self._validators[address] = validator or ""
-        return response
+            _download_from(address, path, digest, announce)
+            return
+        except Exception as error:  # The HTTP clients' exceptions have no common base class.
+            reasons.append(f"{address}: {one_line(error)}")
+    raise OSError("; ".join(reasons))
 
-    def _range_headers(self, address: str) -> dict[str, str]:
-        """Ask for the missing bytes, unless a change of the file would go unnoticed."""
-        if not self.size:
-            return {}
-        headers = {"Range": f"bytes={self.size}-"}
-        if self._digest:
-            return headers
-        validator = self._validators.get(address)
-        return headers | {"If-Range": validator} if validator else {}
 
-    def _append(self, stream: IO[bytes]) -> None:
-        if self.size and self._path.stat().st_size != self.size:  # An earlier write has failed.
-            self._restart()
-            raise ConnectionError("the partial file is incomplete")
-        with self._path.open("ab" if self.size else "wb") as out:
-            while block := stream.read(_BLOCK_BYTES):
-                out.write(block)
-                self._hasher.update(block)
-                self.size += len(block)
+def _download_from(
+    address: Address, path: Path, digest: str, announce: Callable[[int], None]
+) -> None:
+    """Download and verify a file, calling `announce` with its size once the server has answered."""
+    import pooch
+
+    def on_response(response: Response, **_: object) -> None:
+        if response.status_code == HTTPStatus.OK:
+            announce(int(response.headers.get("Content-Length", 0)))
+
+    _check_offline_mode(address)
+    pooch.get_logger().setLevel("WARNING")  # It would announce each file a second time.
+    if isinstance(address, HubFile):
+        downloader = partial(_download_from_hub, address, announce)
+    else:
+        downloader = pooch.HTTPDownloader(
+            progressbar=sys.stderr.isatty(),
+            chunk_size=_BLOCK_BYTES,
+            timeout=_DOWNLOAD_TIMEOUT_S,
+            headers=_HEADERS,
+            hooks={"response": on_response},
+        )
+    fetcher = pooch.Pooch(
+        path.parent,
+        base_url="",
+        registry={path.name: f"{hash_algorithm(digest)}:{digest}" if digest else None},
+        urls={path.name: str(address)},
+        retry_if_failed=_RETRIES,
+    )
+    fetcher.fetch(path.name, downloader=downloader)
+
+
+def _download_from_hub(
+    file: HubFile, announce: Callable[[int], None], url: str, target: str, fetcher: object
+) -> None:
+    """Serve as a downloader of Pooch, which supplies the last three arguments."""
+    from huggingface_hub import get_hf_file_metadata, hf_hub_download
+    from huggingface_hub.errors import HfHubHTTPError
+
+    # Without a connection, this fails at once, whereas `hf_hub_download` retries for 20 seconds.
+    with suppress(HfHubHTTPError):  # The download waits for a rate limit, or reports the status.
+        announce(get_hf_file_metadata(url, timeout=_DOWNLOAD_TIMEOUT_S).size or 0)
+    downloaded = hf_hub_download(
+        file.repository,
+        file.path,
+        repo_type="dataset",
+        revision=file.revision,
+        local_dir=Path(target).parent / "hub",  # The Hub's cache would keep a second copy.
+    )
+    os.replace(downloaded, target)
 
 
 def one_line(error: BaseException) -> str:
     """Return an error's type and message as one line."""
     return " ".join(f"{type(error).__name__}: {error}".split())
-
-
-def _retry_after(error: Exception) -> int:
-    """Return the seconds for which a server asks the client to wait, or 0 if it does not say."""
-    from urllib3.exceptions import InvalidHeader
-    from urllib3.util import Retry
-
-    if not isinstance(error, urllib.error.HTTPError):
-        return 0
-    try:  # The header holds seconds or a date.
-        return math.ceil(Retry().parse_retry_after(error.headers.get("Retry-After", "0")))
-    except (InvalidHeader, ValueError, OverflowError):
-        return 0
-
-
-def _is_transient(error: Exception) -> bool:
-    """Return whether another attempt may succeed, unlike one without a network or disk space."""
-    if isinstance(error, urllib.error.HTTPError):
-        return error.code in _TRANSIENT_STATUSES
-    cause = error.reason if isinstance(error, urllib.error.URLError) else error
-    if isinstance(cause, ConnectionRefusedError | ssl.SSLCertVerificationError):
-        return False
-    return isinstance(
-        cause, ConnectionError | TimeoutError | ssl.SSLError | http.client.HTTPException
-    )
-
-
-@contextmanager
-def _with_progress(response: Any, content_length: str) -> Iterator[Any]:
-    """Show a progress bar while an HTTP response is read, if its size is known.
-
-    The bar is shown only if stderr is a terminal.
-    """
-    from rich.console import Console
-    from rich.progress import wrap_file
-
-    console = Console(stderr=True)
-    if not content_length.isdecimal() or not console.is_terminal:
-        yield response
-        return
-    with wrap_file(
-        response, int(content_length), description="", console=console, transient=True
-    ) as stream:
-        yield stream
 
 
 def unpack(path: Path, folder: Path, files: Iterable[str]) -> None:
@@ -291,6 +198,8 @@ def unpack(path: Path, folder: Path, files: Iterable[str]) -> None:
                 if destination:
                     _write(archive.open(name), folder / destination)
     else:
+        # Pooch leaves a file that only its owner can read, but users may share a data folder.
+        path.chmod(folder.stat().st_mode & 0o666)
         os.rename(path, folder / path.name)
 
 

@@ -173,7 +173,7 @@ def read_notmnist(folder: Path, train: bool, size: int) -> RawSplit:
 
 def read_lines(file: Path) -> list[str]:
     """Return a text file's lines, without the empty ones."""
-    return [line.strip() for line in file.read_text("utf-8").splitlines() if line.strip()]
+    return [line.strip() for line in file.read_text("utf-8-sig").splitlines() if line.strip()]
 
 
 def _parse_entry(line: str) -> tuple[str, str]:

@@ -3,12 +3,29 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
-Listing = list[tuple[str, list[str], str]]
-"""The name, mirror URLs and checksum of each file: an MD5, a SHA-256, or "" if none is known."""
+
+class HubFile(NamedTuple):
+    """A file at one commit of a dataset repository on the Hugging Face Hub."""
+
+    repository: str
+    revision: str
+    path: str
+
+    def __str__(self) -> str:
+        """Return the file's URL, which respects `$HF_ENDPOINT`."""
+        from huggingface_hub import hf_hub_url
+
+        return hf_hub_url(self.repository, self.path, repo_type="dataset", revision=self.revision)
+
+
+Address = str | HubFile
+"""A URL, or a file on the Hub."""
+Listing = list[tuple[str, Sequence[Address], str]]
+"""The name, mirrors and checksum of each file: an MD5, a SHA-256, or "" if none is known."""
 
 
 class Origin(Protocol):
@@ -37,7 +54,7 @@ class WebFiles:
 
     def listing(self) -> Listing:
         """Return the files to download."""
-        listing = []
+        listing: Listing = []
         for name, digest in self.files.items():
             addresses = [f"{self.url}/{name}"]
             if name in self.mirrors:
@@ -65,12 +82,10 @@ class HubRepository:
     files: Mapping[str, str]
 
     def listing(self) -> Listing:
-        """Return the files to download. The URLs respect `$HF_ENDPOINT`."""
-        from huggingface_hub import hf_hub_url
-
-        listing = []
+        """Return the files to download."""
+        listing: Listing = []
         for path, digest in self.files.items():
-            address = hf_hub_url(self.name, path, repo_type="dataset", revision=self.revision)
+            address = HubFile(self.name, self.revision, path)
             listing.append((posixpath.basename(path), [address], digest))
         return listing
 

@@ -25,6 +25,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from fedscale.data import utf8
 from fedscale.data.catalogue import Dataset, DataUnavailableError
 from fedscale.data.custom import cached, named
 from fedscale.data.custom.metadata import (
@@ -149,6 +150,8 @@ def inspect_dataset(
         )
     except MemoryError:
         raise BadDataError(_OUT_OF_MEMORY) from None
+    except utf8.NotUtf8Error as error:
+        raise BadDataError(str(error)) from None
     # The next complete check is due after 20 times its duration, so it takes about 5 % of the time.
     expiry = time.monotonic() + 20 * source.seconds
     _checked[location, options, natural] = _Inspection(expiry, source.unchanged, metadata)

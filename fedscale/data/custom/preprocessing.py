@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from fedscale.data import utf8
 from fedscale.data.custom import readers, values
 from fedscale.data.custom.folders.listing import IMAGE_EXTENSIONS, list_files
 from fedscale.data.custom.images import decoding
@@ -163,10 +164,13 @@ class Preprocessor:
         if extension == ".npz":
             return readers.load_npz(path)
         # Delimited files are text tables, such as CSV. Both readers also return notes for the user.
-        if extension in table_files.DELIMITED:
-            table, notes, _ = delimited.read_cells(path, features=self.inputs or TEXT_COLUMNS)
-        else:
-            table, notes = table_files.read_table(path)
+        try:
+            if extension in table_files.DELIMITED:
+                table, notes, _ = delimited.read_cells(path, features=self.inputs or TEXT_COLUMNS)
+            else:
+                table, notes = table_files.read_table(path)
+        except utf8.NotUtf8Error as error:
+            raise BadDataError(str(error)) from None
         for note in notes:
             log.warning("%s: %s", path, note)
         return table

@@ -16,8 +16,7 @@ from pydantic import model_validator
 from fedscale.core.lazy import nx
 from fedscale.core.part import RunSettings
 from fedscale.data.partition.client_names import possible_names, with_names
-from fedscale.data.settings_files import with_file_hash
-from fedscale.identity.files import file_sha256
+from fedscale.data.settings_files import is_readable, with_file_hash
 from fedscale.regimes.graphs.base import Graph, draw_graph
 from fedscale.regimes.graphs.edge_file import (
     NodeNames,
@@ -189,9 +188,8 @@ class GivenEdges(Directed):
 
     @property
     def readable(self) -> bool:
-        """Whether the clients' names are known, and any file still matches its recorded hash."""
-        # If the edges are given as text, both hashes are "".
-        return self._names is not None and file_sha256(self.file) == self.sha256
+        """Whether the clients' names are known, and any file is unchanged and readable."""
+        return self._names is not None and (not self.file or is_readable(self.file, self.sha256))
 
     def arcs(self, clients: int, round: int) -> np.ndarray:
         """Return the user's edges as (sender, receiver) rows, in both directions if undirected."""

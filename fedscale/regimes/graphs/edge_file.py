@@ -23,7 +23,7 @@ import numpy as np
 from fedscale.core.lazy import nx
 from fedscale.data.custom.table import join_first
 from fedscale.data.partition.client_names import NameIndex
-from fedscale.data.settings_files import read_unchanged
+from fedscale.data.settings_files import read_text, read_unchanged
 from fedscale.data.text_tables import Line, TextTable, split_header, to_number
 from fedscale.identity.files import file_sha256
 from fedscale.regimes.graphs.graph_file import missing_matrix_entry, parse_markup, parse_matrix
@@ -74,12 +74,10 @@ def read_edges(
 @lru_cache(maxsize=4)
 def graph_with_repeated_labels(path: str, digest: str) -> nx.Graph | None:
     """Return the graph of a GML or GraphML file if its node labels repeat, and otherwise None."""
-    from fedscale.data.custom.tables.delimited import read_text
-
     if not path or file_sha256(path) != digest:
         return None
     try:
-        graph = parse_markup(read_text(path)[0])
+        graph = parse_markup(read_text(path))
     except ValueError:  # `read_edges` reports this.
         return None
     return graph if graph and not _are_distinct(_node_labels(graph, _LABEL_ATTRIBUTES)) else None
@@ -105,15 +103,12 @@ def was_misread(path: str, digest: str, names: NodeNames) -> bool:
 
 def _read_file(path: str, digest: str, clients: int, names: NodeNames, legacy: bool) -> _Edges:
     """Read a file as an edge list if that is possible, and otherwise in another graph format."""
-    from fedscale.data.custom.tables.delimited import read_text
-
     lines = read_unchanged(path, digest, comments=True)
     matrix_graph = parse_matrix(lines)
     try:
         pairs, warnings = _by_number_or_name(lines, clients, names)
     except ValueError:
-        text, _ = read_text(path)
-        graph = matrix_graph or parse_markup(text)
+        graph = matrix_graph or parse_markup(read_text(path))
         if graph:
             return _edges_of_graph(graph, clients, names, legacy)
         if entry := missing_matrix_entry(lines):

@@ -18,8 +18,7 @@ from fedscale.data.catalogue import Dataset
 from fedscale.data.custom.table import join_first, normalize_name
 from fedscale.data.partition.client_names import NameIndex, id_key
 from fedscale.data.partition.client_splits import client_names, partition_clients
-from fedscale.data.settings_files import with_file_hash
-from fedscale.identity.files import file_sha256
+from fedscale.data.settings_files import is_readable, with_file_hash
 from fedscale.regimes.timing.device_file import read_device_file, was_misread
 from fedscale.regimes.timing.devices import Device, Devices
 
@@ -71,15 +70,14 @@ class DeviceTable(Devices):
     def check(self, run: RunSettings) -> None:
         """Check that the CSV file has enough devices and that at least one can be online.
 
-        The check is skipped if the file no longer matches its recorded hash, so that saved runs can
-        still be loaded.
+        The check is skipped if the file has changed or is unreadable, so that stored runs open.
         """
         if not self.file:
             raise ValueError(
                 "devices.name=csv: no file of client devices was given; set devices.file to the "
                 "path of the CSV file"
             )
-        if file_sha256(self.file) != self.sha256:
+        if not is_readable(self.file, self.sha256):
             return
         rows = read_devices(self.file, self.sha256, self._legacy)
         clients = run.data.clients

@@ -41,7 +41,7 @@ def read(text=None, clients=5, names=(), held_out=()):
     [
         lambda: nx.write_gml(GRAPH, "file"),
         lambda: nx.write_graphml(GRAPH, "file"),
-        lambda: Path("file").write_text("\r\n".join(nx.generate_graphml(GRAPH)), "utf-16"),
+        lambda: Path("file").write_text("\r\n".join(nx.generate_graphml(GRAPH)), "utf-8-sig"),
         lambda: np.savetxt("file", MATRIX, header="the links"),
         lambda: np.savetxt("file", MATRIX, "%d", ",", header="Links,,,,", comments=""),
         lambda: FRAME.to_csv("file"),

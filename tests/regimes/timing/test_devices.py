@@ -28,12 +28,12 @@ def from_file(path, content, **more):
         PLAIN,
         "client,speed,upload,download,latency,availability\n1.0,3,0.5,8,0,1\n0.0,1.5,2,20,0.05,0.9",
         PLAIN.replace("\n", ",,\r\n").encode("utf-8-sig") + b",,,,,,\r\n",
-        PLAIN.replace(",", "\t").encode("utf-16"),
+        PLAIN.replace(",", "\t"),
         "sep=;\r" + PLAIN.replace(",", ";").replace(".", ",").replace("\n", "\r"),
         (
             "Client ID,Gerät,Speed (GFLOP/s),upload_kbps, Download [Mbit/s],Latency (ms),"
             'Availability\n2,"a, b",3,500,8,0,100%\n1,c,"1,5",2E+03,20,50,90 %\n'
-        ).encode("cp1252"),
+        ),
         "Devices of 2024\n\n" + PLAIN + "Total,2.5,28,0.05,1.9\n",
         "# " + PLAIN.replace(",", " "),
         PLAIN.replace("\n3", "\n" + PLAIN.partition("\n")[0] + "\n3"),

@@ -15,11 +15,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fedscale.data import utf8
 from fedscale.data.custom.folders.layout import SPLIT, literal
 from fedscale.data.custom.folders.listing import CLIENTS_FOLDER, File, paths_of
 from fedscale.data.custom.folders.split_names import whole_split
 from fedscale.data.custom.joining import client_ids
-from fedscale.data.custom.tables import delimited
 
 IMAGE_FOLDERS = {"images", "image", "img", "imgs"}
 """The names of inner folders that say nothing about an image's class or client."""
@@ -128,8 +128,7 @@ def listed_splits(
 
     splits = {}
     for file, _, split in lists:
-        text, _ = delimited.read_text(file.path)
-        for line in text.splitlines():
+        for line in utf8.read_text(file.path).splitlines():
             name = re.sub(r"\s+\d+$", "", line.strip())  # A class number may follow the path.
             splits[name] = split
     listed = {file.name: splits[file.name] for file in samples if file.name in splits}

@@ -1,4 +1,4 @@
-"""Read CSV and TSV files into Arrow tables, detecting encoding, delimiter and header.
+"""Read CSV and TSV files into Arrow tables, detecting the delimiter and the header.
 
 `read_cells` returns a file's cells as strings, in three steps:
 
@@ -14,22 +14,18 @@ It only sets the format's `revision`, which keeps the results of the misread dat
 
 from __future__ import annotations
 
-import bz2
 import csv
-import gzip
-import lzma
 import os
 import re
-import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from fedscale.data import utf8
 from fedscale.data.custom.table import (
     LABELS,
     PATH_LABEL,
     REVISION,
-    BadDataError,
     client_keys,
     name_key,
 )
@@ -51,15 +47,8 @@ if TYPE_CHECKING:
 CSV_EXTENSIONS = (".csv", ".tsv", ".tab")
 TEXT_EXTENSIONS = (".txt", ".data")
 """Extensions of files that may be delimited tables, possibly separated by spaces."""
-DECOMPRESSORS: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
-"""The function that opens each supported compression format, by file extension."""
 SNIFF_LENGTH = 1 << 18
 """Number of leading characters used to detect a file's structure."""
-_BYTE_ORDER_MARKS = {
-    b"\xef\xbb\xbf": "utf-8-sig",
-    b"\xff\xfe": "utf-16",
-    b"\xfe\xff": "utf-16",
-}
 
 # Each fix to the readers has a number, and a file's revision is the highest number of a fix that
 # changes how this file is read. The revision enters the dataset's hash. Each constant below is the
@@ -173,9 +162,10 @@ def read_cells(
         label: name of the label column, or its position if the file has no header.
         features: for a file without labels, the column names that identify its header.
     """
-    text, notes = _table_text(place)
+    text = _table_text(place)
     structure, header_was_misread = _find_structure(text, label, features)
     separator, column_names, body, title_count = structure
+    notes = []
     if title_count:
         notes.append(f"{title_count} lines above the header are ignored")
 
@@ -191,16 +181,13 @@ def read_cells(
     return file_format.attach(table), [*notes, *row_notes], separator
 
 
-def _table_text(path: str) -> tuple[str, list[str]]:
-    """Read a delimited file's text, converting space-separated columns to comma-separated ones.
-
-    Also return messages for the user about how the file was read.
-    """
-    text, notes = read_text(path)
+def _table_text(path: str) -> str:
+    """Read a delimited file's text, converting space-separated columns to comma-separated ones."""
+    text = utf8.read_text(path)
     if file_extension(path) in TEXT_EXTENSIONS and not re.search("[,;\t|]", text[:SNIFF_LENGTH]):
         text = re.sub(r"(?m)^ +| +$", "", text)  # Strip the spaces at both ends of each line.
         text = re.sub(" +", ",", text)
-    return text, notes
+    return text
 
 
 def _find_structure(text: str, label: str, feature_names: Sequence[str]) -> tuple[Structure, bool]:
@@ -255,49 +242,7 @@ def _count_numbered_columns(names: Sequence[str]) -> int:
     return len(names) if names[0] == "1" and is_numbering(names) else 0
 
 
-def read_text(place: str) -> tuple[str, list[str]]:
-    """Return a file's text with Unix line endings, and a warning if its encoding was guessed.
-
-    Raises:
-        BadDataError: the file cannot be read or decoded.
-    """
-    opener = DECOMPRESSORS.get(os.path.splitext(place.lower())[1], open)
-    try:
-        with opener(place, "rb") as stream:
-            content: bytes = stream.read()
-    except (OSError, EOFError, lzma.LZMAError, zlib.error) as error:
-        raise BadDataError(
-            f"the file cannot be read ({error}); check that it is complete and that you have read "
-            "permission"
-        ) from None
-    encoding = _evident_encoding(content)
-    notes = []
-    try:
-        text = content.decode(encoding or "utf-8")
-    except UnicodeDecodeError:
-        if encoding:
-            raise BadDataError(
-                f"the file starts like {encoding} text but cannot be decoded as such; save it "
-                "again as UTF-8"
-            ) from None
-        text = content.decode("cp1252", "replace")
-        notes = ["the file is not UTF-8 and is read as Windows-1252; check accented characters"]
-    return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", ""), notes
-
-
-def _evident_encoding(content: bytes) -> str:
-    """Return the encoding that a file's first bytes reveal, or "" if they reveal none."""
-    for mark, encoding in _BYTE_ORDER_MARKS.items():
-        if content.startswith(mark):
-            return encoding
-    # In UTF-16 without a byte order mark, every second byte of Latin text is zero. This test looks
-    # at 200 such bytes, of which more than half must be zero.
-    if content[1:400:2].count(0) > 100:
-        return "utf-16-le"
-    return ""
-
-
 def file_extension(path: str) -> str:
     """Return a file's lower-case extension, ignoring a compression suffix such as .gz."""
     stem, end = os.path.splitext(path.lower())
-    return os.path.splitext(stem)[1] if end in DECOMPRESSORS else end
+    return os.path.splitext(stem)[1] if end in utf8.DECOMPRESSORS else end

@@ -14,8 +14,8 @@ import zlib
 from lzma import LZMAError
 from typing import TYPE_CHECKING, Any
 
+from fedscale.data import utf8
 from fedscale.data.custom.table import TRAINS, BadDataError, ignored_note
-from fedscale.data.custom.tables import delimited
 from fedscale.data.custom.tables.nesting import check_nesting
 from fedscale.data.custom.text import conversations
 
@@ -36,16 +36,15 @@ def read(path: str, lines: bool, text: str = "") -> tuple[pa.Table, list[str]]:
     """
     if lines and (table := _read_with_arrow(path, text)) is not None:
         return table, []
-    file_text, notes = delimited.read_text(path)
-    check_nesting([file_text.encode(errors="replace")])
+    file_text = utf8.read_text(path)
+    check_nesting([file_text.encode()])
     json_values = _parse_values(file_text)
     # A single object is a row in JSON Lines, but holds the whole table in a JSON document.
     is_one_value_per_row = len(json_values) > 1 or (lines and isinstance(json_values[0], dict))
     try:
         columns = _to_columns(json_values if is_one_value_per_row else json_values[0])
         table = _to_table(columns, text)
-        if not is_one_value_per_row:
-            notes = notes + _ignored_keys_notes(json_values[0])
+        notes = [] if is_one_value_per_row else _ignored_keys_notes(json_values[0])
         return table, notes
     except (ValueError, TypeError, AttributeError) as error:
         raise BadDataError(
@@ -59,7 +58,7 @@ def _read_with_arrow(path: str, text_columns: str) -> pa.Table | None:
     import pyarrow as pa
     import pyarrow.json
 
-    opener = delimited.DECOMPRESSORS.get(os.path.splitext(path.lower())[1], open)
+    opener = utf8.DECOMPRESSORS.get(os.path.splitext(path.lower())[1], open)
     try:
         with opener(path, "rb") as stream:
             # Each block is extended to the end of its line.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedscale.data import utf8
 from fedscale.data.custom import loading
 from fedscale.data.custom.conversion import choose_inputs, existing_splits, join_tables
 from fedscale.data.custom.metadata import ReadOptions
@@ -27,8 +28,11 @@ def raw_table(name: str, sha: str, options: ReadOptions, natural: bool) -> pa.Ta
     if sha in in_memory.raw_splits:
         splits = in_memory.raw_splits[sha]
     elif sha not in loading.held and sha in loading.inspect_dataset(name, options, natural)._hashes:
-        train, test = open_source(loading.absolute_location(name), options, natural).read()
-        splits = existing_splits(*stated_splits(train, test, options))
+        source = open_source(loading.absolute_location(name), options, natural)
+        try:
+            splits = existing_splits(*stated_splits(*source.read(), options))
+        except utf8.NotUtf8Error as error:
+            raise BadDataError(str(error)) from None
     else:
         raise BadDataError(
             "the table must be encoded like that of the saved model, but it has changed or is in "

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from fedscale.data import utf8
 from fedscale.data.custom.folders.layout import CLIENT, LABEL, Entry, Layout
 from fedscale.data.custom.folders.listing import IMAGE_EXTENSIONS, File, paths_of, undecoded
 from fedscale.data.custom.folders.roles import NO_PATH_LABELS, assign_roles
@@ -131,8 +132,7 @@ def _read_users(files: Sequence[File]) -> tuple[list[_User], list[str]]:
     ignored_keys: list[str] = []
     for file in files:
         file_name = os.path.basename(file.path)
-        text, _ = delimited.read_text(file.path)
-        content = _parse_file(text, file_name)
+        content = _parse_file(utf8.read_text(file.path), file_name)
         ignored_keys += _ignored_keys(content)
         for user_id in content["users"]:
             record = content["user_data"].get(str(user_id))
@@ -385,7 +385,7 @@ def is_dataset(files: Sequence[File], beside_images: bool) -> bool:
 def is_leaf(path: str) -> bool:
     """Return whether a JSON file appears to be in the format of the LEAF federated benchmark."""
     with open(path, "rb") as stream:
-        # Removing the zero bytes lets the patterns below match UTF-16 text too.
+        # Without its zero bytes, a UTF-16 file matches too, so it is refused and not overlooked.
         start = stream.read(delimited.SNIFF_LENGTH).replace(b"\0", b"")
     user_data = rb'"user_data"\s*:\s*\{'
     # A long list of users may push "user_data" beyond the bytes that were read. The file therefore

@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from fedscale.core.containers.slicing import batch_slices
+from fedscale.data import utf8
 from fedscale.data.custom.table import BadDataError, Info, RawSplit, join_first, name_key
 from fedscale.data.custom.text.texts import Texts
 from fedscale.store.warning_kinds import TEST_OVERLAP, tagged
@@ -215,6 +216,7 @@ def read_csv(
     try:
         train, test = read(samples(), hold_out=True)
     except (pa.ArrowException, OSError) as error:
+        utf8.read_text(path)  # If the cause is the encoding, this gives the remedy.
         raise BadDataError(
             f"the file is not a valid CSV table ({str(error)[:80]}); download or export it again"
         ) from None

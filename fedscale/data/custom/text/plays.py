@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from fedscale.data import utf8
 from fedscale.data.custom.folders.listing import File
 from fedscale.data.custom.table import Info, RawSplit
-from fedscale.data.custom.tables import delimited
 from fedscale.data.custom.text.texts import Texts
 
 NAMES = ("shakespeare",)
@@ -25,7 +25,7 @@ def read(files: Sequence[File]) -> tuple[RawSplit, None]:
     """
     speeches: list[tuple[str, str]] = []
     for file in files:
-        for part in delimited.read_text(file.path)[0].split("\n\n"):
+        for part in utf8.read_text(file.path).split("\n\n"):
             name, colon, text = part.strip().partition(":\n")
             if colon and text.strip():
                 speeches.append((name, text.strip()))

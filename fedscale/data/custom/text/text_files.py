@@ -8,13 +8,13 @@ texts, its `lacks` is the error to raise if labels turn out to be needed.
 
 from __future__ import annotations
 
-import os
 import re
 from collections import Counter
 from collections.abc import Sequence
 
 import numpy as np
 
+from fedscale.data import utf8
 from fedscale.data.custom.folders.guess_samples import guess_samples
 from fedscale.data.custom.folders.layout import Assignment, Entry, Layout, LayoutError
 from fedscale.data.custom.folders.listing import File, is_documentation, paths_of
@@ -32,7 +32,7 @@ _TWO_WORDS = re.compile(r"[^\W\d]{2,} [^\W\d]{2,}")
 
 def is_prose(place: str) -> bool:
     """Return whether a .txt file contains prose rather than a delimited table."""
-    text, _ = delimited.read_text(place)
+    text = utf8.read_text(place)
     start = text[: delimited.SNIFF_LENGTH]
     lines = _stripped(start.split("\n"))
     # In a table, at least half of the lines have the same number of fields.
@@ -98,18 +98,15 @@ def _read_split(entries: Sequence[Entry]) -> tuple[RawSplit, list[int]]:
     """Return the texts in the files, and the index of each one's file."""
     origins: list[int] = []
     texts: list[str] = []
-    notes: list[str] = []
     for index, entry in enumerate(entries):
-        text, file_notes = delimited.read_text(entry.file.path)
+        text = utf8.read_text(entry.file.path)
         samples = [text.strip()] if entry.label else _paragraphs(text)
         texts += samples
         origins += [index] * len(samples)
-        notes += [f"{os.path.basename(entry.file.path)}: {note}" for note in file_notes]
     classes = [entries[index].label for index in origins]
     split = RawSplit(
         Texts.of(texts),
         np.array(classes, dtype=object),
-        note=join_first(notes),
         lacks="" if any(classes) else NO_LABELS,
         files=paths_of(entry.file for entry in entries),
     )
