@@ -6,9 +6,6 @@ are imported on first use, so importing the package loads neither PyTorch nor Ra
 
 from __future__ import annotations
 
-import fedscale.identity.shadowing  # noqa: F401 - must come first: it affects later imports
-
-# isort: split
 import sys
 from importlib import import_module, metadata
 from typing import TYPE_CHECKING, Any
@@ -53,10 +50,8 @@ if TYPE_CHECKING:
     from fedscale.sweep import Axis, Sweep
     from fedscale.tasks.base import Task
     from fedscale.tasks.classification import Classification
-    from fedscale.tasks.classification import Classification as Classes
     from fedscale.tasks.metrics.component import Metric
     from fedscale.tasks.regression import Regression
-    from fedscale.tasks.regression import Regression as Numbers
     from fedscale.tasks.segmentation import Segmentation
     from fedscale.updates.attacks import Attack
     from fedscale.updates.compression import Compression
@@ -126,14 +121,12 @@ _MODULE_OF = {
     "metropolis": "regimes.graphs.mixing",
     "sparse_metropolis": "regimes.graphs.mixing",
 }
-_EARLIER_NAMES = {"Classes": "Classification", "Numbers": "Regression"}
 __all__ = [
     "Algorithm",
     "Attack",
     "Axis",
     "Backbone",
     "Benchmark",
-    "Classes",
     "Classification",
     "Client",
     "Comparison",
@@ -149,7 +142,6 @@ __all__ = [
     "Merge",
     "Metric",
     "NotConnectedError",
-    "Numbers",
     "Optimizer",
     "Payload",
     "Privacy",
@@ -210,7 +202,6 @@ def _check_environment() -> None:
 
 
 def __getattr__(name: str) -> Any:
-    name = _EARLIER_NAMES.get(name, name)
     if name in _MODULE_OF:
         return getattr(import_module(f"fedscale.{_MODULE_OF[name]}"), name)
     raise AttributeError(f"module 'fedscale' has no attribute {name!r}")

@@ -27,7 +27,7 @@ def show_partition(name: str, words: Sequence[str], seed: int, out: str | None) 
     backbone = apply_overrides(CNN(), Backbone, backbone_settings) if backbone_settings else None
     default = Dirichlet(clients=20)
     if task := requested_task(overrides):
-        default = default.reading(task._target_type == "continuous", task._target_type == "masks")
+        default = default.reading(task.target_type == "continuous", task.target_type == "masks")
     data_config = apply_overrides(default, Data, select_prefix(overrides, "data."))
     assert isinstance(data_config, Data)
     try:

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from fedscale.config.member_names import check_member_names
 from fedscale.config.user_errors import locate_user_error
 from fedscale.core.introspection.bytecode import names_used
 from fedscale.core.introspection.classes import is_builtin_class
@@ -114,7 +115,7 @@ def load(text: str, base: type[Part]) -> type[Part]:
             "for this setting; correct its base class or choose another class"
         )
     if "origin" not in vars(cls):  # The class is loaded for the first time.
-        check_overrides_hook(cls)
+        _check_custom_class(cls)
         cls.origin = Origin(f"{Path(location).name}:{name}")
         # A hash of the source code of these modules becomes part of the run's ID.
         remember_source(cls, module, *_siblings_at_load(location, module))
@@ -139,7 +140,15 @@ def _usable_names(module: types.ModuleType, base: type[Part]) -> list[str]:
     ]
 
 
-def check_overrides_hook(kind: type[Part]) -> None:
+def _check_custom_class(kind: type[Part]) -> None:
+    """Raise a ConfigError if fedscale would ignore or misread a member of a user's class."""
+    check_member_names(kind)
+    if hasattr(kind, "_check_class"):  # An `Algorithm` has further checks of its own.
+        kind._check_class()
+    _check_overrides_hook(kind)
+
+
+def _check_overrides_hook(kind: type[Part]) -> None:
     """Reject a custom component class that defines only methods that fedscale never calls.
 
     This catches misspelled overrides, such as `merg` instead of `merge`. If the class also
@@ -148,9 +157,6 @@ def check_overrides_hook(kind: type[Part]) -> None:
     Raises:
         ConfigError: lists the unused methods and the closest hook name.
     """
-    if hasattr(kind, "_check_class"):  # An `Algorithm` has further checks of its own.
-        kind._check_class()
-
     # The user's classes are `kind` and those of its bases that come before fedscale's first one.
     builtin_bases = [base for base in kind.__mro__ if is_builtin_class(base)]
     custom_bases = kind.__mro__[: kind.__mro__.index(builtin_bases[0])]
@@ -277,11 +283,11 @@ def register_custom_class(kind: type[Part]) -> None:
     A class that is already registered is left unchanged.
 
     Raises:
-        ConfigError: the class defines only methods that fedscale never calls.
+        ConfigError: fedscale would ignore or misread a member of the class.
     """
     if "origin" in vars(kind) or is_builtin_class(kind):
         return
-    check_overrides_hook(kind)
+    _check_custom_class(kind)
     # A class that fedscale generates around a user's object, such as a model function, keeps that
     # object in `source`. Such a class cannot be imported, so its origin names no module.
     wraps_user_object = "source" in vars(kind)

@@ -150,7 +150,7 @@ def _input_uses(configs: Sequence[RunConfig], time: str, project: str) -> Iterat
     for version, config in readers.items():
         path = os.path.expanduser(version.location)
         definition = os.path.relpath(path) if os.path.exists(path) else ""
-        # An earlier release may have computed another hash of the same content.
+        # Stored runs may have another hash of the same content.
         equal = [form[version.slot] for form in with_earlier_hashes({version.slot: version.code})]
         use = Use(version, time, definition, used_with=equal, project=project)
         if version.slot == inputs.DATA:

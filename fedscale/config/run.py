@@ -22,6 +22,7 @@ from pydantic import ConfigDict, Field, SkipValidation, ValidationError, model_v
 
 from fedscale.algorithms.runtime import features
 from fedscale.algorithms.runtime.base import Algorithm
+from fedscale.algorithms.runtime.shared_members import shared_members
 from fedscale.benchmarks.definition.base import NAME as SCALE_NAME
 from fedscale.config.benchmark_changes import overridden_keys
 from fedscale.config.early_stopping import EarlyStopping
@@ -370,14 +371,15 @@ class RunConfig(PortableModel):
         # connected, all values of that setting give the same run, and therefore the same ID.
         if settings.get("graph.name") in ALWAYS_CONNECTED and not has_custom_graph:
             settings["graph.connect"] = "allow"
-        # Older releases ignored the mixing weights that a custom graph provides, so their results
-        # must not be reused. `graph.mixing` is not a real setting, and only changes the run's hash.
+        # The next two keys are not settings. They only mark these runs in the hash.
         if has_custom_graph and uses_custom_weights(self):
             settings["graph.mixing"] = "as drawn"
+        if self.algorithm and self.algorithm.origin and (shared := shared_members(self.algorithm)):
+            settings["algorithm.shared members"] = " ".join(shared)
 
         omitted = keys_outside_run_id(self, settings)
         content = without(settings, *omitted)
-        if isinstance(self.regime, SSDFL):  # Its run IDs spell the clustering in an earlier form.
+        if isinstance(self.regime, SSDFL):  # Its run IDs spell `clustering` as `rule` and `accept`.
             now = {name: content[f"regime.{name}"] for name in old_clustering.CURRENT_SETTINGS}
             del content["regime.clustering"]
             content |= {f"regime.{k}": v for k, v in old_clustering.to_old_settings(now).items()}
@@ -498,14 +500,17 @@ def _check_supported_options(run: RunConfig) -> None:
             "because prompt tuning, pretrained language models and custom learners have their "
             "own training code; remove the setting"
         )
-    # A protocol records diagnostics by overriding the method `observer`.
-    regime_has_diagnostics = type(run.regime).observer is not Regime.observer
-    if run.diagnostics and not (regime_has_diagnostics or run.merge.has_diagnostics):
+    if run.diagnostics and not _has_diagnostics(run.regime, run.merge):
         raise ValueError(
             f"diagnostics=True: there is nothing to record with {run.merge.as_setting} and "
             f"{run.regime.as_setting}, which define no convergence diagnostics; remove this "
             "setting"
         )
+
+
+def _has_diagnostics(regime: Regime, merge: Merge) -> bool:
+    """Return whether `diagnostics=true` would record anything with these components."""
+    return overrides_hook(regime, "observer") or merge.has_diagnostics
 
 
 def run_id_of(content: Mapping[str, Leaf]) -> str:
@@ -578,6 +583,11 @@ def _create_run(
 
     run_settings = without(switched_values, *BASES)
     run_settings |= grouped.top_level
+    requests_diagnostics = str(overrides.get("diagnostics")).lower() in ("true", "yes", "1")
+    can_record = _has_diagnostics(parts["regime"], parts["merge"])
+    if inapplicable_keys is not None and requests_diagnostics and not can_record:
+        inapplicable_keys.append("diagnostics")
+        run_settings["diagnostics"] = False
     is_on_benchmark = base_values.get("overridden") is not None
     if is_on_benchmark:
         run_settings["overridden"] = overridden_keys(
@@ -715,9 +725,8 @@ def _reject_unused_components(
 def _ignored_overrides(run: RunConfig, overrides: Mapping[str, Any]) -> list[str]:
     """Return the keys of the user's overrides that have no effect on this run.
 
-    A setting that was added after the first release is not reported while it has its neutral value,
-    which gives the previous behaviour. Programs can therefore still pass the whole output of
-    `RunConfig.flat()` as overrides.
+    An optional feature's setting is not reported while its value turns that feature off. Programs
+    can therefore pass the whole output of `RunConfig.flat()` as overrides.
     """
     keys = sorted(overrides.keys() & run.ignored_settings.keys())
     return [

@@ -180,12 +180,20 @@ def _explain_unknown_setting(cls: type[Part], name: str) -> str:
         return f"cannot be set: it {reason}"
     if not classes_with_it:
         keys = [f"{cls.slot}.{field}" for field in (base.selector, *cls.model_fields)]
+        keys += _keys_in_other_slots(name)
         return f"unknown key; {suggest_keys(f'{cls.slot}.{name}', keys)}"
     selector = f"{cls.slot}.{base.selector}"
     cause = f"{selector}={class_name} has no such setting"
     if len(cls.model_fields) <= _MAX_LISTED_SETTINGS:
         cause += f"; it has {', '.join(cls.model_fields) or 'no settings'}"
     return f"{cause}; {name} belongs to {selector}={' or '.join(classes_with_it)}"
+
+
+def _keys_in_other_slots(name: str) -> list[str]:
+    """Return the built-in settings with this name, such as `optimizer.momentum` for "momentum"."""
+    selectable = (cls for cls in subclasses(Part) if is_builtin_class(cls) and cls.key)
+    owners = (cls for cls in selectable if name in cls.model_fields and cls.slot != "algorithm")
+    return sorted({f"{cls.slot}.{name}" for cls in owners})
 
 
 def suggest_keys(key: str, known: Sequence[str]) -> str:

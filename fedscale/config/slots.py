@@ -191,8 +191,8 @@ def with_labels_for_task(parts: dict[str, Any], task: Task | None) -> dict[str, 
     """Return `parts` with data whose labels are parsed for the requested `task`, if any."""
     if not task:
         return parts
-    is_regression = task._target_type == "continuous"
-    is_segmentation = task._target_type == "masks"
+    is_regression = task.target_type == "continuous"
+    is_segmentation = task.target_type == "masks"
     return parts | {"data": parts["data"].reading(amounts=is_regression, masks=is_segmentation)}
 
 
@@ -202,9 +202,9 @@ def reconcile_task_and_data(task: Task, data: Data) -> tuple[Task, Data]:
     A regression task makes the dataset read its labels as numbers, and fractional labels turn the
     default classification task into regression. Return the adjusted (task, data).
     """
-    # `_target_type` is the type of labels that the task needs.
-    is_regression = task._target_type == "continuous"
-    is_segmentation = task._target_type == "masks"
+    # `target_type` is the type of labels that the task needs.
+    is_regression = task.target_type == "continuous"
+    is_segmentation = task.target_type == "masks"
     if _needs_reading(data, is_regression, is_segmentation):
         data = _read_for_task(data, is_regression, is_segmentation)
     if task == CLASSES and data.labels_are == "numbers":  # `CLASSES` is the default task.
@@ -343,13 +343,12 @@ def check_columns(part: Part, settings: Iterable[str]) -> None:
 
 def _reserved_columns(settings: Iterable[str]) -> set[str]:
     """Return the names of the built-in result columns, including the top-level `settings`."""
-    from fedscale.store.parquet.schemas import SCHEMAS, UNRESERVED_COLUMNS
+    from fedscale.store.parquet.schemas import SCHEMAS
 
     # `SCHEMAS` has the built-in columns of each result table.
     built_in = {*settings, *(name for schema in SCHEMAS.values() for name in schema.names)}
-    # Two kinds of names stay free. An optional slot, such as "privacy", has only dotted columns,
-    # such as `privacy.name`. `UNRESERVED_COLUMNS` are those that custom components may overwrite.
-    return built_in - set(OPTIONAL_SLOTS) - UNRESERVED_COLUMNS
+    # An optional slot, such as "privacy", has only dotted columns, so its own name stays free.
+    return built_in - set(OPTIONAL_SLOTS)
 
 
 def _inherited_columns(part: Part) -> set[str]:

@@ -25,9 +25,7 @@ class Column:
     Attributes:
         nullable: whether a value may be missing. The `INT` columns that are not nullable identify
             a row within its run.
-        optional: whether a row may omit the column, as those of earlier releases do.
-        reserved: whether custom components must not log a value under this name. A new column is
-            not reserved, because existing programs may already use its name.
+        optional: whether a row or a stored table may omit the column.
     """
 
     name: str
@@ -35,7 +33,6 @@ class Column:
     _: KW_ONLY
     nullable: bool = True
     optional: bool = False
-    reserved: bool = True
 
 
 COLUMNS: dict[str, list[Column]] = {
@@ -56,9 +53,9 @@ COLUMNS: dict[str, list[Column]] = {
         Column("start", TEXT),
         Column("ignored_conditions", TEXT, optional=True),
         Column("data_layout", TEXT, optional=True),
-        Column("host", TEXT, optional=True, reserved=False),
-        Column("attempt_id", TEXT, optional=True, reserved=False),
-        Column("warning_kinds", TEXT, optional=True, reserved=False),
+        Column("host", TEXT, optional=True),
+        Column("attempt_id", TEXT, optional=True),
+        Column("warning_kinds", TEXT, optional=True),
         Column("threads", INT),
         Column("steps", INT),
         Column("seconds", FLOAT),
@@ -83,14 +80,14 @@ COLUMNS: dict[str, list[Column]] = {
         Column("prompt_norm", FLOAT),
         Column("prompt_spread", FLOAT),
         Column("prompts_mean", FLOAT),
-        Column("merge_transported", FLOAT, optional=True, reserved=False),
+        Column("merge_transported", FLOAT, optional=True),
         Column("bytes_sent", LONG),
         Column("bytes_prompts", LONG),
         Column("bytes_downloaded", LONG, optional=True),
-        Column("gradient_steps", FLOAT, optional=True, reserved=False),
-        Column("gradient_samples", FLOAT, optional=True, reserved=False),
-        Column("finetuning_samples", FLOAT, optional=True, reserved=False),
-        Column("trained_weights", FLOAT, optional=True, reserved=False),
+        Column("gradient_steps", FLOAT, optional=True),
+        Column("gradient_samples", FLOAT, optional=True),
+        Column("finetuning_samples", FLOAT, optional=True),
+        Column("trained_weights", FLOAT, optional=True),
         # The next three columns are the diagnostics of D-FROST's aggregation rule.
         Column("merge_objective", FLOAT),
         Column("merge_delta", FLOAT),

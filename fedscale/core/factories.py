@@ -22,6 +22,7 @@ from pydantic import Field, PlainSerializer, TypeAdapter, ValidationError, WrapV
 
 from fedscale.core.introspection import signatures
 from fedscale.core.part import Part
+from fedscale.core.reserved_names import reserved_names
 
 SETTING_TYPES: dict[str, Any] = {
     "bool": bool,
@@ -124,7 +125,7 @@ def _choose_settings(
     Return {name: (type, default)} for the settings, and {name: reason} for the others.
     """
     # A setting must not hide an attribute of the base class.
-    reserved_names = {*RESERVED, *base_class.model_fields, *dir(base_class)}
+    taken = {*RESERVED, *base_class.model_fields, *dir(base_class), *reserved_names(base_class)}
     settings: dict[str, Any] = {}
     denial_reasons: dict[str, str] = {}
     for name, parameter in candidates.items():
@@ -133,7 +134,7 @@ def _choose_settings(
         if name in supplied_names or is_required or is_positional_only:
             continue
         has_pydantic_prefix = name.startswith(("_", "model_"))
-        if name in reserved_names or has_pydantic_prefix:
+        if name in taken or has_pydantic_prefix:
             denial_reasons[name] = f"is a reserved name; rename this parameter of {_FUNCTION_NAME}"
         elif (setting := _type_and_default(parameter)) is None:
             default = getattr(parameter.default, "__name__", repr(parameter.default))

@@ -16,6 +16,8 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+from rich import filesize
+
 from fedscale.core.install import CHECKOUT, pip_command
 from fedscale.core.lazy import torch
 
@@ -138,7 +140,7 @@ def describe_out_of_memory(text: str) -> str:
         limit = memory_limit()
         detail = "Linux killed a process"
         if limit:
-            detail += f" at {limit / 1e9:.1f} GB"
+            detail += f" at {filesize.decimal(limit)}"
     else:
         return ""
     return f"out of memory ({detail}); {OUT_OF_MEMORY_ADVICE}"

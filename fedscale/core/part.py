@@ -640,17 +640,12 @@ def declaring_class(kind: type[Part], setting: str) -> type | None:
     return next((base for base in kind.__mro__ if setting in own_annotations(base)), None)
 
 
-def get_hook(part: Part | type[Part], name: str) -> Any:
-    """Return a component's hook."""
-    return getattr(part, name)
-
-
 def has_custom_hook(part: Part, method: str) -> bool:
     """Return whether the component's method named `method` is defined outside fedscale."""
-    hook = get_hook(type(part), method)
+    hook = getattr(type(part), method)
     return not getattr(hook, "__module__", "").startswith("fedscale.")
 
 
 def overrides_hook(part: Part, method: str) -> bool:
     """Return whether a component overrides `method` of its base class, such as `Merge`."""
-    return get_hook(type(part), method) is not get_hook(slot_base_class(type(part)), method)
+    return getattr(type(part), method) is not getattr(slot_base_class(type(part)), method)

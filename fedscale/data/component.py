@@ -25,7 +25,7 @@ from pydantic import BeforeValidator, Field, model_validator
 from fedscale.core import seeds
 from fedscale.core.containers.mappings import without
 from fedscale.core.introspection.signatures import own_annotations
-from fedscale.core.part import Part, RunSettings, get_hook
+from fedscale.core.part import Part, RunSettings
 from fedscale.data import catalogue, stored_runs
 from fedscale.data.builtin import synthetic
 from fedscale.data.checks import image_range, sample_checks, setting_checks
@@ -839,8 +839,7 @@ class Data(Part):
     ) -> Partition:
         """Call `split` for one domain, and check its result."""
         rng = seeds.component_stream(seed, type(self).__name__, 0, domain)
-        custom_split = get_hook(self, "split")
-        arrays = [np.asarray(indices) for indices in custom_split(labels, clients, rng)]
+        arrays = [np.asarray(indices) for indices in self.split(labels, clients, rng)]
         removed_by = self._removals_before_partitioning()
         parts = checked_partition(arrays, self.display_name, clients, len(labels), removed_by)
         return partitioning.sort_rows(parts)
@@ -919,7 +918,7 @@ class Data(Part):
         assumes that class labels are predicted, and would accept these settings.
         """
         predicts_tokens = getattr(run.backbone, "predicts_tokens", False)
-        if predicts_tokens or run.task._target_type != "multiclass":
+        if predicts_tokens or run.task.target_type != "multiclass":
             self._check_client_settings(classifies=False)
 
     def check_images(self) -> None:

@@ -17,6 +17,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from rich import filesize
+
 from fedscale.config import ConfigError, RunConfig
 from fedscale.core.part import has_custom_hook, overrides_hook
 from fedscale.engine import blocks, scheduling
@@ -126,8 +128,8 @@ class MemoryEstimate:
         """
         if needed > available:
             raise ConfigError(
-                f"the run needs about {needed / 1e9:,.1f} GB of {resource}, but only "
-                f"{available / 1e9:,.1f} GB are available; {self.advice}"
+                f"the run needs about {filesize.decimal(needed)} of {resource}, but only "
+                f"{filesize.decimal(available)} are available; {self.advice}"
             )
 
     def check_machines(self, workers: Sequence[dict[str, Any]]) -> None:

@@ -63,7 +63,7 @@ def new_history(dense_reason: str) -> History:
 
 
 def saved_history(saved: Checkpoint) -> History:
-    """Return the history in a checkpoint. That of an early release may lack some entries."""
+    """Return the history in a checkpoint. It may lack the optional entries."""
     history = cast(History, dict(saved.past))
     if "best" in history:
         history["best"] = Best(*history["best"])  # JSON has made it a list.

@@ -26,7 +26,7 @@ from fedscale.algorithms.runtime import backward
 from fedscale.algorithms.runtime.entries import WEIGHTS
 from fedscale.config import RunConfig
 from fedscale.core import machine
-from fedscale.core.part import get_hook, overrides_hook
+from fedscale.core.part import overrides_hook
 from fedscale.core.payload import ClientStats, Payload
 from fedscale.core.steps.step import Step
 from fedscale.data.checks.run_overlap import overlap_warnings
@@ -535,7 +535,7 @@ class ClientWorker:
             for component in self.context.run.parts:
                 if overrides_hook(component, "finalize"):
                     with seed_hook(component, "finalize", clients):  # It seeds the random draws.
-                        final_model |= get_hook(component, "finalize")(clients)
+                        final_model |= component.finalize(clients)
             return blocks.arrays(final_model)
 
     def _finalize_measured(self, *snapshots: Rows) -> tuple[Block, StageReport]:

@@ -24,10 +24,7 @@ log = logging.getLogger(__name__)
 LENGTH = 16
 """Hexadecimal digits of a fingerprint."""
 SOURCE_HASH_LENGTH = 12
-"""Hexadecimal digits of the source-file hash that run IDs had in the earlier release ff312ef.
-
-`fedscale.compat` and `sweep.reuse` recognize the stored runs of that release by this length.
-"""
+"""Hexadecimal digits of a source-file hash, which a stored run may have instead."""
 
 
 @dataclass(frozen=True)

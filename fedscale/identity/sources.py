@@ -1,7 +1,6 @@
-"""The modules from which custom components were loaded, which `compat._source_hash` reads.
+"""The modules from which custom components were loaded.
 
-A custom component is a user's subclass of `Part`. Earlier releases put a hash of its source files
-into the run ID, and recognizing their results still needs that hash.
+A stored run may identify a custom component by the hash of these source files.
 """
 
 from __future__ import annotations

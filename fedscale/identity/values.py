@@ -8,7 +8,7 @@ label and describes each child in turn. A child's name, such as "a key", is not 
 locates the value in warnings, and may be empty.
 
 Installed code, which is that of Python, fedscale and other packages, is hashed by its name alone.
-`stable_name` returns the name that an object had before any renaming.
+`stable_name` returns a name that does not change when a definition moves.
 """
 
 from __future__ import annotations
@@ -204,8 +204,7 @@ def _describe_field(value: dataclasses.Field[Any]) -> Description:
 
 
 def _describe_pydantic_model(value: pydantic.BaseModel) -> Description:
-    # A setting added in a later release is left out while it keeps the old behaviour, so that
-    # existing run IDs stay valid.
+    # As in the run ID, an optional feature's setting is left out while that feature is off.
     names = [name for name in type(value).model_fields if not is_neutral_addition(value, name)]
     fields = [(f".{name}", vars(value)[name]) for name in sorted(names)]
     # The private state of fedscale's own models is not hashed.

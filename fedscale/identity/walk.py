@@ -290,7 +290,7 @@ class Walk:
 
     def _describe_class(self, cls: type) -> Description:
         """Describe a class by its name if it is installed, or else by its bases and members."""
-        if is_importable_from_package(cls):
+        if is_importable_from_package(cls) or _is_installed_binding(cls):
             return Description(f"installed {stable_name(cls.__module__, cls.__qualname__)}")
         defining_module = cls.__module__
         self.homes.add(defining_module)
@@ -331,6 +331,17 @@ def is_importable_from_package(definition: Any) -> bool:
     for name in definition.__qualname__.split("."):
         imported = getattr(imported, name, None)
     return imported is definition
+
+
+def _is_installed_binding(cls: type) -> bool:
+    """Return whether an installed package defines a class in C++, with pybind11.
+
+    Its members cannot be hashed, and the package may export it under another name. For example,
+    the class `torch.nn.attention.SDPBackend` is named `_SDPBackend`.
+    """
+    module = sys.modules.get(cls.__module__)
+    is_binding = type(cls).__module__ == "pybind11_builtins"
+    return is_binding and module is not None and modules.is_installed_module(vars(module))
 
 
 def _cell_content(cell: types.CellType) -> Any:

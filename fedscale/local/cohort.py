@@ -23,7 +23,7 @@ from torch import Tensor
 
 from fedscale.core import seeds
 from fedscale.core.containers.slicing import batch_slices
-from fedscale.core.part import Clients, get_hook
+from fedscale.core.part import Clients
 from fedscale.core.payload import BUFFERS, DRAWS, Payload
 from fedscale.local.base import Local
 from fedscale.local.batch_loading import CohortData, plan_batches
@@ -260,7 +260,7 @@ def _train_sorted(
     trained_names = training.rates.keys()  # Only the trained parameters have a learning rate.
     buffer_names = [name for name in sorted_state if name.startswith(BUFFERS)]
     total_steps = sorted_previous_steps[unsort] + steps
-    to_effective_steps = get_hook(training.optimizer, "effective_steps")
+    to_effective_steps = training.optimizer.effective_steps
     return Fit(
         params=Payload({name: sorted_state[name][unsort] for name in trained_names}),
         loss=sorted_loss_sums.cpu()[unsort] / steps,

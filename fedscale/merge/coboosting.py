@@ -76,13 +76,14 @@ def update_ensemble_weights(logits: Tensor, labels: Tensor, weights: Tensor, epo
     return torch.where(updated.any(), updated, weights)
 
 
-def boost_ensemble(  # noqa: PLR0917 - The signature is released.
+def boost_ensemble(
     cnn: Cnn,
     payload: Params,
     weights: Tensor,
     images: Tensor,
     labels: Tensor,
     batches: Sequence[Tensor],
+    *,
     seed: int,
     epoch: int,
 ) -> tuple[Tensor, Iterator[tuple[Tensor, Tensor]]]:

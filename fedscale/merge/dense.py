@@ -112,7 +112,7 @@ def distil(
         teacher_batches: DistillationBatches
         if boost:
             teacher_weights, teacher_batches = boost(
-                cnn, teachers, teacher_weights, x, y, index_batches, seed, epoch
+                cnn, teachers, teacher_weights, x, y, index_batches, seed=seed, epoch=epoch
             )
         else:
             teacher_batches = ((x[indices], y[indices]) for indices in index_batches)

@@ -146,8 +146,8 @@ class NTK(Merge):
             )
             if not len(sample_indices):
                 continue
-            # `view.ready` resizes and normalizes the images, and `x` is (N, d).
-            x = learner.view.ready(
+            # `ready` resizes and normalizes the images, and `x` is (N, d).
+            x = learner._input_transform.ready(
                 preprocess_rows(train_set, sample_indices, learner.inputs)
             ).flatten(1)
             y = torch.as_tensor(train_set.labels[sample_indices], device=device)

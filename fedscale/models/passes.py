@@ -135,12 +135,13 @@ def _pool(process: int, threads: int) -> ThreadPoolExecutor:
 
 
 @torch.no_grad()
-def score(  # noqa: PLR0917 (a released signature)
+def score(
     learner: Any,
     losses: Callable[[Tensor, Tensor], Tensor],
     payload: Mapping[str, Tensor],
     inputs: Tensor,
     labels: Tensor,
+    *,
     chunk: int,
     ahead: int = UNLIMITED_AHEAD,
     keep: Tensor | None = None,

@@ -436,7 +436,7 @@ class Model(nn.Module):
     def _logits_from_module(self, module: nn.Module, batch: np.ndarray) -> Tensor:
         """Prepare the inputs and call the client's module exactly as the learner does."""
         learner = cast("Stacked", self.learner)
-        input_transform = learner.view
+        input_transform = learner._input_transform
         device = self._device
         module_caller = learner.network
         # In eval mode, this context disables dropout and seeds any other random numbers.

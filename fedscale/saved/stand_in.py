@@ -67,7 +67,7 @@ def _stand_in_dataset(config: RunConfig, input_format: Any) -> Dataset:
     count = 2 * len(inputs)
     # If the task's targets are not class labels, "targets" is the shape of one of them.
     targets = None
-    if "targets" in input_format and config.task._target_type != "multiclass":
+    if "targets" in input_format and config.task.target_type != "multiclass":
         targets = np.resize([0.0, 1.0], (count, *input_format["targets"])).astype(np.float32)
     domain_of_sample = np.repeat(np.arange(len(inputs)), 2)
     split = Split(

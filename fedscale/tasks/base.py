@@ -14,7 +14,7 @@ import numpy as np
 from pydantic import Field
 
 from fedscale.core.keys import TARGET_TYPES
-from fedscale.core.part import Part, RunSettings, get_hook
+from fedscale.core.part import Part, RunSettings
 from fedscale.tasks.measures import Measure, check_direction, score
 
 if TYPE_CHECKING:
@@ -106,6 +106,12 @@ class Task(Part):
         check_direction(declared, [primary, *secondary])
 
     def _reject_unsupported_labels(self, run: RunSettings) -> None:
+        target_types = (*TARGET_TYPES.values(), "masks")
+        if self.target_type not in target_types:
+            raise ValueError(
+                f"{self.as_setting}: target_type={self.target_type!r} is unknown; choose from "
+                f"{', '.join(target_types)}"
+            )
         kind = run.data.labels_are  # a `LabelType`, or None if the dataset is not on this machine
         if kind is None or self._accepts_labels(kind):
             return
@@ -119,14 +125,7 @@ class Task(Part):
         """Return whether this task can learn from labels of the `LabelType` `kind`."""
         # Datasets and tasks have different words for the same label types. `TARGET_TYPES` maps a
         # dataset's word to a task's, such as "classes" to "multiclass". "masks" is used by both.
-        return TARGET_TYPES.get(kind, kind) == self._target_type
-
-    @property
-    def _target_type(self) -> str:
-        """The task's `target_type`, which is translated if a subclass gives it as a `LabelType`."""
-        # `get_hook` returns the class attribute even if a subclass has a setting of the same name.
-        declared = get_hook(self, "target_type")
-        return str(TARGET_TYPES.get(declared, declared))
+        return TARGET_TYPES.get(kind, kind) == self.target_type
 
     def check_data(self, data: Any) -> None:
         """Raise a one-line ValueError if the task cannot be learned from this `Dataset`."""

@@ -35,8 +35,6 @@ from fedscale.updates.guarantee import (
     require_public_schedule,
 )
 from fedscale.updates.leaks import require_fixed_personalized_layers, require_protected_message
-from fedscale.updates.mechanism import ROUNDING as ROUNDING  # a released name
-from fedscale.updates.mechanism import UNBOUNDED as UNBOUNDED  # a released name
 from fedscale.updates.mechanism import Mechanism, clip_to_norm, l2_norm
 from fedscale.updates.transform import Hooks, Outgoing, UpdateTransform, parameters, statistics
 

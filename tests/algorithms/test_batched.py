@@ -279,45 +279,16 @@ def test_a_loss_per_sample_is_refused():
         trained(with_loss(lambda client, outputs, y: outputs.sum(1)))
 
 
-class Setting(fs.Algorithm):
-    client_loss: str = "focal"
-
-    def initialize(self, server):
-        assert self.client_loss == "focal"
-
-
-class Scoring:
-    def client_loss(self, client, outputs, y):
-        return torch.tensor(7.0)
-
-
-def score(algorithm, client):
-    return algorithm.client_loss(client, None, None)
-
-
-class Helper(fs.Algorithm, Scoring):
-    def eval_model(self, client, message):
-        assert score(self, client) == 7
-        return client.model
-
-
-class OtherArguments(fs.Algorithm):
-    def client_loss(self, model, x, y):
-        raise AssertionError
-
-
 class Uncalibrated(FedLC):
     def client_update(self, client, message):
         client.train(client.model)
         return {"model": client.model.state_dict()}
 
 
-@pytest.mark.slow_except("Setting")
-@pytest.mark.parametrize("older", [Setting, Helper, OtherArguments, Uncalibrated])
-def test_a_class_from_an_earlier_release_still_trains_with_the_tasks_loss(older):
-    run = trained(older())
+def test_a_subclass_with_its_own_update_does_not_inherit_a_built_in_loss():
+    run = trained(Uncalibrated())
     tabular.assert_close(run.payload(), trained(OwnLoop()).payload())
-    assert ("client_loss()" in str(run.warnings)) == (older in (Helper, OtherArguments))
+    assert "client_loss()" not in str(run.warnings)
 
 
 class OwnGenerator(fs.Algorithm):

@@ -63,29 +63,22 @@ def test_settings_of_other_types_get_a_remedy():
             fs.preset(method)
 
 
-@pytest.mark.slow
-@pytest.mark.filterwarnings("error::UserWarning")
-def test_members_that_earlier_classes_defined_keep_their_meaning():
-    class Namesakes(Plain):
-        metrics: str = "loss"
-        exchanges: int = 3
-        protocol: str = "mine"
+def test_a_preset_without_a_protocol_is_reported():
+    class Short(Plain):
         preset: ClassVar = {"rounds": 1}
 
-        def select(self, updates, count):
-            return updates[:count]
+    assert fs.preset(Short).rounds == fs.preset("fedavg").rounds
+    assert "preset is not applied" in fs.run(tabular.config(Short)).summary["warnings"]
 
+
+@pytest.mark.parametrize("column", ["gradient_steps", "host", "early_stopping", "warm_start"])
+def test_a_built_in_column_cannot_be_overwritten(column):
+    class Logs(Plain):
         def aggregate(self, server, updates):
-            server.log("own", len(self.metrics + self.protocol))
-            server.log("gradient_steps", 0.5)
-            super().aggregate(server, self.select(updates, self.exchanges))
+            server.log(column, 0.5)
 
-    result, plain = fs.run(tabular.config(Namesakes)), fs.run(tabular.config(Plain))
-    assert result.rounds["bytes_sent"].tolist() == plain.rounds["bytes_sent"].tolist()
-    assert (result.summary["own"], result.rounds["gradient_steps"][0]) == (8, 0.5)
-    assert "a round has one exchange" in result.summary["warnings"]
-    assert "preset is not applied" in result.summary["warnings"]
-    assert fs.preset(Namesakes).rounds == fs.preset("fedavg").rounds
+    with pytest.raises(Exception, match=f"{column}.* (taken|already|reserved)"):
+        fs.run(tabular.config(Logs))
 
 
 def test_a_misnamed_hook_is_refused():

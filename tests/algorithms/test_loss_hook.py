@@ -11,7 +11,7 @@ import fedscale as fs
 from fedscale.algorithms.fedlc import FedLC
 from fedscale.algorithms.fedper import FedPer
 from fedscale.algorithms.fedsam import FedSAM
-from fedscale.algorithms.runtime.loss_hook import custom_loss
+from fedscale.engine.algorithm.batched_loss import NeedsPlainLoopError
 from fedscale.engine.errors import ClientFailedError
 from fedscale.store.history import provenance
 from fedscale.sweep.migrations.suspect_runs import reuse_warnings
@@ -78,9 +78,14 @@ def test_a_loss_gives_the_weights_of_torch_optim(loss, width):
 @pytest.mark.slow
 @pytest.mark.parametrize("keys", [LIVE, {"optimizer.name": "adamw", "local.lr": 0.001}], ids=str)
 @pytest.mark.parametrize("loss", LOSSES[:4])
-def test_the_fallback_works_in_gossip_and_with_adam(loss, keys):
-    runs = (trained(with_loss(loss), fast_paths=fast, **SKEWED | keys) for fast in (True, False))
-    assert_same_results(*runs)
+def test_the_fallback_works_in_gossip_and_with_adam(loss, keys, monkeypatch):
+    fallbacks = []
+    monkeypatch.setattr(NeedsPlainLoopError, "__init__", lambda _, text: fallbacks.append(text))
+    plain = trained(with_loss(loss), fast_paths=False, **SKEWED | keys)
+    assert not fallbacks
+    fast = trained(with_loss(loss), **SKEWED | keys)
+    assert fallbacks
+    assert_same_results(fast, plain)
 
 
 def test_a_loss_that_is_not_finite_still_diverges():
@@ -118,8 +123,8 @@ def test_a_loss_needs_about_as_many_gpu_calls_as_the_default():
     assert loss_operators < 1.2 * operators and loss_waits < waits + 10
 
 
-class ReleasedFedLC(fs.Algorithm):
-    """FedLC as it was before the hook `client_loss` existed."""
+class UnbatchedFedLC(fs.Algorithm):
+    """FedLC without the hook `client_loss`."""
 
     tau: float = 1.0
 
@@ -130,7 +135,7 @@ class ReleasedFedLC(fs.Algorithm):
 
 
 class UnbatchedFedSAM(FedSAM):
-    """Its hook is always called, as FedSAM's was before it had a batched form."""
+    """Its hook is always called, and never replaced by the batched form."""
 
     def client_update(self, client, message):
         return FedSAM.client_update(self, client, message)
@@ -168,11 +173,7 @@ def programs(base, setting):
             halved = {key: value / 2 for key, value in message["model"].items()}
             return super().client_update(client, {"model": halved})
 
-    class HasHelper(base):
-        def client_loss(self, client, net, loader):
-            raise AssertionError
-
-    classes = Inherits, Delegates, Borrows, WarmsUp, Resets, Combines, EditsMessage, HasHelper
+    classes = Inherits, Delegates, Borrows, WarmsUp, Resets, Combines, EditsMessage
     return {cls.__name__: cls for cls in classes}
 
 
@@ -181,12 +182,12 @@ def programs(base, setting):
 @pytest.mark.parametrize(
     ("bases", "setting"),
     [
-        ((FedLC, ReleasedFedLC), "tau"),
+        ((FedLC, UnbatchedFedLC), "tau"),
         pytest.param((FedSAM, UnbatchedFedSAM), "rho", marks=pytest.mark.slow),
     ],
     ids=["fedlc", "fedsam"],
 )
-def test_a_method_that_builds_on_a_built_in_one_trains_as_released(bases, setting, name):
+def test_a_method_that_builds_on_a_built_in_one_trains_as_without_batching(bases, setting, name):
     actual, expected = (
         trained(programs(base, setting)[name](), **{"local.epochs": 1}).payload() for base in bases
     )
@@ -211,27 +212,6 @@ def test_a_subclass_of_fedlc_can_replace_its_loss(method):
     assert "client_loss" not in str(run.warnings)
 
 
-@pytest.mark.parametrize(
-    ("method", "is_hook"),
-    [
-        (lambda self, c, z, t: 0, True),
-        (lambda self, *arguments: 0, True),
-        (lambda self, client, model_output, y_batch, weight=1: 0, True),
-        (lambda self, client, x, y: client.loss(x, y), True),
-        (lambda self, client, x, y: client.loss(client.model(x), y), False),
-        (lambda self, client, net, loader: 0, False),
-        (lambda self, client, global_model, data: 0, False),
-        (lambda self, net, x, y: 0, False),
-        (lambda self, logits, y, prior: 0, False),
-    ],
-)
-def test_a_helper_is_told_from_the_hook_by_its_arguments(method, is_hook):
-    class Mine(fs.Algorithm):
-        client_loss = method
-
-    assert (custom_loss(Mine) is method) == is_hook
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("algorithm", "is_reported"),
@@ -239,7 +219,7 @@ def test_a_helper_is_told_from_the_hook_by_its_arguments(method, is_hook):
         *((programs(FedLC, "tau")[name](), True) for name in ("Delegates", "WarmsUp", "Combines")),
         (with_loss(skips_a_round), True),
         (FedLC(), False),
-        (ReleasedFedLC(), False),
+        (UnbatchedFedLC(), False),
     ],
 )
 def test_only_the_affected_runs_of_one_release_are_reported(algorithm, is_reported):

@@ -31,7 +31,6 @@ SMALLER = {
     "heart": {},
 }
 """The overrides that fit each benchmark to its miniature."""
-SUCCESSORS = {}
 
 
 def write_miniature(root, name):
@@ -76,11 +75,7 @@ def test_the_list_and_the_details_need_no_data(capsys, monkeypatch):
     for benchmark in map(benchmarks.find, NAMES):
         assert run_command(cli, ["benchmarks", benchmark.name]) == 0
         details = capsys.readouterr().out
-        if successor := SUCCESSORS.get(benchmark.name):
-            assert benchmark.name not in rows and f"successor: {successor}\n" in details
-        else:
-            was_run = benchmark.file.exists() or benchmark.name == "heart"
-            assert ("never run in full" in rows[benchmark.name]) != was_run
-            assert "successor" not in details
+        was_run = benchmark.file.exists() or benchmark.name == "heart"
+        assert ("never run in full" in rows[benchmark.name]) != was_run
         assert f"rounds={benchmark.settings['rounds']}" in details and "data licence" in details
         assert all(str(value) in details for value in benchmark.published.values())

@@ -139,7 +139,8 @@ def test_a_control_that_the_method_does_not_allow_is_named(monkeypatch):
     momentum = next(control_rows.controls(simplest, "accuracy_mean"))
     monkeypatch.setattr(control_rows, "controls", lambda *_: [momentum])
     checks = leaderboard._Checks(benchmark, {"mime": "mime"}, Request(tune=2), simplest)
-    stored = checks.add_controls(benchmarks.find("fmnist-server-v3")._stored(with_runs=True))
+    board = benchmarks.find("fmnist-server-v3")._stored(with_runs=True)
+    stored = checks.add_controls(replace(board, controls={}, notes=[]))
     assert not stored.controls and "'mime with momentum' cannot run here" in stored.notes[0]
 
 
@@ -162,8 +163,8 @@ def test_a_row_whose_loss_exploded_is_named():
 
 @pytest.mark.slow_except("fmnist-ring-v3")
 @pytest.mark.parametrize("name", ["fmnist-ring-v3", "fmnist-server-v3", "fmnist-personal-v3"])
-def test_every_row_of_a_successor_searches_the_learning_rate_and_a_momentum(name):
-    benchmark = benchmarks.find(f"{name}-v2")._without_stored()
+def test_every_row_of_a_board_searches_the_learning_rate_and_a_momentum(name):
+    benchmark = benchmarks.find(name)._without_stored()
     runs = [fs.preset(method, benchmark=benchmark) for method in benchmark.baselines]
     for control in control_rows.controls(runs[0], "accuracy_mean"):
         changes = {**control.changes, **control.start}

@@ -220,14 +220,9 @@ def test_an_invalid_benchmark_is_refused(name, settings, options, message):
         fs.preset("fedavg", benchmark=fs.Benchmark(name, settings, **options))
 
 
-def test_a_custom_benchmark_keeps_a_name_that_a_later_built_in_one_has_taken():
-    ours = fs.Benchmark("cifar10-server", SETTINGS)
-    with pytest.warns(UserWarning, match="give your benchmark another name"):
-        config = fs.preset("fedavg", benchmark=ours)
-        sweep = fs.Sweep("fedavg", benchmark=ours)
-        plan = Plan.make(sweep, sweep.request([], scale="offline", search="grid", num_samples=None))
-    assert (config.data.name, config.rounds, config.overridden) == ("fashion", 3, "")
-    assert config.run_id in plan.run_ids
+def test_a_custom_benchmark_cannot_have_the_name_of_a_built_in_one():
+    with pytest.raises(fs.ConfigError, match="give your benchmark another name"):
+        fs.preset("fedavg", benchmark=fs.Benchmark("cifar10-server", SETTINGS))
 
 
 @pytest.mark.parametrize(

@@ -158,7 +158,8 @@ BAD = {
     ),
     "no training in a cycle": (["ssdfl", "regime.tau_a=0"], "regime.tau_a=0", "1"),
     "unknown rule": (["ssdfl", "regime.clustering=best"], "regime.clustering=best", "'paper'"),
-    "unknown earlier rule": (["ssdfl", "regime.rule=best"], "regime.rule=best", "clustering"),
+    "an unknown key": (["ssdfl", "regime.rule=literal"], "regime.rule=literal", "unknown key"),
+    "another rule's key": (["fedavg", "local.mu=0.1"], "local.mu=0.1", "local.name=fedprox"),
     "part of the devices in a cycle": (
         ["ssdfl", "regime.participation=0.5"],
         "regime.participation=0.5",
@@ -234,11 +235,7 @@ BAD = {
         "regime.name=server has no use for graph",
     ),
     "a slot's name alone": (["dfrost", "merge=mean"], "merge=mean", "merge.name"),
-    "a key of an earlier version": (
-        ["dfrost", "local.rho=1"],
-        "optimizer.rho=1",
-        "local.rho is now",
-    ),
+    "a key in the wrong slot": (["dfrost", "local.rho=1"], "local.rho=1", "mean optimizer.rho?"),
     "a part in no file": (
         ["dfrost", "merge.name=/nowhere/x.py:Mine"],
         "merge.name=/nowhere/x.py:Mine",

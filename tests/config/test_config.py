@@ -466,7 +466,6 @@ def test_graph_degree_overrides_the_edge_probability():
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*has no use for:FutureWarning")
 @pytest.mark.parametrize("method", METHODS)
 def test_overriding_with_the_default_changes_nothing(method):
     run = preset(method)

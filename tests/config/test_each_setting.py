@@ -61,7 +61,6 @@ def assert_refused(settings):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.* has no use for .*:FutureWarning")
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_a_setting_works_alone(case):
     settings = case.selection | case.setting

@@ -48,10 +48,20 @@ def test_a_sweep_can_switch_the_slot_off():
     assert runs == {("fedavg", None), ("fedavg", 0.1), ("fedavg", 0.2), ("dpsgd", None)}
 
 
-def test_distillation_keeps_the_old_meaning_of_the_server_keys():
-    config = fs.preset("dense", **{"server.name": "coboosting", "server.lr": 0.5})
-    assert (config.server, config.merge.key, config.merge.lr) == (None, "coboosting", 0.5)
-    assert fs.preset("dense", **{"server.lr": 0.5}).merge.lr == 0.5
+def test_distillation_refuses_the_server_optimizers_keys():
+    with pytest.raises(fs.ConfigError, match=r"no global model to optimize when merge\.name=dense"):
+        fs.preset("dense", **{"server.lr": 0.5})
+    with pytest.raises(fs.ConfigError, match=r"server\.name=coboosting: unknown name"):
+        fs.preset("dense", **{"server.name": "coboosting"})
+
+
+def test_diagnostics_are_spare_if_a_method_has_none():
+    for method, expected in (("fedavg", ["diagnostics"]), ("dfrost", [])):
+        spare = []
+        config = fs.preset(method, spare=spare, diagnostics="true")
+        assert (spare, config.diagnostics) == (expected, not expected)
+    with pytest.raises(fs.ConfigError, match="nothing to record"):
+        fs.preset("fedavg", diagnostics=True)
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,5 @@
 """A run is personalized if a component declares it or has a custom hook that implies it."""
 
-import warnings
-
 import pytest
 
 import fedscale as fs
@@ -42,15 +40,3 @@ class FineTuning(fs.Algorithm):
 )
 def test_declarations_and_hooks(method, settings, expected):
     assert fs.preset(method, **settings).personalized is expected
-
-
-def test_a_custom_setting_may_have_the_same_name():
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-
-        class Older(fs.Local):
-            personalized: str = "head"
-
-    run = fs.preset("fedavg", local=Older(personalized="body"))
-    assert run.flat()["local.personalized"] == run.local.personalized == "body"
-    assert not run.personalized

@@ -28,7 +28,6 @@ def selections():
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.* has no use for .*:FutureWarning")
 @pytest.mark.parametrize(("slot", "settings"), list(selections()))
 def test_a_subclass_with_its_own_setting_trains(slot, settings):
     config = configure(tuple(settings.items()))

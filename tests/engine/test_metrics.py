@@ -60,14 +60,6 @@ def test_consensus_error_of_two_points_by_hand():
     assert population.consensus_error(np.array([[[0.0]], [[2.0]]])) == 1.0
 
 
-def test_receivers_are_counted_per_sender():
-    weights = np.array([[0.5, 0.5, 0.0], [0.5, 0.5, 0.0], [0.0, 0.0, 1.0]])
-    assert population.count_receivers(weights).tolist() == [1, 1, 0]
-    assert population.count_receivers(np.array([[0.5, 0.5], [0.0, 1.0]])).tolist() == [0, 1]
-    assert population.count_receivers(np.eye(4)).tolist() == [0, 0, 0, 0]
-    assert population.count_receivers(np.full((4, 4), 0.25)).tolist() == [3, 3, 3, 3]
-
-
 def test_spread_of_each_clients_own_prompts():
     prompts = np.zeros((3, 4, 2))
     prompts[0, :2] = [[0, 3], [0, -3]]  # a client with two prompts, 3 from their mean

@@ -12,7 +12,6 @@ from torch import nn
 import fedscale as fs
 from fedscale.algorithms.runtime import declarations
 from fedscale.algorithms.runtime.side_effects import possible_side_effect
-from fedscale.algorithms.runtime.unread_settings import unread_settings
 from fedscale.core.introspection import instructions
 from fedscale.core.part import declaring_class
 from fedscale.engine.api import check_model, load_problem
@@ -134,8 +133,6 @@ METHOD = """
 LIMIT = 3
 
 class Mine(fs.Algorithm):
-    unread: float = 1
-
     def client_loss(self, client, outputs, y):
         return -outputs.log_softmax(1).gather(1, y[:, None]).mean()
 
@@ -148,8 +145,6 @@ def test_a_method_with_an_unknown_instruction_gets_no_shortcut(is_unknown):
     mine = with_negation(METHOD, is_unknown)["Mine"]
     assert bool(possible_side_effect(mine.client_loss, mine)) == is_unknown
     assert declarations.ignores_message(mine, "client_update") != is_unknown
-    assert ("self.protocol" in declarations.attributes_read(mine)) == is_unknown
-    assert unread_settings(mine(unread=2)) == ([] if is_unknown else ["unread"])
     reads = normalize_bytecode(mine.client_update.__code__).reads
     assert (Reference("LIMIT") in reads) == is_unknown
 

@@ -122,7 +122,7 @@ def test_loading_changes_the_number_of_prompts(small_transformers):
 @pytest.mark.parametrize("backbone", [convolutional, Unusual])
 def test_lora_residuals_are_loaded(backbone):
     learner, factory, payload, stored, _ = setup(configure(backbone, **LORA))
-    for weight, prefix in learner.network.low.items():
+    for weight, prefix in learner.network._lora_prefixes.items():
         shape = learner.network.module.get_parameter(weight).shape
         payload[f"sent.buffers.alike.{prefix}"] = 0.1 * torch.randn(1, *shape)
     model = factory.build().eval()

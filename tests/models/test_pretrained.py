@@ -91,8 +91,8 @@ def test_dry_run_lists_downloads_without_starting_them(downloaded, tmp_path, mon
     monkeypatch.setattr(downloads, "hub", SimpleNamespace(**uncached))
     assert run_command(cli, [*SWEEP, "--results", str(tmp_path / "results")]) == 0
     lines = capsys.readouterr().out
-    assert f"cifar10: 2 MB will be downloaded to {tmp_path / 'none/fedscale'}" in lines
-    assert "facebook/dinov2-small: 88 MB will be downloaded" in lines
+    assert f"cifar10: 2.0 MB will be downloaded to {tmp_path / 'none/fedscale'}" in lines
+    assert "facebook/dinov2-small: 88.0 MB will be downloaded" in lines
     assert (
         "estimated duration: " in lines and not server.requests and not (tmp_path / "none").exists()
     )

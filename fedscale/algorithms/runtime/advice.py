@@ -12,6 +12,7 @@ from typing import Any
 
 from torch import nn
 
+from fedscale.algorithms.runtime.loss_hook import calls_own_loss
 from fedscale.algorithms.runtime.parties import Client
 from fedscale.core.torch_internals import hook_containers, tensor_hooks
 
@@ -65,7 +66,7 @@ def update_warnings(client: Client, sends_model: bool, is_unchanged: bool) -> li
         return []
     warnings = []
     has_skipped_hook = client._environment.has_custom_loss and not activity.used_loss_hook
-    if has_gradients and has_skipped_hook:
+    if has_gradients and has_skipped_hook and not calls_own_loss(type(run.algorithm)):
         warnings.append(
             "client_update() trains with its own loss, so client_loss() has no effect; call "
             "client.train() without a loss, or call self.client_loss() in that loss"

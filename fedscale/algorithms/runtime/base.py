@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from fedscale import algorithms
 from fedscale.algorithms.runtime import checks, conflicts, declarations, sampling
 from fedscale.algorithms.runtime.attribute_watcher import STATE_ADVICE
-from fedscale.algorithms.runtime.loss_hook import custom_loss, training_loss
-from fedscale.algorithms.runtime.unread_settings import unread_settings
+from fedscale.algorithms.runtime.loss_hook import LOSS_HOOK, custom_loss, training_loss
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.core.part import Part, RunSettings, overrides_hook
 
@@ -170,17 +169,15 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
     @property
     def _selects(self) -> bool:
         """Whether the class defines the `select` hook."""
-        # A class from before this hook existed may have an unrelated helper method named `select`.
-        # Unlike `overrides_hook`, `has_hook` tells such a helper from the hook.
-        return declarations.has_hook(type(self), "select")
+        return overrides_hook(self, "select")
 
     def _hook_with_client(self) -> str:
         """Return a hook that the class defines and that gets a client with its data, or ""."""
         defined = {
-            declarations.LOSS_HOOK: training_loss(type(self)),
+            LOSS_HOOK: training_loss(type(self)),
             "client_update": overrides_hook(self, "client_update"),
             "eval_model": overrides_hook(self, "eval_model"),
-            "metrics": declarations.has_hook(type(self), "metrics"),
+            "metrics": overrides_hook(self, "metrics"),
         }
         return next((hook for hook, is_defined in defined.items() if is_defined), "")
 
@@ -204,11 +201,6 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
             )
         # Client sampling may, for example, leave a client's private layers untrained.
         texts += sampling.sampling_warnings(run)
-        for name in unread_settings(self):
-            texts.append(
-                f"algorithm.{name} has no effect, because {type(self).__name__} never reads it; "
-                f"use self.{name} in a hook"
-            )
         # The last warnings are about declarations without an effect, such as an unused `preset`.
         return texts + declarations.warnings(type(self), run)
 
@@ -251,7 +243,7 @@ class Algorithm(Part, metaclass=declarations.AlgorithmClass):
     @classmethod
     def __pydantic_init_subclass__(cls, **kwargs: Any) -> None:
         super().__pydantic_init_subclass__(**kwargs)
-        loss = vars(cls).get(declarations.LOSS_HOOK)
+        loss = vars(cls).get(LOSS_HOOK)
         if loss and is_builtin_class(cls):
             assert "client_update" not in vars(cls), "define client_loss or client_update, not both"
             cls.client_update = _update_with_loss(cls, loss)  # type: ignore[method-assign]
@@ -281,10 +273,3 @@ def _update_with_loss(owner: type, loss: Callable[..., Tensor]) -> Callable[...,
     client_update.__module__ = owner.__module__
     client_update.__qualname__ = f"{owner.__qualname__}.client_update"
     return client_update
-
-
-# `select`, `metrics` and `client_loss` did not exist in earlier releases, so a user's subclass may
-# have a setting with one of these names. pydantic would warn that it shadows the method. Each of
-# them is therefore wrapped in a descriptor that works as usual, but is invisible to pydantic.
-for _name in (*declarations.LATER_HOOKS, declarations.LOSS_HOOK):
-    setattr(Algorithm, _name, declarations.LaterHook(vars(Algorithm)[_name]))

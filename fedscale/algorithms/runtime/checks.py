@@ -13,11 +13,26 @@ from pathlib import Path
 from typing import Any
 
 from fedscale.algorithms.runtime import declarations
-from fedscale.algorithms.runtime.declarations import LATER_HOOKS, PROTOCOLS, own_classes
+from fedscale.algorithms.runtime.declarations import PROTOCOLS, own_classes
+from fedscale.algorithms.runtime.loss_hook import LOSS_HOOK
 from fedscale.core.introspection import signatures
 from fedscale.core.part import ConfigError, Part
 
-HOOKS = "check_model", "initialize", "broadcast", "client_update", "aggregate", "eval_model"
+HOOKS = (
+    "check_model",
+    "initialize",
+    "select",
+    "broadcast",
+    "client_update",
+    "client_loss",
+    "aggregate",
+    "eval_model",
+    "metrics",
+)
+_COMMON_WORDS = ("select", "metrics")
+"""The hooks whose names a helper could have too. Their arguments identify them."""
+_MODEL_ARGUMENTS = {"model", "net", "network", "loader"}
+"""The arguments of a loss that runs the model itself, which `client_loss` does not."""
 OTHER_NAMES = {
     **dict.fromkeys(("fit", "train", "local_update", "local_train"), "client_update"),
     **dict.fromkeys(
@@ -35,12 +50,8 @@ def check_hooks(kind: type[Part], base: type[Part]) -> None:
 
     `kind` is the user's class, and `base` is `Algorithm`, which defines the default hooks.
     """
-    # A class may declare its communication protocol, as in `protocol = "gossip"`.
-    protocol = declarations.protocol(kind)
-    if protocol and protocol not in PROTOCOLS:
-        raise ConfigError(
-            f"{kind.__name__}.protocol={protocol!r} is unknown; choose from {', '.join(PROTOCOLS)}"
-        )
+    _check_protocol(kind)
+    _check_hooks_are_methods(kind)
     # `own_classes` returns the class and its bases, without `Algorithm` and the bases of that.
     methods = {
         name: member
@@ -51,10 +62,41 @@ def check_hooks(kind: type[Part], base: type[Part]) -> None:
     for name, method in methods.items():
         where = f"{source_line(method)}: {kind.__name__}.{name}()"
         if name in HOOKS:
-            _check_signature(name, method, base, where)
+            _check_signature(kind, name, base, where)
         elif not name.startswith("_"):
-            _check_select_or_metrics(kind, name, method, where)
-            _check_hook_name(name, base, where, is_helper=_is_helper(kind, name, methods))
+            is_helper = _is_helper(kind, name, methods)
+            _check_hook_name(name, base, where, is_helper=is_helper)
+            if not is_helper:
+                _check_hook_arguments(kind, method, base, where)
+
+
+def _check_protocol(kind: type[Part]) -> None:
+    """Reject an unknown value in a declaration such as `protocol = "gossip"`."""
+    protocol = declarations.protocol(kind)
+    if protocol not in ("", None, *PROTOCOLS):
+        raise ConfigError(
+            f"{kind.__name__}.protocol={protocol!r} is unknown; choose from "
+            f"{', '.join(PROTOCOLS)}, or rename this attribute"
+        )
+
+
+def _check_hooks_are_methods(kind: type[Part]) -> None:
+    """Reject a mixin's hook that the default hides, and another member with a hook's name."""
+    for name in HOOKS:
+        owner = next((cls for cls in own_classes(kind) if name in vars(cls)), None)
+        if owner is None:
+            continue
+        member = vars(owner)[name]
+        if inspect.getattr_static(kind, name) is not member:
+            raise ConfigError(
+                f"{owner.__name__}.{name} is never called, because the default hook hides it; list "
+                f"{owner.__name__} before fs.Algorithm among the bases of {kind.__name__}"
+            )
+        if name in (*_COMMON_WORDS, LOSS_HOOK) and not inspect.isfunction(member):
+            raise ConfigError(
+                f"{owner.__name__}.{name} has the name of a hook, but is not an ordinary method; "
+                "rename it"
+            )
 
 
 def source_line(function: Callable[..., Any]) -> str:
@@ -73,15 +115,34 @@ def _is_helper(kind: type, name: str, methods: Mapping[str, Any]) -> bool:
     return name in declarations.referenced_names(kind)
 
 
-def _check_signature(name: str, method: Callable[..., Any], base: type[Part], where: str) -> None:
-    """Reject a hook that cannot be called with the arguments that it has in `base`."""
-    expected = list(signatures.signature(getattr(base, name)).parameters)
+def _arguments(method: Callable[..., Any]) -> list[str]:
+    return list(signatures.signature(method).parameters)
+
+
+def _check_signature(kind: type, name: str, base: type[Part], where: str) -> None:
+    """Reject a hook that does not take the arguments that it has in `base`."""
+    expected = _arguments(getattr(base, name))
+    if not _takes_arguments(kind, name, expected):
+        raise ConfigError(
+            f"{where} has the wrong arguments; define it as {name}({', '.join(expected)}), or "
+            "rename it if it is a helper"
+        )
+
+
+def _takes_arguments(kind: type, name: str, expected: list[str]) -> bool:
+    """Return whether the method `name` takes the hook's arguments, possibly under other names."""
+    method = getattr(kind, name)
     try:
         signatures.signature(method).bind(*expected)
     except TypeError:
-        raise ConfigError(
-            f"{where} has the wrong arguments; define it as {name}({', '.join(expected)})"
-        ) from None
+        return False
+    arguments = _arguments(method)
+    if name == LOSS_HOOK:
+        return _MODEL_ARGUMENTS.isdisjoint(arguments)
+    if name in _COMMON_WORDS and arguments[1:] != expected[1:]:
+        is_helper = name in declarations.referenced_names(kind, skip=name)
+        return len(arguments) == len(expected) and not is_helper
+    return True
 
 
 def _check_hook_name(name: str, base: type[Part], where: str, is_helper: bool) -> None:
@@ -102,31 +163,21 @@ def _intended_hook(name: str, base: type[Part]) -> str:
         return OTHER_NAMES[name]
     if hasattr(base, name):  # The method overrides one that exists, so it is not misspelled.
         return ""
-    # `check_model` is left out, because helpers are often called `check_...`.
-    hooks = [hook for hook in HOOKS if hook != "check_model"]
+    # Helpers often have names that resemble the other hooks, such as `check_...` or `..._loss`.
+    hooks = ["initialize", "broadcast", "client_update", "aggregate", "eval_model"]
     hooks.append("search_space")  # Every component has this hook, which returns ranges for tuning.
     matches = difflib.get_close_matches(name, hooks, n=1, cutoff=0.7)
     return matches[0] if matches else ""
 
 
-def _check_select_or_metrics(kind: type, name: str, method: Callable[..., Any], where: str) -> None:
-    """Reject a method that is meant as `select` or `metrics` but has the wrong name or arguments.
-
-    These two hooks are not in `HOOKS`. They were added in later releases, so an older class may use
-    their names for its own helpers.
-    """
-    # The class calls the method itself, so it is a helper.
-    if name in declarations.referenced_names(kind):
-        return
-    arguments = tuple(signatures.signature(method).parameters)[1:]  # without `self`
-    # One of the two items is ("select", ("server", "candidates")).
-    for hook, expected in LATER_HOOKS.items():
-        # The method `choose(self, server, candidates)` has the right arguments but a wrong name.
-        has_same_arguments = arguments == expected
-        # The method `select(self, server)` has the right name but lacks an argument.
-        has_name_and_first_argument = name == hook and arguments[:1] == expected[:1]
-        is_meant_as_hook = has_same_arguments or has_name_and_first_argument
-        # Nothing is wrong if the class has a working hook, whether it is this method or another.
-        if is_meant_as_hook and not declarations.has_hook(kind, hook):
-            signature = f"{hook}(self, {', '.join(expected)})"
-            raise ConfigError(f"{where} is never called; define it as {signature}")
+def _check_hook_arguments(
+    kind: type, method: Callable[..., Any], base: type[Part], where: str
+) -> None:
+    """Reject a method such as `choose(self, server, candidates)` in a class without `select`."""
+    for hook in _COMMON_WORDS:
+        default = getattr(base, hook)
+        expected = _arguments(default)
+        if _arguments(method) == expected and getattr(kind, hook) is default:
+            raise ConfigError(
+                f"{where} is never called; define it as {hook}({', '.join(expected)})"
+            )

@@ -116,6 +116,12 @@ def check_features(algorithm: Any, run: Any) -> None:
             f"{algorithm.as_setting}: exchanges={count!r} is not a number of exchanges per round; "
             "use an integer from 1 to 10000"
         )
+    if count > 1 and _may_repeat_by_itself(type(algorithm)):
+        raise ValueError(
+            f"{algorithm.as_setting}: the class reads self.exchanges but not client.exchange, so "
+            "it may repeat work that fedscale repeats too; rename the setting, or declare a "
+            "protocol if fedscale should repeat the hooks"
+        )
     obstacles = [obstacle(run, feature) for feature in _declared_features(algorithm)]
     # `offers` is the set of the protocol's capabilities.
     if count > 1 and "training in every round" not in run.regime.offers:
@@ -123,6 +129,13 @@ def check_features(algorithm: Any, run: Any) -> None:
     # `refuse` takes {message: condition}, and raises the first message whose condition is true.
     # A feature without an obstacle has contributed an empty text.
     refuse(algorithm, {text: text != "" for text in obstacles})
+
+
+def _may_repeat_by_itself(algorithm_class: type) -> bool:
+    """Return whether a class may have a loop such as `for _ in range(self.exchanges)`."""
+    names = declarations.referenced_names(algorithm_class)
+    relies_on_engine = "exchange" in names or declarations.protocol(algorithm_class)
+    return "exchanges" in names and not relies_on_engine
 
 
 def _declared_features(algorithm: Any) -> list[str]:

@@ -22,23 +22,17 @@ def referenced_names(code: CodeType) -> Iterator[str]:
             yield from referenced_names(constant)
 
 
-def code_objects(cls: type, skip: str = "") -> Iterator[CodeType]:
-    """Yield the code of a class's methods and properties, and of the functions nested in them.
-
-    The member named `skip` is left out.
-    """
-    pending: list[CodeType] = []
-    for name, member in vars(cls).items():
+def names_used(cls: type) -> set[str]:
+    """Return the attribute and global names that a class's methods and properties refer to."""
+    names: set[str] = set()
+    for member in vars(cls).values():
         function = getattr(member, "fget", member)  # a property's getter
-        if name == skip or not is_method(function):
+        if not is_method(function):
             continue
         undecorated = inspect.unwrap(function)
         if inspect.isfunction(undecorated):
-            pending.append(undecorated.__code__)
-    while pending:
-        code = pending.pop()
-        yield code
-        pending += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+            names.update(referenced_names(undecorated.__code__))
+    return names
 
 
 def outside_variables(function: FunctionType) -> Iterator[tuple[str, object]]:
@@ -113,8 +107,3 @@ def _functions_of(member: object) -> list[FunctionType]:
     if not is_method(member):
         return []
     return [member, *_functions_of(getattr(member, "__wrapped__", None))]
-
-
-def names_used(cls: type) -> set[str]:
-    """Return the attribute and global names that a class's methods and properties refer to."""
-    return {name for code in code_objects(cls) for name in code.co_names}

@@ -1,8 +1,7 @@
 """Find classes, and tell fedscale's own from those of users."""
 
 from collections.abc import Iterator
-from types import FrameType
-from typing import Any, TypeVar
+from typing import TypeVar
 
 PACKAGE = __name__.partition(".")[0]
 
@@ -19,13 +18,3 @@ def subclasses(base: type[Instance]) -> Iterator[type[Instance]]:
     for subclass in base.__subclasses__():
         yield subclass
         yield from subclasses(subclass)
-
-
-def package_of(frame: FrameType) -> str:
-    """Return the top-level package of the code that a stack frame executes."""
-    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
-
-
-def bind(member: Any, instance: Any, cls: type) -> Any:
-    """Return a class attribute as `instance` sees it; for example, a function becomes a method."""
-    return member.__get__(instance, cls) if hasattr(member, "__get__") else member

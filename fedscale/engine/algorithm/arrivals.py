@@ -80,7 +80,7 @@ class MixingWeights:
         if runner.run.regime.server:  # There is no graph.
             return False
         # Only an algorithm that declares its protocol, as in `protocol = "gossip"`, is judged. One
-        # that declares none may have been written for an earlier release, so it keeps `rho`.
+        # that declares none keeps `rho`.
         if not runner.has_protocol:
             return False
         if self.applied:  # The hook may have left out some updates or changed their weights.

@@ -48,7 +48,7 @@ from fedscale.engine.hooks.calls import attribute_errors
 from fedscale.engine.problems import public_samples
 from fedscale.regimes.timing.flops import count_operations
 from fedscale.store.checkpoints.state import Block
-from fedscale.store.parquet.schemas import SCHEMAS, UNRESERVED_COLUMNS
+from fedscale.store.parquet.schemas import SCHEMAS
 from fedscale.updates.transform import transforms
 
 SERVER_ID = 0
@@ -341,11 +341,7 @@ def _reserved_columns(run: RunConfig) -> frozenset[str]:
     for part in run.parts:
         if part is not run.algorithm:
             columns.update(part.columns)
-    # The names of settings are reserved too, except for two under which programs for earlier
-    # releases may log values.
-    settings = RunConfig.model_fields.keys() - {"early_stopping", "warm_start"}
-    # For the same reason, the built-in result columns in `UNRESERVED_COLUMNS` may be overwritten.
-    return frozenset(columns | settings) - UNRESERVED_COLUMNS
+    return frozenset(columns | RunConfig.model_fields.keys())
 
 
 @contextmanager

@@ -29,7 +29,6 @@ from torch import Tensor
 
 from fedscale.algorithms.runtime.activity import Activity
 from fedscale.algorithms.runtime.backward import trainable_parameters
-from fedscale.algorithms.runtime.declarations import has_hook
 from fedscale.algorithms.runtime.effort import Effort
 from fedscale.algorithms.runtime.entries import LOGS
 from fedscale.algorithms.runtime.outcomes import Changes, Outcome, keep_largest, left_untrained
@@ -389,7 +388,7 @@ class Evaluator:
     @cached_property
     def _metrics_hook(self) -> AlgorithmMetrics | None:
         """The object that calls the algorithm's `metrics` hook, or None without such a hook."""
-        if not (self.algorithm and has_hook(type(self.algorithm.algorithm), "metrics")):
+        if not (self.algorithm and overrides_hook(self.algorithm.algorithm, "metrics")):
             return None
         tests = self.tests
         held_out = self.held_out

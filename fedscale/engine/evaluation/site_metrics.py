@@ -167,7 +167,7 @@ class SiteMetrics:
             labels=self.labels[self.samples.rows],
             on_rows=lambda rows: measure(raw_scores[None, rows]),
             on_outputs=on_outputs,
-            target_type=task._target_type,
+            target_type=task.target_type,
             output_shape=task.output_shape(dataset),
         )
         sites = _parts(np.arange(len(raw_scores)), self.samples.sizes)
@@ -206,7 +206,7 @@ def metric_by_site(
 ) -> SiteScores:
     """Compute the run's additional metric on consecutive parts of `rows` with the given `sizes`."""
     metric = context.run.metric
-    target_type = context.run.task._target_type
+    target_type = context.run.task.target_type
     function = None
     if target_type == "multiclass" and labels.ndim == 1 and outputs.shape[1] > 1:
         function = metric._vectorized(num_classes=outputs.shape[1])

@@ -6,7 +6,7 @@ returns a dict of tensors with one row per client. The items of such a dict are 
 `call_hook` is the entry point. It runs the hook once for the whole group (`_call_once`) or once per
 client (`_call_per_client`), and has `validate_result` check what it returns. Custom code gets
 further checks under differential privacy (`_call_isolated`), and if it may need more clients than
-the group has (`_call_undeclared`). The functions at the end seed the random generators for a call.
+the group has (`undeclared`). The functions at the end seed the random generators for a call.
 """
 
 from __future__ import annotations
@@ -22,9 +22,10 @@ import torch
 
 from fedscale.core import seeds
 from fedscale.core.keys import SEED_NAMES
-from fedscale.core.part import Part, get_hook
+from fedscale.core.part import Part
 from fedscale.core.payload import Payload
 from fedscale.engine.errors import ComponentError, DenseLayoutError, describe_exception
+from fedscale.engine.hooks import undeclared
 from fedscale.engine.hooks.hook_results import describe_hook, validate_result
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import Fit
@@ -76,7 +77,7 @@ def call_hook(
         ComponentError: the hook raised, or returned an unknown name, a wrong shape or NaN.
         DenseLayoutError: custom code needs all clients at once but received only some.
     """
-    hook = get_hook(part, method)
+    hook = getattr(part, method)
 
     def invoke(group: Clients, *values: Payload) -> Any:
         return hook(guard(group) if guard else group, *values)
@@ -85,28 +86,9 @@ def call_hook(
     # on client data. Such code must not see the data of other clients.
     if isolation.needs_isolation(part, method, clients):
         return _call_isolated(part, method, clients, invoke, arguments, adds)
-    if undeclared_parts(part, method, clients):
-        from fedscale.engine.hooks import undeclared  # It imports this module.
-
+    if undeclared.undeclared_parts(part, method, clients):
         return undeclared.call_hook(_call, part, method, clients, invoke, arguments, adds)
     return _call(part, method, clients, invoke, arguments, adds)
-
-
-def undeclared_parts(part: Part, method: str, clients: Clients) -> list[Part]:
-    """Return the custom components that get only some of a worker's clients, but may need all.
-
-    To save memory, a worker processes its clients in several groups. A component declares that it
-    works on any such group by setting `cohort_aware`, and is otherwise called undeclared.
-    """
-    if not clients.chunked:  # The group already has all of the worker's clients.
-        return []
-    if part.slot == "server" and method == "apply":  # This hook reads only the aggregate.
-        return []
-    involved = [part, clients.run.optimizer] if method == "train" else [part]
-    # `origin` says where a custom component was loaded from, and is None for a built-in one.
-    return [
-        component for component in involved if component.origin and not type(component).cohort_aware
-    ]
 
 
 def _call(

@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from types import FrameType
 from typing import Any
 
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from fedscale.core.introspection.classes import PACKAGE, package_of
+from fedscale.core.introspection.classes import PACKAGE
 from fedscale.engine.errors import DenseLayoutError
 from fedscale.local.clients import Clients
 from fedscale.local.cohort import Fit
@@ -140,11 +141,16 @@ def _caller_is_builtin() -> bool:
     # caller upwards, skip the frames that only pass on another frame's operation.
     frame = sys._getframe(2)
     while frame.f_back and (
-        package_of(frame) == "torch"
+        _package_of(frame) == "torch"
         or frame.f_code.co_name in ("at", "<dictcomp>")  # Payload.at indexes for its caller.
     ):
         frame = frame.f_back
-    return package_of(frame) == PACKAGE
+    return _package_of(frame) == PACKAGE
+
+
+def _package_of(frame: FrameType) -> str:
+    """Return the top-level package of the code that a stack frame executes."""
+    return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
 def _is_row_wise(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> bool:

@@ -1,8 +1,8 @@
 """Watch custom hooks that do not declare whether they work on a subset of the clients.
 
-A hook is a method of a component, such as `train` or `merge`. Earlier releases passed every hook
-all of a worker's clients, whereas the engine now prefers small groups. A component's class declares
-that any group will do by setting `cohort_aware`.
+A hook is a method of a component, such as `train` or `merge`. To save memory, the engine passes it
+small groups of a worker's clients. A component's class declares that any group will do by setting
+`cohort_aware`.
 
 A custom component without that declaration also gets small groups, but under the checks of this
 module. If a check fails, it raises `DenseLayoutError`, and the engine repeats the work with all
@@ -32,12 +32,28 @@ from fedscale.core.machine import is_out_of_memory
 from fedscale.core.part import Part, has_custom_hook
 from fedscale.core.payload import Payload
 from fedscale.engine.errors import ComponentError, DenseLayoutError, describe_exception
-from fedscale.engine.hooks.calls import undeclared_parts
 from fedscale.engine.hooks.guards import GuardedNear
 from fedscale.engine.hooks.independence import CheckedClients, IndependenceCheck
 from fedscale.local.clients import Clients
 from fedscale.models.seeding import generator_states
 from fedscale.regimes.asynchronous import AsyncServer
+
+
+def undeclared_parts(part: Part, method: str, clients: Clients) -> list[Part]:
+    """Return the custom components that get only some of a worker's clients, but may need all.
+
+    To save memory, a worker processes its clients in several groups. A component declares that it
+    works on any such group by setting `cohort_aware`, and is otherwise called undeclared.
+    """
+    if not clients.chunked:  # The group already has all of the worker's clients.
+        return []
+    if part.slot == "server" and method == "apply":  # This hook reads only the aggregate.
+        return []
+    involved = [part, clients.run.optimizer] if method == "train" else [part]
+    # `origin` says where a custom component was loaded from, and is None for a built-in one.
+    return [
+        component for component in involved if component.origin and not type(component).cohort_aware
+    ]
 
 
 def call_hook(

@@ -68,9 +68,9 @@ def _entries_of_personal_layers(paths: dict[str, str], personal_names: set[str])
 
 def _module_paths(learner: Learner, names: Sequence[str]) -> dict[str, str]:
     """Map fedscale's parameter and buffer names to the model's `state_dict` keys."""
-    # The learner is fedscale's wrapper of the model. If that is an `nn.Module`, `network.entries`
+    # The learner is fedscale's wrapper of the model. If that is an `nn.Module`, `_trained_paths`
     # maps each trainable parameter's name to its path. Otherwise, the name serves as the path.
-    parameter_paths = getattr(getattr(learner, "network", None), "entries", {})
+    parameter_paths = getattr(getattr(learner, "network", None), "_trained_paths", {})
     paths = {}
     for name in names:
         # A buffer is named "sent.buffers.PATH". Any other name that starts with `SENT` ("sent.") or

@@ -53,13 +53,14 @@ class Traffic:
     by_link: np.ndarray | None = None
 
     @classmethod
-    def of(  # noqa: PLR0917  (a released signature)
+    def of(
         cls,
         run: RunConfig,
         step: Step,
         ids: np.ndarray,
         block: Entries,
         sent: Sequence[str],
+        *,
         outgoing: Outgoing | None,
         extra: float | np.ndarray,
         model: np.ndarray,

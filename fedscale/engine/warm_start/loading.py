@@ -328,7 +328,7 @@ class StartingWeights:
             for key, description in _STATISTICS.items():
                 if not np.array_equal(np.asarray(saved.get(key)), np.asarray(own.get(key))):
                     yield description
-        predicts_classes = self.run.task._target_type != "continuous" and not self.predicts_tokens
+        predicts_classes = self.run.task.target_type != "continuous" and not self.predicts_tokens
         if predicts_classes and "names" in saved and saved["names"] != own["names"]:
             yield (
                 "classes, so that the outputs stand for other classes than before; for another "

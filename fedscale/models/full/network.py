@@ -40,7 +40,6 @@ from fedscale.core import seeds
 from fedscale.core.containers.mappings import without
 from fedscale.core.payload import BUFFERS, Outputs, Payload
 from fedscale.core.torch_internals import BATCH_NORM, may_have_backward_hooks
-from fedscale.models.aliases import alias
 from fedscale.models.calling import arguments_for, call_model, select_prediction, separate_inputs
 from fedscale.models.client_module import same_values
 from fedscale.models.full.adapters import (
@@ -127,7 +126,7 @@ class Network:
     _caches_features: bool
     """Whether feature caching is enabled. A batch then holds features, and only the head runs."""
 
-    def __init__(  # noqa: PLR0917  (a released signature)
+    def __init__(
         self,
         module: nn.Module,
         train: str,
@@ -135,6 +134,7 @@ class Network:
         x: Tensor,
         classes: int,
         task: Task,
+        *,
         mask_shape: tuple[int, ...] = (),
         unpack: Callable[[Tensor], Any] = lambda x: x,
         stateless: bool = False,
@@ -891,21 +891,6 @@ class Network:
         # Every path of a tied weight gets the value at its canonical path.
         tied = {path: state[canonical] for path, canonical in self._canonical_paths.items()}
         return state | tied
-
-    # The public names of the attributes above.
-
-    added = alias("_residual_prefixes")
-    buffers = alias("_buffer_paths")
-    deep = alias("_caches_features")
-    entries = alias("_trained_paths")
-    half = alias("_uses_bfloat16")
-    head = alias("_head_path")
-    low = alias("_lora_prefixes")
-    places = alias("_parameter_slots")
-    shared = alias("_canonical_paths")
-    spoils = alias("_modifies_input")
-    values = alias("_activations_per_sample")
-    widest = alias("_largest_layer_activations")
 
 
 def batch_norm_modes(module: nn.Module) -> dict[nn.Module, bool]:

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch
+from rich import filesize
 from torch.overrides import TorchFunctionMode
 
 from fedscale.core import machine
@@ -55,8 +56,8 @@ def check_weights(
     available = process_memory()
     if needed > available:
         raise ValueError(
-            f"{backbone.as_setting}: training this model needs at least {needed / 1e9:,.1f} GB of "
-            f"memory, but only {available / 1e9:,.1f} GB are available; "
+            f"{backbone.as_setting}: training this model needs at least {filesize.decimal(needed)} "
+            f"of memory, but only {filesize.decimal(available)} are available; "
             f"{_remedy(backbone, problem)}"
         )
 

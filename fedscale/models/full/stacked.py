@@ -32,7 +32,6 @@ from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.part import RunSettings, has_custom_hook, overrides_hook
 from fedscale.core.payload import DRAWS, Outputs, Payload
 from fedscale.models import frozen_classifiers, passes
-from fedscale.models.aliases import alias
 from fedscale.models.base import plain_path_reason
 from fedscale.models.client_axis import count_clients, zero_gradients
 from fedscale.models.fast.compiled import CompiledPasses
@@ -907,13 +906,6 @@ class Stacked(Learner):
     def _module_factory(self, entries: Mapping[str, Tensor]) -> StackedModules:
         """Return the object that builds ordinary modules of this model, for `Learner.modules`."""
         return StackedModules(self)
-
-    # The public names of the attributes above.
-
-    body = alias("_feature_batch_size")
-    few = alias("_model_inputs")
-    part = alias("_backbone")
-    view = alias("_input_transform")
 
 
 class ModelSource(Protocol):

@@ -212,7 +212,7 @@ class ModelProbe:
                 "self.register_buffer(NAME, tensor)"
             )
         # The targets are masks if the task is segmentation.
-        if step.uses_rng and self.learner.task._target_type == "masks":
+        if step.uses_rng and self.learner.task.target_type == "masks":
             self._warn(
                 "the model draws random numbers; if it crops or flips images, the masks do not "
                 "move with them, so use local.random_crop and local.random_flip instead"
@@ -251,7 +251,7 @@ class ModelProbe:
             )
         uses_task_loss = self.network.loss is None  # A custom loss may expect a final activation.
         if uses_task_loss and (symptom := self._final_activation()):
-            regression = self.learner.task._target_type == "continuous"
+            regression = self.learner.task.target_type == "continuous"
             reason = "labels are standardised" if regression else "the loss takes logits"
             self._warn(f"the model's outputs {symptom}; {reason}, so remove the final activation")
         if self.network.dropout_in_eval:  # `Network` has detected this when it first ran the model.

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
 
 import numpy as np
 from pydantic import Field
+from rich import filesize
 
 from fedscale.core import machine
 from fedscale.core.part import RunSettings
@@ -315,8 +316,8 @@ class Language(HuggingFaceBackbone):
             )
             precision_hint = ", or set precision=bfloat16" if bfloat16_bytes < needed_bytes else ""
             raise WeightsUnavailableError(
-                f"{self.as_setting}: the weights need {needed_bytes / 1e9:,.1f} GB of memory, but "
-                f"this machine has {available_bytes / 1e9:,.1f} GB; choose a smaller "
+                f"{self.as_setting}: the weights need {filesize.decimal(needed_bytes)} of memory, "
+                f"but this machine has {filesize.decimal(available_bytes)}; choose a smaller "
                 f"model{precision_hint}"
             )
         # In this case, each worker loads the model from these files. In all others, the workers get

@@ -30,7 +30,6 @@ from torch.func import functional_call
 from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.part import RunSettings, has_custom_hook
 from fedscale.core.payload import BUFFERS, DRAWS, PROMPT_COUNTS, Outputs, Payload
-from fedscale.models.aliases import alias
 from fedscale.models.client_axis import count_clients, stack_outputs, zero_gradients
 from fedscale.models.full.dropout import preserve_rng_state
 from fedscale.models.full.unwrapping import check_shapes_match
@@ -401,12 +400,12 @@ class LanguageLearner(Learner):
     def fix(self, fixed: Mapping[str, Tensor], payload: Payload) -> None:
         """Restore the fixed (frozen) weights when a saved model is loaded for inference.
 
-        `fixed` holds these weights, if they come from a warm start or an older release. `payload`
-        holds one client's trained parameters. LoRA matrices among them are checked against the
-        architecture, and fully fine-tuned weights replace the pretrained ones.
+        `fixed` holds these weights, if they were saved, as after a warm start. `payload` holds one
+        client's trained parameters. LoRA matrices among them are checked against the architecture,
+        and fully fine-tuned weights replace the pretrained ones.
         """
         if self.lora:
-            self.lora.upgrade(payload)  # This converts matrices from older releases in place.
+            self.lora.complete_saved(payload)
             expected = self.lora.initial
             saved = {name: value for name, value in payload.items() if name in expected}
             check_shapes_match(expected, saved)
@@ -626,12 +625,6 @@ class LanguageLearner(Learner):
         if target_counts is None:
             return torch.ones(len(labels), device=labels.device)
         return target_counts.float()
-
-    # The public names of the attributes above.
-
-    entries = alias("_trained_paths")
-    part = alias("_backbone")
-    source = alias("_model_spec")
 
 
 def _features_per_sequence(causal_model: Any, problem: Problem) -> int:

@@ -131,9 +131,9 @@ class LoRAParameters:
             )
             weight.copy_(adapter.merge_into(weight))
 
-    def upgrade(self, payload: Payload) -> None:
-        """Convert, in place, the LoRA matrices that an older release has saved."""
-        # Older releases did not adapt the LM head and the embeddings. These layers get their
+    def complete_saved(self, payload: Payload) -> None:
+        """Add missing LoRA matrices to a saved model, and convert their layout, in place."""
+        # A saved model may not adapt the LM head and the embeddings. These layers get their
         # initial matrices, which change nothing because B is zero.
         for path in self._head_and_embeddings:
             for factor in ("a", "b"):
@@ -141,7 +141,7 @@ class LoRAParameters:
                 if name in self.initial:
                     payload.setdefault(name, self.initial[name])
 
-        # For a layer that stores its weight transposed, older releases saved the update in that
+        # For a layer that stores its weight transposed, a saved model may have the update in that
         # layout too, under a name without `.T`. These tensors are renamed and transposed.
         for prefix in self.prefixes.values():
             if not prefix.endswith(".T"):

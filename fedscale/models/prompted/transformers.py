@@ -112,8 +112,8 @@ def _describe_language_model(
 def _normalization(repo: str, model_type: str) -> tuple[_MeanAndStd, _MeanAndStd | None]:
     """Return the (mean, std) with which a Hugging Face model normalizes its input images.
 
-    The second result is the incorrect (mean, std) that older fedscale releases used for this model,
-    or None if they used the correct values.
+    The second result is the incorrect (mean, std) of the runs that are stored without a correction,
+    or None if it equals the first.
     """
     names = "preprocessor_config.json", "processor_config.json"
     files = hub.fetch_optional(repo, *names)  # those of the two that the repository has
@@ -129,7 +129,7 @@ def _normalization(repo: str, model_type: str) -> tuple[_MeanAndStd, _MeanAndStd
     if processor.get("do_normalize") is False:
         correct = (parse_channels(0), parse_channels(1))  # mean 0 and std 1 in every channel
 
-    # Older releases ignored the combined file, CLIP's defaults and `do_normalize`.
+    # The uncorrected values ignore the combined file, CLIP's defaults and `do_normalize`.
     legacy = _mean_and_std(standalone, general_defaults)
     if legacy == correct:
         return correct, None

@@ -29,11 +29,6 @@ SCHEMAS: dict[str, pa.Schema] = {
 float column for each value that a metric, task or custom component records.
 """
 
-UNRESERVED_COLUMNS = frozenset(
-    column.name for columns in COLUMNS.values() for column in columns if not column.reserved
-)
-"""The built-in columns that a custom component may overwrite, as it could in earlier releases."""
-
 CONDITIONS = {
     "optimizer.name": "the choice of optimizer",
     "optimizer.weight_decay": "weight decay",

@@ -277,7 +277,7 @@ def _has_prompts_on_custom_or_named_model(run: RunConfig) -> object:
 
 def _has_metric_function_on_custom_task(run: RunConfig) -> bool:
     """Return whether the user's function scores a custom task that is not multiclass."""
-    if is_builtin_class(type(run.task)) or run.task._target_type == "multiclass":
+    if is_builtin_class(type(run.task)) or run.task.target_type == "multiclass":
         return False
     return isinstance(run.metric, CallableComponent)  # This class wraps a plain function.
 
@@ -340,7 +340,7 @@ CORRECTIONS = (
     ),
     Correction(
         "0.10.0",
-        lambda run: run.warm_start and run.task._target_type == "continuous",
+        lambda run: run.warm_start and run.task.target_type == "continuous",
         "they started from a model of another regression target, and kept its scale",
         required_setting="warm_start.name",
     ),

@@ -271,7 +271,7 @@ def _column_sources(run: RunConfig) -> _ColumnSources:
 
 def _breakdowns(run: RunConfig) -> tuple[str, ...]:
     by_target = []
-    if run.task._target_type == "continuous" and (metadata := run.data.dataset_metadata):
+    if run.task.target_type == "continuous" and (metadata := run.data.dataset_metadata):
         for metric in TARGET_METRICS:
             by_target += target_columns(metric, metadata.preprocessing)
     splits = run.data.client_splits

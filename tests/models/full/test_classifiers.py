@@ -74,7 +74,7 @@ def test_the_layers_that_reach_the_prediction_are_trained(ending, layers):
     model = Net(ending)
     state = torch.get_rng_state()
     network = Network(model, "head", 4, torch.tensor(SAMPLES[:4]), 3, fs.preset("fedavg").task)
-    assert {path.partition(".")[0] for path in network.entries.values()} == layers
+    assert {path.partition(".")[0] for path in network._trained_paths.values()} == layers
     assert torch.equal(state, torch.get_rng_state())
 
 

@@ -260,7 +260,10 @@ class Noisy(Plain):
 )
 def test_frozen_features_are_computed_once(network, deep, monkeypatch):
     run = fs.preset("fedavg", backbone=network, **KEYS, **{"backbone.train": "head"})
-    assert run.backbone.learner(run, load_problem(run), "float32", "cpu").network.deep == deep
+    assert (
+        run.backbone.learner(run, load_problem(run), "float32", "cpu").network._caches_features
+        == deep
+    )
     result = fs.run(run)
     if deep:
         monkeypatch.setattr(Network, "deepen", lambda *_: None)
@@ -282,7 +285,7 @@ def test_features_of_large_images_are_cached(monkeypatch):
 
 
 def test_features_are_not_cached_for_a_tied_head(problem):
-    assert not learner(problem, TiedHead, **{"backbone.train": "head"}).network.deep
+    assert not learner(problem, TiedHead, **{"backbone.train": "head"}).network._caches_features
 
 
 class TiedHead(nn.Module):
@@ -783,7 +786,7 @@ class Evaluating(nn.Module):
 
 @pytest.mark.parametrize("make", [pretrained, Evaluating])
 def test_frozen_batch_norm_keeps_its_statistics(problem, make):
-    assert not learner(problem, make).network.buffers
+    assert not learner(problem, make).network._buffer_paths
 
 
 def test_second_gradient_pass_does_not_update_buffers():
@@ -844,7 +847,9 @@ def test_checkpointing_and_batch_statistics_give_the_gradients_of_pytorch(proble
     x, y, counts = batch(problem, stacked, [8])
     model = stacked.one(payload).requires_grad_().train()
     F.cross_entropy(model(stacked.ready(x)), y).backward()
-    expected = {name: model.get_parameter(k).grad for name, k in stacked.network.entries.items()}
+    expected = {
+        name: model.get_parameter(k).grad for name, k in stacked.network._trained_paths.items()
+    }
     assert all_close(stacked.gradients(payload, x, y, counts)[0], expected)
 
 

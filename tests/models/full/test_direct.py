@@ -195,13 +195,13 @@ def test_gradients_and_steps_equal_those_of_a_plain_loop(make, together):
         loss = F.cross_entropy(model.requires_grad_().train(len(labels) > 1)(inputs), labels)
         loss.backward()
         torch.testing.assert_close(losses[client], loss.detach())
-        for name, key in learner.network.entries.items():
+        for name, key in learner.network._trained_paths.items():
             value = model.get_parameter(key)
             torch.testing.assert_close(grads[name][client], value.grad)
             torch.testing.assert_close(stepped[name][client], (value - 0.1 * value.grad).detach())
         expected = model.eval()(learner.ready(x))
         torch.testing.assert_close(learner.logits(payload, x)[client], expected)
-        for name, key in learner.network.buffers.items():
+        for name, key in learner.network._buffer_paths.items():
             torch.testing.assert_close(stepped[name][client], model.get_buffer(key).float())
 
 

@@ -43,7 +43,7 @@ def test_grouped_gradients_and_logits_equal_those_of_plain_modules(make):
         loss = F.cross_entropy(model.requires_grad_().train(len(labels) > 1)(inputs), labels)
         loss.backward()
         torch.testing.assert_close(losses[client], loss.detach())
-        for name, key in learner.network.entries.items():
+        for name, key in learner.network._trained_paths.items():
             torch.testing.assert_close(grads[name][client], model.get_parameter(key).grad)
 
 

@@ -70,7 +70,7 @@ class GroupedNet(nn.Module):
 def test_factored_embeddings_and_grouped_convolutions_equal_merged_weights(dropout):
     torch.manual_seed(0)
     learner, payload, x, y = prepare(GroupedNet(), {"lora.alpha": 6, "lora.dropout": dropout})
-    merged = learner.network.low.keys() - learner.network.factored
+    merged = learner.network._lora_prefixes.keys() - learner.network.factored
     assert merged == (set() if dropout else {"depthwise.weight"}) and not learner.one_by_one
     actual = learner.gradients(payload, x, y, [3, 3])
     learner.network.factored = set()

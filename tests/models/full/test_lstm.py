@@ -57,8 +57,8 @@ def test_texts_are_split_into_sequences_per_speaker(speakers):
         assert (sequences[:-1] >= 0).all()
 
 
-def test_legacy_key_sets_per_client_initialization(speakers):
-    assert config(speakers, **{"prompts.init": "per_client"}).backbone.init == "per_client"
+def test_the_initialization_may_differ_between_clients(speakers):
+    assert config(speakers, **{"backbone.init": "per_client"}).backbone.init == "per_client"
 
 
 def test_gradients_match_torch(speakers):
