@@ -87,7 +87,11 @@ def read_lines(path: str, comments: bool = False) -> list[Line]:
 
 
 def _detect_delimiter(lines: list[str]) -> str:
-    """Return the delimiter that most lines have, or else one in the first line, or a space."""
+    """Return the delimiter that most lines have, or else one in the first line, or a space.
+
+    The reader of datasets instead prefers rows of equal length. In a file with decimal commas and
+    a remark in some rows, that rule would choose the comma.
+    """
     lines = [line.partition("{")[0] for line in lines]  # NetworkX appends a dictionary.
     for mark in "\t;,|":
         if 2 * sum(mark in line for line in lines) > len(lines):

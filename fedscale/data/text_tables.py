@@ -6,6 +6,8 @@ import re
 from collections.abc import Callable
 from typing import NamedTuple
 
+from fedscale.data.custom.tables.parsing import PLAIN_NUMBER
+
 Line = tuple[int, list[str]]
 """A line number and the cells of that line."""
 _ERROR_VALUE = (
@@ -38,7 +40,7 @@ def to_number(cell: str) -> float | None:
     """Return the number in a cell, which may have a decimal comma, or None."""
     # Remove thousands separators, as in 1 000 or 1'000, and normalize the comma and the minus sign.
     text = re.sub(r"[\s'’](?=\d{3}\b)", "", cell).replace(",", ".").replace("−", "-")
-    return float(text) if re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", text) else None
+    return float(text) if re.fullmatch(PLAIN_NUMBER, text) else None
 
 
 def split_header(

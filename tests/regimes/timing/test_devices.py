@@ -52,6 +52,11 @@ def test_spreadsheet_exports_give_the_same_devices(content, tmp_path):
     np.testing.assert_allclose(rows, [[1.5, 2, 20, 0.05, 0.9], [3, 0.5, 8, 0, 1]])
 
 
+def test_decimal_commas_are_no_delimiters_although_the_rows_differ_in_length(tmp_path):
+    content = "speed;bandwidth;note\n1,5;2;slow\n2,5;3\n3,5;4\n4,5;5\n"
+    assert from_file(tmp_path / "devices.csv", content).devices.device(1, None).speed == 2.5
+
+
 @pytest.mark.slow_except("-empty", "speed,bandwidth *", "speed *")
 @pytest.mark.parametrize(
     ("content", "message"),

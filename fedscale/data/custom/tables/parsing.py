@@ -23,6 +23,8 @@ MISSING = (
     "#na", "#ref!", "#div/0!", "#value!", "#name?", "#num!", "#null!",
 )  # fmt: skip
 """Lower-case markers of a missing number. In a categorical column, only "" is missing."""
+PLAIN_NUMBER = r"^[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
+"""Matches a number as Python writes it, such as 1, 1.5, .5 or 1e-3."""
 
 # The next three patterns are templates for `str.format`, so their literal braces are doubled.
 # `_pattern_for` fills in a decimal mark and the other mark. In the examples, {mark} is the comma.
@@ -310,8 +312,7 @@ def _reject_mixed(name: str, text: pa.ChunkedArray, mark: str) -> None:
     """Raise `BadDataError` if a mostly numeric column has a non-numeric cell, such as a typo."""
     import pyarrow.compute as pc
 
-    plain_number = r"^[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"  # such as 1, 1.5, .5 or 1e-3
-    is_number = pc.match_substring_regex(_normalize_numbers(text, mark), plain_number)
+    is_number = pc.match_substring_regex(_normalize_numbers(text, mark), PLAIN_NUMBER)
     num_present = len(text) - text.null_count
     if pc.sum(is_number).as_py() > 0.5 * num_present:
         row = pc.index(is_number, False).as_py()
