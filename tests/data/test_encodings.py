@@ -34,7 +34,7 @@ DATASETS = {
 }
 SETTINGS = {
     "devices": ("fedavg", "csv", "speed,bandwidth,modèle\n" + "1,2,a\n" * 4),
-    "graph": ("dpsgd_pt", "edge_list", "# réseau\n0,1\n1,2\n2,3\n"),
+    "graph": ("sgp", "edge_list", "# réseau\n0,1\n1,2\n2,3\n3,0\n"),
 }
 
 
