@@ -21,7 +21,7 @@ from pydantic import Field, model_validator
 from fedscale.core import seeds
 from fedscale.core.part import Count, NotNegative, Part, Positive
 from fedscale.data import catalogue
-from fedscale.data.component import Data, Rows
+from fedscale.data.component import Data
 from fedscale.data.custom.folders.layout import as_settings
 from fedscale.data.custom.metadata import ARRAYS_PREFIX
 from fedscale.data.partition import partitioning
@@ -36,7 +36,6 @@ __all__ = [
     "LabelsPerClient",
     "LogNormal",
     "Natural",
-    "Rows",
 ]
 
 REDRAWS = 100

@@ -324,7 +324,7 @@ class Data(Part):
 
     @property
     def _omits_drawn_test_set(self) -> bool:
-        """Whether a test set that `test_client` replaces stays unused, as in runs of release 0.7.
+        """Whether a test set that `test_client` replaces stays unused, as in some stored runs.
 
         Where such a test set exists, `_for_run` sets the hash of every new run.
         """
@@ -658,7 +658,7 @@ class Data(Part):
         return extended.sha256
 
     def _repairs_validation_set(self, metadata: loading.DatasetMetadata) -> bool:
-        """Return whether the validation set differs from release 0.9's, which lacked a class."""
+        """Return whether the validation set differs from the plain draw, which lacks a class."""
         draws_groups = self._global_validation and self.read_options.group_by
         if not draws_groups or metadata._has_validation_files or self._fold.folds:
             return False

@@ -42,10 +42,6 @@ GradientCorrection = Callable[..., Mapping[str, Tensor]]
 """A gradient correction applied at every step: (grads, params, **aligned) → new gradients."""
 
 
-GradientFunction = Callable[..., tuple[Payload, Tensor]]
-"""(payload, inputs, labels, counts) → (gradients, losses); kept for code that imports the name."""
-
-
 @dataclass(frozen=True)
 class Fit:
     """The result of local training for C clients.

@@ -41,7 +41,7 @@ def count_steps(local: Any, samples_per_epoch: int) -> int:
 
 @lru_cache
 def _has_own_drop_last(kind: type) -> bool:
-    """Return whether a subclass declares and reads a field `drop_last`, as it could before 0.9.
+    """Return whether a subclass declares and reads `drop_last`, and so implements it itself.
 
     A subclass that never reads the field only changes the default of the built-in setting.
     """

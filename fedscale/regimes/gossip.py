@@ -62,10 +62,10 @@ class Gossip(SamplingRegime):
 
     @property
     def correction(self) -> str:
-        """A tag hashed into the run ID so that results affected by an old bug are not reused.
+        """A label in the run ID if `participation` is below 1.
 
-        With `participation` below 1, older releases built the graph on all clients instead of on
-        the sampled ones. The tag is "" with full participation.
+        It distinguishes these runs, whose graph links the sampled clients, from stored runs whose
+        graph links all clients.
         """
         return "graph of those who take part" if self.participation < 1 else ""
 

@@ -16,6 +16,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
+from rich.filesize import decimal
 
 from fedscale.core import machine, seeds
 from fedscale.data.catalogue import Dataset, DataUnavailableError, Split
@@ -93,7 +94,7 @@ class Synthetic(NamedTuple):
         if needed_bytes > 0.8 * machine.total_memory():
             raise DataUnavailableError(
                 f"data.clients={self.clients}: the synthetic dataset needs "
-                f"{needed_bytes / 1e9:,.1f} GB, which does not fit in memory; lower data.clients "
+                f"{decimal(needed_bytes)}, which does not fit in memory; lower data.clients "
                 "or data.synthetic_samples"
             )
         train, test = (_allocate(per_client) for per_client in self.sizes())

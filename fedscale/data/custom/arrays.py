@@ -72,8 +72,7 @@ def read_named_arrays(
         train = replace(train, _validation=ValidationSet(read_validation, note))
 
     train = train.with_notes(ignored_note("arrays", _data_names(by_name), arrays.used_names))
-    # Earlier releases read only "test" arrays, and ignored those such as x_val. A nonzero revision
-    # changes the dataset's hash, so that their results are not reused.
+    # The revision marks the dataset's hash if the test set has another name, such as x_val.
     revision = 0 if test_name == "test" else REVISION
     return replace(train, revision=revision), test
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from rich.filesize import decimal
 
 from fedscale.data.builtin import sources
 from fedscale.data.custom import hashing
@@ -190,7 +191,7 @@ def _link_and_read_metadata(folder: Path, options: ReadOptions) -> DatasetMetada
     skipped files may be out of date.
     """
     metadata = read_metadata(folder)
-    # `_hashes` has the current `data.sha256`, and the one of earlier releases if that differs.
+    # `_hashes` has `data.sha256`, and any other hash that stored runs may have.
     for sha in metadata._hashes:
         link = entry_path(sha, options)
         if not link.is_symlink() or link.readlink().name != folder.name:
@@ -240,8 +241,8 @@ def _write(
         _validation=validation,
         _options=options,
     )
-    # New runs store `sha` as their `data.sha256`. Runs of earlier releases stored a hash that also
-    # covered the skipped files, so the metadata keeps that one too if it differs.
+    # New runs store `sha` as their `data.sha256`. A stored run may have the hash that also covers
+    # the skipped files, so the metadata keeps that one too if it differs.
     sha = _corrected_hash(sha_of_read_files, corrected, data.revision)
     earlier_sha = _corrected_hash(sha_of_all_files, corrected, data.revision)
 
@@ -263,12 +264,8 @@ def _write(
 
 
 def _corrected_hash(sha: str, corrected: bool, revision: int) -> str:
-    """Return a new hash if a bug fix affects the data, so that runs on misread data are not reused.
-
-    The readers report such fixes in two forms. The oldest fixes set the flag `corrected`. Later
-    fixes are numbered, and `revision` is the number of the latest one that affects the data, or 0.
-    """
-    # Released run IDs depend on both forms, and on the exact wording of the two texts.
+    """Return the hash `sha` combined with the marks that the readers have set."""
+    # Run IDs depend on the exact wording of the two texts.
     corrected_sha = hashing.hash_text(f"{sha} read anew") if corrected else sha
     if revision:
         return hashing.hash_text(f"{corrected_sha} revision {revision}")
@@ -285,23 +282,23 @@ def _decode_to_file(file: Path, name: str, decoder: Decoder) -> np.ndarray:
     free_bytes = shutil.disk_usage(file.parent).free
     if needed_bytes > free_bytes:
         raise BadDataError(
-            f"the decoded images need {needed_bytes / 1e9:.1f} GB but {root()} has "
-            f"{free_bytes / 1e9:.1f} GB free; shrink them with data.image_size=64, or set "
+            f"the decoded images need {decimal(needed_bytes)} but {root()} has "
+            f"{decimal(free_bytes)} free; shrink them with data.image_size=64, or set "
             "XDG_CACHE_HOME to another disk"
         )
     if needed_bytes > address_space():
         raise BadDataError(
-            f"the decoded images need {needed_bytes / 1e9:.1f} GB, more than the limit on address "
+            f"the decoded images need {decimal(needed_bytes)}, more than the limit on address "
             "space (ulimit -v) allows; shrink them with data.image_size=64"
         )
     if num_images > MANY_IMAGES:
         log.warning(
-            "data.name=%s: decoding %s images once into the cache (%.1f GB in %s)",
-            name, f"{num_images:,}", needed_bytes / 1e9, root(),
+            "data.name=%s: decoding %s images once into the cache (%s in %s)",
+            name, f"{num_images:,}", decimal(needed_bytes), root(),
         )  # fmt: skip
     if width * height > LARGE_IMAGE_PIXELS and not decoder.side:
         advice = (
-            f"images of {width}x{height} take {width * height * 3 / 1e6:.1f} MB each; training "
+            f"images of {width}x{height} take {decimal(width * height * 3)} each; training "
             f"would be about {width * height // 64**2:,} times faster with data.image_size=64"
         )
         decoder.notes.append(Info(advice))

@@ -85,8 +85,7 @@ def convert_splits(
 ) -> tuple[UserData, bool]:
     """Validate parsed training and test data and convert it to one model-ready dataset.
 
-    Also return whether early fedscale releases misread this data. If so, the caller changes the
-    dataset's hash, so that their results are not reused.
+    Also return whether a step has set the flag `corrected`, which enters the dataset's hash.
 
     Args:
         train, test: the raw splits.
@@ -171,9 +170,8 @@ def convert_splits(
     data = replace(data, revision=max(data.revision, split_revision))
     if _options.folds:
         data = _for_folds(data, train, samples, _options.folds)
-    # A conversion step sets `corrected` if the earliest releases read its data differently.
-    was_misread = samples.corrected or encoded_labels.corrected or train.corrected
-    return data, was_misread
+    corrected = samples.corrected or encoded_labels.corrected or train.corrected
+    return data, corrected
 
 
 def _for_folds(data: UserData, train: RawSplit, samples: Samples, folds: int) -> UserData:
@@ -375,7 +373,6 @@ def _table_features(frame: Frame, training: np.ndarray, table_settings: dict[str
         notes=features.notes + numbers.notes,
         about=(about, ignored),
         names=features.names,
-        # The earliest releases read such a table differently if it has columns to ignore.
         corrected=bool(ignored_columns),
         preprocessing={**table_settings, "columns": encoders},
         revision=features._revision,
@@ -393,8 +390,7 @@ def _conversations(
     notes = conversations.describe_columns(frame.columns, conversation_columns)
     about = (f"texts: {' + '.join(conversation_columns)}",)
     settings = {**table_settings, "parts": conversation_columns}
-    # Bug fix number 2 changed how conversations are read. Recording it as the `revision` changes
-    # the dataset's hash, so that results from before that fix are not reused.
+    # All conversations have the revision 2, which enters the dataset's hash.
     return Samples(Texts.of(texts), tuple(notes), about, preprocessing=settings, revision=2)
 
 

@@ -1,6 +1,6 @@
 """Content hashes that identify a dataset regardless of where it is stored.
 
-The hash is part of a run's ID, so the bytes that enter it must stay the same between releases.
+The hash is part of a run's ID, so the bytes that enter it must never change.
 Local datasets are hashed by their files (`hash_files`), Python objects by their arrays
 (`hash_arrays`), and Hugging Face datasets by their parsed splits (`hash_splits`).
 """

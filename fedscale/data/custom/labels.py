@@ -59,10 +59,7 @@ class EncodedLabels:
         notes: messages for the user.
         targets: float64 regression targets (N,) or (N, K), float32 multi-label indicators (N, K) or
             masks (N, H, W); None for classification.
-        revision: the number of the latest bug fix that changed how these labels are read, or 0 if
-            none did. It enters the dataset's hash, so results from before the fix are not reused.
-        corrected: whether one of the earliest fixes, which have no number, changed how these labels
-            are read. It enters the hash in the same way.
+        revision, corrected: marks that enter the dataset's hash, as in `RawSplit`.
     """
 
     names: tuple[str, ...]
@@ -283,8 +280,7 @@ def _merge_duplicate_classes(
 
     normalized = [normalize_name(name) for name in names]
     dotted = _dotted_duplicates(normalized)
-    # Earlier releases did not merge. The first merge is a fix without a number (`corrected`), and
-    # the second is the fix with the number 1 (`revision`).
+    # Both merges mark the dataset's hash: the first with `corrected`, the second with `revision`.
     if not dotted:
         return EncodedLabels(tuple(names), indices, corrected=has_unicode_duplicates)
     undotted = [name.rstrip(".") if name in dotted else name for name in normalized]

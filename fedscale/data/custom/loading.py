@@ -8,8 +8,8 @@ The setting `data.name` is a path, a Hugging Face ID, the name of a built-in tab
 or the name that `register_dataset` gave to Python objects. Inspection yields the SHA-256 hash of
 the dataset's content, `sha`. A run records that hash, and `load` later finds the data by it.
 
-Earlier releases gave some folders another hash, which also covered the files that they did not
-read. Stored runs may have either hash, so `DatasetMetadata._hashes` has both.
+A stored run may identify a folder by another hash, which also covers the files that are not read.
+`DatasetMetadata._hashes` therefore has both.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class _Inspection(NamedTuple):
 _checked: dict[tuple[str, ReadOptions, bool], _Inspection] = {}
 """The latest inspection of each (path, options, natural) that `inspect_dataset` has been given."""
 _earlier_hashes: dict[str, str] = {}
-"""Maps the hash that earlier releases gave an inspected folder to its current hash."""
+"""Maps the `earlier_sha256` of each inspected folder to its `sha256`."""
 _logged: set[tuple[str, str]] = set()
 """The (dataset hash, note) pairs that have already been logged."""
 
@@ -278,13 +278,13 @@ def resolve_path(name: str) -> str:
     return next((form for form in forms if os.path.exists(form)), path)
 
 
-# The hashes that earlier releases stored
+# The other hashes that stored runs may have
 
 
 def with_current_hashes(stored: Any) -> Any:
     """Return JSON values with each earlier hash of an inspected folder replaced by its current one.
 
-    This makes settings that an earlier release has stored comparable with current settings.
+    This makes stored settings comparable with those of a new run.
     """
     if not _earlier_hashes:
         return stored
@@ -293,7 +293,7 @@ def with_current_hashes(stored: Any) -> Any:
 
 
 def with_earlier_hashes(settings: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the other forms in which earlier releases may have stored a run's flat settings.
+    """Return the other forms in which a run's flat settings may be stored.
 
     A run has up to two data hashes: those of its dataset and of its public dataset. If both have an
     earlier value, there are three other forms, with the first, the second or both replaced.

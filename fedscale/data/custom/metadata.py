@@ -110,8 +110,8 @@ class DatasetMetadata:
         client_layouts: other values of `data.layout` that fit the files and name clients.
         two_readings: whether the meaning of paths A/B/FILE depends on the run: A is the client if
             the run asks for natural clients, and the class otherwise.
-        earlier_sha256: the hash that earlier releases computed, which also covered the files that
-            are not read; "" if there is no such other hash.
+        earlier_sha256: the hash that also covers the files that are not read, which stored runs may
+            have; "" if it equals `sha256`.
         _has_drawn_test_set: whether the data has no test set, so that a fifth was held out.
         _has_validation_files: whether the data has a validation set that the user has asked for.
         _validation: the number of samples that were read from that set. They come last.
@@ -208,8 +208,7 @@ class UserData:
             None if the dataset has no client IDs.
         testing: (N,) mask of the samples that do not train: the test and validation samples.
         targets: regression or multi-label targets; None for classification.
-        revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
-            It enters the dataset's hash, so that runs on misread data are not reused.
+        revision: the number that marks the dataset's hash, as in `RawSplit`.
         client_names: for each client index, the name that the client has in the user's data.
         _identities: (N, K) the values that the overlap check compares, or None.
         _is_missing: (columns, N) the empty cells of a table that is read for folds, or None.

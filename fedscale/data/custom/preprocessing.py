@@ -60,7 +60,7 @@ class Preprocessor:
     def __init__(self, description: Mapping[str, Any]) -> None:
         """Restore the training data's dtype, shape and column encodings from saved metadata.
 
-        The metadata of models from older releases has no `preprocessing` key.
+        A stored model's metadata may lack the key `preprocessing`.
         """
         # There is one (dtype, shape) of a training sample per source dataset. The dtype is uint8
         # for images (H, W, 3), float32 for features, and int64 for token IDs.

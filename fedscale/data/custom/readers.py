@@ -69,7 +69,7 @@ class _Settings(NamedTuple):
     exclusion: Exclusion
 
 
-def read_path(  # noqa: PLR0917 (released signature)
+def read_path(  # noqa: PLR0917 (`_Settings` is unpacked into these arguments)
     place: str,
     files: Sequence[File],
     label: str = "",

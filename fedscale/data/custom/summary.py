@@ -71,8 +71,7 @@ def build_dataset(
         metadata = replace(metadata, test=metadata.test - count, _validation=count)
     if clients is not None:
         metadata = replace(metadata, clients=int(clients.max()) + 1)
-    # Each step reports the number of the latest bug fix that changed how it reads this data. The
-    # largest number enters the dataset's hash, so that results from before a fix are not reused.
+    # The largest revision of any step enters the dataset's hash.
     revision = max(samples.revision, encoded.revision, *(split.revision for split in splits))
     data = UserData(
         metadata,

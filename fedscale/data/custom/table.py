@@ -3,9 +3,9 @@
 Every reader of custom data returns `RawSplit`s, whether its source is a table, a folder or a Python
 object. Natural clients are those that the data itself identifies, such as hospitals or writers.
 
-A dataset's hash is part of each run's ID. When a fix to a reader changes how some data is read, the
-reader marks that data with the fix's number, its revision. This changes the hash, so that results
-from before the fix are not reused.
+A dataset's hash is part of each run's ID. Readers mark some kinds of data with a number, the
+`revision`, or with the flag `corrected`. Both enter the hash, so that a stored run is reused only
+if it has read the same files in the same way. Changing a mark changes run IDs.
 """
 
 from __future__ import annotations
@@ -37,9 +37,9 @@ class Info(str):
 
 
 REVISION = 4
-"""Marks data of which readers used to ignore a part, such as the arrays x_val and y_val."""
+"""Marks data with parts that are easily overlooked, such as the arrays x_val and y_val."""
 LAYOUT_REVISION = 5
-"""Marks folders in which readers used to mistake the subfolders of sites or splits for classes."""
+"""Marks folders whose subfolders are sites or splits, and not classes."""
 SAMPLES = (
     "image", "img", "images", "x", "pixel_values", "features", "tokens", "input_ids", "data",
     "inputs",
@@ -124,13 +124,12 @@ class RawSplit:
     tokens: bool = False
     """Whether the samples are known to be token IDs."""
     corrected: bool = False
-    """Whether one of the earliest fixes to the readers affects this data. These fixes have no
-    revision number, but they change the dataset's hash too."""
+    """A mark without a number, which enters the dataset's hash as `revision` does."""
     lacks: str = ""
     """An error message that says that the split has no labels. The error is raised later, unless
     the samples turn out to be texts, which need no labels."""
     revision: int = 0
-    """The number of the latest fix to the readers that affects this data, or 0 if none does."""
+    """The highest number with which a reader marks the dataset's hash, or 0."""
     indices: np.ndarray | None = None
     """Each sample's index in its source dataset, if a sampler repeated some samples."""
     preprocessing: dict[str, Any] = field(default_factory=dict)

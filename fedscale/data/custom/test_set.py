@@ -19,7 +19,7 @@ from fedscale.data.partition.folds import too_many_folds
 from fedscale.data.partition.groups import hold_out_groups, with_every_class
 
 _MISSING_CLASS_REVISION = 8
-"""Marks data whose test set of whole groups used to leave one side without a class."""
+"""Marks data whose test set of whole groups is adjusted so that both sides have every class."""
 
 
 def choose_test_set(

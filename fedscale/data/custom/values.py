@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
+from rich.filesize import decimal
 
 from fedscale.data.custom.images import float_images
 from fedscale.data.custom.table import BadDataError, Info
@@ -50,9 +51,7 @@ class Samples:
         notes: messages for the user. They are warnings, unless their type is `Info`.
         about: summaries of the used and the ignored columns.
         names: the feature names of a table.
-        corrected: whether the earliest releases read these samples differently, so that their
-            results must not be reused. It does not affect the conversion.
-        revision: the number of the latest reader bug fix that affects this data, or 0 if none does.
+        corrected, revision: marks that enter the dataset's hash, as in `RawSplit`.
         black_white: the original pixel range of images that were given as arrays.
         preprocessing: the settings that `Preprocessor` needs to repeat the conversion.
     """
@@ -111,7 +110,6 @@ def _image_samples(original: np.ndarray, images: np.ndarray, pixel_range: PixelR
     if has_usual_range:
         return Samples(images, black_white=pixel_range)
     note = Info(f"the samples are read as images: {black:g} is black, {white:g} is white")
-    # The earliest releases read images with an unusual range differently, hence `corrected`.
     return Samples(images, (note,), corrected=True, black_white=pixel_range)
 
 
@@ -130,7 +128,6 @@ def _integer_samples(array: np.ndarray, tokens: bool) -> Samples:
         )
         notes: tuple[str, ...] = () if tokens else (note,)  # Only a guess needs to be reported.
         return Samples(array.astype(np.int64, copy=False), notes)
-    # The earliest releases read integer features differently, hence `corrected`.
     return Samples(array.astype(np.float32), _flat_image_hint(array), corrected=True)
 
 
@@ -424,7 +421,7 @@ def fit_images(items: np.ndarray, height: int, width: int) -> np.ndarray:
     needed_bytes = bytes_per_position * height * width
     if needed_bytes > process_memory():
         raise BadDataError(
-            f"{len(items):,} images of {width}x{height} need {needed_bytes / 1e9:,.1f} GB, more "
+            f"{len(items):,} images of {width}x{height} need {decimal(needed_bytes)}, more "
             "than this machine's memory; lower data.image_size"
         )
     resized = np.empty((len(items), height, width, items.shape[3]), items.dtype)

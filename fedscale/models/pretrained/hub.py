@@ -16,6 +16,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
+from rich.filesize import decimal
+
 from fedscale.identity.files import cached_file_sha256
 from fedscale.models.errors import WeightsUnavailableError
 
@@ -306,7 +308,7 @@ def _fetch(repo: str, name: str) -> Path:
     if name.endswith(".safetensors"):
         size = _metadata(repo, name).size or 0
         _check_disk_space(size, Path(constants.HF_HUB_CACHE))
-        text = f"{repo}: downloading {name} ({size / 1e6:,.0f} MB) to {constants.HF_HUB_CACHE}"
+        text = f"{repo}: downloading {name} ({decimal(size)}) to {constants.HF_HUB_CACHE}"
         print(text, file=sys.stderr, flush=True)
     repo_id, revision = split_revision(repo)
     try:
@@ -368,7 +370,7 @@ def _check_disk_space(size: int, cache: Path) -> None:
     free = shutil.disk_usage(existing).free
     if size > free:
         raise HubError(
-            f"the download needs {size / 1e6:,.0f} MB but {cache} has {free / 1e6:,.0f} MB free; "
+            f"the download needs {decimal(size)} but {cache} has {decimal(free)} free; "
             "free some space or set HF_HUB_CACHE"
         )
 

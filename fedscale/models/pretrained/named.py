@@ -127,7 +127,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
     def correction(self) -> str:
         """A tag hashed into the run ID, so that results of a misread model are not reused.
 
-        It is "" for the models that earlier releases read correctly.
+        It is "" for most models.
         """
         return ", ".join(filter(None, (self._model_correction, self._order_correction)))
 
@@ -138,13 +138,13 @@ class PretrainedVisionBackbone(PretrainedBackbone):
             description = self.network
         except UnknownModelError:  # Loading the weights reports this.
             return ""
-        # `legacy_normalization` is the wrong (mean, std) that those releases used, or None.
+        # `legacy_normalization` is the wrong (mean, std) of stored runs without the tag, or None.
         if description.legacy_normalization:
             return "image processor's normalization"
         return head_correction(description, self.train, self.weights)
 
     def without_correction(self) -> PretrainedVisionBackbone:
-        """Return this backbone as earlier releases read it, which their saved models need."""
+        """Return this backbone as a stored model without a `correction` needs it."""
         if not self._model_correction:
             return self
         description = self.network
@@ -281,7 +281,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
         )
 
     def _usable(self, weights: Weights) -> Weights:
-        """Return `weights`, without those that the release of a stored run did not load."""
+        """Return `weights`, without those that a stored run with `legacy_head` lacks."""
         if not self.network.legacy_head:
             return weights
         lost = head_layers(self.network).hidden_tensors

@@ -20,9 +20,9 @@ from fedscale.data.settings_files import is_readable, with_file_hash
 from fedscale.regimes.graphs.base import Graph, draw_graph
 from fedscale.regimes.graphs.edge_file import (
     NodeNames,
+    differs_from_legacy,
     graph_with_repeated_labels,
     read_edges,
-    was_misread,
 )
 from fedscale.regimes.graphs.rounds import first_custom_draw, round_edges
 from fedscale.regimes.graphs.topology import EdgeList
@@ -145,16 +145,16 @@ class GivenEdges(Directed):
 
     @property
     def correction(self) -> str:
-        """A label in the run ID if earlier releases took repeated node labels for clients."""
+        """A label in the run ID if taking repeated node labels for clients gives other edges."""
         names = self._names or NodeNames()
-        is_corrected = not self._legacy and was_misread(self.file, self.sha256, names)
+        is_corrected = not self._legacy and differs_from_legacy(self.file, self.sha256, names)
         return "repeated labels name no clients" if is_corrected else ""
 
     def without_correction(self) -> GivenEdges:
-        """Return this topology as earlier releases read it, so that their runs still load."""
-        released = self.model_copy()
-        released._legacy = graph_with_repeated_labels(self.file, self.sha256) is not None
-        return released
+        """Return this topology as a stored run without a `correction` reads it."""
+        stored = self.model_copy()
+        stored._legacy = graph_with_repeated_labels(self.file, self.sha256) is not None
+        return stored
 
     def _for_data(self, data: Data) -> Graph:
         """Return this topology with the names of the data's clients; `RunConfig` calls this."""

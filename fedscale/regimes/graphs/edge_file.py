@@ -58,7 +58,7 @@ def read_edges(
     """Return the (sender, receiver) rows of the file `path`, or else of `text`, and warnings.
 
     `digest` is the SHA-256 that the file must have, and `clients` is the number of clients. With
-    `legacy`, even node labels that repeat name clients, as they did in releases up to 0.12.
+    `legacy`, even node labels that repeat name clients, as in stored runs without a `correction`.
     """
     setting = f"graph.file={path}" if path else f"graph.edges={text:.40}"
     try:
@@ -84,21 +84,21 @@ def graph_with_repeated_labels(path: str, digest: str) -> nx.Graph | None:
 
 
 @lru_cache(maxsize=16)
-def was_misread(path: str, digest: str, names: NodeNames) -> bool:
-    """Return whether releases up to 0.12 read other edges, because the file's labels repeat."""
+def differs_from_legacy(path: str, digest: str, names: NodeNames) -> bool:
+    """Return whether the `legacy` reading gives other edges, because the file's labels repeat."""
     graph = graph_with_repeated_labels(path, digest)
     if graph is None:
         return False
     clients = len(names.training) or len(graph)
     try:
-        released, _ = _edges_of_graph(graph, clients, names, legacy=True)
-    except ValueError:  # Those releases refused the file.
+        legacy_pairs, _ = _edges_of_graph(graph, clients, names, legacy=True)
+    except ValueError:  # No stored run has used this file.
         return False
     try:
         pairs, _ = _edges_of_graph(graph, clients, names, legacy=False)
     except ValueError:
         return True
-    return not np.array_equal(np.unique(pairs, axis=0), np.unique(released, axis=0))
+    return not np.array_equal(np.unique(pairs, axis=0), np.unique(legacy_pairs, axis=0))
 
 
 def _read_file(path: str, digest: str, clients: int, names: NodeNames, legacy: bool) -> _Edges:

@@ -56,7 +56,7 @@ class DeviceFile(NamedTuple):
 def read_device_file(path: str, digest: str, _legacy: bool = False) -> DeviceFile:
     """Read a CSV file of devices whose SHA-256 must equal `digest`.
 
-    `_legacy` reads its titles as releases up to 0.12 did.
+    `_legacy` reads its titles as a stored run without a `correction` does.
     """
     try:
         lines = read_unchanged(path, digest, comments=True)
@@ -67,14 +67,14 @@ def read_device_file(path: str, digest: str, _legacy: bool = False) -> DeviceFil
 
 
 @lru_cache(maxsize=16)
-def was_misread(path: str, digest: str) -> bool:
-    """Return whether releases up to 0.12 took a column of the file for another quantity."""
+def differs_from_legacy(path: str, digest: str) -> bool:
+    """Return whether the `legacy` reading takes a column of the file for another quantity."""
     try:
-        released = read_device_file(path, digest, _legacy=True)
-    except ValueError:  # Those releases refused the file too, or it is not on this machine.
+        legacy = read_device_file(path, digest, _legacy=True)
+    except ValueError:  # No stored run has used this file, or it is not on this machine.
         return False
     try:
-        return read_device_file(path, digest).devices != released.devices
+        return read_device_file(path, digest).devices != legacy.devices
     except ValueError:
         return True
 

@@ -64,7 +64,8 @@ class Column(NamedTuple):
 def find_columns(header: list[str], legacy: bool) -> tuple[dict[str, Column], list[str]]:
     """Return the known columns by name, and warnings about ignored columns and unclear units.
 
-    With `legacy`, a title such as "upload time" names a rate, as it did in releases up to 0.12.
+    With `legacy`, a title such as "upload time" names a rate, as in stored runs without a
+    `correction`.
     """
     columns = _match_titles(header, legacy)
     # "bandwidth" and "round trip" only stand in for more specific columns that are missing.

@@ -19,7 +19,7 @@ from fedscale.data.custom.table import join_first, normalize_name
 from fedscale.data.partition.client_names import NameIndex, id_key
 from fedscale.data.partition.client_splits import client_names, partition_clients
 from fedscale.data.settings_files import is_readable, with_file_hash
-from fedscale.regimes.timing.device_file import read_device_file, was_misread
+from fedscale.regimes.timing.device_file import differs_from_legacy, read_device_file
 from fedscale.regimes.timing.devices import Device, Devices
 
 
@@ -50,15 +50,15 @@ class DeviceTable(Devices):
 
     @property
     def correction(self) -> str:
-        """A label in the run ID if earlier releases took one of the file's durations for a rate."""
-        is_corrected = not self._legacy and was_misread(self.file, self.sha256)
+        """A label in the run ID if a duration in the file could be taken for a rate."""
+        is_corrected = not self._legacy and differs_from_legacy(self.file, self.sha256)
         return "a duration is no rate" if is_corrected else ""
 
     def without_correction(self) -> DeviceTable:
-        """Return these devices as earlier releases read them, so that their runs still load."""
-        released = self.model_copy()
-        released._legacy = self._legacy or bool(self.correction)
-        return released
+        """Return these devices as a stored run without a `correction` reads them."""
+        stored = self.model_copy()
+        stored._legacy = self._legacy or bool(self.correction)
+        return stored
 
     def device(self, client: int, rng: np.random.Generator) -> Device:
         """Return the client's device from the CSV file: its own row, or a randomly sampled row."""

@@ -302,7 +302,7 @@ def test_image_size_crops_and_resizes_when_reading(monkeypatch, caplog):
         pixels[:, :50] = 255  # removed by the centre crop
         Image.fromarray(pixels).save(f"photos/{NAMES[number % 2]}/{number}.jpg")
     run = fs.preset("fedavg", **{"data.name": "photos", "data.clients": 2, "rounds": 1})
-    assert "images of 400x300 take 0.4 MB each" in caplog.text and "image_size=64" in caplog.text
+    assert "images of 400x300 take 360.0 kB each" in caplog.text and "image_size=64" in caplog.text
     small = run.replace({"data.image_size": 16})
     images = load_problem(small).dataset.train.images[0]
     assert images.shape[1:] == (16, 16, 3) and 40 < images.min() < images.max() < 180

@@ -56,7 +56,7 @@ class Reading(NamedTuple):
         two_readings: whether the folders are ambiguous, so that the level depends on the run. It is
             `OUTER` if the run asks for natural clients, and `NO_LEVEL` otherwise.
         disputed: whether the level is `OUTER` in every run, although the outer folders are not
-            named like sites. Some releases took them for classes, so the user is warned.
+            named like sites. They may be meant as classes, so the user is warned.
     """
 
     client_level: int

@@ -9,8 +9,7 @@ show how the path was read.
 does so for the plain layouts, CLASS/FILE and clients/CLIENT/CLASS/FILE, optionally under train/ and
 test/. `_nested_entries` does so for all other layouts.
 
-These guesses exist so that folders are read as in earlier releases. Do not add further guesses:
-for every other layout, `roles` suggests patterns to the user.
+Do not add further guesses: for every other layout, `roles` suggests patterns to the user.
 """
 
 from __future__ import annotations
@@ -122,11 +121,7 @@ def _parse_samples(samples: Sequence[File], split_by_name: dict[str, str]) -> li
 
 
 def _revision(reading: Reading) -> int:
-    """Return the number that enters the dataset's hash if the layout is not plain.
-
-    A stored run is reused only if its dataset has the same hash. Earlier releases misread these
-    layouts, so the number changes the hash and keeps their runs from being reused.
-    """
+    """Return the number that enters the dataset's hash if the layout is not plain."""
     # If the same files can be read in two ways, each reading needs a hash of its own. The reading
     # with clients has `LAYOUT_REVISION`, and the one without clients has the next number.
     is_ambiguous_without_clients = reading.two_readings and reading.client_level == NO_LEVEL

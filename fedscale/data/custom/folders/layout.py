@@ -96,10 +96,7 @@ class Assignment:
     stated: bool = False
     """Whether `data.layout` gave the roles. Otherwise, they are a guess."""
     revision: int = 0
-    """The number of the latest fix to fedscale that changed how these files are read, or 0.
-
-    It enters the dataset's hash, so that results from before the fix are not reused.
-    """
+    """The number with which this layout marks the dataset's hash, or 0."""
     level: str = ""
     """The value of `data.client` that selects the same folders as clients, or "".
 

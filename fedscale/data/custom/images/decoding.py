@@ -88,11 +88,9 @@ class Decoder:
         maxima = scan.brightest_grey, scan.brightest_colour
         needed_shifts = {bits_to_drop(maximum) for maximum in maxima if maximum}
         self.shift = max(needed_shifts, default=8)
-        # Earlier releases always dropped 8 bits from 16-bit colour images, so their results may be
-        # based on other pixels. `revision` is then 1 instead of 0. It is a part of the dataset's
-        # hash, and thus keeps those results from being reused.
-        differs_from_earlier_releases = scan.brightest_colour > 0 and needed_shifts != {8}
-        self.revision = int(differs_from_earlier_releases)
+        # The revision marks the dataset's hash if 16-bit colour images do not simply lose 8 bits.
+        has_other_shift = scan.brightest_colour > 0 and needed_shifts != {8}
+        self.revision = int(has_other_shift)
 
         # Each item is (size, count). This finds the most common size, and the smallest in a tie.
         common_size, common_count = min(scan.sizes.items(), key=lambda item: (-item[1], item[0]))

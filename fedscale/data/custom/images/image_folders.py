@@ -268,7 +268,6 @@ def _override_class_folders(
         labelled_count = len(train.labels) + (len(test.labels) if test else 0)
         if 2 * labelled_count > len(images) and _contradicts_folders(train):
             note = f"the classes come from column {train.label}, not from the folder names"
-            # Early releases read such data differently, so `corrected` gives it a new hash.
             return replace(train.with_notes(note), corrected=True), test
     return None
 
@@ -389,17 +388,13 @@ def _find_test_set(
     with suppress(BadDataError):  # The error means that no table labels the unused images.
         # The unused images are read as a dataset of their own, whose first split is the test set.
         test, _ = read_listed_images(unused, tables, label="")
-        # Setting `corrected` changes the dataset's hash, so that earlier results are not reused.
-        return replace(train, corrected=_were_test_images_missed(images)), test
+        return replace(train, corrected=_has_flat_test_folder(images)), test
     note = f"{len(unused):,} images outside {TRAINS[0]}/ have no label and are ignored"
     return replace(train.with_notes(note), files=paths_of(images)), None
 
 
-def _were_test_images_missed(images: Sequence[File]) -> bool:
-    """Return whether early releases overlooked the test images of this dataset.
-
-    They found test/images/1.png, which is in a subfolder of the test folder, but not test/1.png.
-    """
+def _has_flat_test_folder(images: Sequence[File]) -> bool:
+    """Return whether the test images are like test/1.png, and not like test/images/1.png."""
     # `split_files` applies the same rule. Its second result is None if it finds no test images.
     _, images_in_test_subfolders = split_files(images)
     return images_in_test_subfolders is None

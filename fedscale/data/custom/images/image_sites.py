@@ -116,8 +116,8 @@ def _site_roles(images: Sequence[File], stripped_images: Sequence[File]) -> Assi
         # `literal` replaces the characters that have a meaning in patterns with a wildcard.
         pattern = f"{literal(outer_folders)}{CLIENT}/*"
         entries.append(Entry(stripped, split=TRAINS[0], client=site, label="", pattern=pattern))
-    # Earlier releases did not read sites as clients. The `revision` changes the dataset's hash, so
-    # that their results are not reused. `level` records that the clients are the top-level folders.
+    # The revision enters the dataset's hash. `level` records that the clients are the top-level
+    # folders.
     guess = Assignment(entries, revision=LAYOUT_REVISION, level="1")
     # The tables give the classes, so any patterns that the review suggests have no {label}.
     return review_guess(guess, images, kind="unlabelled")

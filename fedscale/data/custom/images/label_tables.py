@@ -221,7 +221,6 @@ def _read_label_table(
     client_source = ""  # the column or folder level that gives the IDs
     revision = 0
     if client_column:
-        # `revision` is 1 if earlier releases misread these IDs, which gives the dataset a new hash.
         parsed_ids, revision = parsing.parse_clients(cells[client_column])
         client_ids = np.array(parsed_ids.to_pylist(), object)[has_image]
         client_source = client_column

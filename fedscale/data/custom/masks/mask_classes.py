@@ -87,9 +87,8 @@ class ClassMap(NamedTuple):
     For example, the `values` [0, 128, 255] may have the `classes` [0, 1, 2]. Ignored values have
     the negative class `NO_LABEL`.
 
-    A `note` of the type `Info` only informs, and a plain string is a warning. `corrected` says
-    whether earlier releases read these masks differently. It changes the dataset's hash, so that
-    the runs that those releases stored are not reused.
+    A `note` of the type `Info` only informs, and a plain string is a warning. `corrected` gives the
+    masks a revision, which enters the dataset's hash.
     """
 
     values: np.ndarray
@@ -167,8 +166,8 @@ def _by_convention(masks: Sequence[Mask], all_values: list[int]) -> ClassMap:
     looks_blurred = sum(_BRIGHT_FROM <= value < VOID for value in all_values) > 2
     if looks_blurred:
         return _read_as_black_and_white(values_by_mask, all_values, corrected=False)
-    # JPEG compression blurs a mask even if it leaves few such values. Earlier releases read these
-    # masks differently, unlike those above, so this reading counts as corrected.
+    # JPEG compression blurs a mask even if it leaves few such values. Unlike the reading above,
+    # this one marks the dataset's hash.
     if any(mask.lossy for mask in masks) and len(all_values) > 1:
         return _read_as_black_and_white(values_by_mask, all_values, corrected=True)
     return _read_as_indices(values_by_mask, all_values)

@@ -32,10 +32,10 @@ _WHITE = 255
 def unify_pixel_values(
     masks: list[Mask], palettes: Palettes, encoding: MaskEncoding
 ) -> tuple[list[Mask], bool]:
-    """Return masks with comparable integer pixels, and whether earlier releases misread them."""
-    masks, palettes_were_misread = _resolve_palettes(masks, palettes, encoding)
-    masks, bits_were_misread = _resolve_bits(masks, encoding)
-    return masks, palettes_were_misread or bits_were_misread
+    """Return masks with comparable integer pixels, and whether they mark the dataset's hash."""
+    masks, palettes_corrected = _resolve_palettes(masks, palettes, encoding)
+    masks, bits_corrected = _resolve_bits(masks, encoding)
+    return masks, palettes_corrected or bits_corrected
 
 
 def _resolve_palettes(
@@ -43,7 +43,7 @@ def _resolve_palettes(
 ) -> tuple[list[Mask], bool]:
     """Replace palette indices by colours or bits, unless the indices determine the classes.
 
-    Also return whether earlier releases, which always took the indices, found other classes.
+    Also return whether the masks became bits that differ from their indices.
     """
     usage = _palette_usage(masks, palettes)
     if _states_colours(encoding, usage):
@@ -160,7 +160,7 @@ def _resolve_bits(masks: list[Mask], encoding: MaskEncoding) -> tuple[list[Mask]
     - If the other masks have the grey levels {0, 255}, the pixels become 255.
     - If they have class indices such as {0, 1, 255}, where 255 is ignored, the pixels become 1.
 
-    Also return whether the pixels became 255, which earlier releases read differently.
+    Also return whether the pixels became 255.
     """
     one_bit = [position for position, mask in enumerate(masks) if mask.pixels.dtype == bool]
     if not one_bit:

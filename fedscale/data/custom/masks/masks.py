@@ -30,7 +30,7 @@ from fedscale.data.custom.table import (
 from fedscale.tasks.base import NO_LABEL
 
 _VALIDATION_MASKS_REVISION = 9
-"""Marks arrays of masks whose validation set used to be replaced by the last test samples."""
+"""Marks arrays of masks that have a validation set."""
 
 
 def encode_masks(
@@ -46,7 +46,7 @@ def encode_masks(
         BadDataError: the masks are invalid, or their classes are unclear.
     """
     masks, palettes = read_masks(splits, side)
-    masks, pixels_were_misread = unify_pixel_values(masks, palettes, encoding)
+    masks, pixels_corrected = unify_pixel_values(masks, palettes, encoding)
     # `class_map` gives each distinct pixel value a class. For example, the values [0, 128, 255] may
     # have the `classes` [0, 1, 2]. Its method `apply` converts a whole mask.
     class_map = find_classes(masks, encoding)
@@ -75,9 +75,8 @@ def encode_masks(
     # The dataset's own class names apply only if the user has not redefined the classes.
     has_names = len(splits[0].classes) == num_classes and not encoding.classes
     names = splits[0].classes if has_names else tuple(str(label) for label in range(num_classes))
-    # If earlier releases gave these masks other classes, a nonzero revision changes the dataset's
-    # hash, so that their stored runs are not reused.
-    revision = REVISION if pixels_were_misread or class_map.corrected else 0
+    # The revision enters the dataset's hash.
+    revision = REVISION if pixels_corrected or class_map.corrected else 0
     has_validation_split = len(splits) == 3
     if has_validation_split and not isinstance(splits[0].labels, EncodedImages):
         revision = _VALIDATION_MASKS_REVISION

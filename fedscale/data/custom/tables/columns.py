@@ -174,8 +174,7 @@ def to_split(columns: pa.Table, label: str = "", client: str = "") -> RawSplit:
         split = split.with_notes(ignored_note("index columns", named_index))
     if unused or named_index:
         split = replace(split, _other_columns=columns.select([*unused, *named_index]))
-    # The file's parser has recorded a revision number in the table. It is nonzero if earlier
-    # releases parsed the file differently, and then changes the data's hash.
+    # The file's parser has recorded the revision in the table.
     return replace(split, revision=FileFormat.of(columns).revision, client=client_name or "")
 
 

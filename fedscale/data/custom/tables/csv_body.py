@@ -32,8 +32,8 @@ class ParsedBody(NamedTuple):
     table: pa.Table
     repeated_headers: int
     """The number of removed copies of the header row, as left by concatenating files."""
-    quotes_were_misread: bool
-    """Whether earlier releases took quotation marks in the text for the delimiters of cells."""
+    has_stray_quotes: bool
+    """Whether the lines differ in length and have quotation marks that are text."""
 
 
 def parse_body(body: str, separator: str, names: Sequence[str]) -> ParsedBody:
@@ -46,7 +46,7 @@ def parse_body(body: str, separator: str, names: Sequence[str]) -> ParsedBody:
         )
     # The names may be empty or repeated, so the columns first get their positions as keys.
     column_keys = [str(number) for number in range(len(names))]
-    table, quotes_were_misread = _parse_with_best_quoting(body, separator, column_keys)
+    table, has_stray_quotes = _parse_with_best_quoting(body, separator, column_keys)
     columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
 
     # Copies of the header cannot be told from data if it has a single name or only numbers.
@@ -56,7 +56,7 @@ def parse_body(body: str, separator: str, names: Sequence[str]) -> ParsedBody:
         num_repeated_headers = pc.sum(is_header).as_py() or 0
         if num_repeated_headers:
             columns = [column.filter(pc.invert(is_header)) for column in columns]
-    return ParsedBody(_named_table(columns, names), num_repeated_headers, quotes_were_misread)
+    return ParsedBody(_named_table(columns, names), num_repeated_headers, has_stray_quotes)
 
 
 def _parse_with_best_quoting(
@@ -64,7 +64,7 @@ def _parse_with_best_quoting(
 ) -> tuple[pa.Table, bool]:
     """Parse quotation marks as delimiters of cells, unless they are text in a TSV file.
 
-    Also return whether earlier releases read the marks differently.
+    Also return the value of `ParsedBody.has_stray_quotes`.
     """
     with_quoting = _parse(body, separator, column_keys)
     if separator != "\t" or not _has_literal_quotes(body, with_quoting):

@@ -8,8 +8,7 @@
 
 `read` then gives each column a type. Both functions attach the detected `FileFormat` to the table.
 
-Both also note whether an earlier release misread the file. That never changes the returned cells.
-It only sets the format's `revision`, which keeps the results of the misread data from being reused.
+Both also set the format's `revision`, which enters the dataset's hash and never changes the cells.
 """
 
 from __future__ import annotations
@@ -50,17 +49,15 @@ TEXT_EXTENSIONS = (".txt", ".data")
 SNIFF_LENGTH = 1 << 18
 """Number of leading characters used to detect a file's structure."""
 
-# Each fix to the readers has a number, and a file's revision is the highest number of a fix that
-# changes how this file is read. The revision enters the dataset's hash. Each constant below is the
-# number of one fix, and its docstring describes the mistake that was fixed.
+# A file's revision is the highest of these numbers that applies to it.
 _HEADER_REVISION = 1
-"""A row of data was taken for the header, or a repeated header was taken for data."""
+"""Marks a file that repeats its header, or whose first row of data looks like one."""
 _INDENTED_CELL_REVISION = 3
-"""A TSV cell with a tab-indented line could be split into several rows."""
-_DECIMAL_COMMA_REVISION = REVISION  # This fix shares its number with fixes to other readers.
-"""A decimal comma was missed if only cells such as "1,5 €" showed it."""
+"""Marks a TSV file in which a cell has a tab-indented line."""
+_DECIMAL_COMMA_REVISION = REVISION
+"""Marks a file in which only cells such as "1,5 €" show the decimal comma."""
 _LITERAL_QUOTES_REVISION = 7
-"""Quotation marks in the text of a TSV file were taken for the delimiters of cells."""
+"""Marks a TSV file whose text has quotation marks that delimit no cell."""
 
 
 def read(
@@ -99,7 +96,6 @@ def read(
     verbatim_names = set(conversations.verbatim_columns(table, text)) - {label_name}
     typed_columns = {name: parsing.mask_empty(table[name]) for name in verbatim_names}
     if client_name:
-        # `ids_revision` is 1 if earlier releases misread these IDs, and otherwise 0.
         typed_columns[client_name], ids_revision = parsing.parse_clients(table[client_name])
         file_format.revision = max(file_format.revision, ids_revision)
     if label_name and len(joined_label_columns(table.column_names, label)) <= 1:
@@ -163,20 +159,20 @@ def read_cells(
         features: for a file without labels, the column names that identify its header.
     """
     text = _table_text(place)
-    structure, header_was_misread = _find_structure(text, label, features)
+    structure, header_was_revised = _find_structure(text, label, features)
     separator, column_names, body, title_count = structure
     notes = []
     if title_count:
         notes.append(f"{title_count} lines above the header are ignored")
 
-    table, num_repeated_headers, quotes_were_misread = parse_body(body, separator, column_names)
+    table, num_repeated_headers, has_stray_quotes = parse_body(body, separator, column_names)
     has_indented_cell = separator == "\t" and "\n\t" in body and any_cell_matches(table, r"\n\t")
     if num_repeated_headers:
         notes.append(f"{num_repeated_headers:,} repeated header rows are ignored")
     table, row_notes = drop_non_data_rows(table, _label_keys(label, features))
 
-    any_header_was_misread = header_was_misread or num_repeated_headers > 0
-    revision = _revision(quotes_were_misread, has_indented_cell, any_header_was_misread)
+    has_unusual_header = header_was_revised or num_repeated_headers > 0
+    revision = _revision(has_stray_quotes, has_indented_cell, has_unusual_header)
     file_format = parsing.FileFormat(separator, _count_numbered_columns(column_names), revision)
     return file_format.attach(table), [*notes, *row_notes], separator
 
@@ -193,7 +189,7 @@ def _table_text(path: str) -> str:
 def _find_structure(text: str, label: str, feature_names: Sequence[str]) -> tuple[Structure, bool]:
     """Detect a file's structure, given the column names that `read_cells` expects.
 
-    Also return whether earlier releases found a different header.
+    Also return whether a `label` that is a position has changed the header.
     """
     # The header is recognized by a column name that is expected in it.
     feature_keys = {name_key(name) for name in feature_names if name and not name.isdecimal()}
@@ -223,13 +219,13 @@ def _label_keys(label: str, feature_names: Sequence[str]) -> set[str]:
     return set(LABELS)  # "label", "class", "target" and similar names
 
 
-def _revision(quotes_were_misread: bool, has_indented_cell: bool, header_was_misread: bool) -> int:
-    """Return the number of the latest fix that affects a file's cells, or 0 if none does."""
-    if quotes_were_misread:
+def _revision(has_stray_quotes: bool, has_indented_cell: bool, has_unusual_header: bool) -> int:
+    """Return the revision of a file's cells, or 0 if none applies."""
+    if has_stray_quotes:
         return _LITERAL_QUOTES_REVISION
     if has_indented_cell:
         return _INDENTED_CELL_REVISION
-    if header_was_misread:
+    if has_unusual_header:
         return _HEADER_REVISION
     return 0
 

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
+from rich.filesize import decimal
 
 from fedscale.data.custom.labels import similar_names
 from fedscale.data.custom.table import (
@@ -106,7 +107,7 @@ class Features:
         left: the ignored columns, each with the reason.
         notes: messages for the user.
         encoders: one encoder per used column.
-        _revision: the number of the latest fix that changed these features, or 0.
+        _revision: the number with which these features mark the dataset's hash, or 0.
     """
 
     items: np.ndarray
@@ -183,7 +184,7 @@ class Frame:
         """Return a column as numbers, dates or strings, and whether it had the names of months.
 
         Dates with such names are parsed only in a column that would otherwise be ignored. A column
-        that is usable as categories stays so, because released results depend on that.
+        that is usable as categories stays so, because the same run ID must give the same features.
         """
         column = infer_type(name, raw)
         is_free = is_string(column) and name not in self._kept and not is_id(name)
@@ -321,10 +322,7 @@ class Frame:
 
 
 def _month_names_note(name: str) -> Info:
-    return Info(
-        f"column {name} is read as dates, which releases before 0.14 ignored; name it in "
-        "data.exclude_columns to leave it out"
-    )
+    return Info(f"column {name} is read as dates; name it in data.exclude_columns to leave it out")
 
 
 def _check_one_hot_size(name: str, rows: int, categories: int, earlier_features: int) -> None:
@@ -333,9 +331,7 @@ def _check_one_hot_size(name: str, rows: int, categories: int, earlier_features:
     size = feature_bytes * categories
     if size < _LARGE_ENCODING_BYTES:
         return
-    cause = (
-        f"column {name}: {categories:,} one-hot features of {rows:,} rows take {size / 1e9:.1f} GB"
-    )
+    cause = f"column {name}: {categories:,} one-hot features of {rows:,} rows take {decimal(size)}"
     remedy = "merge rare categories, or name the column in data.exclude_columns"
     joined_size = size + feature_bytes * earlier_features
     if 2 * joined_size > process_memory():  # Joining the columns copies them.

@@ -4,8 +4,7 @@ The guess is an `Assignment`, which has one `Entry` per file. Each entry also ha
 pattern that describes its path, such as {client}/{split}.csv, so that messages can show how the
 path was read.
 
-These guesses exist so that folders are read as in earlier releases. Do not add further guesses:
-for every other layout, `roles` suggests patterns to the user.
+Do not add further guesses: for every other layout, `roles` suggests patterns to the user.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
 REVISION = 10
-"""Marks tables in which a column of such dates used to be ignored."""
+"""Marks tables with a column of such dates."""
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _WEEKDAY = r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*[., ]+)?"
 _DAY = r"(?P<day>\d{1,2})(?:st|nd|rd|th)?"

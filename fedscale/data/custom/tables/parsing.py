@@ -67,8 +67,7 @@ class FileFormat:
     Attributes:
         separator: the delimiter; empty if the table did not come from a delimited file.
         numbered: the number of columns if the file has no header, or else 0.
-        revision: 0 if all releases of fedscale read this file in the same way. Otherwise, it is the
-            number of the latest correction of the reader that changes the result for this file.
+        revision: the number with which this file marks the dataset's hash, or 0.
         decimal: the decimal mark.
         dates: the `strptime` format of each date column.
     """
@@ -375,8 +374,8 @@ def parse_clients(column: pa.ChunkedArray) -> tuple[pa.ChunkedArray, int]:
     Integer IDs become numbers, so that they sort numerically; all others stay strings.
 
     Returns:
-        The IDs, and a value for `FileFormat.revision`. Earlier releases parsed IDs like labels. The
-        revision is 1 if that changed the spelling of a decimal ID or merged two IDs, and else 0.
+        The IDs, and a value for `FileFormat.revision`. It is 1 if parsing the IDs like labels would
+        change the spelling of a decimal ID or merge two IDs, and otherwise 0.
     """
     import pyarrow as pa
 

@@ -50,8 +50,6 @@ if TYPE_CHECKING:
 _STATED_CLIENT_COLUMN = "client (from the file names)"
 """The name of the added column if the user states that the file names define the clients."""
 
-# A revision is the number of the latest fix to the readers that affects some data. It is part of
-# the dataset's hash, so that results from before that fix are not reused.
 _RENUMBERED_CLASSES_REVISION = 1
 """The revision of data whose files give different integer labels to the same class."""
 _HELD_OUT_TEXTS_REVISION = 1

@@ -100,8 +100,7 @@ def read(
         return validation
 
     train_with_layout = assignment.describe(assignment.with_validation(train, read_validation))
-    # A positive revision changes the dataset's hash, so that results from the releases that misread
-    # the folder are not reused. They misread every LEAF folder with images.
+    # The revision enters the dataset's hash. Every LEAF folder with images has one.
     revision = LAYOUT_REVISION if images else assignment.revision
     paths_without_warning = train_with_layout.files | _intermediate_paths(beside)
     return replace(train_with_layout, revision=revision, files=paths_without_warning), test

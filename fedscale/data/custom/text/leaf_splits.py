@@ -49,7 +49,7 @@ class _ChosenFiles(NamedTuple):
     train: list[File]
     test: list[File]
     revision: int
-    """0 unless an earlier release chose other files, in which case it identifies the fix."""
+    """The number with which this choice of files marks the dataset's hash, or 0."""
 
 
 def _choose_files(files: Sequence[File]) -> _ChosenFiles:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
+from rich.filesize import decimal
 
 from fedscale.data.custom.table import BadDataError
 
@@ -17,6 +18,6 @@ def check_example_sizes(sizes: Sequence[int] | np.ndarray, first: int = 1) -> No
     if len(sizes) and (size := max(sizes)) > MAX_EXAMPLE_BYTES:
         number = first + int(np.argmax(sizes))
         raise BadDataError(
-            f"example {number:,} has {size / 1e6:,.1f} MB of text, but the limit is "
-            f"{MAX_EXAMPLE_BYTES / 1e6:g} MB; shorten it or split it into several"
+            f"example {number:,} has {decimal(size)} of text, but the limit is "
+            f"{decimal(MAX_EXAMPLE_BYTES)}; shorten it or split it into several"
         )
