@@ -1,3 +1,3 @@
 """The version, apart from `__init__.py` so that any layer can import it without a cycle."""
 
-__version__ = "0.14.0"
+__version__ = "0.15.0"
