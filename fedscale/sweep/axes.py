@@ -127,11 +127,6 @@ class Axis:
             )
 
     @property
-    def grid(self) -> tuple[Any, ...]:
-        """Former name of `values`."""
-        return self.values
-
-    @property
     def searched(self) -> bool:
         """Whether the axis has a range from `low` to `high`, and not only a list of values."""
         return self.low < self.high

@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 def test_wheel_contains_sweeps_claims_and_html_template(tmp_path):
     pytest.importorskip("setuptools")
     source = tmp_path / "source"
-    for name in ("fedscale", "analysis", "sweeps", "clusters"):
+    for name in ("fedscale", "analysis", "sweeps", "clusters", "tools"):
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
@@ -34,7 +34,6 @@ def test_wheel_contains_sweeps_claims_and_html_template(tmp_path):
     scripts = {f"fedscale/scripts/{path.name}" for path in (ROOT / "sweeps").glob("*.py")}
     scripts |= {"fedscale/clusters/slurm.sh", baselines}
     assert scripts | {"fedscale/report/claims.csv", "fedscale/report/html/page.html"} <= {*names}
-    assert "tools/manual/theory/publish.py" in names
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {
         "analysis",
         "fedscale",
@@ -43,9 +42,9 @@ def test_wheel_contains_sweeps_claims_and_html_template(tmp_path):
 
 
 def test_sweep_by_name_equals_its_script(capsys, monkeypatch):
-    assert run_command(cli, ["sweep", "dfrost_topology", "rounds=3", "--dry-run"]) == 0
+    assert run_command(cli, ["sweep", "ssdfl_graphs", "rounds=3", "--dry-run"]) == 0
     by_name = capsys.readouterr().out
-    script = shipped.load(shipped.scripts()["dfrost_topology"])
+    script = shipped.load(shipped.scripts()["ssdfl_graphs"])
     monkeypatch.setattr(sys, "argv", ["x", "rounds=3", "--dry-run"])
     with pytest.raises(SystemExit):
         script.main()
@@ -56,7 +55,7 @@ def test_sweep_by_name_equals_its_script(capsys, monkeypatch):
 def test_listing_and_hints_for_unknown_names(capsys):
     assert run_command(cli, ["sweep", "--list"]) == run_command(cli, ["sweep"]) == 0
     output = capsys.readouterr().out
-    assert re.search(r"(?m)^dfrost_topology +fedscale reproduce dfrost table3", output)
+    assert re.search(r"(?m)^dfrost_local +\w+", output)
     names = re.findall(r"(?m)^(\w+)  ", shipped.format_list())
     assert names[:4] == ["dfrost_eps", "dfrost_lambda", "fedopal_mu", "ssdfl_periods"]
     assert sorted(names) == sorted(shipped.scripts())

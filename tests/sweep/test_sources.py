@@ -46,7 +46,7 @@ def test_each_source_has_priority_over_the_earlier_ones():
 
 PRESET_UPDATES = {
     "preset": lambda: fs.preset("fedprox").local,
-    "benchmark": lambda: fs.preset("fedprox", benchmark="fmnist-server-v3", **SMALL).local,
+    "benchmark": lambda: fs.preset("fedprox", benchmark="niid-fmnist", **SMALL).local,
     "override": lambda: fs.preset("fedprox", **{"local.mu": 2}).local,
     "replace": lambda: fs.preset("fedprox").replace({"local.mu": 2}).local,
     "copy": lambda: fs.preset("fedprox").local.model_copy(update={"mu": 2}),

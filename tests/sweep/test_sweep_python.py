@@ -377,8 +377,8 @@ def test_rerunning_a_complete_sweep_reports_no_other_settings(tmp_path, capsys):
     assert "2 of 2 runs are complete" in text and "saved in the same folder" not in text
 
 
-def test_a_proximal_term_that_turns_fedavg_into_fedprox_is_reported():
-    sweep = Sweep(["fedavg", "fedprox"], overrides={"local.mu": 0.1})
+def test_an_override_that_turns_fedavg_into_fedprox_is_reported():
+    sweep = Sweep(["fedavg", "fedprox"], overrides={"local.name": "fedprox"})
     (note,) = Plan.make(sweep, Request(address="local")).notes
     assert note.startswith("fedavg is no longer the published method")
 

@@ -143,11 +143,6 @@ def test_given_values_stay_fixed_and_ranges_do_not_add_components(tmp_path):
     assert points[:2] == [[{}], [{}]] and points[2][0] == points[3][0] == {"server.lr": 0.5}
 
 
-def test_a_value_given_under_its_old_name_stays_fixed(tmp_path):
-    axes = plan_of(tmp_path, "dfedsam_pt", **{"local.rho": 0.2}).searches[0].space.axes
-    assert {*axes} == {"local.lr", "local.prompt_lr"}
-
-
 def test_custom_components_declare_ranges_and_choices(tmp_path):
     class Mine(fs.Local):
         pull: float = 5.0
