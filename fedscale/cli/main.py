@@ -375,10 +375,11 @@ def report(
     **layout: Sequence[str],
 ) -> None:
     """Print each sweep's table and save its figures, or write the HTML report or a paper's."""
-    from fedscale.report import dispatch, tables
-    from fedscale.report.figures import canvas, legends
+    from fedscale.report import dispatch
+    from fedscale.report.figures import legends
     from fedscale.report.html import html_report
-    from fedscale.report.results.objective import use
+    from fedscale.report.options import checked_options
+    from fedscale.report.page import PAGES
 
     results, name = sweep_names.locate(results, name)
     # Any layout option asks for a table or figure for a paper, instead of the standard report.
@@ -399,13 +400,12 @@ def report(
             f"--format {form}: this option is for figure files and cannot be combined with --html; "
             "remove one of the two options"
         )
-    # These context managers set the options for all tables and figures that are made inside them.
-    with tables.summary_options(last, target, at), use(objective):
-        if html:
-            print(display_path(html_report.write(results, dispatch.find_sweeps(results, name))))
-            return
-        with canvas.output_format(form):
-            dispatch.report_all(results, name)
+    options = checked_options(last, target, at, objective=objective, page=PAGES[form])
+    if html:
+        sweeps = dispatch.find_sweeps(results, name)
+        print(display_path(html_report.write(results, sweeps, options)))
+    else:
+        dispatch.report_all(results, name, options)
 
 
 @cli.command("watch", help="Show live progress, best scores and failures of the sweeps in RESULTS.")

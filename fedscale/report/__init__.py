@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from fedscale.report.options import ReportOptions
 
 _REPORTS = {
     "report": "build",
@@ -29,7 +32,7 @@ _CURVES = ("", "epsilon_curve", "one_shot_curve")
 
 
 def declare(
-    key: str | Sequence[str], *, function: str = "report", figure: str = "", **options: Any
+    key: str | Sequence[str], *, function: str = "report", figure: str = "", **arguments: Any
 ) -> Callable[[str, str], list[str]]:
     """Return a built-in report for `Sweep(report=…)`. Matplotlib is imported only when it runs.
 
@@ -39,7 +42,7 @@ def declare(
         key: The swept setting or settings, of which the first is the x axis.
         function: The name of the function that writes the report, such as "progress_report".
         figure: The name of the standard report's main figure, such as "bytes_curve".
-        **options: Further arguments of `function`, such as the `order` of the key's values.
+        **arguments: Further arguments of `function`, such as the `order` of the key's values.
 
     Raises:
         ConfigError: No built-in report or figure has the name.
@@ -48,29 +51,36 @@ def declare(
     if figure:
         _check_name("figure", figure, _FIGURES)
 
-    def write(results: str, sweep: str) -> list[str]:
+    keys = [key] if isinstance(key, str) else [*key]
+
+    def write(results: str, sweep: str, options: ReportOptions | None = None) -> list[str]:
         from fedscale.report import scales
+        from fedscale.report.options import DEFAULTS
         from fedscale.store.io import files
         from fedscale.store.searches import tuning
 
-        keys = [key] if isinstance(key, str) else [*key]
+        options = options or DEFAULTS
         folder = files.join(results, sweep)
         if any(search.chosen.keys() & keys for search in tuning.read(folder)):
             # A tuned setting is no axis: its column would show the untuned value.
-            return list(_import("report")(results, sweep))
-        return scales.each(folder, partial(write_scale, results, sweep, keys))
+            return _import("report")(results, sweep, options=options)
+        paths = []
+        for shown in scales.each(folder, options):
+            paths += write_scale(results, sweep, shown)
+        return paths
 
-    def write_scale(results: str, sweep: str, keys: Sequence[str]) -> list[str]:
+    def write_scale(results: str, sweep: str, options: ReportOptions) -> list[str]:
         from fedscale.report import axis_that_ran
 
-        figure_option = {"figure": _import(figure)} if figure else {}
+        figure_argument = {"figure": _import(figure)} if figure else {}
         is_curve = function == "report" and figure in _CURVES
-        new_keys = axis_that_ran.replacement(results, sweep, keys, or_method=is_curve)
+        new_keys = axis_that_ran.replacement(results, sweep, keys, options, or_method=is_curve)
+        write_report = partial(_import(function), results, sweep, options=options)
         if not new_keys or figure == "rule_table":  # Its rows already name any other setting.
-            return list(_import(function)(results, sweep, key, **figure_option, **options))
+            return write_report(key, **figure_argument, **arguments)
         if function in ("report", "lead_report"):  # The lead's figure needs a numeric axis.
-            return list(_import("report")(results, sweep, new_keys, **figure_option))
-        return list(_import(function)(results, sweep, new_keys[0], **options))
+            return _import("report")(results, sweep, new_keys, **figure_argument, options=options)
+        return write_report(new_keys[0], **arguments)
 
     return write
 

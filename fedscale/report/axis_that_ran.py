@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from fedscale.report import scales
+from fedscale.report.options import ReportOptions
 from fedscale.report.results.view import SweepView
 from fedscale.store.io import files
 
 
-def replacement(results: str, sweep: str, keys: Sequence[str], *, or_method: bool) -> list[str]:
+def replacement(
+    results: str, sweep: str, keys: Sequence[str], options: ReportOptions, *, or_method: bool
+) -> list[str]:
     """Return the keys to report, starting with the new axis, or [] if the first of `keys` is right.
 
     It is right if it varies, or if nothing else does. The new axis is a setting, preferably a
     numeric one. With `or_method`, it may also be the case or the method.
     """
     folder = files.join(results, sweep)
-    view = SweepView(folder, scales.load(folder, "runs"))
+    view = SweepView(folder, scales.load(folder, options, "runs"), options=options)
     runs = view.in_both_roles(view.runs)
     swept = runs[runs["label"] == ""]
     if swept.empty or (keys[0] in swept and swept[keys[0]].nunique() > 1):

@@ -12,7 +12,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 import pandas as pd
-from matplotlib.figure import Figure
 from rich.console import Console
 
 from fedscale.core.keys import RUNS
@@ -21,10 +20,11 @@ from fedscale.report.effects.api import for_report
 from fedscale.report.effects.figure import effects_figure
 from fedscale.report.escaping import csv_text
 from fedscale.report.figures import legends
-from fedscale.report.figures.canvas import save
+from fedscale.report.figures.canvas import PageFigure, save
 from fedscale.report.figures.curves import rounds_curve, sweep_curve
 from fedscale.report.figures.titles import describe
 from fedscale.report.notes import subsets
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import scores
 from fedscale.report.results.view import SweepView
 from fedscale.report.saving import save_text_table
@@ -54,11 +54,11 @@ def report(
     results: files.Place,
     sweep: str,
     key: str | Sequence[str] = (),
-    figure: Callable[..., Figure] | None = None,
+    figure: Callable[..., PageFigure] | None = None,
     order: Sequence[object] = (),
     over_rounds: bool = True,
     *,
-    by_fold: bool = False,
+    options: ReportOptions = DEFAULTS,
 ) -> list[str]:
     """Print a sweep's summary table, and save it with the figures under `<results>/figures`.
 
@@ -66,10 +66,11 @@ def report(
         results: The results folder or URI.
         sweep: The sweep's name.
         key: The swept settings, of which the first is the x axis; by default, all that vary.
-        figure: A replacement for `sweep_curve`, called as `(rounds, key, runs=runs, order=order)`.
+        figure: A replacement for `sweep_curve`, which gets `rounds` and `key`, and the keywords
+            `runs`, `order` and `options`.
         order: Values of the first key in display order; sorted by default.
         over_rounds: Also plot learning curves if several rounds were evaluated.
-        by_fold: Give each fold of a cross-validation its own row in the table and its CSV file.
+        options: The report's options.
 
     Returns:
         The paths of the written files.
@@ -79,28 +80,30 @@ def report(
         ValueError: A key is unknown.
     """
     folder = files.join(results, sweep)
-    if (
-        legends.current_legend.get() is legends.AS_RECORDED
-    ):  # The caller is a program, and not a command.
+    # Unlike a command, a program that calls this function has not selected the sweep's legend.
+    if legends.current_legend.get() is legends.AS_RECORDED:
         with legends.use_legend(folder, reading.load(folder, "runs")):
-            return report(results, sweep, key, figure, order, over_rounds, by_fold=by_fold)
-    write = partial(_report_scale, results, sweep, key, figure, order)
-    return scales.each(folder, partial(write, over_rounds=over_rounds, by_fold=by_fold))
+            return report(results, sweep, key, figure, order, over_rounds, options=options)
+    paths = []
+    for shown in scales.each(folder, options):
+        paths += _report_scale(results, sweep, key, figure, order, shown, over_rounds=over_rounds)
+    return paths
 
 
 def _report_scale(
     results: files.Place,
     sweep: str,
     key: str | Sequence[str],
-    figure: Callable[..., Figure] | None,
+    figure: Callable[..., PageFigure] | None,
     order: Sequence[object],
+    options: ReportOptions,
     *,
     over_rounds: bool,
-    by_fold: bool,
 ) -> list[str]:
     requested_keys = [key] if isinstance(key, str) else list(key)
     folder = files.join(results, sweep)
-    view = SweepView.load(folder, keys=requested_keys, order=order, by_fold=by_fold)
+    view = SweepView.load(folder, options, keys=requested_keys, order=order)
+    options = view.options
     # `rounds` has one row per round of each run, and `runs` one row per run. Their dotted columns,
     # such as `local.lr`, hold the runs' settings.
     rounds = view.rounds
@@ -110,17 +113,16 @@ def _report_scale(
     summary = view.summary
     displayed, title_suffix = shorten(summary, sweep, ROWS)
     displayed = view.ranked(displayed)
-    title = f"{scales.titled(sweep)}: {describe(runs)}{title_suffix}"
+    title = f"{scales.titled(sweep, options)}: {describe(runs)}{title_suffix}"
     console = terminal()
     print_comparison(console, displayed, title)
     all_rows = with_remarks(summary.rows, summary.stored_remarks)  # A CSV file is never shortened.
-    paths = save_text_table(
-        results, sweep, replace(summary_table(displayed, title, PAGE), data=all_rows)
-    )
+    table = replace(summary_table(displayed, title, PAGE), data=all_rows)
+    paths = save_text_table(results, sweep, table, options)
     if summary.folds:
         paths += _save_folds(results, sweep, view)
     # A tuned sweep also gets a plot of its best validation score against the number of trials.
-    paths += tuning.save_budget_curve(results, sweep)
+    paths += tuning.save_budget_curve(results, sweep, options)
     if not (runs["status"] == "completed").any():
         console.print("no figure: no run has completed yet")
         return paths
@@ -132,29 +134,36 @@ def _report_scale(
     # `draw_figure` prints that error instead of a figure.
     x_key = requested_keys[0] if requested_keys else view.axis()
     study = searched_in(folder, runs)
-    curve_runs = _runs_along_one_axis(runs, study, figure)
+    curve_runs = _runs_along_one_axis(runs, study)
     has_curve = bool(x_key) and len(curve_runs) > 0
     if has_curve:
         curve_rounds = rounds[rounds["run_id"].isin(curve_runs["run_id"])] if study else rounds
-        if _is_built_in(figure):
-            curve_rounds = view.in_both_roles(curve_rounds)
-            curve_runs = view.in_both_roles(curve_runs)
+        curve_rounds = view.in_both_roles(curve_rounds)
+        curve_runs = view.in_both_roles(curve_runs)
         x_order = order if len(order) else view.order(x_key)
-        draw = partial(figure or sweep_curve, curve_rounds, x_key, runs=curve_runs, order=x_order)
-        paths += draw_figure(results, sweep, draw)
+        draw = partial(
+            figure or sweep_curve,
+            curve_rounds,
+            x_key,
+            runs=curve_runs,
+            order=x_order,
+            options=options,
+        )
+        paths += draw_figure(results, sweep, draw, options)
     if study:
         from fedscale.report.search.figure import search_figure  # It imports Optuna.
 
         name = f"{sweep}_search" if has_curve else sweep
-        paths += draw_figure(results, name, partial(search_figure, study, rounds, runs))
+        draw = partial(search_figure, study, rounds, runs, options.page)
+        paths += draw_figure(results, name, draw, options)
     # Runs whose clients have their own test samples get a figure of the clients' scores.
     if len(personalization.with_local_test(rounds)):
-        draw = partial(personalization.client_figure, folder, rounds, view.keys, runs)
-        paths += draw_figure(results, f"{sweep}_clients", draw)
+        draw = partial(personalization.client_figure, folder, rounds, view.keys, runs, options)
+        paths += draw_figure(results, f"{sweep}_clients", draw, options)
     if over_rounds and _has_learning_curves(rounds):
         steps.announce("drawing the learning curves", len(runs))
-        learning_curves = rounds_curve(rounds, view.keys, runs=runs)
-        paths += save_figure(results, f"{sweep}_rounds", learning_curves)
+        learning_curves = rounds_curve(rounds, view.keys, runs=runs, options=options)
+        paths += save_figure(results, f"{sweep}_rounds", learning_curves, options)
     return paths
 
 
@@ -164,9 +173,9 @@ def _save_folds(results: files.Place, sweep: str, view: SweepView) -> list[str]:
     name = f"{sweep}_by_fold.csv"
     print(f"one row per fold: {name}, or table(by_fold=True) in Python")
     text = csv_text(rows)
-    paths = [files.write_bytes(scales.figures_folder(results), name, text.encode())]
-    if fold_means := fold_means_table.table(results, sweep, view.summary.swept_keys):
-        paths += save_text_table(results, f"{sweep}_fold_means", fold_means)
+    paths = [files.write_bytes(scales.figures_folder(results, view.options), name, text.encode())]
+    if fold_means := fold_means_table.table(results, sweep, view.summary.swept_keys, view.options):
+        paths += save_text_table(results, f"{sweep}_fold_means", fold_means, view.options)
     return paths
 
 
@@ -178,25 +187,20 @@ def _show_effects(results: files.Place, sweep: str, view: SweepView) -> list[str
         return []
     runs = view.runs
     name = f"{sweep}_effects"
-    title = f"{scales.titled(sweep)}: effects of the settings"
+    title = f"{scales.titled(sweep, view.options)}: effects of the settings"
     fitting.print_table(terminal(), found.brief(title))
-    paths = save_text_table(results, name, subsets.stated_in(found.table(title), runs))
-    return paths + draw_figure(results, name, partial(effects_figure, found, describe(runs)))
+    table = subsets.stated_in(found.table(title), runs)
+    paths = save_text_table(results, name, table, view.options)
+    draw = partial(effects_figure, found, describe(runs), view.options.page)
+    return paths + draw_figure(results, name, draw, view.options)
 
 
-def _runs_along_one_axis(
-    runs: pd.DataFrame, study: optuna.Study | None, figure: Callable[..., Figure] | None
-) -> pd.DataFrame:
-    """Leave out a search over several settings, where a built-in figure has a line per trial."""
-    if not (study and _is_built_in(figure) and has_several_settings(study)):
+def _runs_along_one_axis(runs: pd.DataFrame, study: optuna.Study | None) -> pd.DataFrame:
+    """Leave out a search over several settings, where the figure would have a line per trial."""
+    if not (study and has_several_settings(study)):
         return runs
     others = runs[runs[trials.COLUMN].isna()]
     return others if others["label"].eq("").any() else others[:0]
-
-
-def _is_built_in(figure: Callable[..., Figure] | None) -> bool:
-    function = getattr(figure, "func", figure) or sweep_curve
-    return function.__module__.startswith("fedscale.")
 
 
 def _has_learning_curves(rounds: pd.DataFrame) -> bool:
@@ -209,21 +213,21 @@ def _show_worst_cases_and_claims(results: files.Place, sweep: str, view: SweepVi
     """Print and save the two tables that only some sweeps have, and return the paths."""
     paths = []
     # A sweep over attack strengths gets a table of each configuration at its most harmful strength.
-    if worst_cases := worst_case.table(view.evidence):
+    if worst_cases := worst_case.table(view.evidence, view.options):
         title = f"{sweep}: {worst_case.TITLE}"
         displayed = ranked(worst_cases, ordered_key="attack.name")
         print_comparison(terminal(), displayed, title)
         table = replace(summary_table(displayed, title, PAGE), data=worst_cases.rows)
-        paths += save_text_table(results, f"{sweep}_worst_case", table)
+        paths += save_text_table(results, f"{sweep}_worst_case", table, view.options)
 
     # A sweep that repeats a published experiment gets a table of its and the published accuracies.
     rounds = view.rounds
-    claim_rows = claims.compare(rounds, sweep)
+    claim_rows = claims.compare(rounds, sweep, view.options)
     if len(claim_rows):
         scales = ", ".join(sorted(set(rounds["scale"])))  # such as "offline" or "paper"
         split = scores.split_name(rounds)  # such as "test" or "validation"
         table = claims.claims_table(claim_rows, scales, split)
-        paths += show(results, f"{sweep}_claims", table, view.runs)
+        paths += show(results, f"{sweep}_claims", table, view.runs, view.options)
     return paths
 
 
@@ -232,14 +236,18 @@ def terminal() -> Console:
     return Console(width=None if sys.stdout.isatty() else 150, highlight=False)
 
 
-def show(results: files.Place, name: str, table: TextTable, runs: pd.DataFrame) -> list[str]:
+def show(
+    results: files.Place, name: str, table: TextTable, runs: pd.DataFrame, options: ReportOptions
+) -> list[str]:
     """Print and save a table of `runs`, with the sample counts of any subsets."""
-    table = subsets.stated_in(replace(table, title=scales.titled(table.title)), runs)
+    table = subsets.stated_in(replace(table, title=scales.titled(table.title, options)), runs)
     terminal().print(typesetting.for_terminal(table))
-    return save_text_table(results, name, table)
+    return save_text_table(results, name, table, options)
 
 
-def draw_figure(results: files.Place, name: str, draw: Callable[[], Figure]) -> list[str]:
+def draw_figure(
+    results: files.Place, name: str, draw: Callable[[], PageFigure], options: ReportOptions
+) -> list[str]:
     """Call `draw` and save its figure as `<results>/figures/<name>`, returning the paths.
 
     If `draw` raises ValueError because the results lack its data, print the reason instead.
@@ -249,9 +257,11 @@ def draw_figure(results: files.Place, name: str, draw: Callable[[], Figure]) -> 
     except ValueError as error:
         terminal().print(f"no figure: {error}", markup=False, emoji=False)
         return []
-    return save_figure(results, name, figure)
+    return save_figure(results, name, figure, options)
 
 
-def save_figure(results: files.Place, name: str, figure: Figure) -> list[str]:
+def save_figure(
+    results: files.Place, name: str, figure: PageFigure, options: ReportOptions
+) -> list[str]:
     """Save a figure in the report's folder, and return the paths of its files."""
-    return save(figure, files.join(scales.figures_folder(results), name))
+    return save(figure, files.join(scales.figures_folder(results, options), name))

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import pandas as pd
 
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import objective
 from fedscale.report.results.varying import varying_keys
 from fedscale.report.table.model import Cell, TextTable
@@ -58,12 +59,13 @@ def load() -> pd.DataFrame:
         return pd.read_csv(file, dtype=str, keep_default_na=False)
 
 
-def compare(rounds: pd.DataFrame, sweep: str) -> pd.DataFrame:
+def compare(rounds: pd.DataFrame, sweep: str, options: ReportOptions = DEFAULTS) -> pd.DataFrame:
     """Compare a sweep's accuracies with published ones, with a row per claim.
 
     Args:
         rounds: The per-round results, from `fedscale.load(folder)`.
         sweep: The sweep's name.
+        options: The report's options, which name the objective.
 
     Returns:
         The claim's fields from `load`, and the accuracy `measured` in percent, averaged over seeds.
@@ -74,7 +76,7 @@ def compare(rounds: pd.DataFrame, sweep: str) -> pd.DataFrame:
     # `finals` has one row per completed run, with its settings and final metrics.
     if not queries or (finals := final_rounds(rounds)).empty:
         return pd.DataFrame()
-    average_model_objective = objective.of_average_model(finals)
+    average_model_objective = objective.of_average_model(finals, options)
     if average_model_objective:
         finals = finals.assign(accuracy_mean=finals[average_model_objective.column])
     unspecified_keys = _unspecified_keys(finals, queries)

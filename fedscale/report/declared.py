@@ -15,8 +15,10 @@ from fedscale.core.install import shipped_scripts
 from fedscale.report.build import report
 
 
-def declared_report(sweep: str) -> Callable[[str, str], Sequence[str]]:
+def declared_report(sweep: str) -> Callable[..., Sequence[str]]:
     """Return the report that the shipped script of this name declares, or the standard one.
+
+    It takes the results folder, the sweep's name and the keyword `options`.
 
     Only the package's own scripts are executed, never a file from the results folder.
     """

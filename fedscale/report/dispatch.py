@@ -11,8 +11,9 @@ from functools import partial
 
 from fedscale.report import scales, steps
 from fedscale.report.declared import declared_report
-from fedscale.report.figures import legends
+from fedscale.report.figures import canvas, legends
 from fedscale.report.notes import subsets
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import objective
 from fedscale.report.simulated_time import has_clock, time_report
 from fedscale.report.sweep_names import recorded_sweeps
@@ -22,7 +23,9 @@ from fedscale.store.parquet import store
 
 
 def report_of(
-    sweep: str, own: Callable[[str, str], Sequence[str]] | None = None
+    sweep: str,
+    own: Callable[[str, str], Sequence[str]] | None = None,
+    options: ReportOptions = DEFAULTS,
 ) -> Callable[[str, str], Sequence[str]]:
     """Return the function that writes a sweep's tables and figures.
 
@@ -31,7 +34,9 @@ def report_of(
 
     Args:
         sweep: The sweep's name. A shipped sweep gets the report that its script declares.
-        own: A custom report function, which takes priority.
+        own: A custom report function, which takes priority. It gets no options, because
+            `fedscale report` never runs a user's script.
+        options: The options of the built-in tables and figures.
     """
 
     def run_report(results: str, name: str) -> Sequence[str]:
@@ -39,26 +44,27 @@ def report_of(
         # Unlike `fedscale.load`, this keeps the runs that a later rerun has replaced. The column
         # `config` would take most of their memory.
         all_runs = store.load(folder, "runs").drop(columns="config")
-        # Inside this block, all tables and figures use the sweep's saved labels and its objective,
-        # the column by which it ranks runs.
-        with legends.use_legend(folder, all_runs), objective.use(folder=folder):
+        sweep_options = objective.with_saved(options, folder)
+        with legends.use_legend(folder, all_runs), canvas.page_style(options.page):
             steps.announce("reading the rounds", len(all_runs))
-            write_report = own or declared_report(sweep)
-            written = write_report(results, name)
+            write_report = own or partial(declared_report(sweep), options=sweep_options)
+            written = [*write_report(results, name)]
             if has_clock(all_runs):  # The runs simulated the speeds of their devices.
-                written = [*written, *scales.each(folder, partial(_timed, results, name))]
-            if objective.pair():
+                for shown in scales.each(folder, sweep_options):
+                    written += _timed(results, name, shown)
+            if objective.pair(sweep_options):
                 from fedscale.report.search.pareto import table  # It imports Matplotlib.
 
-                written = [*written, *scales.each(folder, partial(table.report, results, name))]
+                for shown in scales.each(folder, sweep_options):
+                    written += table.report(results, name, shown)
         return written
 
     return run_report
 
 
-def _timed(results: str, sweep: str) -> list[str]:
-    runs = scales.load(store.join(results, sweep), "runs")
-    return time_report(results, sweep) if has_clock(runs) else []
+def _timed(results: str, sweep: str, options: ReportOptions) -> list[str]:
+    runs = scales.load(store.join(results, sweep), options, "runs")
+    return time_report(results, sweep, options) if has_clock(runs) else []
 
 
 def find_sweeps(results: str, sweep: str | None = None) -> list[str]:
@@ -66,11 +72,13 @@ def find_sweeps(results: str, sweep: str | None = None) -> list[str]:
     return recorded_sweeps(results, sweep)
 
 
-def report_all(results: str, sweep: str | None = None) -> list[str]:
+def report_all(
+    results: str, sweep: str | None = None, options: ReportOptions = DEFAULTS
+) -> list[str]:
     """Write the tables and figures of all sweeps in `results`, or of `sweep`; return the paths."""
     written: list[str] = []
     for name in find_sweeps(results, sweep):
-        write_report = report_of(name)
+        write_report = report_of(name, options=options)
         paths = write_report(results, name)
         # A sweep gives this advice when it starts, so its own report does not repeat it.
         if advice := subsets.advice(current.load(store.join(results, name), "runs")):

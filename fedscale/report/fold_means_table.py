@@ -7,20 +7,23 @@ from dataclasses import replace
 
 from fedscale.config import ConfigError
 from fedscale.report import scales, tables
-from fedscale.report.compare.comparison import compare
+from fedscale.report.compare.comparison import arrange
+from fedscale.report.options import ReportOptions
 from fedscale.report.results import objective
 from fedscale.report.table.model import TextTable
 from fedscale.store.io import files
 
 
-def table(results: files.Place, sweep: str, keys: Sequence[str]) -> TextTable | None:
+def table(
+    results: files.Place, sweep: str, keys: Sequence[str], options: ReportOptions
+) -> TextTable | None:
     """Return each configuration's mean over the folds, given the swept settings."""
     rows = ["method", *tables.setting_keys(keys)]
-    requested = objective.split(objective.requested_objective.get())[0]  # "" selects the saved one.
-    last = tables.table_options.get().last
+    requested = objective.split(options.objective)[0]  # "" selects the saved one.
+    final_values_only = replace(options, target=None, at=())
     try:
-        means = compare(str(results), sweep, rows=rows, values=requested, last=last)
+        means = arrange(str(results), sweep, final_values_only, rows=rows, values=requested)
     except ConfigError as error:
         print(f"no file {sweep}_fold_means: {error}")
         return None
-    return replace(means._table, title=f"{scales.titled(sweep)}: mean over the folds")
+    return replace(means._table, title=f"{scales.titled(sweep, options)}: mean over the folds")

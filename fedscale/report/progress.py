@@ -11,14 +11,14 @@ from collections.abc import Sequence
 
 import numpy as np
 import pandas as pd
-from matplotlib.figure import Figure
 
 from fedscale.report.build import report, show
 from fedscale.report.figures import legends
 from fedscale.report.figures.axes import LOG_SPAN, set_integer_axis, split_label
-from fedscale.report.figures.canvas import canvas, finish
+from fedscale.report.figures.canvas import PageFigure, canvas, finish
 from fedscale.report.figures.lines import line_styles
 from fedscale.report.figures.titles import describe
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import scores
 from fedscale.report.results.view import SweepView
 from fedscale.report.table.cells import reached_note
@@ -108,13 +108,16 @@ def _compare_methods(finished: pd.DataFrame) -> list[dict[str, object]]:
 def progress_curve(
     rounds: pd.DataFrame,
     key: str = "method",
+    *,
+    options: ReportOptions = DEFAULTS,
     **_: object,
-) -> Figure:
+) -> PageFigure:
     """Plot the primary metric, such as accuracy, against the round and the cumulative bytes sent.
 
     Args:
         rounds: The per-round results, from `fedscale.load(folder)`.
         key: The swept setting. Each method gets one line per configuration.
+        options: The report's options.
 
     Raises:
         ValueError: No run has completed.
@@ -124,7 +127,7 @@ def progress_curve(
         raise ValueError(NOTHING_TO_DRAW)
     score = scores.primary_metrics(evaluated)[0]
     # `canvas` creates a figure with two panels. `describe` gives its title.
-    figure, panels = canvas(describe(evaluated), shared=False)
+    figure, panels = canvas(describe(evaluated), options.page, shared=False)
     # `varying_keys` names the settings that differ between runs. Each combination gets a line.
     line_keys = list(dict.fromkeys(["method", key, *varying_keys(evaluated)]))
     groups = evaluated.groupby(line_keys, sort=False, observed=True, dropna=False)
@@ -146,12 +149,16 @@ def progress_curve(
     return finish(figure, panels[0], title="mean over seeds", note="")  # This adds the legend.
 
 
-def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
+def progress_report(
+    results: str, sweep: str, *keys: str, options: ReportOptions = DEFAULTS
+) -> list[str]:
     """Write the standard report plus a table and a figure of communication efficiency."""
     # `report` saves the standard files, with `progress_curve` as its figure. Like `show`
     # below, it returns the paths that it has written.
-    paths = report(results, sweep, keys or "method", progress_curve, over_rounds=False)
-    view = SweepView.load(files.join(results, sweep))
+    paths = report(
+        results, sweep, keys or "method", progress_curve, over_rounds=False, options=options
+    )
+    view = SweepView.load(files.join(results, sweep), options)
     rounds = view.rounds
     runs = view.runs
     if not (rounds["status"] == "completed").any():
@@ -160,7 +167,7 @@ def progress_report(results: str, sweep: str, *keys: str) -> list[str]:
     table = progress_table(finished_rounds(rounds, runs), configuration_keys)
     score = scores.primary_metrics(rounds)[0]
     rendered = _render(table, configuration_keys, score, split=scores.split_name(rounds))
-    return paths + show(results, f"{sweep}_progress", rendered, runs)
+    return paths + show(results, f"{sweep}_progress", rendered, runs, options)
 
 
 def _render(table: pd.DataFrame, keys: Sequence[str], score: Measure, split: str) -> TextTable:

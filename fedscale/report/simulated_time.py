@@ -22,7 +22,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatter
 
 from fedscale.core.folds import FOLD
@@ -30,11 +29,13 @@ from fedscale.report.build import draw_figure, show
 from fedscale.report.escaping import plot_text
 from fedscale.report.figures import legends
 from fedscale.report.figures.axes import is_wide, split_label
-from fedscale.report.figures.canvas import COLORS, canvas, finish
+from fedscale.report.figures.canvas import COLORS, PageFigure, canvas, finish
 from fedscale.report.figures.curves import MAX_LINES
 from fedscale.report.figures.lines import line_styles
 from fedscale.report.figures.titles import describe
 from fedscale.report.notes.evidence import Evidence
+from fedscale.report.options import DEFAULTS, ReportOptions
+from fedscale.report.page import SCREEN, Page
 from fedscale.report.results import components, cross_validation, rank, scores
 from fedscale.report.results.varying import varies_within
 from fedscale.report.results.view import SweepView
@@ -69,25 +70,27 @@ class _Line(NamedTuple):
     rounds: pd.DataFrame
 
 
-def time_report(results: files.Place, sweep: str) -> list[str]:
+def time_report(results: files.Place, sweep: str, options: ReportOptions) -> list[str]:
     """Write a sweep's simulated-time report and return the file paths.
 
     It has a table of times to reach target scores, learning curves and a client activity chart.
     """
     folder = files.join(results, sweep)
-    view = SweepView.load(folder)
+    view = SweepView.load(folder, options)
+    options = view.options
     rounds = view.rounds
     runs = view.runs
-    evidence = view.evidence
-    table = annotated_table(evidence)
+    name = f"{sweep}_time"
+    table = annotated_table(view.evidence, options)
     if cross_validation.are_swept(runs):
-        paths = save_text_table(results, f"{sweep}_time", annotated_table(evidence, by_fold=True))
-        paths += show(results, f"{sweep}_time_fold_means", table, runs)
+        by_fold = annotated_table(view.evidence, options, by_fold=True)
+        paths = save_text_table(results, name, by_fold, options)
+        paths += show(results, f"{name}_fold_means", table, runs, options)
     else:
-        paths = show(results, f"{sweep}_time", table, runs)
-    paths += draw_figure(results, f"{sweep}_time", partial(time_curve, rounds))
-    run_ids = _timeline_runs(rounds)
-    paths += draw_figure(results, f"{sweep}_activity", partial(activity_figure, folder, run_ids))
+        paths = show(results, name, table, runs, options)
+    paths += draw_figure(results, name, partial(time_curve, rounds, options), options)
+    draw = partial(activity_figure, folder, _timeline_runs(rounds, options), options.page)
+    paths += draw_figure(results, f"{sweep}_activity", draw, options)
     return paths
 
 
@@ -105,6 +108,7 @@ def time_to_target(
     runs: pd.DataFrame | None = None,
     *,
     by_fold: bool | None = None,
+    options: ReportOptions = DEFAULTS,
 ) -> pd.DataFrame:
     """Return the simulated time at which each configuration first reaches each target score.
 
@@ -115,6 +119,7 @@ def time_to_target(
         runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
         by_fold: False averages the folds of a cross-validation. A seed then reaches a target only
             if all of its folds do. Without this argument, rows per fold cause a warning.
+        options: The options of the report that shows this table, if there is one.
 
     Returns:
         One row per configuration and `target`. `sim_seconds` and `sim_seconds_std` cover the
@@ -126,7 +131,7 @@ def time_to_target(
     if by_fold is None:
         cross_validation.warn_of_default("time_to_target", finished, averages=False)
     folds = cross_validation.of_runs(rounds if runs is None else runs) if by_fold is False else {}
-    timed, keys = _timed_rounds(finished, folds)
+    timed, keys = _timed_rounds(finished, folds, options)
     target_scores = np.atleast_1d(targets).tolist() or _default_targets(timed, keys)
     rows = []
     for values, group in timed.groupby(keys, dropna=False):
@@ -144,7 +149,7 @@ def time_to_target(
 
 
 def _timed_rounds(
-    rounds: pd.DataFrame, folds: cross_validation.FoldsByDataset
+    rounds: pd.DataFrame, folds: cross_validation.FoldsByDataset, options: ReportOptions
 ) -> tuple[pd.DataFrame, list[str]]:
     """Return the rounds of runs with simulated time, and the columns that identify a configuration.
 
@@ -156,7 +161,7 @@ def _timed_rounds(
             "the speed of each client"
         )
     timed = rounds[rounds["devices.name"].notna()]
-    varying = shown_keys(timed.drop_duplicates("run_id"), ())
+    varying = shown_keys(timed.drop_duplicates("run_id"), (), options)
     settings = [key for key in varying if key != FOLD or not folds]
     timed = timed.assign(name=run_names(timed), score=scores.round_scores(timed))
     keys = _necessary_keys(timed, settings)
@@ -194,14 +199,18 @@ def _ranked_configurations(timed: pd.DataFrame, keys: list[str]) -> pd.DataFrame
     return rows.loc[rank.best_first(rows["score"], rows["lost"])]
 
 
-def annotated_table(evidence: Evidence, *, by_fold: bool = False) -> TextTable:
+def annotated_table(
+    evidence: Evidence, options: ReportOptions, *, by_fold: bool = False
+) -> TextTable:
     """Return the table of times to the default targets, with its rows' notes and caveats."""
-    table = time_to_target(evidence.rounds, runs=evidence.runs, by_fold=by_fold)
+    table = time_to_target(evidence.rounds, runs=evidence.runs, by_fold=by_fold, options=options)
     keys = keys_of(table)
     rounds = evidence.rounds.dropna(subset="devices.name")
     runs = evidence.runs.dropna(subset="devices.name")
     folds = [FOLD] if FOLD in keys else []  # Each fold has its own row.
-    summary = note_columns.annotated_summary(replace(evidence, rounds=rounds, runs=runs), folds)
+    summary = note_columns.annotated_summary(
+        replace(evidence, rounds=rounds, runs=runs), options, folds
+    )
     # The summary clears a reference's fixed settings, so each row is identified by one of its runs.
     run_ids = [cell.runs[0].run_id for cell in summary.cells]
     identities = runs.assign(name=run_names(runs)).set_index("run_id").loc[run_ids, keys]
@@ -212,7 +221,7 @@ def annotated_table(evidence: Evidence, *, by_fold: bool = False) -> TextTable:
     return times_table(table, keys, evidence.runs, MAX_ROWS, summary.is_effort_measured)
 
 
-def time_curve(rounds: pd.DataFrame) -> Figure:
+def time_curve(rounds: pd.DataFrame, options: ReportOptions = DEFAULTS) -> PageFigure:
     """Plot the primary metric, averaged over seeds, against simulated wall-clock time.
 
     If the sweep compares exactly two scenarios or device settings, each gets a panel. Otherwise the
@@ -222,7 +231,7 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
         ValueError: No completed run has simulated time.
     """
     folds = cross_validation.of_runs(rounds)
-    all_timed, configuration_keys = _timed_rounds(rounds, folds)
+    all_timed, configuration_keys = _timed_rounds(rounds, folds, options)
     score = scores.primary_metrics(all_timed)[0]
     timed = completed_rounds(all_timed)
     if folds:  # All seeds that remain have equally many runs, and so the same weight.
@@ -243,7 +252,7 @@ def time_curve(rounds: pd.DataFrame) -> Figure:
     styles = line_styles(pd.DataFrame([line.values for line in lines], columns=line_keys))
 
     # `canvas` creates a figure with two panels, and `shared=False` gives each its own time axis.
-    figure, panels = canvas(describe(timed), shared=False)
+    figure, panels = canvas(describe(timed), options.page, shared=False)
     panels[1].sharey(panels[0])
     for index, axes in enumerate(panels):
         if panel_key:  # The panel shows only the runs with one of the key's two values.
@@ -321,9 +330,9 @@ def _configuration_label(keys: Sequence[str], values: Sequence[object]) -> str:
     return ", ".join(parts)
 
 
-def _timeline_runs(rounds: pd.DataFrame) -> dict[str, str]:
+def _timeline_runs(rounds: pd.DataFrame, options: ReportOptions) -> dict[str, str]:
     """Return the run ID of each configuration's first seed, by the title of its activity panel."""
-    timed, keys = _timed_rounds(rounds, cross_validation.of_runs(rounds))
+    timed, keys = _timed_rounds(rounds, cross_validation.of_runs(rounds), options)
     # Sorting by the settings before the name puts methods with equal settings next to each other.
     ordered = completed_rounds(timed).sort_values([*keys[1:], "name", "seed"])
     first_seeds = ordered.drop_duplicates(keys).head(MAX_TIMELINES)
@@ -331,7 +340,9 @@ def _timeline_runs(rounds: pd.DataFrame) -> dict[str, str]:
     return {_configuration_label(keys, values): run_id for run_id, *values in shown}
 
 
-def activity_figure(folder: files.Place, run_ids: Mapping[str, str]) -> Figure:
+def activity_figure(
+    folder: files.Place, run_ids: Mapping[str, str], page: Page = SCREEN
+) -> PageFigure:
     """Plot a timeline of when each client receives, computes, sends and waits.
 
     `run_ids` maps each panel's title to the ID of the run that the panel shows.
@@ -349,7 +360,7 @@ def activity_figure(folder: files.Place, run_ids: Mapping[str, str]) -> Figure:
             "checkpoint with simulated time; choose runs that set devices.name and still have "
             "their checkpoints"
         )
-    figure, unused = canvas("Client activity in the first rounds")
+    figure, unused = canvas("Client activity in the first rounds", page)
     for axes in unused:  # A grid with one panel per run replaces the two default panels.
         axes.remove()
     columns = min(2, len(timelines))

@@ -18,20 +18,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import pandas as pd
 
-from fedscale.config import ConfigError
-from fedscale.core.containers.context import set_temporarily
 from fedscale.core.folds import FOLD
 from fedscale.core.rounding import PRINTED_DIGITS
 from fedscale.report.figures import legends
 from fedscale.report.notes import experiment, subsets
 from fedscale.report.notes.evidence import Evidence
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import components, cross_validation, problems, scores
 from fedscale.report.results.differences import (
     SEED_SCORE,
@@ -82,19 +79,6 @@ HASH = re.compile("[0-9a-f]{64}")
 """A SHA-256 digest, such as that of a custom component's code."""
 
 
-class _Options(NamedTuple):
-    """The arguments of `summary_options`."""
-
-    last: int = 1
-    target: float | Sequence[float] | None = None
-    at: Sequence[int] = ()
-
-
-DEFAULT_OPTIONS = _Options()
-table_options = ContextVar("summary", default=DEFAULT_OPTIONS)
-"""The options of the enclosing `summary_options` block. Functions below read them with `get`."""
-
-
 def sweep_summary(
     rounds: pd.DataFrame,
     key: str | Sequence[str] = (),
@@ -102,6 +86,7 @@ def sweep_summary(
     runs: pd.DataFrame | None = None,
     order: Sequence[Any] = (),
     until: float | None = None,
+    options: ReportOptions = DEFAULTS,
 ) -> SweepSummary:
     """Summarize a sweep over seeds, with one row per configuration or baseline (reference).
 
@@ -115,6 +100,7 @@ def sweep_summary(
         runs: `fedscale.load(folder, "runs")`, to also count runs that ended before storing a round.
         order: Values of the first key in display order; sorted by default.
         until: The `--until` precision in points; adds sequential intervals and a `verdict` column.
+        options: How the runs are scored and ranked.
 
     Returns:
         A summary whose rows have `name` (method or reference label), `reference`, the keys (null
@@ -132,8 +118,8 @@ def sweep_summary(
         ValueError: A key is unknown, or a completed run was never evaluated.
     """
     all_runs = rounds if runs is None else runs
-    by_run, keys = compared_runs(rounds, key, runs)
-    return summarize(rounds, all_runs, by_run, keys, order=order, until=until)
+    by_run, keys = compared_runs(rounds, key, runs, options)
+    return summarize(rounds, all_runs, by_run, keys, options, order=order, until=until)
 
 
 def summarize(
@@ -141,15 +127,15 @@ def summarize(
     runs: pd.DataFrame,
     by_run: pd.DataFrame,
     keys: Sequence[str],
+    options: ReportOptions,
     *,
     order: Sequence[Any] = (),
     until: float | None = None,
     evidence: Evidence | None = None,
 ) -> SweepSummary:
     """Average the result of `compared_runs` over seeds; see `sweep_summary`."""
-    options = table_options.get()
     keys_without_method = setting_keys(keys)
-    objective = current(rounds)  # It is None if the runs are ranked by their score.
+    objective = current(rounds, options)  # It is None if the runs are ranked by their score.
     primary_metrics = scores.primary_metrics(runs)
     if until is not None:
         # `until` is in percentage points, whereas the scores are fractions.
@@ -173,7 +159,7 @@ def summarize(
     )
     groups = summary_cells.groups(by_run, keys_without_method)
     cells = summary_cells.scores(
-        by_run, groups, evidence, num_comparisons, is_adaptive=until is not None
+        by_run, groups, evidence, objective, num_comparisons, is_adaptive=until is not None
     )
     # The cells negate an objective that is minimized. The table shows the original direction, so a
     # loss of 0.3 against 0.5 has the difference −0.2.
@@ -224,45 +210,11 @@ def _target_columns(table: pd.DataFrame) -> list[str]:
     return [name for name in table.columns if name.startswith(TO_TARGET)]
 
 
-@contextmanager
-def summary_options(
-    last: int = 1, target: float | Sequence[float] | None = None, at: int | Sequence[int] = ()
-) -> Iterator[None]:
-    """Set how summary tables that are built inside the `with` block score each run.
-
-    Args:
-        last: Average the metrics of each run's last evaluations, or of all if it has fewer.
-        target: A score in displayed units, such as 80 for 80 % accuracy. It adds the columns
-            `target.rounds` and `target.bytes`: the mean costs up to the first evaluation that
-            reaches it, over the `target.reached` completed runs that have one. With several
-            targets, these names end in the target, as in `target.rounds@80`.
-        at: Rounds whose score is added, in columns such as `at.10` and `at.10_std`.
-
-    Raises:
-        ConfigError: A value is invalid.
-    """
-    if not isinstance(last, int | np.integer) or last < 1:
-        raise ConfigError(
-            f"last={last}: the number of final evaluations to average must be an integer of at "
-            "least 1; for example, 3 averages the last three evaluations of each run"
-        )
-    targets = () if target is None else np.ravel(target).tolist()
-    for score in targets:
-        if not isinstance(score, int | float) or not np.isfinite(score):
-            raise ConfigError(
-                f"target={score}: the target must be a finite score, such as 80 for 80 % accuracy"
-            )
-    numbers = tuple(dict.fromkeys(np.ravel(at).tolist()))
-    for number in numbers:
-        if not isinstance(number, int) or number < 1:
-            raise ConfigError(f"at={number}: this is not a round; use an integer of at least 1")
-    options = _Options(last, np.asarray(target).tolist() if targets else None, numbers)
-    with set_temporarily(table_options, options):
-        yield
-
-
 def compared_runs(
-    rounds: pd.DataFrame, key: str | Sequence[str] = (), runs: pd.DataFrame | None = None
+    rounds: pd.DataFrame,
+    key: str | Sequence[str],
+    runs: pd.DataFrame | None,
+    options: ReportOptions,
 ) -> tuple[pd.DataFrame, list[str]]:
     """Return a table with one row per run, and the names of the settings that vary.
 
@@ -273,16 +225,15 @@ def compared_runs(
     The arguments are those of `sweep_summary`.
     """
     distinct_runs = (rounds if runs is None else runs).drop_duplicates("run_id")
-    keys = shown_keys(distinct_runs, key)
+    keys = shown_keys(distinct_runs, key, options)
     names_fold = FOLD in _checked_keys(distinct_runs, key)
     averages_folds = not names_fold and cross_validation.are_swept(distinct_runs)
     if averages_folds:
         keys.remove(FOLD)
-    options = table_options.get()
     extra_columns = {name: summary_column(name, rounds) for name in extra_metrics(rounds)}
-    finals = summarize_runs(rounds)
+    finals = summarize_runs(rounds, options)
     by_run = _one_row_per_run(distinct_runs, finals, keys, extra_columns)
-    if objective := current(rounds):
+    if objective := current(rounds, options):
         by_run = _with_objective_as_score(by_run, finals, objective)
     for target, suffix in target_suffixes(options.target).items():
         costs = costs_to_target(rounds, target)
@@ -308,7 +259,7 @@ def _with_seed_scores(by_run: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame
     return by_run.assign(**{SEED_SCORE: seeds[SEED_SCORE].transform("first")})
 
 
-def shown_keys(runs: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
+def shown_keys(runs: pd.DataFrame, key: str | Sequence[str], options: ReportOptions) -> list[str]:
     """Return the settings that the summary shows, so that no row mixes different configurations.
 
     They come from four sources:
@@ -322,7 +273,7 @@ def shown_keys(runs: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
     swept = varying_keys(runs)
     keys = list(dict.fromkeys([*requested, *swept]))
     keys += differing_conditions(runs, keys)
-    if _needs_evaluation_interval(runs, keys):
+    if not options.uses_only_final_evaluation and _mixes_evaluation_intervals(runs, keys):
         keys.append("eval_every")
     return keys
 
@@ -342,15 +293,9 @@ def _checked_keys(records: pd.DataFrame, key: str | Sequence[str]) -> list[str]:
     return keys
 
 
-def _needs_evaluation_interval(runs: pd.DataFrame, keys: list[str]) -> bool:
-    """Return whether the setting `eval_every` must be added to the table's `keys`.
-
-    By default, the table reports a single final evaluation, and the interval is not shown. It
-    matters if `summary_options` averages several evaluations, or looks for the first one that
-    reaches a target. Runs with different intervals must then not share a row.
-    """
-    has_default_options = table_options.get() == DEFAULT_OPTIONS
-    if has_default_options or "eval_every" not in runs or "eval_every" in keys:
+def _mixes_evaluation_intervals(runs: pd.DataFrame, keys: list[str]) -> bool:
+    """Return whether runs that differ in `eval_every` would share a row of a table with `keys`."""
+    if "eval_every" not in runs or "eval_every" in keys:
         return False
     row_columns = list(dict.fromkeys(["label", "method", *keys]))
     intervals_per_row = runs.groupby(row_columns, dropna=False)["eval_every"].nunique()
@@ -362,18 +307,18 @@ def setting_keys(keys: Sequence[str]) -> list[str]:
     return [name for name in keys if name != "method"]
 
 
-def summarize_runs(rounds: pd.DataFrame) -> pd.DataFrame:
+def summarize_runs(rounds: pd.DataFrame, options: ReportOptions) -> pd.DataFrame:
     """Return one row per completed run, with metrics averaged over its last evaluations.
 
-    `summary_options` sets how many evaluations count; the default is one. The privacy budget
+    `options.last` sets how many evaluations count; the default is one. The privacy budget
     spent and the simulated time are running totals, so they always keep their final values.
     """
     finals = final_rounds(rounds)
     if finals.empty:
         return finals
     # Replace the metrics of the last evaluation by their means over the last evaluations.
-    names = _metric_columns(rounds)
-    values = final_values(rounds, names, last=table_options.get().last)
+    names = _metric_columns(rounds, options)
+    values = final_values(rounds, names, last=options.last)
     return finals.drop(columns=names).join(values, on="run_id")
 
 
@@ -402,7 +347,7 @@ def final_rounds(rounds: pd.DataFrame) -> pd.DataFrame:
     return last_rounds.drop(columns=[*COSTS]).join(costs, on="run_id").reset_index(drop=True)
 
 
-def _metric_columns(rounds: pd.DataFrame) -> list[str]:
+def _metric_columns(rounds: pd.DataFrame, options: ReportOptions) -> list[str]:
     """Return the names of the columns of `rounds` that hold metrics."""
     names = [name for score in scores.primary_metrics(rounds) for name in scores.columns_of(score)]
     # Leave out the columns that describe the run. For example, the column "precision" holds the
@@ -412,7 +357,7 @@ def _metric_columns(rounds: pd.DataFrame) -> list[str]:
     names += [name for name in rounds.columns if is_breakdown(name, rounds)]
     # The objective is a column that the user has chosen to rank the runs in place of their score.
     # It is None if there is no such choice.
-    if objective := current(rounds):
+    if objective := current(rounds, options):
         names.append(objective.column)
     return [name for name in dict.fromkeys(names) if name in rounds]
 

@@ -20,6 +20,7 @@ from rich.text import Text
 
 from fedscale.core.keys import RUNS
 from fedscale.report.notes import subsets
+from fedscale.report.options import DEFAULTS
 from fedscale.report.results import objective as results_objective
 from fedscale.report.results import roles, scores
 from fedscale.report.results.finals import SCORE_SETTINGS, until_best
@@ -237,8 +238,8 @@ def _best_runs(
     """
     # A sweep may have stored an objective in its folder: a result column, such as a loss, that
     # ranks its runs in place of the score. Without one, `objective` is None.
-    with results_objective.use(folder=place):
-        objective = results_objective.current(evaluated if len(evaluated) else rounds)
+    options = results_objective.with_saved(DEFAULTS, place)
+    objective = results_objective.current(evaluated if len(evaluated) else rounds, options)
     # `merits` has each run's final result, signed so that higher is better. With early stopping,
     # the final result is that of the best round, so `until_best` drops the rounds after it.
     if objective and objective.column in rounds:

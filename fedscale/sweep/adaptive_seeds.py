@@ -89,14 +89,15 @@ class AdaptiveSeeds:
 
         Return the new runs of those configurations and of their baselines.
         """
+        from fedscale.report.options import DEFAULTS
         from fedscale.report.results import objective, sequential
         from fedscale.report.tables import compared_runs, setting_keys
 
         rounds = self._load_planned("rounds")
         runs = self._load_planned("runs")
         # Runs are compared by the metric that is saved with the sweep.
-        with objective.use(folder=self.plan.folder):
-            compared_table, varying_keys = compared_runs(rounds, (), runs)
+        options = objective.with_saved(DEFAULTS, self.plan.folder)
+        compared_table, varying_keys = compared_runs(rounds, (), runs, options)
         # A standing is the statistical test of one configuration against its baseline. Its verdict
         # is "open" if it needs more seeds.
         half_width = self.within / 100  # `within` is in percentage points.

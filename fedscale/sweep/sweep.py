@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
     from fedscale.report.effects.table import SweepEffects
+    from fedscale.report.options import ReportOptions
     from fedscale.report.results.view import SweepView
     from fedscale.sweep.planning.plan import Plan
 
@@ -343,31 +344,27 @@ class Sweep:
             by_fold: True gives each fold of a cross-validation its own row, and False averages
                 the folds. Without this argument, they are averaged with a warning.
         """
+        from fedscale.report.options import checked_options
         from fedscale.report.results import cross_validation
-        from fedscale.report.results.objective import use
-        from fedscale.report.tables import summary_options
 
-        view = self._view(self.rounds)
+        view = self._view(self.rounds, checked_options(last, target, at, objective=objective))
         if by_fold is None:
             cross_validation.warn_of_default("table", view.runs, averages=True)
-        # The two context managers set the options that the view reads inside the block.
-        # Without an `objective` argument, the table uses the sweep's own objective. The plan holds
-        # it together with its direction in `ranking`, as in "loss:min".
-        with (
-            summary_options(last, target, at),
-            use(objective, default=self._plan.ranking),
-        ):
-            table = view.to_frame(by_fold=bool(by_fold))
+        table = view.to_frame(by_fold=bool(by_fold))
         # The columns of baseline labels and of run counts by status are dropped if they are empty.
         optional_columns = [name for name in ("reference", *schemas.STATUSES) if name in table]
         empty_columns = [name for name in optional_columns if not table[name].any()]
         return table.drop(columns=empty_columns)
 
-    def _view(self, rounds: pd.DataFrame) -> SweepView:
+    def _view(self, rounds: pd.DataFrame, options: ReportOptions) -> SweepView:
         """Describe this sweep's own runs, given their `rounds`."""
         from fedscale.report.results.view import SweepView
 
-        return SweepView(self._plan.folder, self.runs, rounds)
+        return SweepView(self._plan.folder, self.runs, rounds, options=self._ranked(options))
+
+    def _ranked(self, options: ReportOptions) -> ReportOptions:
+        """Add the sweep's own objective with its direction, such as "loss:min"."""
+        return replace(options, saved_objective=self._plan.ranking)
 
     def effects(self, *, objective: str = "") -> pd.DataFrame:
         """Return the effects and interactions of the grid's settings, as `fs.effects` does.
@@ -376,19 +373,21 @@ class Sweep:
             objective: A result column to use instead of the sweep's objective.
         """
         from fedscale.report.effects import api
-        from fedscale.report.results.objective import use
+        from fedscale.report.options import ReportOptions
 
         rounds = self.rounds
-        with use(objective, default=self._plan.ranking):
-            return api.to_frame([("", self._effects(rounds, self.runs))])
+        options = self._ranked(ReportOptions(objective=objective))
+        return api.to_frame([("", self._effects(rounds, self.runs, options))])
 
-    def _effects(self, rounds: pd.DataFrame, runs: pd.DataFrame) -> SweepEffects:
+    def _effects(
+        self, rounds: pd.DataFrame, runs: pd.DataFrame, options: ReportOptions
+    ) -> SweepEffects:
         """Leave out the references that only an earlier sweep in the folder had in its grid."""
         from fedscale.report.effects.api import of_results
 
         labels = ["", *self._plan.progress.swept_references]
         rounds, runs = (table[table["label"].isin(labels)] for table in (rounds, runs))
-        return of_results(self._plan.folder, rounds, runs)
+        return of_results(self._plan.folder, rounds, runs, options)
 
     def pareto_front(
         self, objective: str | Sequence[str] = "", *, by_fold: bool | None = None
@@ -404,17 +403,16 @@ class Sweep:
             by_fold: True gives each fold of a cross-validation its own front, and False averages
                 the folds. Without this argument, they are kept apart with a warning.
         """
+        from fedscale.report.options import ReportOptions
         from fedscale.report.results import cross_validation
-        from fedscale.report.results.objective import use
         from fedscale.report.search.pareto.front import trade_off
 
-        view = self._view(self.rounds)
+        view = self._view(self.rounds, ReportOptions(objective=_objective_text(objective)))
         if by_fold is None:
             cross_validation.warn_of_default("pareto_front", view.runs, averages=False)
-        with use(_objective_text(objective), default=self._plan.ranking):
-            compared = trade_off(
-                view.rounds, view.runs, view.swept_keys, by_fold=by_fold is not False
-            )
+        compared = trade_off(
+            view.rounds, view.runs, view.options, view.swept_keys, by_fold=by_fold is not False
+        )
         return compared.to_frame()
 
     def figure(self, key: str = "", *, y: str = "") -> Figure:
@@ -433,14 +431,14 @@ class Sweep:
         from fedscale.report.figures import legends
         from fedscale.report.figures.curves import rounds_curve, sweep_curve
         from fedscale.report.figures.titles import describe
-        from fedscale.report.results.objective import use
+        from fedscale.report.options import DEFAULTS
         from fedscale.report.search import tuning
         from fedscale.report.search.figure import search_figure
         from fedscale.report.search.pareto.figure import pareto_figure
         from fedscale.report.search.pareto.front import trade_off
         from fedscale.report.search.study import has_several_settings, searched_in
 
-        view = self._view(self._rounds_with(y) if y else self.rounds)
+        view = self._view(self._rounds_with(y) if y else self.rounds, DEFAULTS)
         if y and key == "trials":
             raise ConfigError(f"y={y!r}: the tuning curve shows only the score; omit key or y")
         if y and key == "effects":
@@ -450,30 +448,28 @@ class Sweep:
         assert self._plan is not None
         rounds = view.rounds
         runs = view.runs
+        options = view.options
         study = searched_in(self._plan.folder, runs) if self._plan.space else None
         if not key and not y and study and has_several_settings(study):
             key = "trials"
         if not key and not y:
             key = view.axis(self._swept_among(view.keys))  # It is "" if nothing varies.
         key = key or "round"
-        # Inside this block, the plotting functions use the sweep's labels, colours and objective.
-        with (
-            legends.use_legend(self._plan.folder, runs),
-            use(default=self._plan.ranking),
-        ):
+        # Inside this block, the plotting functions use the sweep's labels and colours.
+        with legends.use_legend(self._plan.folder, runs):
             if key == "trials" and self.tune:
                 return tuning.budget_curve(read_selections(self._plan.folder))
             if key == "trials" and study:
                 return search_figure(study, rounds, runs)
             if key == "effects":
-                return effects_figure(self._effects(rounds, runs), describe(runs))
+                return effects_figure(self._effects(rounds, runs, options), describe(runs))
             if key == "pareto":
-                return pareto_figure(trade_off(rounds, runs, view.swept_keys), runs)
+                return pareto_figure(trade_off(rounds, runs, options, view.swept_keys), runs)
             if key == "round":
-                return rounds_curve(rounds, view.keys, runs=runs, y=y)
+                return rounds_curve(rounds, view.keys, runs=runs, y=y, options=options)
             rounds = view.in_both_roles(rounds)
             runs = view.in_both_roles(runs)
-            return sweep_curve(rounds, key, runs=runs, order=view.order(key), y=y)
+            return sweep_curve(rounds, key, runs=runs, order=view.order(key), y=y, options=options)
 
     def _swept_among(self, keys: Sequence[str]) -> list[str]:
         """Return those of `keys` that an axis varies, as the axis "merge" does "merge.name"."""

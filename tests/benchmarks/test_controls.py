@@ -9,6 +9,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.config import benchmarks
+from fedscale.report.options import DEFAULTS
 from fedscale.sweep.leaderboards import (
     board_table,
     board_text,
@@ -122,7 +123,7 @@ def test_a_users_table_has_the_rivals_as_rows_and_the_other_controls_in_its_capt
     text = fs.compare("results").to_markdown()
     sentence = f"centralized training scores {100 * scores['centralized training'][0]:.2f}"
     assert "| FedAvg with clipping" in text and sentence in text
-    assert sentence in sweep._view(sweep.rounds).summary.stored_remarks[0]
+    assert sentence in sweep._view(sweep.rounds, DEFAULTS).summary.stored_remarks[0]
 
 
 @pytest.mark.slow

@@ -10,7 +10,8 @@ from rich.console import Console
 import fedscale as fs
 from fedscale.report import simulated_time, watch
 from fedscale.report.html import html_report
-from fedscale.report.results import objective, rank, swept_references
+from fedscale.report.options import ReportOptions
+from fedscale.report.results import rank, swept_references
 from fedscale.report.results.view import SweepView
 from fedscale.report.search.pareto.front import trade_off
 from tests.support import grids, shown_tables
@@ -65,8 +66,8 @@ def test_a_reference_at_one_of_two_values_leaves_the_setting_swept(tmp_path):
     assert EPS in summary_of(folder).rows
     assert EPS in fs.load(folder, "runs", short=True).attrs["keys"]
     view = SweepView.load(folder)
-    with objective.use("accuracy,total_bytes_sent"):
-        assert trade_off(view.rounds, view.runs, view.swept_keys).front[EPS].tolist() == [0.2]
+    options = ReportOptions(objective="accuracy,total_bytes_sent")
+    assert trade_off(view.rounds, view.runs, options, view.swept_keys).front[EPS].tolist() == [0.2]
     console = Console(width=200, record=True)
     console.print(watch.render_status(tmp_path, ["s"]))
     assert EPS in console.export_text()

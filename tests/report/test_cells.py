@@ -22,6 +22,7 @@ from fedscale.report import build, tables
 from fedscale.report.compare import appendix
 from fedscale.report.figures import curves, legends
 from fedscale.report.notes import evidence
+from fedscale.report.options import DEFAULTS, checked_options
 from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
 from fedscale.report.summary.layout import summary_table
@@ -91,7 +92,7 @@ def test_all_four_kinds_of_table_agree_in_every_format(tmp_path, monkeypatch):
     view = SweepView.load(tmp_path / "s")
     rounds, runs = view.rounds, view.runs
     with legends.use_legend(tmp_path / "s", runs):
-        sweep = summary_table(tuning.full_summary(tmp_path / "s", rounds, runs))
+        sweep = summary_table(tuning.full_summary(tmp_path / "s", rounds, runs, DEFAULTS))
     export = fs.compare(tmp_path, versus="fedavg_oneshot")._table
     board = board_table.table(leaderboard(rounds, runs))
     baseline, other = 100 * np.array([*SCORES.values()])
@@ -124,8 +125,8 @@ def test_an_exact_tie_has_an_interval_and_no_star(tmp_path):
 
 def test_the_terminal_explains_a_round_without_a_score(tmp_path):
     test_effort.write(tmp_path, "fedavg")
-    with tables.summary_options(at=9):
-        summary = summary_of(tmp_path / "s")
+    options = checked_options(at=9)
+    summary = summary_of(tmp_path / "s", options=options)
     assert "not evaluated in that round" in terminal(summary_table(summary))
 
 

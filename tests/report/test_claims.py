@@ -7,7 +7,7 @@ import pytest
 from fedscale.core.install import shipped_scripts
 from fedscale.report import claims, progress, tables
 from fedscale.report.figures import lines
-from fedscale.report.results import objective
+from fedscale.report.options import ReportOptions
 from fedscale.report.sweep_figures import costs, cycles
 
 
@@ -102,16 +102,21 @@ def test_curves_thresholds_and_claims_follow_the_objective_of_the_average_model(
     records = rounds(("ssdfl", "stc"), ("extreme",), seeds=1, **{"regime.tau_a": 5})
     records["accuracy_averaged"] = 2 * records["accuracy_mean"]
     ring = records[records["method"] == "ssdfl"].assign(method="dpsgd", rounds=10)
-    with objective.use("accuracy_averaged"):
-        panel = cycles.cycles_curve(records, "regime.tau_a").axes[0]
-        assert max(line.get_ydata()[-1] for line in panel.lines) == pytest.approx(90)
-        assert "average model" in panel.get_ylabel()
-        assert cycles.cycles_to(records, 0.55).tolist() == [3, 3]
-        assert cycles.threshold_table(records, ["regime.tau_a"])["threshold"].min() == 0.72
-        claim = claims.compare(ring, "ring_cifar").iloc[0]
-        assert claim["measured"] == pytest.approx(80) and "average model" in claim["setting"]
-    with objective.use("accuracy", default="accuracy_averaged"):
-        assert claims.compare(ring, "ring_cifar").iloc[0]["measured"] == pytest.approx(40)
+    options = ReportOptions(objective="accuracy_averaged")
+    panel = cycles.cycles_curve(records, "regime.tau_a", options=options).axes[0]
+    assert max(line.get_ydata()[-1] for line in panel.lines) == pytest.approx(90)
+    assert "average model" in panel.get_ylabel()
+    assert cycles.cycles_to(records, 0.55, options=options).tolist() == [3, 3]
+    assert (
+        cycles.threshold_table(records, ["regime.tau_a"], options=options)["threshold"].min()
+        == 0.72
+    )
+    claim = claims.compare(ring, "ring_cifar", options=options).iloc[0]
+    assert claim["measured"] == pytest.approx(80) and "average model" in claim["setting"]
+    options = ReportOptions(objective="accuracy", saved_objective="accuracy_averaged")
+    assert claims.compare(ring, "ring_cifar", options=options).iloc[0]["measured"] == pytest.approx(
+        40
+    )
 
 
 def test_cycles_to_a_threshold_count_the_seeds_that_reach_it():

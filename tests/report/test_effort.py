@@ -8,6 +8,7 @@ import pytest
 import fedscale as fs
 from fedscale.report.html import html_report
 from fedscale.report.notes import footnotes
+from fedscale.report.options import DEFAULTS
 from fedscale.report.saving import save_text_table
 from fedscale.report.summary.layout import summary_table
 from fedscale.store.parquet import store
@@ -95,7 +96,7 @@ def test_every_format_has_the_mark_and_its_footnote(tmp_path):
     assert str(shown.caption).endswith(f"\nCompared with fedavg: ᵃ {note}.")
     page = html_report._comparison_table(table, "s")
     assert page["rows"][0][0]["text"] == "Mine ᵃ" and note in page["findings"][0]
-    save_text_table(tmp_path, "s", summary_table(table))
+    save_text_table(tmp_path, "s", summary_table(table), DEFAULTS)
     row = pd.read_csv(tmp_path / "figures/s.csv").iloc[0]
     assert (row["effort.note"], row["effort.baseline"]) == (note, "fedavg")
     for source in (latex(table), comparison.to_latex()):

@@ -14,7 +14,8 @@ from fedscale.report.figures.curves import rounds_curve, sweep_curve
 from fedscale.report.html import html_report
 from fedscale.report.notes import decisions
 from fedscale.report.notes.evidence import Evidence
-from fedscale.report.results import objective, sequential
+from fedscale.report.options import DEFAULTS, ReportOptions
+from fedscale.report.results import sequential
 from fedscale.report.results.cross_validation import Folds
 from fedscale.report.results.view import SweepView
 from fedscale.report.search.pareto.front import trade_off
@@ -185,10 +186,10 @@ def test_pareto_fronts_times_and_exported_curves_average_the_folds(tmp_path):
         grids.write(tmp_path, settings, seed, score, bytes_sent=4 + size, sim_seconds=seconds)
     rounds, runs = load(tmp_path / "s")
     means = scores.mean(axis=2)
-    with objective.use("accuracy,total_bytes_sent"):
-        rows = trade_off(rounds, runs).rows
-        assert len(trade_off(rounds, runs, by_fold=True).rows) == 4
-        dispatch.report_all(str(tmp_path))
+    options = ReportOptions(objective="accuracy,total_bytes_sent")
+    rows = trade_off(rounds, runs, options=options).rows
+    assert len(trade_off(rounds, runs, by_fold=True, options=options).rows) == 4
+    dispatch.report_all(str(tmp_path), options=options)
     np.testing.assert_allclose(rows["accuracy_mean"], means.mean(1))
     np.testing.assert_allclose(rows["accuracy_mean_std"], means.std(1, ddof=1))
     for name in ("pareto", "time"):
@@ -246,7 +247,7 @@ def test_effects_keep_cross_validations_with_other_folds_apart(tmp_path):
 def test_the_worst_attack_is_a_mean_over_the_folds(tmp_path):
     for scale, by_fold in {1: [0.9, 0.4], 5: [0.5, 0.7]}.items():
         write(tmp_path, np.array([by_fold]), {"attack.name": "sign_flip", "attack.scale": scale})
-    rows = worst_case.table(Evidence(*load(tmp_path / "s"))).rows
+    rows = worst_case.table(Evidence(*load(tmp_path / "s")), DEFAULTS).rows
     assert rows[["attack.scale", "accuracy"]].to_numpy().tolist() == [[5, pytest.approx(0.6)]]
 
 

@@ -8,8 +8,8 @@ from plotly.offline import get_plotlyjs
 
 import fedscale as fs
 from fedscale.cli.main import cli
-from fedscale.report import tables
 from fedscale.report.html import html_report
+from fedscale.report.options import checked_options
 from fedscale.store.searches.journal import load_study as read_study
 from fedscale.sweep.options import run_command
 from tests.support import records
@@ -108,9 +108,9 @@ def test_gossip_topology_is_rebuilt_from_settings(tmp_path):
 
 def test_plotted_means_follow_the_options_of_the_table(page):
     folder = page.parent / "eps"
-    with tables.summary_options(last=2):
-        shown = html_report.sweep_data(folder, "eps")
-        table = sweep_table(fs.load(folder))
+    options = checked_options(last=2)
+    shown = html_report.sweep_data(folder, "eps", options=options)
+    table = sweep_table(fs.load(folder), options=options)
     table = table.sort_values(["reference", "accuracy"], ascending=[True, False])
     for statistic, column in {"mean": "accuracy", "std": "accuracy_std"}.items():
         plotted = [row[statistic]["final"]["accuracy_mean"] for row in shown["rows"]]

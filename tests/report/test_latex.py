@@ -8,6 +8,7 @@ import pytest
 import fedscale as fs
 from fedscale.report.escaping import latex_text
 from fedscale.report.figures import legends
+from fedscale.report.options import DEFAULTS
 from fedscale.report.saving import save_text_table
 from fedscale.report.table import latex, markup
 from fedscale.report.table.model import TextTable
@@ -49,7 +50,7 @@ def test_saved_tables_warn_once(tmp_path, capsys):
     fs.compare(tmp_path).save()
     (line,) = capsys.readouterr().err.splitlines()
     assert line.startswith("warning: paper/s: pdflatex cannot typeset some characters (U+0434")
-    save_text_table(tmp_path, "s", TextTable(["method"], [], [], title="данные"))
+    save_text_table(tmp_path, "s", TextTable(["method"], [], [], title="данные"), DEFAULTS)
     assert capsys.readouterr().err.startswith("warning: figures/s.tex: pdflatex cannot")
 
 

@@ -6,7 +6,7 @@ import pytest
 import fedscale as fs
 from fedscale.report.figures import curves
 from fedscale.report.notes.evidence import Evidence
-from fedscale.report.results import objective
+from fedscale.report.options import ReportOptions
 from fedscale.report.search.pareto.front import trade_off
 from tests.support import tabular
 from tests.support.tiny_run import finish
@@ -53,8 +53,8 @@ def test_an_exported_table_names_the_level(root, case):
 
 def test_each_level_has_its_own_pareto_front(results):
     rounds, runs = results
-    with objective.use("accuracy,privacy_epsilon"):
-        assert len(trade_off(rounds.assign(accuracy_mean=0.5), runs).front) == 3
+    options = ReportOptions(objective="accuracy,privacy_epsilon")
+    assert len(trade_off(rounds.assign(accuracy_mean=0.5), runs, options=options).front) == 3
 
 
 @pytest.mark.slow

@@ -19,6 +19,8 @@ from fedscale.report import build, declare, progress, tables, watch
 from fedscale.report.figures import canvas, curves, legends, titles
 from fedscale.report.figures.axes import set_x_scale
 from fedscale.report.html import html_report
+from fedscale.report.options import ReportOptions, checked_options
+from fedscale.report.page import PAGES, SCREEN
 from fedscale.report.results import scores
 from fedscale.report.summary.numbers import number_text
 from fedscale.store import loading
@@ -789,7 +791,7 @@ def test_methods_are_plotted_at_their_ticks(tmp_path):
     ],
 )
 def test_tick_labels_do_not_overlap(names, slanted):
-    figure, panels = canvas.canvas("title")
+    figure, panels = canvas.canvas("title", SCREEN)
     panels[0].set_xlim(-0.5, len(names) - 0.5)
     set_x_scale(panels[0], [(name, float(place)) for place, name in enumerate(names)])
     figure.draw_without_rendering()
@@ -872,8 +874,8 @@ def test_saved_files_are_equal_for_equal_records(tmp_path, rounds):
 @pytest.mark.parametrize("form, inches", [("pdf", 7.16), ("pdf-column", 3.5)])
 def test_figures_for_a_paper(tmp_path, rounds, form, inches):
     def drawn(name):
-        with canvas.output_format(form):
-            figure = curves.epsilon_curve(rounds)
+        with canvas.page_style(PAGES[form]):
+            figure = curves.epsilon_curve(rounds, options=ReportOptions(page=PAGES[form]))
             (path,) = canvas.save(figure, tmp_path / name)
         assert figure.get_suptitle() == ""
         return open(path, "rb").read()
@@ -1025,9 +1027,9 @@ def test_display_names_and_colours_apply_everywhere(tmp_path, capsys):
 @pytest.mark.slow
 def test_averaging_the_last_evaluations_keeps_running_totals(rounds):
     spent = rounds.assign(privacy_epsilon=rounds["round"] / 2, sim_seconds=rounds["round"])
-    with tables.summary_options(last=3):
-        table = sweep_table(spent)
-        axes = curves.sweep_curve(rounds, "merge.epsilon").axes[0]
+    options = checked_options(last=3)
+    table = sweep_table(spent, options=options)
+    axes = curves.sweep_curve(rounds, "merge.epsilon", options=options).axes[0]
     assert {*table["privacy_epsilon"]} == {3} and {*table["sim_seconds"]} == {6}
     (dots,) = (drawn.get_ydata() for drawn in axes.lines if drawn.get_alpha() == 0.4)
     assert np.mean(dots) == pytest.approx(line(axes, "dfrost")[1].mean())

@@ -13,6 +13,7 @@ import fedscale as fs
 from fedscale.report import tables
 from fedscale.report.figures import axes
 from fedscale.report.notes import evidence, experiment
+from fedscale.report.options import checked_options
 from fedscale.report.results import order
 from fedscale.report.summary.layout import summary_table
 from fedscale.report.table import fitting, floats, typesetting
@@ -69,8 +70,7 @@ def test_both_tables_give_scores_at_rounds_and_rounds_to_several_targets(results
     row = fs.compare(results, where={"data.name": "mnist"}, **options).to_frame().loc["FedAvg"]
     names = ["accuracy@1", "accuracy@2", "rounds_to_target@21", "rounds_to_target@70"]
     assert row[names].tolist() == pytest.approx([20, 40, 2, 4])
-    with tables.summary_options(**options):
-        summary = tables.sweep_summary(fs.load(results / "s"))
+    summary = tables.sweep_summary(fs.load(results / "s"), options=checked_options(**options))
     table = summary.rows
     names = ["at.1", "at.2", "target.rounds@21", "target.rounds@70"]
     assert table.loc[1, names].tolist() == pytest.approx([0.2, 0.4, 2, 4])

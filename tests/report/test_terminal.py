@@ -10,15 +10,15 @@ from rich.console import Console
 
 from fedscale.report import build
 from fedscale.report.figures import legends
-from fedscale.report.results import objective
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results.view import SweepView
 from fedscale.report.summary import ranking, terminal
 from tests.report.test_export import write
 from tests.support.summaries import render
 
 
-def summary(results):
-    view = SweepView.load(results / "s")
+def summary(results, options=DEFAULTS):
+    view = SweepView.load(results / "s", options)
     with legends.use_legend(results / "s", view.runs):
         return view.summary
 
@@ -89,8 +89,8 @@ def test_labels_take_priority_and_stored_baselines_keep_their_mark(table):
 
 @pytest.mark.slow
 def test_a_minimized_objective_puts_the_lowest_value_first(results):
-    with objective.use("fairness:min"):
-        table = summary(results)
+    options = ReportOptions(objective="fairness:min")
+    table = summary(results, options=options)
     assert cells(printed(table), 0) == ["FedAvg", "Mine ᵃ", "SCAFFOLD ᵇ"]
 
 

@@ -7,6 +7,7 @@ from fedscale.report import build
 from fedscale.report.figures import legends
 from fedscale.report.html import html_report
 from fedscale.report.notes.evidence import Evidence
+from fedscale.report.options import DEFAULTS
 from fedscale.report.summary import worst_case
 from tests.support import records
 
@@ -33,7 +34,7 @@ def worst(folder, rows, named=False, diverged=()):
         table.loc[table["attack.scale"].isin(diverged) & (table["seed"] == 1), "status"] = (
             "diverged"
         )
-    summary = worst_case.table(Evidence(rounds, runs))
+    summary = worst_case.table(Evidence(rounds, runs), DEFAULTS)
     return summary and summary.rows
 
 

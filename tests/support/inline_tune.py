@@ -15,6 +15,7 @@ import pytest
 from fedscale.cluster import capacity, output, sessions
 from fedscale.core import machine
 from fedscale.engine import client_actors
+from fedscale.report.figures.canvas import titled_figure
 from fedscale.sweep import tune_runner
 from fedscale.sweep.output import summary
 
@@ -78,9 +79,13 @@ def without_figures():
     from fedscale.report import build
 
     draw_figure = build.draw_figure
+
+    def draw_empty_figure(root, name, _, options):
+        return draw_figure(root, name, lambda: titled_figure("", options.page), options)
+
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Figure, "savefig", lambda *_, **__: None)
-        patch.setattr(build, "draw_figure", lambda root, name, _: draw_figure(root, name, Figure))
+        patch.setattr(build, "draw_figure", draw_empty_figure)
         yield
 
 

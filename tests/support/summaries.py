@@ -2,6 +2,7 @@
 
 import fedscale as fs
 from fedscale.report import tables
+from fedscale.report.options import DEFAULTS
 from fedscale.report.results.view import SweepView
 from fedscale.report.search import searches
 from fedscale.report.search.optuna_plots import study_figures
@@ -14,9 +15,9 @@ def sweep_table(*args, **options):
     return tables.sweep_summary(*args, **options).rows
 
 
-def summary_of(folder):
+def summary_of(folder, options=DEFAULTS):
     """Return a stored sweep's full summary, with its notes and tuned values."""
-    return SweepView(folder, fs.load(folder, "runs"), fs.load(folder)).summary
+    return SweepView(folder, fs.load(folder, "runs"), fs.load(folder), options=options).summary
 
 
 def render(summary, title="", width=140):

@@ -10,7 +10,7 @@ from sklearn.metrics import roc_auc_score
 import fedscale as fs
 from fedscale.report import fold_means_table
 from fedscale.report.dispatch import report_all
-from fedscale.report.results import objective
+from fedscale.report.options import ReportOptions
 
 pytestmark = pytest.mark.usefixtures("cache")
 KEYS = {"data.name": "rows.csv", "data.client": "site", "data.folds": 2, "rounds": 1}
@@ -139,6 +139,6 @@ def test_a_search_over_a_custom_setting_named_fold_keeps_its_references():
 @pytest.mark.slow
 def test_the_mean_over_folds_follows_a_requested_objective():
     losses = [train(fold, 0, {})[1].rounds["loss_own_max"].iloc[-1] for fold in (0, 1)]
-    with objective.use("loss_own_max"):
-        table = fold_means_table.table("results", "runs", [])
+    options = ReportOptions(objective="loss_own_max")
+    table = fold_means_table.table("results", "runs", [], options=options)
     assert table.data["loss_own_max"][0] == pytest.approx(np.mean(losses))

@@ -8,7 +8,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.cli.main import cli
-from fedscale.report.results import objective
+from fedscale.report.options import ReportOptions
 from fedscale.report.search.pareto.front import trade_off
 from fedscale.store.searches import journal
 from fedscale.store.searches.dominance import non_dominated
@@ -50,8 +50,8 @@ def test_rounding_errors_do_not_decide_the_front():
 def test_the_front_prefers_smaller_models(tmp_path):
     for width, accuracy in ((1, 0.5), (2, 0.7), (3, 0.6)):
         grids.write(tmp_path, {"backbone.width": width}, 0, accuracy, trained_weights=10.0 * width)
-    with objective.use("accuracy,trained_weights"):
-        compared = trade_off(fs.load(tmp_path / "s"), fs.load(tmp_path / "s", "runs"))
+    options = ReportOptions(objective="accuracy,trained_weights")
+    compared = trade_off(fs.load(tmp_path / "s"), fs.load(tmp_path / "s", "runs"), options=options)
     assert compared.front["backbone.width"].tolist() == [1, 2]
 
 

@@ -12,6 +12,7 @@ from fedscale.cli.main import cli
 from fedscale.report import watch
 from fedscale.report.figures import curves
 from fedscale.report.html import html_report
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import objective, sequential
 from fedscale.store.parquet import store
 from fedscale.sweep import Request
@@ -43,8 +44,8 @@ def folder(tmp_path):
     return tmp_path / "s"
 
 
-def table_of(folder):
-    return summary_of(folder).rows
+def table_of(folder, options=DEFAULTS):
+    return summary_of(folder, options).rows
 
 
 @pytest.mark.slow_except("accuracy_own-*")
@@ -89,15 +90,18 @@ def test_verdicts_figures_and_other_displays_follow_the_objective(folder):
     assert html_report.sweep_data(folder, "s")["measures"][0] == "drift"
     best = watch.sweep_status(folder, "s")[1]
     assert best.title == "best by drift" and str(next(best.columns[0].cells)).startswith("b-")
-    with objective.use(folder=folder):
-        assert curves.sweep_curve(fs.load(folder), "method").axes[0].get_ylabel() == "drift"
+    options = objective.with_saved(DEFAULTS, folder)
+    assert (
+        curves.sweep_curve(fs.load(folder), "method", options=options).axes[0].get_ylabel()
+        == "drift"
+    )
 
 
 @pytest.mark.slow
 def test_reports_can_override_the_stored_objective(folder, capsys):
     objective.save(folder, "drift:min")
-    with objective.use("accuracy"):
-        table = table_of(folder)
+    options = ReportOptions(objective="accuracy")
+    table = table_of(folder, options=options)
     assert "objective.value" not in table and table["difference"].isna().tolist()[0]
     for text, message in (("drfit", "choose from"), ("drift:low", ":min or :max")):
         assert run_command(cli, ["report", str(folder.parent), "--objective", text]) == 2

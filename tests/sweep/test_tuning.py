@@ -13,8 +13,9 @@ import fedscale as fs
 from fedscale.cli.main import cli
 from fedscale.config.methods import METHODS
 from fedscale.regimes.asynchronous import FedAsync, FedBuff
+from fedscale.report.options import checked_options
 from fedscale.report.search.tuning import budget_curve
-from fedscale.report.tables import summary_options, sweep_summary
+from fedscale.report.tables import sweep_summary
 from fedscale.store import loading
 from fedscale.store.parquet import reading
 from fedscale.sweep import Request, shipped
@@ -329,15 +330,15 @@ def test_last_evaluations_and_costs_to_a_target(tmp_path):
     for seed, accuracy in enumerate((0.9, 0.45)):  # Scores rise linearly over rounds 2, 4 and 6.
         records.write(tmp_path, "s", {**records.config(seed), "rounds": 6}, accuracy=accuracy)
     rounds = fs.load(tmp_path / "s")
-    with summary_options(last=2, target=60):
-        summary = sweep_summary(rounds)
+    options = checked_options(last=2, target=60)
+    summary = sweep_summary(rounds, options=options)
     (row,) = summary.rows.to_dict("records")
     assert row["accuracy"] == pytest.approx((0.6 + 0.9 + 0.3 + 0.45) / 4)
     assert (row["target.rounds"], row["target.reached"]) == (4, 1)
     assert row["target.bytes"] == rounds["bytes_sent"][:4].sum()
     assert ["4 (1 of 2)"] in [[*map(str, column.cells)] for column in render(summary).columns]
-    with summary_options(target=99):
-        assert sweep_table(rounds)["target.rounds"].isna().all()
+    options = checked_options(target=99)
+    assert sweep_table(rounds, options=options)["target.rounds"].isna().all()
 
 
 @pytest.mark.slow
@@ -349,8 +350,8 @@ def test_the_last_evaluations_are_those_that_the_sweep_asked_for(tmp_path):
         loading.prefer_code(tmp_path / "s", [json.dumps(configs[wanted])])
         assert sorted(fs.load(tmp_path / "s", "runs")["eval_every"]) == shown
     assert sweep_table(fs.load(tmp_path / "s"))["runs"].tolist() == [2]
-    with summary_options(last=2):
-        assert sweep_table(fs.load(tmp_path / "s"))["eval_every"].tolist() == [1, 2]
+    options = checked_options(last=2)
+    assert sweep_table(fs.load(tmp_path / "s"), options=options)["eval_every"].tolist() == [1, 2]
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ import fedscale as fs
 from fedscale.engine.problems import load_problem, partition_data, shifted_problem
 from fedscale.report import tables
 from fedscale.report.notes.evidence import Evidence
+from fedscale.report.options import DEFAULTS
 from fedscale.report.summary import worst_case
 from tests.support import tabular, tiny_run
 from tests.support.fake_gpu import simulated_gpu
@@ -265,4 +266,4 @@ def test_tables_show_the_rate_and_rank_strengths_by_it(tmp_path):
     assert "attack success %" in console.file.getvalue()
     assert f"{100 * summary.rows[RATE].max():.1f}" in console.file.getvalue()
     rounds["accuracy_mean"] = rounds["attack.scale"] / 4  # The stronger attack looks harmless.
-    assert worst_case.table(Evidence(rounds, runs)).rows["attack.scale"].tolist() == [4]
+    assert worst_case.table(Evidence(rounds, runs), DEFAULTS).rows["attack.scale"].tolist() == [4]

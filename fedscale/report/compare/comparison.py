@@ -17,7 +17,6 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from fedscale.config import ConfigError
-from fedscale.report import tables
 from fedscale.report.compare import clients, sweeps
 from fedscale.report.compare import values as quantities
 from fedscale.report.compare.arrangement import Arrangement
@@ -26,6 +25,7 @@ from fedscale.report.compare.paper_files import render_figure, write_paper_files
 from fedscale.report.compare.run import CLIENT
 from fedscale.report.compare.summary import Summary
 from fedscale.report.notes import merged
+from fedscale.report.options import ReportOptions, checked_options
 from fedscale.report.results import scores
 from fedscale.report.table import floats, latex, typesetting
 
@@ -75,6 +75,33 @@ def compare(
     """
     if results is None:
         results = os.environ.get("FEDSCALE_RESULTS") or "results"
+    options = checked_options(last, target, at)
+    return arrange(
+        os.fspath(results),
+        sweep,
+        options,
+        rows=rows,
+        columns=columns,
+        values=values,
+        where=where,
+        versus=versus,
+        mean=mean,
+    )
+
+
+def arrange(
+    results: str,
+    sweep: str | Sequence[str],
+    options: ReportOptions,
+    *,
+    rows: str | Sequence[str],
+    columns: str | Sequence[str] = (),
+    values: str | Sequence[str] = (),
+    where: Mapping[str, Any] | None = None,
+    versus: str = "",
+    mean: str = "",
+) -> Comparison:
+    """Do the work of `compare` with a report's options, which may also select one scale."""
     wanted_values = {key: _items(wanted) for key, wanted in (where or {}).items()}
     row_keys = _items(rows)
     column_keys = _items(columns)
@@ -88,28 +115,27 @@ def compare(
     if CLIENT in wanted_values and not is_by_client:
         raise ConfigError("where client: the table shows whole runs; add client to its columns")
     wanted_clients = wanted_values.pop(CLIENT, [])
-    with tables.summary_options(last, target, at):  # This validates them.
-        options = tables.table_options.get()
-        loaded = sweeps.load(os.fspath(results), _items(sweep), wanted_values, keys, versus)
+    loaded = sweeps.load(results, _items(sweep), wanted_values, keys, versus, options)
     folders = {loaded.folder_of(run) for run in loaded.runs}
     diverged = merged.diverged_keys(folders, [run.settings for run in loaded.runs])
     row_keys = [*row_keys, *(key for key in diverged if key not in keys)]
     if is_by_client:
-        if last > 1 and any(run.is_stored for run in loaded.runs):
+        if options.last > 1 and any(run.is_stored for run in loaded.runs):
             raise ConfigError(
-                f"last={last}: stored baselines have only the clients' final scores; use last=1"
+                f"last={options.last}: stored baselines have only the clients' final scores; "
+                "use last=1"
             )
         loaded = clients.divide(loaded, wanted_clients)
     # The runs of a cell must agree in their evaluation interval only where it affects the result:
     # at given rounds, in means over several evaluations, and in costs to a target.
-    keys_that_must_agree = ["eval_every"] if options != tables.DEFAULT_OPTIONS else []
+    keys_that_must_agree = [] if options.uses_only_final_evaluation else ["eval_every"]
     grid = Arrangement(
         loaded, row_keys, column_keys, order=wanted_values, distinct=keys_that_must_agree
     )
     shown = _shown_quantities(values, loaded, options.target, options.at)
     if mean == CLIENT:  # A table by client has their mean in any case.
         mean = ""
-    return Comparison(Summary(grid, shown, last, options.target, versus, mean))
+    return Comparison(Summary(grid, shown, options.last, options.target, versus, mean))
 
 
 def _shown_quantities(

@@ -16,7 +16,7 @@ from fedscale.report.compare import appendix, citations
 from fedscale.report.compare.arrangement import Arrangement
 from fedscale.report.compare.caption import with_stored_remarks
 from fedscale.report.compare.figure import Plot
-from fedscale.report.figures import canvas
+from fedscale.report.page import IMAGES, PRINT
 from fedscale.report.table import floats, latex, markup, typesetting
 from fedscale.store.io import files
 
@@ -38,7 +38,7 @@ def render_figure(plot: Plot, name: str) -> dict[str, bytes]:
     figure = plot.draw()
     contents = {}
     # The metadata omit dates and software versions, so that equal results give identical files.
-    for extension, metadata in (("pdf", canvas.PRINT), ("png", canvas.IMAGES["png"])):
+    for extension, metadata in (("pdf", PRINT), ("png", IMAGES["png"])):
         buffer = io.BytesIO()
         with rc_context({"pdf.fonttype": 42}):  # Publishers refuse Type 3 fonts.
             figure.savefig(buffer, format=extension, metadata=metadata, dpi=200)

@@ -27,6 +27,7 @@ from fedscale.report import tables
 from fedscale.report.compare import citations, references
 from fedscale.report.compare.run import Run
 from fedscale.report.figures import legends
+from fedscale.report.options import ReportOptions
 from fedscale.report.results import components, objective, sequential
 from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
@@ -158,6 +159,7 @@ def load(
     where: Mapping[str, Sequence[Any]],
     keys: Sequence[str],
     versus: str,
+    options: ReportOptions,
 ) -> Sweeps:
     """Load the sweeps `names`, and keep the runs that have one of the values in `where` per key.
 
@@ -173,7 +175,7 @@ def load(
         names = [name]
     names = _sweep_names(results, names)
     folders = [store.join(results, name) for name in names]
-    views = [*map(SweepView.load, folders)]
+    views = [SweepView.load(folder, options) for folder in folders]
     runs_tables = with_common_hashes(folders, [view.runs for view in views])
     runs = [
         run

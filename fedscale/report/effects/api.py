@@ -12,8 +12,8 @@ import pandas as pd
 from fedscale.config import ConfigError
 from fedscale.report import scales
 from fedscale.report.effects.table import SweepEffects
+from fedscale.report.options import ReportOptions
 from fedscale.report.results import roles
-from fedscale.report.results.objective import use
 from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
 from fedscale.store import user_tables
@@ -62,32 +62,33 @@ def effects(
     if filters.get("reference") is False:  # The effects cover only the grid in any case.
         del filters["reference"]
 
-    def of_scale() -> list[tuple[str, SweepEffects]]:
-        runs = scales.load(path_or_uri, "runs")
+    by_scale = []
+    for options in scales.each(path_or_uri, ReportOptions(objective=objective)):
+        runs = scales.load(path_or_uri, options, "runs")
         cases = roles.swept_references(path_or_uri, runs)
         for note in roles.doubts(path_or_uri, runs):
-            warnings.warn(note, stacklevel=4)
+            warnings.warn(note, stacklevel=2)
         runs = user_tables.filtered(roles.as_swept(runs, cases), "runs", filters)
         if runs.empty:
-            return []
-        rounds = roles.as_swept(scales.load(path_or_uri), cases)
+            continue
+        rounds = roles.as_swept(scales.load(path_or_uri, options), cases)
         rounds = rounds[rounds["run_id"].isin(runs["run_id"])]
-        return [(scales.name(), of_results(path_or_uri, rounds, runs))]
-
-    with use(objective, folder=path_or_uri):
-        return to_frame(scales.each(path_or_uri, of_scale))
+        by_scale.append((options.scale.name, of_results(path_or_uri, rounds, runs, options)))
+    return to_frame(by_scale)
 
 
-def of_results(folder: files.Place, rounds: pd.DataFrame, runs: pd.DataFrame) -> SweepEffects:
+def of_results(
+    folder: files.Place, rounds: pd.DataFrame, runs: pd.DataFrame, options: ReportOptions
+) -> SweepEffects:
     """Return the effects among some of a sweep's runs."""
-    return _of_view(SweepView(folder, runs, rounds))
+    return _of_view(SweepView(folder, runs, rounds, options=options))
 
 
 def _of_view(view: SweepView) -> SweepEffects:
     """Return the effects among a view's runs, where a reference counts as its point of the grid."""
     rounds = view.as_swept(view.rounds)
     runs = view.as_swept(view.runs)
-    return SweepEffects.of(tuning.full_summary(view.folder, rounds, runs), runs)
+    return SweepEffects.of(tuning.full_summary(view.folder, rounds, runs, view.options), runs)
 
 
 def for_report(view: SweepView) -> SweepEffects | None:

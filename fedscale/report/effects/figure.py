@@ -7,15 +7,16 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
 from fedscale.report.effects.contrasts import Effect
 from fedscale.report.effects.grids import CompleteGrid, ordered, value_text
 from fedscale.report.effects.table import SweepEffects, changes_text, marked_names
 from fedscale.report.escaping import plot_text
-from fedscale.report.figures import canvas, legends
+from fedscale.report.figures import legends
+from fedscale.report.figures.canvas import PageFigure
 from fedscale.report.figures.lines import line_colors
 from fedscale.report.figures.panel_grid import panel_grid
+from fedscale.report.page import SCREEN, Page
 
 _MAX_ROWS = 12
 _MAX_TICKS = 8
@@ -27,7 +28,7 @@ _CAPTION = (
 )
 
 
-def effects_figure(found: SweepEffects, title: str) -> Figure:
+def effects_figure(found: SweepEffects, title: str, page: Page = SCREEN) -> PageFigure:
     """Draw the figure, or raise ValueError if no effect could be estimated."""
     estimated = [effect for effect in found.effects if effect.changes]
     if not estimated:
@@ -48,11 +49,11 @@ def effects_figure(found: SweepEffects, title: str) -> Figure:
 
     heights = [min(len(rows), _MAX_ROWS) + 3 for rows in kinds.values()]
     caption = " ".join([_CAPTION, *footnotes, *found.notes])
-    panels = panel_grid(title, heights, len(keys), found.score_title, caption)
+    panels = panel_grid(title, page, heights, len(keys), found.score_title, caption)
     for axes, (kind, rows) in zip(panels.overview, kinds.items(), strict=True):
         significant_first = sorted(rows, key=lambda row: not row[0].is_significant)
         shown = rows if len(rows) <= _MAX_ROWS else significant_first[:_MAX_ROWS]
-        _draw_intervals(axes, found, shown, colors)
+        _draw_intervals(axes, found, shown, colors, page)
         part = f" ({len(shown)} of {len(rows)})" if len(shown) < len(rows) else ""
         axes.set_xlabel(plot_text(f"{kind} on {found.score_title}{part}"))
     for axes, key in zip(panels.settings, keys, strict=True):
@@ -65,6 +66,7 @@ def _draw_intervals(
     found: SweepEffects,
     rows: Sequence[tuple[Effect, str]],
     colors: Mapping[CompleteGrid, str],
+    page: Page,
 ) -> None:
     for position, (effect, _) in enumerate(rows):
         mean, half_width = found.measure(effect.grid).factor * np.array(effect.cell.difference)
@@ -79,7 +81,7 @@ def _draw_intervals(
             markerfacecolor=color if effect.is_significant else "white",
         )
     axes.axvline(0, color="black", linewidth=0.8)
-    width = _LABEL_LETTERS if canvas.current_page.get().horizontal else _LABEL_LETTERS // 2
+    width = _LABEL_LETTERS if page.horizontal else _LABEL_LETTERS // 2
     labels = [plot_text(textwrap.fill(label, width)) for _, label in rows]
     axes.set_yticks(range(len(rows)), labels, fontsize="small")
     axes.set_ylim(len(rows) - 0.5, -0.5)

@@ -18,6 +18,7 @@ from matplotlib.ticker import Formatter, FuncFormatter, MaxNLocator, NullLocator
 
 from fedscale.report.escaping import plot_text
 from fedscale.report.figures import legends
+from fedscale.report.options import ReportOptions
 from fedscale.report.results import scores
 from fedscale.report.results.objective import current
 from fedscale.report.results.scores import has_values
@@ -87,7 +88,9 @@ def split_label(score: Measure, records: pd.DataFrame) -> str:
     return score_label(score, f"on the {scores.split_name(records)} set")
 
 
-def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
+def panels(
+    done: pd.DataFrame, options: ReportOptions, beside: str = "consensus_error"
+) -> list[Panel]:
     """Choose the two metrics to plot side by side, given the results `done` of completed runs.
 
     The first two available ones of these are used: the objective, the primary metrics (such as
@@ -97,7 +100,7 @@ def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
     first panel.
     """
     primary_metrics = scores.primary_metrics(done)
-    candidates = _objective_panels(done)
+    candidates = _objective_panels(done, options)
     candidates += [_score_panel(score, done) for score in primary_metrics[:2]]
     candidates += _backdoor_panels(done, earlier=candidates)
     candidates += _custom_metric_panels(done)
@@ -110,10 +113,10 @@ def panels(done: pd.DataFrame, beside: str = "consensus_error") -> list[Panel]:
     return candidates[:2]
 
 
-def _objective_panels(completed: pd.DataFrame) -> list[Panel]:
+def _objective_panels(completed: pd.DataFrame, options: ReportOptions) -> list[Panel]:
     """Return a panel for the objective, a metric that ranks the runs in place of the score."""
     # There is no objective if the sweep ranks its runs by the score.
-    objective = current(completed)
+    objective = current(completed, options)
     if not objective or objective.column not in completed:
         return []
     measure = objective.measure

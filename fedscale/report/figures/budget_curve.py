@@ -9,12 +9,12 @@ from collections.abc import Collection, Sequence
 from itertools import cycle
 
 import numpy as np
-from matplotlib.figure import Figure
 
 from fedscale.report.figures import legends
 from fedscale.report.figures.axes import set_integer_axis
-from fedscale.report.figures.canvas import canvas, finish
+from fedscale.report.figures.canvas import PageFigure, canvas, finish
 from fedscale.report.figures.lines import GREYS, line_colors
+from fedscale.report.page import SCREEN, Page
 from fedscale.report.results import scores
 from fedscale.store.searches.tuning import Selection
 from fedscale.tasks import measures
@@ -23,8 +23,11 @@ _LINE_STYLES = ("-", "--", ":", "-.")
 
 
 def budget_curve(
-    selections: Sequence[Selection], baselines: Collection[str] = (), subset: str = ""
-) -> Figure:
+    selections: Sequence[Selection],
+    baselines: Collection[str] = (),
+    subset: str = "",
+    page: Page = SCREEN,
+) -> PageFigure:
     """Draw the best validation score against the number of trials, and the gain from tuning.
 
     The methods named in `baselines` are grey, as in the other figures of a sweep. `subset`
@@ -36,7 +39,7 @@ def budget_curve(
     is_percent = scores.is_percent(metric)
     title = "Best validation score against tuning budget"
     # The first panel shows the best score, and the second its gain.
-    figure, panels = canvas(f"{title} · {subset}" if subset else title)
+    figure, panels = canvas(f"{title} · {subset}" if subset else title, page)
 
     # A selection belongs to one method (`name`) at one point of the sweep's grid (`condition`).
     # Each method has its own colour and marker, and each condition its own line style.

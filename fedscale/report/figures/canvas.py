@@ -1,7 +1,6 @@
 """Shared figure layout: size, colours, panels, legends and file output.
 
-Figures are sized for the screen, or for print inside `output_format`. They display automatically in
-notebooks.
+Figures are sized for a `Page`. They display automatically in notebooks.
 
 A figure function calls `canvas`, draws into the two panels, and calls `finish` for the legend.
 `mean_band` draws the curves, and `save` writes the figure's files.
@@ -15,10 +14,8 @@ import os
 import re
 import sys
 import textwrap
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
-from dataclasses import dataclass
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import numpy as np
@@ -28,8 +25,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.legend import Legend
 
-from fedscale.core.containers.context import set_temporarily
 from fedscale.report.figures import legends
+from fedscale.report.page import IMAGES, Page
 from fedscale.store.io import files
 
 COLORS = (
@@ -47,70 +44,36 @@ FAINT = 0.04
 """The opacity of the standard deviation bands in a plot that has many of them."""
 
 
-@dataclass(frozen=True)
-class _Page:
-    """The size of a figure, and the files to which it is saved."""
+class PageFigure(Figure):
+    """A figure that knows the page for which it is laid out."""
 
-    width: float
-    """Figure width in inches."""
-    font_size: float
-    """Font size in points."""
-    panel_height: float
-    """The height of one panel, in inches per point of font size."""
-    horizontal: bool
-    """Whether panels are arranged horizontally instead of vertically."""
-    files: dict[str, dict[str, None]]
-    """The extension of each file to write, with the `metadata` argument of its `savefig` call.
-
-    Matplotlib omits the metadata that is set to None, so that equal results give identical files.
-    """
+    page: Page
 
 
-IMAGES = {"png": {"Software": None}, "svg": {"Date": None, "Creator": None}}
-"""The files of a figure for the screen, each with the metadata that it omits."""
-PRINT = dict.fromkeys(("CreationDate", "Creator", "Producer"))
-"""The metadata that PDF files omit."""
-_PAGES = {
-    "png": _Page(width=10.0, font_size=10.0, panel_height=0.43, horizontal=True, files=IMAGES),
-    "pdf": _Page(
-        width=7.16, font_size=7.0, panel_height=0.43, horizontal=True, files={"pdf": PRINT}
-    ),
-    "pdf-column": _Page(
-        width=3.5, font_size=7.0, panel_height=0.33, horizontal=False, files={"column.pdf": PRINT}
-    ),
-}
-current_page = ContextVar("page", default=_PAGES["png"])
-
-
-@contextmanager
-def output_format(form: str) -> Iterator[None]:
-    """Select the format of figures created and saved in this context.
-
-    Args:
-        form: "pdf" for a paper's full width (7.16 inches) or "pdf-column" for one column (3.5
-            inches), both without titles; "png" for PNG and SVG at screen size.
-    """
-    page = _PAGES[form]
+def page_style(page: Page) -> AbstractContextManager[None]:
+    """Return a context in which matplotlib's text, lines and markers have the size for a page."""
     ratio = page.font_size / 10  # Matplotlib's lines and markers suit its 10-point font.
-    with set_temporarily(current_page, page), rc_context():
-        rcParams["font.size"] = page.font_size
-        rcParams["lines.linewidth"] *= ratio
-        rcParams["lines.markersize"] *= ratio
-        yield
+    return rc_context(
+        {
+            "font.size": page.font_size,
+            "lines.linewidth": ratio * rcParams["lines.linewidth"],
+            "lines.markersize": ratio * rcParams["lines.markersize"],
+        }
+    )
 
 
 def canvas(
-    title: str, shared: bool = True, widths: Sequence[float] = (1, 1)
-) -> tuple[Figure, Sequence[Axes]]:
+    title: str, page: Page, shared: bool = True, widths: Sequence[float] = (1, 1)
+) -> tuple[PageFigure, Sequence[Axes]]:
     """Create a matplotlib figure with two subplots (panels) and return the figure and their axes.
 
     Args:
         title: The figure's title, which PDF formats omit.
+        page: The size and arrangement of the panels.
         shared: Whether the panels share their x axis.
         widths: Relative panel widths in a horizontal arrangement.
     """
-    page = current_page.get()
-    figure = titled_figure(title)
+    figure = titled_figure(title, page)
     if page.horizontal:
         panels = figure.subplots(1, 2, sharex=shared, width_ratios=widths)
     else:
@@ -129,11 +92,11 @@ def style_panel(axes: Axes) -> None:
     axes.spines[["top", "right"]].set_visible(False)
 
 
-def titled_figure(title: str) -> Figure:
+def titled_figure(title: str, page: Page) -> PageFigure:
     """Return an empty figure with this title."""
     show_in_notebooks()
-    page = current_page.get()
-    figure = Figure(layout="constrained")
+    figure = PageFigure(layout="constrained")
+    figure.page = page
     is_for_screen = page.files is IMAGES
     if is_for_screen:  # In a paper, the caption replaces the title.
         # A character of the title's large font is about `font_size` / 100 inches wide.
@@ -143,9 +106,9 @@ def titled_figure(title: str) -> Figure:
     return figure
 
 
-def _resize(figure: Figure, text_lines: float) -> None:
+def _resize(figure: PageFigure, text_lines: float) -> None:
     """Resize a figure to fit its panels and the given number of text lines."""
-    page = current_page.get()
+    page = figure.page
     panel_rows = 1 if page.horizontal else 2
     height = page.font_size * (page.panel_height * panel_rows + LINE_HEIGHT * text_lines)
     figure.set_size_inches(page.width, height)
@@ -218,12 +181,12 @@ def add_legend(parent: Figure | Axes, axes: Axes, **options: Any) -> Legend:
     return legend
 
 
-def finish(figure: Figure, axes: Axes, title: str, note: str) -> Figure:
+def finish(figure: PageFigure, axes: Axes, title: str, note: str) -> PageFigure:
     """Complete a figure by adding a legend below its panels, and return the figure.
 
     The legend lists the lines in `axes`, with the heading `title` and an optional warning `note`.
     """
-    page = current_page.get()
+    page = figure.page
     # A character of the heading's small font is about `font_size` / 150 inches wide.
     heading_line_length = 150 * page.width / page.font_size
     entry_line_length = 0.8 * heading_line_length  # The entries have a larger font.
@@ -250,17 +213,17 @@ def finish(figure: Figure, axes: Axes, title: str, note: str) -> Figure:
     return figure
 
 
-def save(figure: Figure, path_stem: files.Place) -> list[str]:
+def save(figure: PageFigure, path_stem: files.Place) -> list[str]:
     """Save a figure and return the paths of the files.
 
-    By default this writes `<path_stem>.png`, 1200 pixels wide, and `.svg`. Inside `output_format`
-    it writes `.pdf` or `.column.pdf` instead.
+    For the screen, this writes `<path_stem>.png`, 1200 pixels wide, and `.svg`. For print, it
+    writes `.pdf` or `.column.pdf` instead.
     """
     folder, name = _split_path(os.fspath(path_stem))
     paths = []
     layout_engine = figure.get_layout_engine()
     try:
-        for extension, metadata in current_page.get().files.items():
+        for extension, metadata in figure.page.files.items():
             buffer = io.BytesIO()
             file_format = extension.rpartition(".")[2]  # "column.pdf" has the format "pdf".
             dpi = _PNG_WIDTH / figure.get_figwidth()

@@ -22,7 +22,6 @@ from typing import Any
 
 import pandas as pd
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
 from fedscale.core.folds import FOLD
 from fedscale.report.escaping import plot_text
@@ -37,12 +36,14 @@ from fedscale.report.figures.axes import (
     set_x_scale,
     x_positions,
 )
-from fedscale.report.figures.canvas import canvas, finish, zoom_if_crowded
+from fedscale.report.figures.canvas import PageFigure, canvas, finish, zoom_if_crowded
 from fedscale.report.figures.learning_curves import draw_learning_curves, shade_attack
 from fedscale.report.figures.lines import line_colors
 from fedscale.report.figures.setting_curve import SettingCurve
 from fedscale.report.figures.titles import describe
 from fedscale.report.notes import lost_runs
+from fedscale.report.options import DEFAULTS, ReportOptions
+from fedscale.report.page import Page
 from fedscale.report.results import components, cross_validation, reference_places
 from fedscale.report.results.varying import varies_within
 from fedscale.report.summary.model import SweepSummary
@@ -74,7 +75,8 @@ def sweep_curve(
     order: Sequence[Any] = (),
     beside: str = "consensus_error",
     y: str = "",
-) -> Figure:
+    options: ReportOptions = DEFAULTS,
+) -> PageFigure:
     """Plot the final primary metric (such as accuracy) and a second one against a swept setting.
 
     Lines show mean ± standard deviation over seeds, faint dots show single runs, and baselines are
@@ -91,6 +93,7 @@ def sweep_curve(
             is missing or constant, the fallbacks are consensus error, prompt spread and the local
             score. A `metric` component takes priority.
         y: A column of `rounds` whose last recorded value is plotted in the first panel.
+        options: The report's options.
 
     Raises:
         ValueError: The key is unknown or no run has completed.
@@ -98,11 +101,11 @@ def sweep_curve(
     if y:  # Filling forward puts each run's last recorded value into its final round.
         rounds = rounds.assign(**{_CHOSEN: rounds.groupby("run_id")[y].ffill()})
     rounds = rounds.assign(**{LOSS.column: rounds.get(LOSS.recorded)})  # as for `_CHOSEN`
-    summary = sweep_summary(rounds, key, runs=runs, order=order)
+    summary = sweep_summary(rounds, key, runs=runs, order=order, options=options)
     table = components.summary_with_none(summary.rows)
     table = sort_rows(table, _swept_columns(table), components.none_first(key, order))
     summary = replace(summary, rows=table)
-    finals = summarize_runs(rounds)  # one row per completed run, with its final metrics
+    finals = summarize_runs(rounds, options)  # one row per completed run, with its final metrics
     if finals.empty:
         raise ValueError(NOTHING_TO_DRAW)
     records = rounds if runs is None else runs
@@ -114,14 +117,14 @@ def sweep_curve(
     title = describe(finals)  # It names the methods, the data and the number of clients.
     records = components.with_none(records.drop_duplicates("run_id"))
     if num_lines > MAX_LINES:
-        return _scatter(summary, [key, *other_keys], title, y, records)
+        return _scatter(summary, [key, *other_keys], title, y, records, options.page)
 
     drawn = reference_places.placed(summary, records, key, other_keys)
     curve = SettingCurve(drawn, components.with_none(finals), key, other_keys, folds)
-    figure, all_axes = canvas(title)  # a figure with two panels
+    figure, all_axes = canvas(title, options.page)  # a figure with two panels
     # `panels` chooses two metrics, usually the primary metric and `beside`. For each, it returns a
     # `Panel` with the metric's column names, its axis label and its factor for display.
-    shown_panels = _with_chosen_metric(panels(finals, beside), y)
+    shown_panels = _with_chosen_metric(panels(finals, options, beside), y)
     for axes, panel in zip(all_axes, shown_panels, strict=True):
         curve.draw(axes, panel)
         axes.set_ylabel(panel.label)
@@ -145,13 +148,14 @@ def epsilon_curve(
     *,
     runs: pd.DataFrame | None = None,
     order: Sequence[Any] = (),
-) -> Figure:
+    options: ReportOptions = DEFAULTS,
+) -> PageFigure:
     """Plot final results against ε, the entropy regularization of optimal transport aggregation.
 
     The panels show the primary metric, such as accuracy, and how far apart a client's prompts are.
     The arguments are those of `sweep_curve`.
     """
-    return sweep_curve(rounds, key, runs=runs, order=order, beside="prompt_spread")
+    return sweep_curve(rounds, key, runs=runs, order=order, beside="prompt_spread", options=options)
 
 
 def _averaged_folds(
@@ -195,10 +199,10 @@ def _set_diagnostic_scale(axes: Axes, table: pd.DataFrame, panel: Panel) -> None
 
 
 def _scatter(
-    summary: SweepSummary, keys: Sequence[str], title: str, y: str, runs: pd.DataFrame
-) -> Figure:
+    summary: SweepSummary, keys: Sequence[str], title: str, y: str, runs: pd.DataFrame, page: Page
+) -> PageFigure:
     """Draw a point per configuration. Only `runs` tell under which conditions a reference ran."""
-    figure, all_axes = canvas(title, shared=False)  # The panels have different x axes.
+    figure, all_axes = canvas(title, page, shared=False)  # The panels have different x axes.
     table = summary.rows
     score = summary.task_scores[0]
     if y:
@@ -250,7 +254,8 @@ def rounds_curve(
     *,
     runs: pd.DataFrame | None = None,
     y: str = "",
-) -> Figure:
+    options: ReportOptions = DEFAULTS,
+) -> PageFigure:
     """Plot learning curves of the primary metric and one other, with a line per configuration.
 
     Lines show mean ± standard deviation over completed seeds, and baselines are dashed. For large
@@ -261,12 +266,13 @@ def rounds_curve(
         key: The swept setting or settings; by default, all that vary.
         runs: `fedscale.load(folder, "runs")`, to also count runs that stored no round.
         y: A column of `rounds` to plot in the first panel, for every round that recorded it.
+        options: The report's options.
 
     Raises:
         ValueError: A key is unknown or no run has completed.
     """
     requested = cross_validation.without_fold([key] if isinstance(key, str) else key, rounds)
-    summary = sweep_summary(rounds, requested, runs=runs)
+    summary = sweep_summary(rounds, requested, runs=runs, options=options)
     table = components.summary_with_none(summary.rows)
     keys = _swept_columns(table)
     evaluated = completed_rounds(rounds)
@@ -281,8 +287,9 @@ def rounds_curve(
     if table["runs"].max() > 1:
         captions.append("mean and standard deviation over seeds")
 
-    figure, all_axes = canvas(describe(evaluated))
-    for axes, panel in zip(all_axes, _with_chosen_metric(panels(evaluated), y), strict=True):
+    figure, all_axes = canvas(describe(evaluated), options.page)
+    shown_panels = _with_chosen_metric(panels(evaluated, options), y)
+    for axes, panel in zip(all_axes, shown_panels, strict=True):
         plotted_rounds = _rounds_with_metric(rounds, y) if panel.column == _CHOSEN else evaluated
         plotted_rounds = components.with_none(plotted_rounds, keys)
         draw_learning_curves(axes, plotted_rounds, table, keys, panel, folds)

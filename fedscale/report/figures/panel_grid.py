@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
 from fedscale.report.figures import canvas
+from fedscale.report.page import Page
 
 _PANEL_LINES = 11
 """The height of a setting's panel, in lines of text."""
@@ -19,23 +19,27 @@ _PANEL_LINES = 11
 class PanelGrid(NamedTuple):
     """A figure and its panels."""
 
-    figure: Figure
+    figure: canvas.PageFigure
     overview: Sequence[Axes]
     settings: Sequence[Axes]
     """They share their y axis."""
 
 
 def panel_grid(
-    title: str, overview_lines: Sequence[int], num_settings: int, y_label: str, caption: str
+    title: str,
+    page: Page,
+    overview_lines: Sequence[int],
+    num_settings: int,
+    y_label: str,
+    caption: str,
 ) -> PanelGrid:
     """Create the figure. `overview_lines` has the height of each overview panel in text lines."""
-    page = canvas.current_page.get()
     num_rows = math.ceil(num_settings / (3 if page.horizontal else 2))
     num_columns = math.ceil(num_settings / num_rows)
     caption_lines = textwrap.wrap(caption, int(150 * page.width / page.font_size))
     heights = [sum(overview_lines), _PANEL_LINES * num_rows]
 
-    figure = canvas.titled_figure(title)
+    figure = canvas.titled_figure(title, page)
     num_lines = sum(heights) + len(caption_lines) + 4  # The title and a legend need the rest.
     figure.set_size_inches(page.width, page.font_size * canvas.LINE_HEIGHT * num_lines)
     figure.supxlabel("\n".join(caption_lines), fontsize="small", parse_math=False)

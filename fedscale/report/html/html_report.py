@@ -15,7 +15,6 @@ import json
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -39,9 +38,9 @@ from fedscale.report.html.runs import (
 from fedscale.report.html.values import json_value
 from fedscale.report.notes import privacy, subsets, transport
 from fedscale.report.notes.evidence import Evidence
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import components, finals, scores
 from fedscale.report.results.view import SweepView
-from fedscale.report.scales import load
 from fedscale.report.search import searches
 from fedscale.report.search.study import has_several_settings, searched_in
 from fedscale.report.simulated_time import annotated_table, has_clock
@@ -66,7 +65,7 @@ DIAGNOSTICS = ("consensus_error", "prompt_spread", "disagreement", "loss")
 """Diagnostic columns of `rounds` that the report can plot, besides scores and extra metrics."""
 
 
-def write(results: files.Place, names: Sequence[str]) -> str:
+def write(results: files.Place, names: Sequence[str], options: ReportOptions = DEFAULTS) -> str:
     """Write `<results>/report.html` for the named sweeps and return its path.
 
     Raises:
@@ -77,7 +76,7 @@ def write(results: files.Place, names: Sequence[str]) -> str:
         place = files.join(results, name)
         # In this context, `legends.name` returns the display names that were saved with the sweep.
         with legends.use_legend(place, reading.load(place, "runs")):
-            sweeps += scales.each(place, partial(_scale_data, place, name))
+            sweeps += [sweep_data(place, name, shown) for shown in scales.each(place, options)]
     metric_names = list(
         dict.fromkeys(metric_name for sweep in sweeps for metric_name in sweep["measures"])
     )
@@ -98,27 +97,23 @@ def write(results: files.Place, names: Sequence[str]) -> str:
     return files.write_bytes(results, "report.html", page.encode())
 
 
-def _scale_data(place: files.Place, name: str) -> list[dict[str, Any]]:
-    return [sweep_data(place, name)]
-
-
-def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
+def sweep_data(place: files.Place, name: str, options: ReportOptions = DEFAULTS) -> dict[str, Any]:
     """Return the JSON-serializable data that the report shows for one sweep."""
-    tables = _load_tables(place)
+    tables = _load_tables(place, options)
     titles = _metric_titles(tables.runs, tables.evaluated)  # {column: display name}
     score = scores.primary_metrics(tables.runs)[0]  # the task's main metric, such as accuracy
 
     # Each run shows its real hyperparameters. The tables instead compare methods, so two methods
     # that were tuned to different learning rates must not look like a sweep over `local.lr`.
     # The view therefore has the untuned values in the tuned settings' columns.
-    view = SweepView(place, tables.runs, tables.rounds)
+    view = SweepView(place, tables.runs, tables.rounds, options=options)
     steps.announce("computing the table", len(tables.runs))
     summary = view.summary  # one row per configuration, with its means over seeds
     metric_names = _objective_first(titles, summary)
     common_settings, varying_settings = _split_settings(components.with_none(tables.runs))
     steps.announce("collecting the curves", len(tables.runs))
     sites = sites_of(tables.clients, score.name)
-    measured = measurements(tables, list(titles), sites)
+    measured = measurements(tables, list(titles), sites, options.last)
     run_entries = runs_data(view, tables, measured, sites, score.name, varying_settings)
     reference_places = places_data(view)
     run_entries = [entry | reference_places.get(entry["id"], {}) for entry in run_entries]
@@ -126,7 +121,7 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
     effects = None if name == RUNS else for_report(view)
     notes = transport.notes(tables.rounds[tables.rounds["status"] == "completed"])
     return {
-        "name": scales.titled(name),
+        "name": scales.titled(name, options),
         "effects": for_page(effects.table("Effects of the settings")) if effects else None,
         "effect_charts": effects_data(effects) if effects else None,
         "scattered": _is_scattered(place, tables.runs, summary),
@@ -134,8 +129,8 @@ def sweep_data(place: files.Place, name: str) -> dict[str, Any]:
         "tuned": name.removesuffix(trials.VALIDATION),
         "score": score.mean,  # the main metric's column, such as "accuracy_mean"
         "comparison": _comparison_table(summary, name, notes),
-        "worst_case": _worst_case_table(view.evidence),
-        "times": _time_table(view.evidence),
+        "worst_case": _worst_case_table(view.evidence, view.options),
+        "times": _time_table(view.evidence, view.options),
         # If any run has continued past its best round, the page says "Best-round" for "Final".
         "stops_early": bool(finals.is_after_best(tables.evaluated).any()),
         # This sentence is "" unless some runs have evaluated only a sample of their clients.
@@ -172,22 +167,22 @@ def _is_scattered(place: files.Place, runs: pd.DataFrame, summary: SweepSummary)
     return trials.has_searches(place) and len(summary.swept_keys) > 1
 
 
-def _load_tables(place: files.Place) -> Tables:
+def _load_tables(place: files.Place, options: ReportOptions) -> Tables:
     """Load the result tables of the sweep in the folder `place`."""
-    runs = _load_shown(place, "runs")
+    runs = _load_shown(place, options, "runs")
     steps.announce("reading the rounds", len(runs))
-    rounds = _load_shown(place, "rounds")
+    rounds = _load_shown(place, options, "rounds")
     # A run with early stopping trains past its best round, but that round is its result.
     # `until_best` drops the rows of the later rounds, and keeps all rows of other runs.
-    clients = finals.until_best(_load_shown(place, "clients"))
+    clients = finals.until_best(_load_shown(place, options, "clients"))
     evaluated = rounds[scores.round_scores(rounds).notna()]
     return Tables(runs, rounds, evaluated, clients)
 
 
-def _load_shown(place: files.Place, table: str) -> pd.DataFrame:
+def _load_shown(place: files.Place, options: ReportOptions, table: str) -> pd.DataFrame:
     """Load one of a sweep's tables with the rows that the report shows."""
     # Stored baselines are results that come with a benchmark. This sweep has not trained them.
-    return baselines.append_stored(place, load(place, table))
+    return baselines.append_stored(place, scales.load(place, options, table))
 
 
 def _metric_titles(runs: pd.DataFrame, evaluated: pd.DataFrame) -> dict[str, str]:
@@ -260,9 +255,9 @@ def _comparison_table(
     return for_page(replace(table, problems=[*table.problems, *sentences]))
 
 
-def _worst_case_table(evidence: Evidence) -> dict[str, object] | None:
+def _worst_case_table(evidence: Evidence, options: ReportOptions) -> dict[str, object] | None:
     """Return the table of each attack's most harmful strength, if several were tried."""
-    summary = worst_case.table(evidence)
+    summary = worst_case.table(evidence, options)
     return (
         for_page(summary_table(ranked(summary, "attack.name"), worst_case.TITLE))
         if summary
@@ -270,11 +265,11 @@ def _worst_case_table(evidence: Evidence) -> dict[str, object] | None:
     )
 
 
-def _time_table(evidence: Evidence) -> dict[str, object] | None:
+def _time_table(evidence: Evidence, options: ReportOptions) -> dict[str, object] | None:
     """Return the table of times to reach target scores, if a run simulated device speeds."""
     if not has_clock(evidence.runs):
         return None
-    return for_page(subsets.stated_in(annotated_table(evidence), evidence.runs))
+    return for_page(subsets.stated_in(annotated_table(evidence, options), evidence.runs))
 
 
 def _count_runs(runs: pd.DataFrame) -> str:

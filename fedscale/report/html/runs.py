@@ -17,7 +17,7 @@ from fedscale.report.html.topologies import MAX_NODES, Sites, topologies
 from fedscale.report.html.values import is_missing, json_value
 from fedscale.report.results.finals import final_values, until_best
 from fedscale.report.results.view import SweepView
-from fedscale.report.tables import run_names, table_options
+from fedscale.report.tables import run_names
 from fedscale.store.searches import baselines
 
 SECONDS = ["train_seconds", "merge_seconds", "measure_seconds"]
@@ -53,15 +53,15 @@ class Measurements(NamedTuple):
 
 
 def measurements(
-    tables: Tables, metrics: Sequence[str], sites: Mapping[str, Sites]
+    tables: Tables, metrics: Sequence[str], sites: Mapping[str, Sites], last: int
 ) -> Measurements:
-    """Return the numbers for the columns `metrics` of `rounds`."""
+    """Return the numbers for the columns `metrics`, with final means over `last` evaluations."""
     evaluated = tables.evaluated
     index = pd.MultiIndex.from_frame(evaluated[["run_id", "round"]])
     costs = _cumulative_costs(tables.rounds).loc[evaluated.index]
     local = {run_id: dict(own.values()) for run_id, own in sites.items()}
     return Measurements(
-        final=final_values(tables.rounds, metrics, table_options.get().last),
+        final=final_values(tables.rounds, metrics, last),
         rounds=costs.set_axis(index),
         metrics=evaluated[[*metrics]].set_axis(index),
         local=pd.DataFrame.from_dict(local, "index", float).rename_axis("run_id"),

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from scipy.special import stdtrit
 
 from fedscale.report.results import finals, scores
-from fedscale.report.results.objective import current
+from fedscale.report.results.objective import Objective
 
 MIN_GAIN = 0.01
 """The smallest slope that is reported; 0.01 is one point of accuracy for twice the rounds."""
@@ -119,15 +119,12 @@ def _has_significant_slope(
     return bool(slope > critical_value * standard_error)
 
 
-def ranked_scores(rounds: pd.DataFrame) -> pd.Series:
+def ranked_scores(rounds: pd.DataFrame, objective: Objective | None) -> pd.Series:
     """Return the task's score in each round, or the variant of it that the sweep maximizes.
 
     For example, a sweep may rank its runs by `accuracy_own_mean` instead of `accuracy_mean`.
     """
     task_scores = scores.round_scores(rounds)
-    # The objective has the `column` by which the sweep ranks its runs, and the `sign` 1 if that is
-    # maximized. It is None if the sweep ranks them by the task's score.
-    objective = current(rounds)
     metric = scores.primary_metrics(rounds)[0]  # such as accuracy
     variants = scores.columns_of(metric)  # such as "accuracy_min" and "accuracy_own_mean"
     recorded_variants = {*variants} & {*rounds.columns}

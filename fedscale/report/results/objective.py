@@ -6,8 +6,7 @@ The task's score is its primary metric, such as the mean accuracy. There are two
 - The user may request one for a single report, as with `fedscale report --objective`. It takes
   precedence over the saved one.
 
-`use` puts both into context variables, so that every table and figure can call `current` to get the
-objective.
+A report's options hold both, and `current` returns the one that applies.
 
 Either text may list two objectives, separated by a comma. The first then ranks the runs, and `pair`
 returns both for the Pareto front.
@@ -15,14 +14,14 @@ returns both for the Pareto front.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import pandas as pd
 
 from fedscale.config import ConfigError
+from fedscale.report.options import ReportOptions
 from fedscale.report.results import finals, scores
 from fedscale.store.history import revisions
 from fedscale.store.io import files
@@ -49,10 +48,6 @@ TITLES = {
     "own_max": "highest local {}",
 }
 """The titles of variants of the task's score, by column suffix; "{}" is the score's own title."""
-requested_objective = ContextVar("objective", default="")
-"""The objective that the user has requested for this report, or "" if there is none."""
-_saved = ContextVar[str | None]("saved objective", default=None)
-"""The sweep's saved objective, in which "" is the task's score. It is None until `use` sets it."""
 
 
 class Objective(NamedTuple):
@@ -91,9 +86,9 @@ def check_distinct(columns: Sequence[str]) -> None:
         )
 
 
-def pair() -> list[str]:
-    """Return the two objectives of the enclosing `use` block, or [] if it has only one."""
-    parts = split(requested_objective.get() or _saved.get() or "")
+def pair(options: ReportOptions) -> list[str]:
+    """Return the report's two objectives, or [] if it has only one."""
+    parts = split(options.objective or options.saved_objective or "")
     return parts if len(parts) == 2 else []
 
 
@@ -129,28 +124,15 @@ def _stored_text(folder: files.Place) -> str:
     return (revisions.read(folder, NAME) or b"").decode(errors="replace").strip()
 
 
-@contextmanager
-def use(text: str = "", folder: files.Place = "", default: str | None = None) -> Iterator[None]:
-    """Set the requested objective (`text`) and the saved objective inside a `with` block.
-
-    The saved objective is read from the sweep's `folder`, or is `default` if no folder is given.
-    Blocks may be nested. Each of the two objectives keeps the value that an outer block has set.
-    """
-    saved = _saved.get()
-    if saved is None:  # No outer block has set it.
-        saved = _stored_text(folder) if folder else default
-    requested = requested_objective.get() or text
-    requested_token = requested_objective.set(requested)
-    saved_token = _saved.set(saved)
-    try:
-        yield
-    finally:
-        requested_objective.reset(requested_token)
-        _saved.reset(saved_token)
+def with_saved(options: ReportOptions, folder: files.Place) -> ReportOptions:
+    """Add the objective that is saved in a sweep's folder, unless the options already have it."""
+    if options.saved_objective is not None:
+        return options
+    return replace(options, saved_objective=_stored_text(folder))
 
 
-def current(rounds: pd.DataFrame) -> Objective | None:
-    """Return the objective of the enclosing `use` block, or None if it is the task's score.
+def current(rounds: pd.DataFrame, options: ReportOptions) -> Objective | None:
+    """Return the objective that ranks the report's runs, or None if it is the task's score.
 
     `rounds` is the sweep's result table, with one row per run and round.
 
@@ -158,7 +140,7 @@ def current(rounds: pd.DataFrame) -> Objective | None:
         ConfigError: The user asked for a column that the completed runs did not record.
     """
     score = scores.primary_metrics(rounds)[0]  # the task's score, such as "accuracy"
-    column, mode = _column_and_mode(rounds, score.name)
+    column, mode = _column_and_mode(rounds, score.name, options)
     # Without a stated mode, the column's name decides, as "log_loss" does for "min".
     mode = mode or measures.direction(column) or "max"
     # `score.mean` is the column of the default ranking, such as "accuracy_mean".
@@ -169,10 +151,12 @@ def current(rounds: pd.DataFrame) -> Objective | None:
     return Objective(column, sign=1 if mode == "max" else -1, measure=measure)
 
 
-def _column_and_mode(rounds: pd.DataFrame, score_name: str) -> tuple[str, str]:
+def _column_and_mode(
+    rounds: pd.DataFrame, score_name: str, options: ReportOptions
+) -> tuple[str, str]:
     """Return the objective's column, or "" without any objective, and its mode, if stated."""
-    saved_column, saved_mode = parse(_saved.get() or "", score_name)
-    requested = requested_objective.get()
+    saved_column, saved_mode = parse(options.saved_objective or "", score_name)
+    requested = options.objective
     if not requested:
         return saved_column, saved_mode
 
@@ -215,9 +199,9 @@ def _check_recorded(column: str, rounds: pd.DataFrame) -> None:
         )
 
 
-def of_average_model(rounds: pd.DataFrame) -> Objective | None:
+def of_average_model(rounds: pd.DataFrame, options: ReportOptions) -> Objective | None:
     """Return the objective if it is the task's score of the clients' average model, else None."""
-    objective = current(rounds)
+    objective = current(rounds, options)
     column = f"{scores.primary_metrics(rounds)[0].name}_averaged"
     if objective and objective.column == column and column in rounds:
         return objective

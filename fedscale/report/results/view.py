@@ -11,7 +11,8 @@ import pandas as pd
 from fedscale.report import scales
 from fedscale.report.notes import lost_runs
 from fedscale.report.notes.evidence import Evidence
-from fedscale.report.results import cross_validation, order, roles
+from fedscale.report.options import DEFAULTS, ReportOptions
+from fedscale.report.results import cross_validation, objective, order, roles
 from fedscale.report.search import tuning
 from fedscale.report.summary import ranking
 from fedscale.report.summary.model import SweepSummary
@@ -22,8 +23,7 @@ class SweepView:
     """A sweep's current runs, and what they vary, in which order, and which of them are best.
 
     The rows are those of a plain grid: a tuned sweep has only its winners, with their tuned
-    settings reset (`tuning.as_grid`). Everything is computed when it is first read, with the
-    objective and the summary options of that moment.
+    settings reset (`tuning.as_grid`). Everything is computed when it is first read.
     """
 
     def __init__(
@@ -32,9 +32,9 @@ class SweepView:
         runs: pd.DataFrame,
         rounds: pd.DataFrame | None = None,
         *,
+        options: ReportOptions = DEFAULTS,
         keys: Sequence[str] = (),
         order: Sequence[Any] = (),
-        by_fold: bool = False,
     ) -> None:
         """Describe some or all of the runs in a folder.
 
@@ -42,27 +42,38 @@ class SweepView:
             folder: The sweep's folder.
             runs: The rows of its table `runs`.
             rounds: The rounds of these runs; by default, they are read when they are needed.
+            options: The report's options.
             keys: The settings that lead the table in place of the swept ones.
             order: The first key's values in the order in which the user wants them shown.
-            by_fold: Whether each fold of a cross-validation has its own row.
         """
         self.folder = folder
         self.runs = tuning.as_grid(folder, runs)
-        self.by_fold = by_fold
         self._given_rounds = rounds
+        self._given_options = options
         self._requested_keys = [key for key in keys if key in self.runs]
         self._requested_order = order
 
     @classmethod
-    def load(cls, folder: files.Place, **options: Any) -> SweepView:
-        """Describe all runs that the present report shows; `options` are the constructor's."""
-        rounds = scales.load(folder)  # First, so that `runs` also has any run that starts now.
-        return cls(folder, scales.load(folder, "runs"), rounds, **options)
+    def load(
+        cls, folder: files.Place, options: ReportOptions = DEFAULTS, **layout: Any
+    ) -> SweepView:
+        """Describe all runs of the scale in `options`; `layout` goes to the constructor."""
+        # The rounds come first, so that `runs` also has any run that starts now.
+        rounds = scales.load(folder, options)
+        runs = scales.load(folder, options, "runs")
+        return cls(folder, runs, rounds, options=options, **layout)
+
+    @cached_property
+    def options(self) -> ReportOptions:
+        """The report's options, with the objective that the sweep has saved."""
+        return objective.with_saved(self._given_options, self.folder)
 
     @cached_property
     def rounds(self) -> pd.DataFrame:
         """One row per run and round."""
-        rounds = scales.load(self.folder) if self._given_rounds is None else self._given_rounds
+        rounds = self._given_rounds
+        if rounds is None:
+            rounds = scales.load(self.folder, self.options)
         return tuning.as_grid(self.folder, rounds)
 
     @cached_property
@@ -113,13 +124,13 @@ class SweepView:
         if self.keys and not len(order):
             order = self.order(self.keys[0])
         return tuning.full_summary(
-            self.folder, self.rounds, self.runs, self.keys, order, by_fold=self.by_fold
+            self.folder, self.rounds, self.runs, self.options, self.keys, order
         )
 
     def to_frame(self, *, by_fold: bool) -> pd.DataFrame:
         """Return the summary as a program gets it, sorted by name and value."""
         summary = tuning.full_summary(
-            self.folder, self.rounds, self.runs, self.swept_keys, by_fold=by_fold
+            self.folder, self.rounds, self.runs, self.options, self.swept_keys, by_fold=by_fold
         )
         return summary.rows
 

@@ -9,7 +9,6 @@ import numpy as np
 import optuna
 import pandas as pd
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator, NullFormatter
 from optuna.distributions import CategoricalDistribution, IntDistribution
 from optuna.trial import FrozenTrial, TrialState
@@ -18,10 +17,11 @@ from fedscale.report import tables
 from fedscale.report.escaping import plot_text
 from fedscale.report.figures import legends
 from fedscale.report.figures.axes import set_integer_axis
-from fedscale.report.figures.canvas import COLORS, add_legend
+from fedscale.report.figures.canvas import COLORS, PageFigure, add_legend
 from fedscale.report.figures.lines import GREYS
 from fedscale.report.figures.panel_grid import panel_grid
 from fedscale.report.figures.titles import describe
+from fedscale.report.page import SCREEN, Page
 from fedscale.report.results import objective, rank, scores
 from fedscale.report.results.finals import final_values
 from fedscale.report.search import importance
@@ -30,7 +30,9 @@ _HISTORY_LINES = 13
 _UNSCORED = {TrialState.PRUNED: ("pruned", "|"), TrialState.FAIL: ("failed or diverged", "x")}
 
 
-def search_figure(study: optuna.Study, rounds: pd.DataFrame, runs: pd.DataFrame) -> Figure:
+def search_figure(
+    study: optuna.Study, rounds: pd.DataFrame, runs: pd.DataFrame, page: Page = SCREEN
+) -> PageFigure:
     """Draw a study's first objective, or raise ValueError if no trial has completed."""
     if len(study.directions) > 1:
         study = _with_first_objective(study)
@@ -46,7 +48,7 @@ def search_figure(study: optuna.Study, rounds: pd.DataFrame, runs: pd.DataFrame)
     spaces = {key: space for trial in trials for key, space in trial.distributions.items()}
     caption = "Each point is a trial's mean over its seeds; faint dots are single runs. "
     caption += importance.sentence(study, metric)
-    panels = panel_grid(describe(own_runs), [_HISTORY_LINES], len(spaces), label, caption)
+    panels = panel_grid(describe(own_runs), page, [_HISTORY_LINES], len(spaces), label, caption)
 
     (history,) = panels.overview
     sign = 1 if study.direction == optuna.study.StudyDirection.MAXIMIZE else -1

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from html import escape
 from typing import TYPE_CHECKING, Any
 
 from fedscale.report import scales, steps
 from fedscale.report.figures import legends
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import scores
 from fedscale.report.search import tuned
 from fedscale.report.search.optuna_plots import study_figures
@@ -28,12 +28,6 @@ _BUTTONS = [["toImage", "zoom2d", "pan2d", "resetScale2d"]]
 """Plotly's default toolbar has a button that uploads the chart."""
 
 
-def html(results: files.Place, names: Sequence[str]) -> str:
-    """Return self-contained HTML with Optuna's plots of each sweep's hyperparameter search."""
-    sections = search_sections(results, names)
-    return sections and plotly_script() + sections
-
-
 def plotly_script() -> str:
     """Return Plotly's JavaScript, for a page that works offline."""
     from plotly.offline import get_plotlyjs
@@ -47,16 +41,17 @@ def search_sections(results: files.Place, names: Sequence[str]) -> str:
     for name in dict.fromkeys(names):
         folder = files.join(results, name)
         if journal.read(folder):  # Only a sweep that ran a search has a journal.
-            sections += scales.each(folder, partial(_section_of_scale, folder, name))
+            for options in scales.each(folder, DEFAULTS):
+                sections += _section_of_scale(folder, name, options)
     for name in dict.fromkeys(name.removesuffix(trials.VALIDATION) for name in names):
         sections += _tuning_section(results, name)
     return "".join(sections)
 
 
-def _section_of_scale(folder: str, name: str) -> list[str]:
-    run_ids = scales.load(folder, "runs")["run_id"].tolist() if scales.name() else None
+def _section_of_scale(folder: str, name: str, options: ReportOptions) -> list[str]:
+    run_ids = [*options.scale.run_ids] if options.scale.name else None
     study = latest(folder, run_ids)
-    return [_section(scales.titled(name), study)] if study else []
+    return [_section(scales.titled(name, options), study)] if study else []
 
 
 def _section(name: str, study: optuna.Study) -> str:

@@ -30,15 +30,14 @@ from fedscale.report.figures.canvas import save
 from fedscale.report.figures.titles import TUNED_KEYS
 from fedscale.report.notes import subsets
 from fedscale.report.notes.evidence import Evidence
+from fedscale.report.options import ReportOptions
 from fedscale.report.results import (
     cross_validation,
     intervals,
-    objective,
     scores,
     sequential,
 )
 from fedscale.report.results.varying import setting_columns
-from fedscale.report.scales import load
 from fedscale.report.summary import note_columns, personalization, tuned
 from fedscale.report.summary.model import SweepSummary
 from fedscale.store.io import files
@@ -157,6 +156,7 @@ def full_summary(
     folder: files.Place,
     rounds: pd.DataFrame,
     runs: pd.DataFrame,
+    options: ReportOptions,
     keys: Sequence[str] = (),
     order: Sequence[Any] = (),
     *,
@@ -180,12 +180,14 @@ def full_summary(
     - `rising`, the names of the rows whose score was still rising at the last round.
     - `caveats.row`, the sentences that qualify a row, such as that its tuned values are unstable.
     """
-    keys = tables.shown_keys(runs, keys) if by_fold else cross_validation.without_fold(keys, runs)
+    if by_fold:
+        keys = tables.shown_keys(runs, keys, options)
+    else:
+        keys = cross_validation.without_fold(keys, runs)
     evidence = tuning_evidence(folder, rounds, runs)
     until = sequential.load_precision(folder)
-    with objective.use(folder=folder):
-        summary = note_columns.annotated_summary(evidence, keys, order, until)
-    personalization.add_columns(summary, folder, rounds)
+    summary = note_columns.annotated_summary(evidence, options, keys, order, until)
+    personalization.add_columns(summary, folder, rounds, options)
     searches = intervals.uncovered(evidence.selections.values(), bool(summary.folds))
     summary = replace(
         summary,
@@ -288,14 +290,14 @@ def flat_settings(config_json: str) -> dict[str, Any]:
     return dict(leaves(nested))
 
 
-def save_budget_curve(results: files.Place, sweep: str) -> list[str]:
+def save_budget_curve(results: files.Place, sweep: str, options: ReportOptions) -> list[str]:
     """Save the plot of best validation score against tuning trials; return the file paths.
 
     It goes to `figures/<sweep>_tuning`. For a sweep without tuning, return [].
     """
     if selections := tuning.read(files.join(results, sweep)):
-        runs = load(files.join(results, sweep), "runs")
+        runs = scales.load(files.join(results, sweep), options, "runs")
         baseline_names = {*runs["label"]}  # Only a sweep's baselines have a label.
-        figure = budget_curve(selections, baseline_names, subsets.title(runs))
-        return save(figure, files.join(scales.figures_folder(results), f"{sweep}_tuning"))
+        figure = budget_curve(selections, baseline_names, subsets.title(runs), options.page)
+        return save(figure, files.join(scales.figures_folder(results, options), f"{sweep}_tuning"))
     return []

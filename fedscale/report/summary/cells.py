@@ -10,6 +10,7 @@ import pandas as pd
 from fedscale.report.notes import rising
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.results import cross_validation, differences
+from fedscale.report.results.objective import Objective
 from fedscale.report.results.problems import AVERAGED_FOLD, DATASET
 from fedscale.report.results.sequential import WORST_CLIENT
 from fedscale.report.table import samples
@@ -37,13 +38,14 @@ def scores(
     by_run: pd.DataFrame,
     row_groups: Sequence[Group],
     evidence: Evidence | None,
+    objective: Objective | None,
     comparisons: int,
     is_adaptive: bool,
 ) -> list[samples.Sample]:
     """Return each row's cell of the score that ranks the rows, which is higher for better ones."""
     curves = {}
     if evidence:
-        curves = rising.curves(evidence.rounds, rising.ranked_scores(evidence.rounds))
+        curves = rising.curves(evidence.rounds, rising.ranked_scores(evidence.rounds, objective))
     runs: dict[int, list[samples.RunValue]] = {}
     columns = by_run[[ROW, "run_id", "seed", "status", "score", WORST_CLIENT]]
     run_folds = by_run.reindex(columns=[AVERAGED_FOLD])[AVERAGED_FOLD].fillna(0).astype(int)

@@ -16,6 +16,7 @@ from fedscale.report import tables
 from fedscale.report.figures import legends
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.notes.footnotes import Note, marked_names
+from fedscale.report.options import ReportOptions
 from fedscale.report.results import components
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.table import samples
@@ -68,14 +69,22 @@ def name_cells(table: pd.DataFrame, is_measured: bool) -> tuple[list[Cell], list
 
 def annotated_summary(
     evidence: Evidence,
+    options: ReportOptions,
     key: Sequence[str] = (),
     order: Sequence[Any] = (),
     until: float | None = None,
 ) -> SweepSummary:
     """Return the summary of `tables.sweep_summary`, with each row's effort and caveats."""
-    by_run, keys = tables.compared_runs(evidence.rounds, key, evidence.runs)
+    by_run, keys = tables.compared_runs(evidence.rounds, key, evidence.runs, options)
     summary = tables.summarize(
-        evidence.rounds, evidence.runs, by_run, keys, order=order, until=until, evidence=evidence
+        evidence.rounds,
+        evidence.runs,
+        by_run,
+        keys,
+        options,
+        order=order,
+        until=until,
+        evidence=evidence,
     )
     shown = tables.setting_keys(keys)
     identities = components.summary_with_none(summary.rows)[["name", *shown]]

@@ -15,13 +15,13 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
-from matplotlib.figure import Figure
 
 from fedscale.report.figures.axes import split_label
-from fedscale.report.figures.canvas import canvas, finish, mean_band
+from fedscale.report.figures.canvas import PageFigure, canvas, finish, mean_band
 from fedscale.report.figures.lines import COLORS_AND_STYLES, lines
 from fedscale.report.figures.titles import describe
 from fedscale.report.notes import lost_runs
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import scores
 from fedscale.report.results.finals import is_after_best
 from fedscale.report.summary.model import SweepSummary
@@ -119,12 +119,14 @@ def _local_only_partners(finals: pd.DataFrame, keys: Sequence[str]) -> dict[Hash
     return partners
 
 
-def add_columns(summary: SweepSummary, folder: files.Place, rounds: pd.DataFrame) -> None:
+def add_columns(
+    summary: SweepSummary, folder: files.Place, rounds: pd.DataFrame, options: ReportOptions
+) -> None:
     """Add the `clients.*` columns to a summary's rows in place, as means over the seeds."""
     local_test_rounds = with_local_test(rounds)
     if local_test_rounds.empty:
         return
-    statistics = _client_statistics(folder, local_test_rounds, summary.swept_keys)
+    statistics = _client_statistics(folder, local_test_rounds, summary.swept_keys, options)
     means = []
     for cell in summary.cells:
         runs = [run for run in cell.runs if cell.folds is None or run.seed in cell.by_seed]
@@ -133,11 +135,11 @@ def add_columns(summary: SweepSummary, folder: files.Place, rounds: pd.DataFrame
 
 
 def _client_statistics(
-    folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str]
+    folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str], options: ReportOptions
 ) -> pd.DataFrame:
     """Return the `clients.*` columns with one row per run, indexed by run ID."""
     # `summarize_runs` gives the final metrics of each run, as the summary table reports them.
-    final_metrics = summarize_runs(rounds).set_index("run_id")
+    final_metrics = summarize_runs(rounds, options).set_index("run_id")
     # With a suffix, `round_scores` reads a column such as `accuracy_worst_tenth`.
     suffixes = (
         "worst_tenth",  # the score of the worst tenth of the clients
@@ -152,8 +154,12 @@ def _client_statistics(
 
 
 def client_figure(
-    folder: files.Place, rounds: pd.DataFrame, keys: Sequence[str], runs: pd.DataFrame | None = None
-) -> Figure:
+    folder: files.Place,
+    rounds: pd.DataFrame,
+    keys: Sequence[str],
+    runs: pd.DataFrame | None = None,
+    options: ReportOptions = DEFAULTS,
+) -> PageFigure:
     """Plot the distributions of the clients' scores and of their gains over local-only training.
 
     Without `local_only` runs, the second panel shows the worst tenth of the clients by round.
@@ -167,7 +173,9 @@ def client_figure(
     plotted = evaluated[evaluated[mean_column].notna()]
     has_gains = clients["gain"].notna().any()
     title = describe(plotted)
-    figure, (left, right) = canvas(title, shared=False)  # The panels have separate x axes.
+    figure, (left, right) = canvas(
+        title, options.page, shared=False
+    )  # The panels have separate x axes.
 
     for name, style, line_rounds in _styled_lines(plotted, keys):
         line_clients = clients[clients["run_id"].isin(line_rounds["run_id"])]
@@ -193,7 +201,7 @@ def client_figure(
         right.set(xlabel="round", ylabel=f"{metric.label} of the worst tenth of clients")
     # With early stopping, a run's result is its best round, which later rounds may follow.
     reported = "best" if is_after_best(plotted).any() else "final"
-    summary = sweep_summary(rounds, runs=runs)
+    summary = sweep_summary(rounds, runs=runs, options=options)
     note = lost_runs.note(summary.rows, summary.swept_keys)
     # `finish` adds a legend with this title for the lines of the left panel.
     return finish(

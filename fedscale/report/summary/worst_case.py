@@ -15,6 +15,7 @@ import pandas as pd
 
 from fedscale.report.notes import subsets
 from fedscale.report.notes.evidence import Evidence
+from fedscale.report.options import ReportOptions
 from fedscale.report.results import cross_validation
 from fedscale.report.summary import note_columns
 from fedscale.report.summary.model import SweepSummary
@@ -25,7 +26,7 @@ TITLE = "each attack at the strength that harms the row most"
 _ATTACK = ["attack.name", "attack.scale"]
 
 
-def select(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.Series:
+def select(rounds: pd.DataFrame, runs: pd.DataFrame, options: ReportOptions) -> pd.Series:
     """Return the IDs of the runs at each configuration's worst `attack.scale`, per attack.
 
     The worst strength has a diverged seed, or else the highest success rate of a backdoor, or else
@@ -39,7 +40,7 @@ def select(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.Series:
     runs = runs.assign(case="")
     # `by_run` has one row per run, with its settings, a flag `diverged`, and a final `score` that
     # is higher for better runs. `keys` names the settings that vary.
-    by_run, keys = compared_runs(rounds, _ATTACK, runs)
+    by_run, keys = compared_runs(rounds, _ATTACK, runs, options)
     if ATTACK_SUCCESS_RATE in by_run:
         # A higher success rate is worse, so it is negated. Runs without one keep their score.
         backdoor_score = -by_run[ATTACK_SUCCESS_RATE].astype(float)
@@ -61,12 +62,12 @@ def select(rounds: pd.DataFrame, runs: pd.DataFrame) -> pd.Series:
     return by_run.loc[by_run["variant"].isin(worst_per_group), "run_id"]
 
 
-def table(evidence: Evidence) -> SweepSummary | None:
+def table(evidence: Evidence, options: ReportOptions) -> SweepSummary | None:
     """Return the summary of the runs that `select` chooses, or None if it chooses none.
 
     It shows no differences from a baseline, because the strengths are chosen by their results.
     """
-    chosen = select(evidence.rounds, evidence.runs)
+    chosen = select(evidence.rounds, evidence.runs, options)
     if chosen.empty:
         return None
     rounds = evidence.rounds[evidence.rounds["run_id"].isin(chosen)].assign(case="")
@@ -74,6 +75,8 @@ def table(evidence: Evidence) -> SweepSummary | None:
     swept_keys = cross_validation.without_fold(varying_keys(runs), runs)
     other_keys = [key for key in swept_keys if key not in _ATTACK]
     keys = ["attack.name", *other_keys, "attack.scale"]
-    summary = note_columns.annotated_summary(replace(evidence, rounds=rounds, runs=runs), keys)
+    summary = note_columns.annotated_summary(
+        replace(evidence, rounds=rounds, runs=runs), options, keys
+    )
     rows = subsets.with_counts(summary.rows.assign(difference=np.nan, difference_ci=np.nan), runs)
     return replace(summary, rows=rows, unpaired=[], lacks_reference=False)

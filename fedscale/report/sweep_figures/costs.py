@@ -1,6 +1,6 @@
-"""Plot compute time, communication volume, prompt counts and the error of gossiped classifiers.
+"""Plot the communication volume of one-shot methods, and the error of gossiped classifiers.
 
-These figures belong to the shipped sweeps on prompt tuning and one-shot learning. Each has two
+These figures belong to the shipped sweeps on one-shot learning. Each has two
 panels, and is drawn from `rounds`, the table from `fedscale.load` with one row per run and round.
 The table's dotted columns, such as `local.lr`, hold the run's settings.
 """
@@ -12,13 +12,13 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
 from fedscale.report.figures.axes import set_integer_axis, split_label
-from fedscale.report.figures.canvas import add_legend, canvas, finish
+from fedscale.report.figures.canvas import PageFigure, add_legend, canvas, finish
 from fedscale.report.figures.curves import sweep_curve
 from fedscale.report.figures.lines import lines
 from fedscale.report.figures.titles import describe
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import scores
 from fedscale.report.tables import final_rounds
 
@@ -56,8 +56,10 @@ def decay_rate(error: pd.Series) -> float:
 def head_error_curve(
     rounds: pd.DataFrame,
     key: str = "graph.name",
+    *,
+    options: ReportOptions = DEFAULTS,
     **_: object,
-) -> Figure:
+) -> PageFigure:
     """Plot how quickly classifier heads computed by gossip approach the exact, central solution.
 
     The panels show the heads' relative error and the primary metric against the round. Dashed lines
@@ -67,12 +69,13 @@ def head_error_curve(
     Args:
         rounds: The per-round results, from `fedscale.load(folder)`.
         key: the setting whose values get a line each.
+        options: The report's options.
     """
     # A reference is a run that the sweep declares as a baseline. Only references have a `label`.
     completed = rounds[(rounds["status"] == "completed") & (rounds["label"] == "")]
     needed = "a completed run whose clients compute their classifier heads by gossip"
     gossiped = _recorded(completed, "head_error", needed)
-    figure, panels = canvas(title=describe(gossiped))
+    figure, panels = canvas(describe(gossiped), options.page)
     score = scores.primary_metrics(gossiped)[0]
     for color, name, line_rounds in lines(gossiped, key):
         means = score.factor * line_rounds.groupby("round")[score.mean].mean()
@@ -107,7 +110,6 @@ def _draw_head_error(axes: Axes, rounds: pd.DataFrame, color: str, name: str) ->
         axes.plot(shown.index, predicted, color=color, linestyle="--", linewidth=0.8)
 
 
-def one_shot_curve(rounds: pd.DataFrame, key: str, **options: Any) -> Figure:
+def one_shot_curve(rounds: pd.DataFrame, key: str, **arguments: Any) -> PageFigure:
     """Plot the final score and the bytes sent against a swept setting; see `sweep_curve`."""
-    options.setdefault("beside", "bytes_sent")  # the column of the second panel
-    return sweep_curve(rounds, key, **options)
+    return sweep_curve(rounds, key, beside="bytes_sent", **arguments)

@@ -15,13 +15,13 @@ import re
 from collections.abc import Sequence
 
 import pandas as pd
-from matplotlib.figure import Figure
 
 from fedscale.report.build import report, save_figure, show
 from fedscale.report.figures.axes import set_integer_axis, split_label
-from fedscale.report.figures.canvas import canvas, finish, mean_band
+from fedscale.report.figures.canvas import PageFigure, canvas, finish, mean_band
 from fedscale.report.figures.lines import lines
 from fedscale.report.figures.titles import describe
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import scores
 from fedscale.report.results.objective import of_average_model
 from fedscale.report.results.view import SweepView
@@ -46,19 +46,21 @@ THRESHOLD_FRACTIONS = (0.8, 0.95)
 _PERIODS = ("regime.tau_a", "regime.tau_r")
 
 
-def _score(rounds: pd.DataFrame) -> tuple[pd.Series, Measure]:
+def _score(rounds: pd.DataFrame, options: ReportOptions) -> tuple[pd.Series, Measure]:
     """Return each row's score, and the `Measure` that describes the metric of these scores.
 
     The score is normally the task's primary metric, such as accuracy, averaged over the clients'
     models. A sweep can instead rank its runs by evaluating the average of these models.
     """
-    objective = of_average_model(rounds)  # None unless the sweep does so
+    objective = of_average_model(rounds, options)  # None unless the sweep does so
     if objective:
         return rounds[objective.column].astype(float), objective.measure
     return scores.round_scores(rounds), scores.primary_metrics(rounds)[0]
 
 
-def cycles_to(rounds: pd.DataFrame, threshold: float) -> pd.Series:
+def cycles_to(
+    rounds: pd.DataFrame, threshold: float, options: ReportOptions = DEFAULTS
+) -> pd.Series:
     """Return the first SSD-FL training cycle in which each run's metric reaches a threshold.
 
     The result is NaN for runs that never reach it or did not complete.
@@ -66,16 +68,17 @@ def cycles_to(rounds: pd.DataFrame, threshold: float) -> pd.Series:
     Args:
         rounds: The per-round results, from `fedscale.load(folder)`.
         threshold: The score to reach, such as 0.8 for 80 % accuracy.
+        options: The report's options.
     """
-    values, _ = _score(rounds)
+    values, _ = _score(rounds, options)
     reached = (rounds["status"] == "completed") & (values >= threshold)
     first = rounds[["run_id", "cycle"]][reached].groupby("run_id", observed=True)["cycle"].min()
     return first.reindex(rounds["run_id"].unique())
 
 
-def _best_final_score(rounds: pd.DataFrame) -> float | None:
+def _best_final_score(rounds: pd.DataFrame, options: ReportOptions) -> float | None:
     """Return the best method's mean score in the last cycle; None if no completed run has one."""
-    row_scores, _ = _score(rounds)
+    row_scores, _ = _score(rounds, options)
     done = rounds.assign(score=row_scores).dropna(subset="score")
     done = done[done["status"] == "completed"]
     if done.empty:
@@ -86,12 +89,15 @@ def _best_final_score(rounds: pd.DataFrame) -> float | None:
     return best
 
 
-def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
+def threshold_table(
+    rounds: pd.DataFrame, keys: Sequence[str], options: ReportOptions = DEFAULTS
+) -> pd.DataFrame:
     """Compare methods by the SSD-FL training cycles they need to reach metric thresholds.
 
     Args:
         rounds: Rounds of finished runs, from `tables.finished_rounds`.
         keys: The names of the settings that distinguish configurations.
+        options: The report's options.
 
     Returns:
         One row per configuration, `threshold` and `method`. `cycles` and `std` cover the `reached`
@@ -99,14 +105,14 @@ def threshold_table(rounds: pd.DataFrame, keys: Sequence[str]) -> pd.DataFrame:
     """
     rows = []
     for setting_values, setting_rounds in group_by_settings(rounds, keys):
-        best_score = _best_final_score(setting_rounds)
+        best_score = _best_final_score(setting_rounds, options)
         if best_score is None:
             continue
         by_method = list(setting_rounds.groupby("method"))
         for fraction in THRESHOLD_FRACTIONS:
             threshold = round(scores.target_below(float(best_score), fraction), 2)
             for method, method_rounds in by_method:
-                cycles = cycles_to(method_rounds, threshold)
+                cycles = cycles_to(method_rounds, threshold, options)
                 rows.append(
                     {
                         **dict(zip(keys, setting_values, strict=True)),
@@ -136,8 +142,9 @@ def cycles_curve(
     key: str,
     *,
     case: str | None = None,
+    options: ReportOptions = DEFAULTS,
     **_: object,
-) -> Figure:
+) -> PageFigure:
     """Plot each method's primary metric against the SSD-FL training cycle.
 
     The two panels show the first and the last value of the swept setting `key`.
@@ -146,6 +153,7 @@ def cycles_curve(
         rounds: The per-round results, from `fedscale.load(folder)`.
         key: The name of the swept setting.
         case: The scenario to plot; by default "extreme" if present, otherwise the first.
+        options: The report's options.
     """
     done = completed_rounds(rounds)
     if case is None:
@@ -156,11 +164,11 @@ def cycles_curve(
         key_values.sort()
     panel_values = (key_values[0], key_values[-1])
     shown_rounds = select_rows(shown_rounds, {key: panel_values})
-    row_scores, measure = _score(shown_rounds)
+    row_scores, measure = _score(shown_rounds, options)
     shown_rounds = shown_rounds.assign(measured=row_scores)
     # The title has the shared settings and the case.
     title = " · ".join(filter(None, (describe(shown_rounds), case)))
-    figure, panels = canvas(title)
+    figure, panels = canvas(title, options.page)
     for axes, value in zip(panels, panel_values, strict=True):
         # `lines` gives each method a colour, a legend entry and its rows. `apart=key` keeps the
         # rows of all values of `key` together, so that a method has the same colour in both panels.
@@ -175,55 +183,59 @@ def cycles_curve(
     return finish(figure, panels[0], "mean and standard deviation over seeds", note="")
 
 
-def cycles_report(results: str, sweep: str, key: str) -> list[str]:
+def cycles_report(
+    results: str, sweep: str, key: str, *, options: ReportOptions = DEFAULTS
+) -> list[str]:
     """Write the report of an SSD-FL sweep over the setting `key`, and return the file paths.
 
     Besides the summary, it shows the clusters and the training cycles needed to reach given scores.
     """
     # `report` saves the summary table, with `cycles_curve` as the main figure. That figure replaces
     # the usual learning curves over rounds.
-    paths = report(results, sweep, key, cycles_curve, over_rounds=False)
-    view = SweepView.load(files.join(results, sweep))
+    paths = report(results, sweep, key, cycles_curve, over_rounds=False, options=options)
+    view = SweepView.load(files.join(results, sweep), options)
+    options = view.options
     rounds = view.rounds
     if not (rounds["status"] == "completed").any():
         return paths
 
     keys = [key, *(name for name in view.swept_keys if name != key)]
-    table = threshold_table(finished_rounds(rounds, view.runs), keys)
-    _, measure = _score(rounds)
+    table = threshold_table(finished_rounds(rounds, view.runs), keys, options)
+    _, measure = _score(rounds, options)
     rendered = _render(table, keys, measure, scores.split_name(rounds))
-    paths += show(results, f"{sweep}_cycles", rendered, rounds)
+    paths += show(results, f"{sweep}_cycles", rendered, rounds, options)
     if key in _PERIODS:
-        paths += _equal_cost_report(results, f"{sweep}_equal_cost", rounds, keys)
+        paths += _equal_cost_report(results, f"{sweep}_equal_cost", rounds, keys, options)
 
     for case in cases(rounds)[1:]:  # The main figure shows the first scenario.
         # Runs that belong to no scenario have the case "", and their file is named "others".
         suffix = re.sub("[^a-z0-9]+", "_", case.lower()) or "others"
-        paths += save_figure(results, f"{sweep}_{suffix}", cycles_curve(rounds, key, case=case))
-    network = topology_figure(files.join(results, sweep))
-    return paths + save_figure(results, f"{sweep}_network", network)
+        figure = cycles_curve(rounds, key, case=case, options=options)
+        paths += save_figure(results, f"{sweep}_{suffix}", figure, options)
+    network = topology_figure(files.join(results, sweep), options=options)
+    return paths + save_figure(results, f"{sweep}_network", network, options)
 
 
 def _equal_cost_report(
-    results: str, name: str, rounds: pd.DataFrame, keys: Sequence[str]
+    results: str, name: str, rounds: pd.DataFrame, keys: Sequence[str], options: ReportOptions
 ) -> list[str]:
     """Compare the values of the first key at equal cost, and plot one method in one scenario."""
     key, *other_keys = keys
     row_keys = [*other_keys, "method"]
-    row_scores, measure = _score(rounds)
+    row_scores, measure = _score(rounds, options)
     done = rounds.assign(score=row_scores)[rounds["status"] == "completed"]
     values = equal_cost.scores_at_equal_cost(done, key, row_keys)
     if values.empty:
         return []
-    paths = show(results, name, equal_cost.table(values, key, row_keys, measure), rounds)
+    paths = show(results, name, equal_cost.table(values, key, row_keys, measure), rounds, options)
 
     case = cases(done)[0]
     shown = done[done["case"] == case]
     method = "ssdfl" if (shown["method"] == "ssdfl").any() else shown["method"].iloc[0]
     shown = shown[shown["method"] == method]
     title = " · ".join(filter(None, (describe(shown), case)))
-    figure = equal_cost.figure(shown, key, measure, title)
-    return paths + save_figure(results, name, figure)
+    figure = equal_cost.figure(shown, key, measure, title, options.page)
+    return paths + save_figure(results, name, figure, options)
 
 
 def _render(table: pd.DataFrame, keys: Sequence[str], measure: Measure, split: str) -> TextTable:

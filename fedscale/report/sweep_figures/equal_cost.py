@@ -10,11 +10,11 @@ from collections.abc import Sequence
 
 import numpy as np
 import pandas as pd
-from matplotlib.figure import Figure
 
 from fedscale.report.figures.axes import split_label
-from fedscale.report.figures.canvas import canvas, finish
+from fedscale.report.figures.canvas import PageFigure, canvas, finish
 from fedscale.report.figures.lines import lines
+from fedscale.report.page import SCREEN, Page
 from fedscale.report.results import scores
 from fedscale.report.results.finals import running_total
 from fedscale.report.table.cells import Style, format_column
@@ -92,9 +92,11 @@ def table(values: pd.DataFrame, key: str, row_keys: Sequence[str], measure: Meas
     ).literal()
 
 
-def figure(done: pd.DataFrame, key: str, measure: Measure, title: str) -> Figure:
+def figure(
+    done: pd.DataFrame, key: str, measure: Measure, title: str, page: Page = SCREEN
+) -> PageFigure:
     """Plot the score against the steps and against the bytes, with one line per value of `key`."""
-    drawing, panels = canvas(title, shared=False)
+    drawing, panels = canvas(title, page, shared=False)
     for color, name, rows in lines(_evaluations(done), key):
         means = rows.groupby("round")[["score", *COSTS]].mean()
         for axes, (cost, unit) in zip(panels, COSTS.items(), strict=True):

@@ -11,15 +11,15 @@ from functools import partial
 from typing import Any
 
 import pandas as pd
-from matplotlib.figure import Figure
 
 from fedscale.report.build import report
 from fedscale.report.escaping import plot_text
 from fedscale.report.figures import legends
 from fedscale.report.figures.axes import axis_label, set_x_scale, split_label
-from fedscale.report.figures.canvas import COLORS, canvas, finish
+from fedscale.report.figures.canvas import COLORS, PageFigure, canvas, finish
 from fedscale.report.figures.lines import line_colors
 from fedscale.report.figures.titles import describe
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import scores, sequential
 from fedscale.report.tables import format_value, sweep_summary
 from fedscale.store.parquet import store
@@ -57,7 +57,8 @@ def lead_curve(
     runs: pd.DataFrame | None = None,
     order: Sequence[Any] = (),
     until: float | None = None,
-) -> Figure:
+    options: ReportOptions = DEFAULTS,
+) -> PageFigure:
     """Plot the paired difference between two methods, and both scores, against a setting.
 
     Args:
@@ -67,11 +68,12 @@ def lead_curve(
         runs: The table `runs`, to also count runs that ended before storing a round.
         order: The values of `key` in the order of the summary table; sorted by default.
         until: The sweep's `--until` precision in points, if it added seeds adaptively.
+        options: The report's options.
 
     Raises:
         ValueError: There are not exactly two methods, or they share no seed.
     """
-    table = sweep_summary(rounds, key, runs=runs, order=order, until=until).rows
+    table = sweep_summary(rounds, key, runs=runs, order=order, until=until, options=options).rows
     method_names = [method, *sorted({*table["name"]} - {method})]
     if len(method_names) != 2 or method not in {*table["name"]}:
         raise ValueError(
@@ -87,7 +89,7 @@ def lead_curve(
     # `score.name` is the primary metric's column, and `score.factor` is 100 for percentages.
     score = scores.primary_metrics(rounds)[0]
     title = describe(rounds)
-    figure, (left, right) = canvas(title)
+    figure, (left, right) = canvas(title, options.page)
 
     # The left panel shows the lead.
     left.axhline(0, color="#555555", linewidth=1)
@@ -128,11 +130,15 @@ def lead_curve(
     return finish(figure, right, heading, note="")  # This adds the right panel's legend.
 
 
-def lead_report(results: str, sweep: str, key: str, method: str) -> list[str]:
+def lead_report(
+    results: str, sweep: str, key: str, method: str, *, options: ReportOptions = DEFAULTS
+) -> list[str]:
     """Write a two-method sweep's summary table and plots, and return the file paths.
 
     The main figure shows the advantage of `method` over the other against the setting `key`.
     """
     # A sweep that added seeds adaptively (`--until`) needs wider intervals; otherwise this is None.
     until = sequential.load_precision(store.join(results, sweep))
-    return report(results, sweep, key, partial(lead_curve, method=method, until=until))
+    return report(
+        results, sweep, key, partial(lead_curve, method=method, until=until), options=options
+    )

@@ -19,11 +19,11 @@ import numpy as np
 import pandas as pd
 from matplotlib import colormaps
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
 from fedscale.report.figures.axes import set_integer_axis
-from fedscale.report.figures.canvas import COLORS, canvas
+from fedscale.report.figures.canvas import COLORS, PageFigure, canvas
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.scales import load
 from fedscale.store.parquet import store
 
@@ -34,7 +34,9 @@ _MAX_NUMBERED = 40
 """A graph with more devices has small markers without numbers."""
 
 
-def topology_figure(place: store.Place, run_id: str = "") -> Figure:
+def topology_figure(
+    place: store.Place, run_id: str = "", options: ReportOptions = DEFAULTS
+) -> PageFigure:
     """Plot a run's communication graph and show why SSD-FL chose its number of clusters.
 
     The left panel shows devices, coloured by cluster and shaped by optimizer. The right panel shows
@@ -44,12 +46,13 @@ def topology_figure(place: store.Place, run_id: str = "") -> Figure:
         place: The sweep's folder or URI.
         run_id: The run to plot; by default the first completed SSD-FL run, or else the first
             completed run with clusters.
+        options: The report's options.
 
     Raises:
         ValueError: No matching run has clusters.
     """
     # Unlike `load`, `store.load` also returns runs that a rerun has replaced.
-    table = store.load(place, "clusters") if run_id else load(place, "clusters")
+    table = store.load(place, "clusters") if run_id else load(place, options, "clusters")
     chosen = table[table["chosen"]]  # one row per run
     run_id = run_id or _default_run_id(chosen)
     if run_id not in set(chosen["run_id"]):
@@ -66,6 +69,7 @@ def topology_figure(place: store.Place, run_id: str = "") -> Figure:
     figure, (left, right) = canvas(
         f"{run['method']} · {len(optimizers)} devices on {run['graph.name']} · "
         f"{len(members)} clusters · seed {run['seed']}",
+        options.page,
         shared=False,
         widths=(3, 2),
     )

@@ -8,24 +8,26 @@ from __future__ import annotations
 from itertools import cycle
 
 import pandas as pd
-from matplotlib.figure import Figure
 
-from fedscale.report.figures.canvas import canvas, finish
+from fedscale.report.figures.canvas import PageFigure, canvas, finish
 from fedscale.report.figures.lines import lines
 from fedscale.report.figures.titles import describe
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.progress import progress
 from fedscale.report.results import finals, scores
 from fedscale.report.tables import NOTHING_TO_DRAW, run_names
 
 
-def perplexity_by_bytes(rounds: pd.DataFrame, key: str = "method", **_: object) -> Figure:
+def perplexity_by_bytes(
+    rounds: pd.DataFrame, key: str = "method", *, options: ReportOptions = DEFAULTS, **_: object
+) -> PageFigure:
     """Plot each completed run's final perplexity and token accuracy against the bytes it sent."""
     # `progress` adds `score` (the token accuracy) and `sent` (megabytes so far) to each evaluation.
     # A run's result is its last one, or its best one under early stopping.
     final = finals.until_best(progress(rounds)).groupby("run_id", observed=True).tail(1)
     if final.empty:
         raise ValueError(NOTHING_TO_DRAW)
-    figure, panels = canvas(describe(final), shared=False)  # Each panel has its own x axis.
+    figure, panels = canvas(describe(final), options.page, shared=False)
     perplexity_axes, accuracy_axes = panels
 
     groups = lines(final.assign(method=run_names(final)), "method")

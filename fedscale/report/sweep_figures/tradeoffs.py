@@ -11,19 +11,21 @@ from collections.abc import Sequence
 
 import numpy as np
 import pandas as pd
-from matplotlib.figure import Figure
 
 from fedscale.report.escaping import plot_text
 from fedscale.report.figures.axes import split_label
-from fedscale.report.figures.canvas import canvas, finish
+from fedscale.report.figures.canvas import PageFigure, canvas, finish
 from fedscale.report.figures.lines import lines
 from fedscale.report.figures.titles import describe
+from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import scores
 from fedscale.report.summary import worst_case
 from fedscale.report.tables import completed_rounds, final_rounds, format_cell, varying_keys
 
 
-def bytes_curve(rounds: pd.DataFrame, key: str = "case", **_: object) -> Figure:
+def bytes_curve(
+    rounds: pd.DataFrame, key: str = "case", *, options: ReportOptions = DEFAULTS, **_: object
+) -> PageFigure:
     """Plot the primary metric, such as accuracy, against cumulative communication in megabytes.
 
     The first panel counts client uploads, and the second counts uploads plus downloads.
@@ -37,7 +39,7 @@ def bytes_curve(rounds: pd.DataFrame, key: str = "case", **_: object) -> Figure:
     # clients, and `score.factor` converts it for display (100 for percentages).
     score = scores.primary_metrics(done)[0]
     # The figure has two panels with separate x axes, and a title that describes the runs.
-    figure, panels = canvas(describe(done), shared=False)
+    figure, panels = canvas(describe(done), options.page, shared=False)
     labels = {"uploaded": "MB uploaded", "both": "MB uploaded and downloaded"}
     for axes, (column, label) in zip(panels, labels.items(), strict=True):
         # `lines` groups the rows by configuration, and gives each a colour and a legend entry.
@@ -51,7 +53,9 @@ def bytes_curve(rounds: pd.DataFrame, key: str = "case", **_: object) -> Figure:
     return finish(figure, panels[0], title="mean over seeds", note="")
 
 
-def score_and_bytes(rounds: pd.DataFrame, key: str = "case", **_: object) -> Figure:
+def score_and_bytes(
+    rounds: pd.DataFrame, key: str = "case", *, options: ReportOptions = DEFAULTS, **_: object
+) -> PageFigure:
     """Plot each method's final score beside its total upload, with one colour per value of `key`.
 
     Each method has one row, which stays legible with more methods than `bytes_curve` has colours.
@@ -65,7 +69,7 @@ def score_and_bytes(rounds: pd.DataFrame, key: str = "case", **_: object) -> Fig
     # The methods are sorted by their best score over all values of `key`, with the best at the top.
     methods = means["score"].groupby("method", observed=True).max().sort_values().index
     positions = range(len(methods))
-    figure, panels = canvas(describe(final), shared=False)
+    figure, panels = canvas(describe(final), options.page, shared=False)
     labels = {"score": split_label(score, final), "uploaded": "MB uploaded by all clients"}
     for axes, (column, label) in zip(panels, labels.items(), strict=True):
         for key_value, group in means[column].groupby(key, observed=True):
@@ -83,8 +87,8 @@ def rule_table(
     key: str = "case",
     order: Sequence[object] = (),
     runs: pd.DataFrame | None = None,
-    **_: object,
-) -> Figure:
+    options: ReportOptions = DEFAULTS,
+) -> PageFigure:
     """Draw a heat map of the mean final score by aggregation rule (rows) and `key` (columns).
 
     If attacks ran at several strengths, each attack has one column, with each row's worst strength.
@@ -93,7 +97,7 @@ def rule_table(
     # `select` returns the IDs of the runs at each configuration's most harmful attack strength, or
     # none unless an attack ran at several strengths. Unlike `rounds`, the table `runs` also has the
     # runs that ended before they stored a round.
-    worst_run_ids = worst_case.select(rounds, rounds if runs is None else runs)
+    worst_run_ids = worst_case.select(rounds, rounds if runs is None else runs, options)
     has_several_strengths = len(worst_run_ids) > 0
     if has_several_strengths:  # The attacks' names replace `key` as the columns.
         final = final[final["run_id"].isin(worst_run_ids)]
@@ -102,7 +106,7 @@ def rule_table(
     score = scores.primary_metrics(final)[0]
     table = _means_by_rule(final, score.mean, key, order)
     # The narrow second panel holds the colour bar.
-    figure, (axes, bar) = canvas(describe(final), shared=False, widths=(40, 1))
+    figure, (axes, bar) = canvas(describe(final), options.page, shared=False, widths=(40, 1))
     image = axes.imshow(score.factor * table.to_numpy(float), cmap="Blues", aspect="auto")
     for (row, column), value in np.ndenumerate(table.to_numpy(float)):
         text = "no result" if np.isnan(value) else scores.format_score(score, value)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pandas as pd
 from matplotlib.axes import Axes
-from matplotlib.figure import Figure
 
 from fedscale.report.figures import legends, lines
-from fedscale.report.figures.canvas import canvas, finish
+from fedscale.report.figures.canvas import PageFigure, canvas, finish
 from fedscale.report.figures.titles import describe
+from fedscale.report.page import SCREEN, Page
 from fedscale.report.results import scores
 from fedscale.report.results.problems import DATASET
 from fedscale.report.search.pareto.front import TradeOff
@@ -17,11 +17,11 @@ _LOG_SCALE_RATIO = 30
 """An axis is logarithmic if its values differ by more than this factor."""
 
 
-def pareto_figure(trade_off: TradeOff, runs: pd.DataFrame) -> Figure:
+def pareto_figure(trade_off: TradeOff, runs: pd.DataFrame, page: Page = SCREEN) -> PageFigure:
     """Plot all configurations beside the front, whose points have the numbers of their rows."""
     if trade_off.rows.empty:
         raise ValueError("no configuration has both objectives with all of its seeds")
-    figure, (overview, detail) = canvas(describe(runs), shared=False)
+    figure, (overview, detail) = canvas(describe(runs), page, shared=False)
     overview.set_title("all configurations")
     detail.set_title("Pareto front, numbered as in its table")
     _draw(overview, trade_off, trade_off.rows)

@@ -15,6 +15,7 @@ from fedscale.report import tables
 from fedscale.report.compare import values as quantities
 from fedscale.report.compare.values import Quantity
 from fedscale.report.notes import privacy
+from fedscale.report.options import ReportOptions
 from fedscale.report.results import cross_validation, problems
 from fedscale.report.results.objective import check_distinct, pair
 from fedscale.store.searches.dominance import non_dominated
@@ -54,18 +55,19 @@ class TradeOff:
 def trade_off(
     rounds: pd.DataFrame,
     runs: pd.DataFrame,
+    options: ReportOptions,
     swept_keys: Sequence[str] = (),
     *,
     by_fold: bool = False,
 ) -> TradeOff:
-    """Compare a sweep's configurations by the objectives of the enclosing `_objective.use` block.
+    """Compare a sweep's configurations by the two objectives in `options`.
 
     Each seed counts with its mean over the folds of a cross-validation, unless `by_fold` is set.
 
     Raises:
         ConfigError: There are not two objectives, or no completed run has recorded one of them.
     """
-    texts = pair()
+    texts = pair(options)
     if not texts:
         raise ConfigError(
             "objective: a Pareto front needs two objectives; pass two result columns, such as "
@@ -86,11 +88,11 @@ def trade_off(
         )
 
     folds = {} if by_fold else cross_validation.of_runs(runs)
-    keys = [key for key in tables.shown_keys(runs, swept_keys) if key != FOLD or not folds]
+    keys = [key for key in tables.shown_keys(runs, swept_keys, options) if key != FOLD or not folds]
     by_run = runs[["run_id", "seed", "status", *keys]].assign(name=tables.run_names(runs))
     by_run = by_run.assign(**(cross_validation.columns(runs) if folds else problems.columns(runs)))
     for objective in objectives:
-        finals = quantities.final_values(objective, done, runs, tables.table_options.get().last)
+        finals = quantities.final_values(objective, done, runs, options.last)
         by_run[objective.column] = finals.reindex(by_run["run_id"]).to_numpy() / objective.factor
 
     grouped = by_run.groupby([problems.DATASET, "name", *keys], dropna=False, observed=True)

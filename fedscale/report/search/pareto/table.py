@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from fedscale.report import build, tables
 from fedscale.report.notes.evidence import Evidence
+from fedscale.report.options import ReportOptions
 from fedscale.report.results import scores
 from fedscale.report.results.view import SweepView
 from fedscale.report.saving import save_text_table
@@ -14,22 +17,23 @@ from fedscale.report.table.model import Cell, TextTable
 from fedscale.store.io import files
 
 
-def report(results: str, sweep: str) -> list[str]:
-    """Report the front of the enclosing `_objective.use` block, and return the files' paths."""
-    view = SweepView.load(files.join(results, sweep))
+def report(results: str, sweep: str, options: ReportOptions) -> list[str]:
+    """Report the front of the two objectives in `options`, and return the files' paths."""
+    view = SweepView.load(files.join(results, sweep), options)
     runs = view.runs
     if not (runs["status"] == "completed").any():
         return []
-    compared = trade_off(view.rounds, runs, view.swept_keys)
+    compared = trade_off(view.rounds, runs, view.options, view.swept_keys)
     name = f"{sweep}_pareto"
     table = _table(compared, view.evidence, sweep)
     if compared.averages_folds:
-        by_fold = trade_off(view.rounds, runs, view.swept_keys, by_fold=True)
-        paths = save_text_table(results, name, _table(by_fold, view.evidence, sweep))
-        paths += build.show(results, f"{name}_fold_means", table, runs)
+        by_fold = trade_off(view.rounds, runs, view.options, view.swept_keys, by_fold=True)
+        paths = save_text_table(results, name, _table(by_fold, view.evidence, sweep), options)
+        paths += build.show(results, f"{name}_fold_means", table, runs, options)
     else:
-        paths = build.show(results, name, table, runs)
-    return paths + build.draw_figure(results, name, lambda: pareto_figure(compared, runs))
+        paths = build.show(results, name, table, runs, options)
+    draw = partial(pareto_figure, compared, runs, options.page)
+    return paths + build.draw_figure(results, name, draw, options)
 
 
 def _table(compared: TradeOff, evidence: Evidence, sweep: str) -> TextTable:
