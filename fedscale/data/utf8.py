@@ -48,7 +48,7 @@ def read_text(path: str, name: str = "") -> str:
             f"the file cannot be read ({error}); check that it is complete and that you have read "
             "permission"
         ) from None
-    if text.count("\0") > _MAX_NUL_SHARE * len(text):
+    if text.count("\0") > max(1, _MAX_NUL_SHARE * len(text)):
         raise _not_utf8(name or path, "it has NUL characters, as UTF-16 does")
     return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", "")
 

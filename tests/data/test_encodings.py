@@ -102,8 +102,8 @@ def test_utf16_that_is_valid_utf8_is_refused(text, encoding):
 
 
 def test_a_stray_nul_is_dropped():
-    Path("t.csv").write_text(TABLE.replace("size", "si\0ze"), "utf-8")
-    assert utf8.read_text("t.csv") == TABLE
+    Path("t.csv").write_text("si\0ze,label\n", "utf-8")
+    assert utf8.read_text("t.csv") == "size,label\n"
 
 
 def test_the_error_names_the_first_line_that_is_not_utf8():
