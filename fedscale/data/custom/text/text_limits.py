@@ -15,7 +15,7 @@ MAX_EXAMPLE_BYTES = 10_000_000
 
 def check_example_sizes(sizes: Sequence[int] | np.ndarray, first: int = 1) -> None:
     """Raise a BadDataError if one of the examples, numbered from `first`, has too many bytes."""
-    if len(sizes) and (size := max(sizes)) > MAX_EXAMPLE_BYTES:
+    if len(sizes) and (size := int(max(sizes))) > MAX_EXAMPLE_BYTES:
         number = first + int(np.argmax(sizes))
         raise BadDataError(
             f"example {number:,} has {decimal(size)} of text, but the limit is "
