@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from functools import lru_cache
 from typing import Any
 
 import numpy as np
-
-from fedscale.core.introspection.bytecode import reachable_functions, referenced_names
-from fedscale.core.part import declaring_class
 
 _TINY_BATCH = 4
 """Up to this size, a batch gives BatchNorm statistics that are mostly noise."""
@@ -23,8 +19,7 @@ def epoch_size(local: Any, sizes: Any, learner: Any = None, batch_size: int = 0)
     `learner`. A client's only batch is always kept, so that every client trains.
     """
     batch_size = batch_size or local.batch_size
-    drops_last = local.drop_last and not _has_own_drop_last(local.__class__)
-    smallest_batch = batch_size if drops_last else getattr(learner, "_min_batch_size", 1)
+    smallest_batch = batch_size if local.drop_last else getattr(learner, "_min_batch_size", 1)
     if smallest_batch == 1:
         return sizes
     remainder = sizes % batch_size
@@ -37,20 +32,6 @@ def count_steps(local: Any, samples_per_epoch: int) -> int:
     steps: int = local.epochs * math.ceil(samples_per_epoch / local.batch_size)
     step_limit: int = local.steps or steps  # `local.steps=0` sets no limit.
     return min(steps, step_limit)
-
-
-@lru_cache
-def _has_own_drop_last(kind: type) -> bool:
-    """Return whether a subclass declares and reads `drop_last`, and so implements it itself.
-
-    A subclass that never reads the field only changes the default of the built-in setting.
-    """
-    custom = [base for base in kind.__mro__ if not base.__module__.startswith("fedscale.")]
-    if declaring_class(kind, "drop_last") not in custom:
-        return False
-    members = [member for base in custom for member in vars(base).values()]
-    functions = reachable_functions(members, custom)
-    return any("drop_last" in referenced_names(function.__code__) for function in functions)
 
 
 def tiny_batch_warnings(local: Any, sizes: np.ndarray, learner: Any) -> Iterator[str]:

@@ -5,7 +5,6 @@ import pytest
 
 import fedscale as fs
 from fedscale.config import ConfigError
-from fedscale.data.catalogue import Split
 from fedscale.data.partition import partitioning
 from fedscale.data.partition.partitioning import Partition, hold_out_rows
 from fedscale.data.show import PartitionSummary
@@ -128,7 +127,7 @@ def test_label_noise_rises_with_the_group_and_spares_held_out_samples():
     assert not wrong[parts.held_out.indices].any()
 
 
-def test_a_subclass_keeps_its_own_settings_of_the_same_name():
+def test_a_subclass_cannot_give_a_built_in_setting_another_type():
     class Tilted(fs.Data):
         rotation: float = 15.0
         public: bool = True
@@ -136,9 +135,8 @@ def test_a_subclass_keeps_its_own_settings_of_the_same_name():
         def split(self, labels, clients, rng):
             return np.array_split(np.arange(len(labels)), clients)
 
-    _, problem, parts, _ = prepare({"data": Tilted(name="fashion", clients=4, train_size=40)}, {})
-    assert type(parts) is Partition
-    assert type(problem.dataset.test) is Split
+    with pytest.raises(fs.ConfigError, match=r"Tilted\.public would also act as the built-in"):
+        prepare({"data": Tilted(name="fashion", clients=4, train_size=40)}, {})
 
 
 GROUPS = LOCAL | {"data.client_groups": 2}
