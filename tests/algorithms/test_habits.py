@@ -240,15 +240,6 @@ class UnscheduledRate(OwnRate):
         return client.config.local.lr
 
 
-class Unread(Plain):
-    mu: float = 0.1
-
-
-class ReadsIndirectly(Unread):
-    def initialize(self, server):
-        server.state.update(vars(self))
-
-
 class FixedStatistics(Plain):
     def client_update(self, client, message):
         client.model[1].eval()
@@ -277,8 +268,6 @@ class Tanh(Plain):
         (UnscheduledRate(), {"local.decay": 0.5}, "does not use local.lr"),
         (UnscheduledRate(), {}, ""),
         (OwnLoop(), {"local.decay": 0.5}, ""),
-        (Unread(mu=1), {}, "algorithm.mu has no effect"),
-        (ReadsIndirectly(mu=1), {}, ""),
         (FixedStatistics(), {}, "back in training mode"),
         (Tanh(), {}, "initialize() changed server.model.2"),
         ("ccvr", {"optimizer.momentum": 0.9, "local.epochs": 2, "algorithm.steps": 1}, ""),

@@ -81,6 +81,7 @@ def test_a_loss_gives_the_weights_of_torch_optim(loss, width):
 def test_the_fallback_works_in_gossip_and_with_adam(loss, keys, monkeypatch):
     fallbacks = []
     monkeypatch.setattr(NeedsPlainLoopError, "__init__", lambda _, text: fallbacks.append(text))
+    keys = keys | {"local.steps": 0}  # A client's last batch, which may be small, must be reached.
     plain = trained(with_loss(loss), fast_paths=False, **SKEWED | keys)
     assert not fallbacks
     fast = trained(with_loss(loss), **SKEWED | keys)

@@ -10,6 +10,7 @@ import pytest
 import fedscale as fs
 from fedscale.config import benchmarks
 from fedscale.report.options import DEFAULTS
+from fedscale.store.searches import caveats
 from fedscale.sweep.leaderboards import (
     board_table,
     board_text,
@@ -158,8 +159,10 @@ def test_a_second_search_is_reported_from_half_a_point():
 def test_a_row_whose_loss_exploded_is_named():
     stable = benchmarks.find("fmnist-server-v3")._stored(with_runs=True).rows(["fedadam"])
     assert "unstable" not in " ".join(board_table.table(stable).printed().notes)
-    _, output = command("benchmarks fmnist-personal-v3")
-    assert "spiked or diverged in 5 of 5 test runs" in " ".join(output.split())
+    warning = f"{caveats.EXPLODED_LOSS} 1e4"
+    exploded = replace(stable, runs=[run | {"warnings": warning} for run in stable.runs])
+    notes = " ".join(board_table.table(exploded).printed().notes)
+    assert f"spiked or diverged in {len(stable.seeds)} of {len(stable.seeds)} test runs" in notes
 
 
 @pytest.mark.slow_except("fmnist-ring-v3")

@@ -5,6 +5,7 @@ import io
 import json
 import shlex
 import shutil
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 
@@ -24,7 +25,7 @@ from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
 from fedscale.store.parquet.store import write_rows, write_run
 from fedscale.store.searches import baselines, caveats
-from fedscale.sweep.leaderboards import kept_baselines, leaderboard, stored_baselines
+from fedscale.sweep.leaderboards import board_text, kept_baselines, leaderboard, stored_baselines
 from fedscale.sweep.options import run_command
 from fedscale.sweep.planning.request import Request
 from tests.support import records
@@ -348,12 +349,18 @@ def test_a_board_marks_the_methods_that_train_longer(name):
 
 @pytest.mark.slow
 def test_a_board_states_its_budget_and_how_its_baselines_were_tuned():
-    _, output = command("benchmarks fmnist-server-v3")
-    assert "The budget is 200 rounds." in output and "converged" not in output
-    assert "FedAvg then overtakes FedDyn" in output
+    _, output = command("benchmarks cifar10-server")
+    assert "The budget is 100 rounds." in output and "converged" not in output
     assert "No trial beat the starting values of FedAvgM" in output
-    assert "had extra tuning trials after test scores were seen" in output
-    assert "overtakes" not in command("benchmarks fmnist-ring-v3")[1]
+    assert "prompted that second search" in command("benchmarks fmnist-personal-v3")[1]
+
+
+def test_a_board_says_if_twice_the_rounds_change_the_ranking():
+    stored = benchmarks.find("fmnist-server-v3")._stored()
+    assert "overtakes" not in " ".join(board_text._budget_notes(stored, str))
+    reversed_order = replace(stored, doubled={"fedavg": [0.9], "fedadam": [0.8]})
+    notes = " ".join(board_text._budget_notes(reversed_order, str))
+    assert "fedavg then overtakes fedadam" in notes
 
 
 def test_an_untuned_method_beside_tuned_ones_is_pointed_out(lab):

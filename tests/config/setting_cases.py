@@ -128,6 +128,8 @@ FIXED_GRAPH = {"graph.resample": False}
 PUSH_SUM = {"regime.name": "push_sum"}
 
 COMPANIONS = {
+    "diagnostics": {"regime.name": "ssdfl", **FIXED_GRAPH},
+    "local.prompt_lr": PROMPTS,
     "privacy.calibration": {"privacy.epsilon": 2},
     "algorithm.own_best_round": {"early_stopping.patience": 0, "early_stopping.min_delta": 1},
     "task.name=causal_lm": {"data.name": "pairs.jsonl", "backbone.name": "hf:./llama"},
@@ -215,12 +217,6 @@ COMPANIONS = {
     "warm_start.name=saved": {"warm_start.path": "other/runs", "warm_start.run": "fedavg"},
 }
 """The settings that a setting is refused without."""
-
-CONDITIONS = {
-    "diagnostics": {"regime.name": "ssdfl", **FIXED_GRAPH},
-    "local.prompt_lr": PROMPTS,
-}
-"""What a run needs to use a setting that it otherwise accepts and ignores."""
 
 SAME_RUN_ID = {
     "warm_start.name=saved": "`warm_start.path` already selects it",

@@ -43,7 +43,10 @@ def example_files(tmp_path_factory, small_transformers):
 def configure(pairs):
     settings = dict(pairs)
     method = settings.pop("method")
-    return fs.preset(method, overrides=cases.SMALL | cases.SMALL_METHODS.get(method, {}) | settings)
+    small = cases.SMALL | cases.SMALL_METHODS.get(method, {})
+    if settings.keys() & {"data.folds", "data.validation"}:  # These runs use no test set.
+        del small["data.test_size"]
+    return fs.preset(method, overrides=small | settings)
 
 
 def run_id(settings):
@@ -72,9 +75,6 @@ def test_a_setting_works_alone(case):
         settings |= companions | case.setting
     if case.key not in cases.NEED_RAY:
         assert_completes(settings)
-    if conditions := case.look_up(cases.CONDITIONS):
-        settings |= conditions
-        assert_completes(settings)
 
     changed = run_id(settings)
     keeps_id = case.key in LAYOUT_KEYS or bool(case.look_up(cases.SAME_RUN_ID))
@@ -94,7 +94,6 @@ def test_the_tables_name_existing_cases():
         cases.VALUES,
         cases.STAND_INS,
         cases.COMPANIONS,
-        cases.CONDITIONS,
         cases.SAME_RUN_ID,
     ):
         assert not table.keys() - names

@@ -81,6 +81,7 @@ def test_chunks_do_not_change_the_result(case, method, monkeypatch):
 @pytest.mark.slow_except("Prox")
 @pytest.mark.parametrize("name", ["Prox", "Rep", "Control", "Moon", "TopK", "Inherited"])
 def test_documented_hooks_train_only_the_sampled_clients(name):
-    local = Inherited() if name == "Inherited" else f"{RELEASED / name.lower()}.py:{name}"
+    folder = Path(__file__).with_name("batched_examples") if name == "Control" else RELEASED
+    local = Inherited() if name == "Inherited" else f"{folder / name.lower()}.py:{name}"
     run = config(local=local, **{"backbone.name": "mlp", "regime.average": "uniform"})
     assert finish(start(run)).past["dense"] == ""

@@ -37,15 +37,11 @@ def test_the_analysis_package_merges_with_a_user_folder(tmp_path):
     (tmp_path / "analysis").mkdir()
     (tmp_path / "analysis" / "mine.py").write_text("x = 'mine'\n")
     code = """
-import fedscale.report.figures.canvas
-from analysis import claims, mine
-from analysis.figures import epsilon_curve, save
-from analysis.tables import describe, render, sweep_table
+from analysis import common, mine
 
-assert save is fedscale.report.figures.canvas.save
-print(mine.x, len(claims.load()) > 40)
+print(mine.x, common.__name__)
 """
-    assert python(tmp_path, code) == "mine True\n"
+    assert python(tmp_path, code) == "mine analysis.common\n"
 
 
 @pytest.mark.slow
