@@ -476,7 +476,7 @@ def test_overriding_with_the_default_changes_nothing(method):
     )
     # These are refused, because they have no effect on the method.
     skipped += [key for key in run.ignored_settings if key.startswith(("regime.", "devices."))]
-    skipped += run.ignored_settings.keys() & {"local.prompt_lr", "graph.resample"}
+    skipped += run.ignored_settings.keys() & {"local.prompt_lr", "graph.resample", "graph.connect"}
     for key, value in run.flat().items():
         if key not in skipped and value is not None:
             assert preset(method, overrides={key: value}) == run, key
