@@ -28,6 +28,7 @@ from fedscale.store.checkpoints import trained_samples as checkpoints_trained_sa
 from fedscale.store.checkpoints.state import Block, PopulationPayload
 from fedscale.store.io import files, folders, safetensors
 from fedscale.store.io.files import StoreError
+from fedscale.store.migrations import invalidated
 from fedscale.store.parquet import reading
 
 if TYPE_CHECKING:
@@ -96,6 +97,7 @@ def read(path: str, selected: str) -> tuple[SavedWeights, ...]:
             raise StoreError("a model file holds only one run; remove warm_start.run")
         return (_read_file(path),)
     runs = completed_runs(path, selected, "warm_start.run")
+    _refuse_invalidated(path, set(runs["run_id"]) - set(_named_ids(selected)))
     is_ambiguous = runs.filter(["seed", "data.test_client", "data.fold"]).duplicated(keep=False)
     if ambiguous_ids := runs.loc[is_ambiguous, "run_id"].tolist():
         raise StoreError(
@@ -105,6 +107,21 @@ def read(path: str, selected: str) -> tuple[SavedWeights, ...]:
     hashes: dict[str, np.ndarray] = {}
     pairs = zip(runs["run_id"], runs["config"], strict=True)
     return tuple(_read_run(path, run_id, config, hashes) for run_id, config in pairs)
+
+
+def _refuse_invalidated(folder: str, run_ids: set[str]) -> None:
+    causes = invalidated.in_folder(folder)
+    if run_id := min(run_ids & causes.keys(), default=""):
+        raise StoreError(
+            f"{run_id} is invalidated, because {causes[run_id]}; repeat its command first, or "
+            "start from it anyway by setting warm_start.run to its ID"
+        )
+
+
+def _named_ids(selected: str) -> list[str]:
+    # Programs take IDs from the names of checkpoints, which also name the attempt.
+    names = selected.split("+")
+    return [checkpoint_files.owner(name + checkpoint.EXTENSION)[0] for name in names]
 
 
 def completed_runs(folder: str, selected: str, argument: str) -> pd.DataFrame:
@@ -122,10 +139,7 @@ def completed_runs(folder: str, selected: str, argument: str) -> pd.DataFrame:
         StoreError: no run matches, or one of the IDs does not. The message calls `selected` by the
             name `argument`.
     """
-    # Programs take IDs from the names of checkpoints, which also name the attempt.
-    named_ids = [
-        checkpoint_files.owner(name + checkpoint.EXTENSION)[0] for name in selected.split("+")
-    ]
+    named_ids = _named_ids(selected)
     min_count = len(named_ids)  # Each ID must match. A method, or "", needs at least one run.
 
     runs = current.load(folder, "runs", {"status": "completed"}, replaced=True)

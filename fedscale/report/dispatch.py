@@ -68,8 +68,17 @@ def _timed(results: str, sweep: str, options: ReportOptions) -> list[str]:
 
 
 def find_sweeps(results: str, sweep: str | None = None) -> list[str]:
-    """Return all sweep names under `results`, or only `sweep`. Raise StoreError if none matches."""
-    return recorded_sweeps(results, sweep)
+    """Return all sweep names under `results`, or only `sweep`. Raise StoreError if none matches.
+
+    A sweep whose runs are all invalidated is skipped with a note, unless no other is left.
+    """
+    names = recorded_sweeps(results, sweep)
+    notes = {name: current.why_empty(store.join(results, name)) for name in names}
+    if all(notes.values()):
+        return names  # Their reports raise the error.
+    for note in filter(None, notes.values()):
+        print(note)
+    return [name for name in names if not notes[name]]
 
 
 def report_all(

@@ -94,7 +94,7 @@ def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     if stale_count := len(runs) - len(current):
         headline += f"; {stale_count} stale (see fedscale runs list)"
     if left_out := all_runs.drop(runs.index)["status"].eq("completed").sum():
-        headline += f"; {left_out} superseded or unselected (see fedscale runs list)"
+        headline += f"; {left_out} invalidated, superseded or unselected (see fedscale runs list)"
     parts: list[RenderableType] = [Text(f"{name}: {headline}")]
     if activity and (activity.reason or activity.state in ("preparing", "waiting")):
         parts.append(Text(f"{name}: {_describe(activity)}"))

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from fedscale.store.checkpoints import checkpoint
-from fedscale.store.current import COLUMN, CURRENT, UNSELECTED, StoredSweep, describe
+from fedscale.store.current import COLUMN, CURRENT, INVALIDATED, UNSELECTED, StoredSweep, describe
 from fedscale.store.history.commands import COMMANDS
 from fedscale.store.history.versions import SHORT_HASH
 from fedscale.store.io import files, lock
@@ -30,14 +30,16 @@ def notes(sweep: StoredSweep, run_ids: Collection[str]) -> list[str]:
 def left_out(sweep: StoredSweep, run_ids: Collection[str]) -> list[str]:
     """Say which completed runs among `run_ids` are left out, why, and how to load them."""
     runs = sweep.left_out[sweep.left_out["run_id"].isin(list(run_ids))]
-    counts = Counter(
-        _omission(sweep, run_id, status)
-        for run_id, status in zip(runs["run_id"], runs[COLUMN], strict=True)
-    )
-    return [
+    is_invalidated = runs[COLUMN] == INVALIDATED
+    others = runs.loc[~is_invalidated, ["run_id", COLUMN]].itertuples(index=False)
+    counts = Counter(_omission(sweep, run_id, status) for run_id, status in others)
+    sentences = [
         f"'{sweep.name}' leaves out {count} {status} {'run' if count == 1 else 'runs'} {text}"
         for (status, text), count in sorted(counts.items())
     ]
+    if is_invalidated.any():
+        sentences.append(sweep.invalidated_note(runs.loc[is_invalidated, "run_id"].tolist()))
+    return sentences
 
 
 def _omission(sweep: StoredSweep, run_id: str, status: str) -> tuple[str, str]:

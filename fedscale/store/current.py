@@ -3,7 +3,8 @@
 A run is *superseded* if its own sweep repeated it with edited code, files or evaluation settings.
 Another hash is no proof of an edit: `edits` tells edits from variants, which all count.
 Otherwise it is *unselected* if the sweep is tuned and the run is not among the present winners.
-Tables leave out both kinds. Any other run is *stale* if a later command, in any sweep of the
+Otherwise it is *invalidated* if a bug that has since been corrected may have made it wrong.
+Tables leave out all three kinds. Any other run is *stale* if a later command, in any sweep of the
 results folder, used another version of something that the run was computed from: a component, its
 base classes and helpers, a file, or any of these in the source of its warm start. The remaining
 runs are *current*.
@@ -20,6 +21,7 @@ from __future__ import annotations
 import json
 import os
 import posixpath
+import warnings
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -32,6 +34,7 @@ from fedscale.store.history.commands import COMMANDS, CommandLog
 from fedscale.store.history.lineages import Lineages
 from fedscale.store.history.versions import SHORT_HASH, USES, Use, Version
 from fedscale.store.io import files
+from fedscale.store.migrations import invalidated
 from fedscale.store.parquet import frames, reading
 from fedscale.store.run_ids import seed_of, selections_by_run_id
 from fedscale.store.searches import trials, tuning
@@ -45,8 +48,13 @@ CURRENT = "current"
 STALE = "stale"
 SUPERSEDED = "superseded"
 UNSELECTED = "unselected"
+INVALIDATED = "invalidated"
 IN_TABLES = (CURRENT, STALE)
 _LISTED_COMMANDS = 3
+
+
+class NoValidRunError(files.StoreError):
+    """A table would be empty, because all of its runs are invalidated."""
 
 
 def load(
@@ -59,11 +67,43 @@ def load(
     """Read one sweep like `fedscale.load`, but without unselected runs and without warnings.
 
     With `replaced`, each model instance has its own hash, as is needed to rebuild its run.
+
+    Raises:
+        NoValidRunError: Without `replaced`, only invalidated runs are left.
     """
     reading.check_table(table)
-    return reading.retry_read(
-        lambda: StoredSweep(folder).select(table, where, replaced, exact_hashes=replaced)
-    )
+
+    def read() -> pd.DataFrame:
+        sweep = StoredSweep(folder)
+        if not replaced and sweep.why_empty:
+            raise NoValidRunError(sweep.why_empty)
+        return sweep.select(table, where, replaced, exact_hashes=replaced)
+
+    return reading.retry_read(read)
+
+
+def why_empty(folder: files.Place) -> str:
+    """Return the message of the `NoValidRunError` that loading a sweep raises, or ""."""
+    return reading.retry_read(lambda: StoredSweep(folder).why_empty)
+
+
+def load_runs(folder: files.Place, table: str, run_ids: Collection[str]) -> pd.DataFrame:
+    """Read the given runs even if they are superseded or unselected, but warn of invalidated ones.
+
+    Raises:
+        NoValidRunError: All of the stored ones are invalidated.
+    """
+
+    def read() -> pd.DataFrame:
+        sweep = StoredSweep(folder)
+        valid_ids = set(run_ids) - sweep.invalidated.keys()
+        if note := sweep.invalidated_note(run_ids):
+            if valid_ids.isdisjoint(sweep.versions):
+                raise NoValidRunError(note)
+            warnings.warn(note, stacklevel=6)  # This is the caller of `Sweep.runs` or the like.
+        return sweep.select(table, {"run_id": valid_ids}, replaced=True, exact_hashes=True)
+
+    return reading.retry_read(read)
 
 
 def with_common_hashes(
@@ -164,11 +204,40 @@ class StoredSweep:
         for run_id, used in self.dependencies.items():
             if run_id not in shown:
                 statuses.append(UNSELECTED if run_id in kept else SUPERSEDED)
+            elif run_id in self.invalidated:
+                statuses.append(INVALIDATED)
             elif not self._changes.keys().isdisjoint(used):
                 statuses.append(STALE)
             else:
                 statuses.append(CURRENT)
         return self._with_one_name(stored.assign(**{COLUMN: statuses}))
+
+    @cached_property
+    def invalidated(self) -> dict[str, str]:
+        """Why each run that a correction affects may be wrong, by run ID.
+
+        It includes the superseded and unselected runs among them.
+        """
+        return invalidated.find(self.folder, *self._stored)
+
+    @property
+    def why_empty(self) -> str:
+        """The note on the invalidated runs if tables have no other run to show, or else ""."""
+        is_empty = self.invalidated and self.in_tables.empty
+        return self.invalidated_note(self.invalidated) if is_empty else ""
+
+    def invalidated_note(self, run_ids: Collection[str]) -> str:
+        """Say that the invalidated runs among `run_ids` are left out, and why; "" if none is."""
+        causes = [self.invalidated[run_id] for run_id in self.invalidated.keys() & run_ids]
+        if not causes:
+            return ""
+        count = "1 invalidated run" if len(causes) == 1 else f"{len(causes)} invalidated runs"
+        first, *others = sorted(set(causes))
+        further = f" (and for {len(others)} other reason(s))" if others else ""
+        return (
+            f"'{self.name}' leaves out {count}, because {first}{further}. Repeat their command to "
+            "train them again, or load them with replaced=True."
+        )
 
     @cached_property
     def _selections(self) -> list[tuning.Selection]:
@@ -185,9 +254,10 @@ class StoredSweep:
 
     @cached_property
     def left_out(self) -> pd.DataFrame:
-        """The completed runs that tables leave out, unless they show a copy of the run."""
+        """The completed or invalidated runs that tables leave out, unless they show a copy."""
         runs = self.runs
         is_left_out = ~runs[COLUMN].isin(IN_TABLES) & (runs["status"] == "completed")
+        is_left_out |= runs[COLUMN] == INVALIDATED
         return runs[is_left_out & ~runs["run_id"].isin(self._verdict.copied)]
 
     @cached_property

@@ -65,6 +65,7 @@ def resumable(sweep: StoredSweep) -> set[str]:
     """Return the runs that may be training, or that their sweep would resume."""
     runs = sweep.runs
     is_unfinished = runs["status"].isin(["running", "failed"]) & (runs[COLUMN] != SUPERSEDED)
+    is_unfinished &= ~runs["run_id"].isin(list(sweep.invalidated))
     return possibly_active(sweep).union(runs.loc[is_unfinished, "run_id"])
 
 
@@ -76,7 +77,8 @@ def losing_checkpoints(sweep: StoredSweep) -> set[str]:
     commands = COMMANDS.read(sweep.folder) if losers else []
     in_grids = {run_id for command in commands if command.is_grid for run_id in command.run_ids}
     saved = checkpoint_sizes(sweep.folder).keys()
-    unneeded = (losers & ended) - in_grids - _selected_trials(sweep)
+    # That an invalidated trial has lost may itself be wrong.
+    unneeded = (losers & ended) - in_grids - _selected_trials(sweep) - sweep.invalidated.keys()
     return (unneeded & saved) - possibly_active(sweep)
 
 

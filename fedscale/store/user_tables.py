@@ -131,6 +131,12 @@ def _load_sweep(
             is_superseded = rows[COLUMN] == SUPERSEDED
             omitted_ids = rows.loc[is_superseded, "run_id"].unique().tolist()
             rows = rows[~is_superseded].reset_index(drop=True)
+        # Only the table "runs" has this column. It has no results, so it lists invalidated runs.
+        has_results = "config" not in rows
+        if has_results and sweep.invalidated and not replaced:
+            is_invalidated = rows["run_id"].isin(list(sweep.invalidated))
+            omitted_ids += rows.loc[is_invalidated, "run_id"].unique().tolist()
+            rows = rows[~is_invalidated].reset_index(drop=True)
         if where.get(COLUMN) is AS_IN_TABLES and len(sweep.left_out):
             of_runs = {key: where[key] for key in where if key in sweep.runs and key != COLUMN}
             omitted_ids = sweep.select("runs", of_runs, replaced=True)["run_id"].tolist()

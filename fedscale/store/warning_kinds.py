@@ -16,7 +16,6 @@ ONE_TEST_CLASS = "one_test_class"
 TARGET_SCALE = "target_scale"
 NARROW_FOLDS = "narrow_folds"
 UNSCORED_SITES = "unscored_sites"
-OMITTED_SITES = "omitted_sites"
 UNCOVERED_START = "uncovered_start"
 
 _SHARED = (
@@ -29,11 +28,6 @@ _RELEASED_WORDING = {
     LABEL_LEAK: "alone determines the (label|class)",
 }
 """Releases before 0.10 stored only the texts. These patterns are final, as those texts are."""
-_OMITTED_SITES = re.compile(
-    r"\b(?!(roc_auc|average_precision|recall|r2)_score\b)\w+ is undefined on some clients' own"
-)
-"""With this warning, 0.10 also left out a site whose predictions made the metric undefined. The
-excluded metrics can be undefined only because of the labels."""
 _RELEASED_UNCOVERED_START = (
     "treats the saved run's training data as public",
     "private samples equal|with this run's test samples is unknown",
@@ -81,8 +75,7 @@ def of_run(kinds: object, warnings: object) -> set[str]:
     """Return a stored run's kinds, given its values of `COLUMN` and "warnings"."""
     text = str(warnings)
     if isinstance(kinds, str):
-        omitted = OMITTED_SITES if _OMITTED_SITES.search(text) else ""
-        found = {*kinds.split(","), omitted} - {""}
+        found = set(kinds.split(",")) - {""}
     else:
         found = {kind for kind, words in _RELEASED_WORDING.items() if re.search(words, text)}
     if all(re.search(words, text) for words in _RELEASED_UNCOVERED_START):

@@ -524,8 +524,7 @@ class Sweep:
         if self._plan is None:
             self._plan = self._plan_of_saved_runs()
         # Even if a later command has superseded them, these are the runs of this sweep.
-        own_runs = {"run_id": self._plan.run_ids}
-        return current.load(self._plan.folder, table, own_runs, replaced=True)
+        return current.load_runs(self._plan.folder, table, self._plan.run_ids)
 
     def _plan_of_saved_runs(self) -> Plan:
         """Find the runs that an equal sweep has saved with the default options of `run`."""

@@ -1,8 +1,8 @@
 """Neither batching nor the hook `client_loss` changes what a method computes."""
 
+import inspect
 import warnings
 
-import pandas as pd
 import pytest
 import torch
 import torch.nn.functional as F
@@ -13,10 +13,9 @@ from fedscale.algorithms.fedper import FedPer
 from fedscale.algorithms.fedsam import FedSAM
 from fedscale.engine.algorithm.batched_loss import NeedsPlainLoopError
 from fedscale.engine.errors import ClientFailedError
-from fedscale.store.history import provenance
-from fedscale.sweep.migrations.suspect_runs import reuse_warnings
 from tests.algorithms.test_batched import LIVE, assert_same_results, config, trained, with_loss
 from tests.support import tabular
+from tests.support.corrections import faults
 from tests.support.fake_gpu import simulated_gpu
 
 EVERYONE = {"regime.participation": 1}
@@ -225,9 +224,10 @@ def test_a_subclass_of_fedlc_can_replace_its_loss(method):
 )
 def test_only_the_affected_runs_of_one_release_are_reported(algorithm, is_reported):
     run = config(algorithm)
+    source = inspect.getsource(type(algorithm)).replace(type(algorithm).__doc__ or "\0", "")
+    source += str(type(algorithm).__bases__)
+    source += inspect.getsource(skips_a_round) if custom_loss(type(algorithm)) else ""
     for release in ("0.7.0", "0.8.0", "0.9.0"):
-        versions = provenance.versions().replace(fs.__version__, release)
-        stored = pd.DataFrame([run.flat() | {"run_id": run.run_id, "versions": versions}])
-        text = "".join(reuse_warnings([run], stored))
-        has_cause = "builds on FedLC" in text or "skips a batch" in text
+        found = faults(run, release, source=source)
+        has_cause = "builds on" in found or "skips batches" in found
         assert has_cause == (is_reported and release == "0.8.0")

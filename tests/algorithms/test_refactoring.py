@@ -10,9 +10,8 @@ import pytest
 import fedscale as fs
 from fedscale.algorithms.ccvr import CCVR
 from fedscale.algorithms.runtime import features
-from fedscale.store.history import provenance
-from fedscale.sweep.migrations.suspect_runs import reuse_warnings
 from tests.support import edited_project, tabular
+from tests.support.corrections import faults
 from tests.support.tiny_run import untimed
 
 UPDATE, AGGREGATE = "client_update(self, client, message)", "aggregate(self, server, updates)"
@@ -191,25 +190,18 @@ def test_the_built_in_algorithms_declare_the_features_that_they_use():
 @pytest.mark.parametrize(
     ("case", "cause"),
     [
-        ("own loop", "ignored the deadline"),
+        ("own loop", "ignore the deadline"),
         ("scoring", "server.client"),
         ("rounds", "last phase"),
         ("own weights", "rho"),
         ("exchanges", "one exchange"),
-        ("loss", "client_loss()"),
+        ("loss", "ignore a custom algorithm's client_loss()"),
     ],
 )
 def test_a_stored_run_that_may_be_wrong_is_not_reused_silently(case, cause, tmp_path):
     *parts, keys, _ = CASES[case]
     run = config(styles(*parts)[0], keys, tmp_path / "stored.py")
 
-    def warnings(release):
-        row = {
-            "run_id": run.run_id,
-            "versions": provenance.versions().replace(fs.__version__, release),
-            "warnings": "so a round has one exchange",
-        }
-        return reuse_warnings([run], pd.DataFrame([run.flat() | row]))
-
-    assert cause in "".join(warnings("0.7.0")) and not warnings(fs.__version__)
-    assert "predate fedscale 0.8.0" not in "".join(warnings("0.8.0"))
+    warning = "so a round has one exchange"
+    assert cause in faults(run, "0.7.0", warnings=warning)
+    assert cause not in faults(run, "0.8.0", warnings=warning)

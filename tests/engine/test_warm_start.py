@@ -1,6 +1,5 @@
 """A run starts from the weights of a saved run, which its ID depends on."""
 
-import json
 import shutil
 
 import numpy as np
@@ -8,7 +7,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.sweep import tune_runner
-from fedscale.sweep.migrations.suspect_runs import reuse_warnings
+from tests.support.corrections import faults
 
 RNG = np.random.default_rng(0)
 X = RNG.normal(size=(180, 5)).astype(np.float32)
@@ -161,11 +160,8 @@ def test_a_huge_file_is_refused_without_being_read(head, monkeypatch):
 def test_a_warm_start_of_an_earlier_release_is_not_reused_silently():
     plain = save().config
     started = save(keys=START).config
-    stored = fs.load("saved/runs", "runs")
-    assert not reuse_warnings([plain, started], stored)
-    stored["versions"] = json.dumps({"fedscale-sweeps": "0.7.0"})
-    (warning,) = reuse_warnings([plain, started], stored)
-    assert started.run_id in warning and plain.run_id not in warning
+    assert "warm start" in faults(started, "0.7.0") and not faults(started, "0.8.0")
+    assert not faults(plain, "0.7.0")
 
 
 @pytest.mark.slow

@@ -3,7 +3,6 @@
 import json
 
 import numpy as np
-import pandas as pd
 import pytest
 import timm
 import torch
@@ -17,7 +16,7 @@ from fedscale.models.errors import UnknownModelError
 from fedscale.models.pretrained.specs import HALF, BackboneSpec
 from fedscale.models.prompted.dispatch import with_prompts
 from fedscale.models.prompted.general import SlowPrompted
-from fedscale.report.notes.overlap import overlapping_splits
+from tests.support.corrections import faults
 
 VIT = {"img_size": 32, "patch_size": 8, "depth": 1, "embed_dim": 12}
 SHVIT = {"embed_dim": [16, 16, 16], "depth": [1, 1, 1], "partial_dim": [4, 4, 4]}
@@ -244,18 +243,16 @@ def test_images_that_are_too_small_name_the_setting(export):
         ("vit", {"backbone.train": "prompts"}, ""),
     ],
 )
-def test_only_misread_models_get_new_ids_and_a_caveat(export, kind, keys, fault):
+def test_only_misread_models_get_new_ids_and_their_old_runs_do_not_count(export, kind, keys, fault):
     config = configure("fedavg", export(kind), keys)
     old_id = run_id_of(config.content() | {"backbone.code": ""})
     assert (config.run_id != old_id) == bool(fault)
     assert from_json(as_released(config)).run_id == old_id
     assert from_json(config.json_text()).run_id == config.run_id
 
-    runs = pd.DataFrame({"run_id": ["old", "new"], "backbone.name": f"hf:{export(kind)}"})
-    runs["config"] = [as_released(config), config.json_text()]
-    caveats = overlapping_splits(runs, {}, {})
-    assert list(caveats) == (["old"] if fault else [])
-    assert fault in caveats.get("old", "")
+    if fault:
+        assert "head" in faults(config, "0.11.0", **{"backbone.code": ""})
+        assert "head" not in faults(config, "0.11.0")
 
 
 @pytest.mark.slow

@@ -1,10 +1,8 @@
 """In a table by client, each name shows its own column, and runs that omit sites are marked."""
 
 import pytest
-from sklearn import metrics
 
 import fedscale as fs
-from fedscale.engine import rows as result_rows
 from tests.engine.test_custom_site_metrics import Logging
 from tests.engine.test_site_metrics import AUC, SITES, config, final, patients
 
@@ -46,19 +44,3 @@ def test_a_logged_value_with_the_name_of_a_statistic_is_shown(tmp_path):
     with pytest.warns(UserWarning, match="the same value"):
         assert (shown(tmp_path, "loss_own_mean").to_numpy() == 7).all()
     assert fs.compare(tmp_path, values="loss_own_mean").to_frame().to_numpy().item() == 7
-
-
-@pytest.mark.parametrize(
-    ("name", "is_marked"), [("matthews_corrcoef", True), ("recall_score", False)]
-)
-def test_runs_of_release_0_10_that_may_have_omitted_a_site_are_marked(
-    name, is_marked, tmp_path, monkeypatch
-):
-    settings = config(patients(), metric=getattr(metrics, name))
-    fs.run(settings, results=tmp_path / "new")
-    assert "--fresh" not in fs.compare(tmp_path / "new", values=f"{name}_own_min").to_markdown()
-    released = f"{name} is undefined on some clients' own samples, so {name}_own_mean and the other"
-    monkeypatch.setattr(result_rows, "undefined_site_warnings", lambda *_: [released])
-    fs.run(settings, results=tmp_path / "old")
-    text = fs.compare(tmp_path / "old", values=f"{name}_own_min").to_markdown()
-    assert ("Release 0.10 left out sites" in text) == is_marked

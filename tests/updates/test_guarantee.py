@@ -18,8 +18,8 @@ from fedscale.regimes.push_sum import PushSum
 from fedscale.regimes.server import Server
 from fedscale.regimes.ssdfl.cycles import SDFL
 from fedscale.updates.privacy import count_releases
-from tests.released.test_suspect_runs import messages
 from tests.support import tabular
+from tests.support.corrections import faults
 from tests.updates.support import change, column, train
 from tests.updates.test_privacy import epsilon
 
@@ -62,8 +62,8 @@ def test_a_correct_clip_update_is_left_alone():
 
 
 def test_stored_runs_with_a_custom_clip_update_are_not_reused_silently():
-    assert "clip_update()" in str(messages(fs.preset("fedavg", privacy=EachValue(noise=1))))
-    assert not messages(fs.preset("fedavg", **NOISE))
+    assert "privacy_epsilon" in faults(fs.preset("fedavg", privacy=EachValue(noise=1)), "0.4.0")
+    assert not faults(fs.preset("fedavg", **NOISE), "0.4.0")
 
 
 class LessNoise(fs.Privacy):
@@ -314,7 +314,7 @@ class Averages(fs.Local):
 def test_custom_training_sees_one_client_at_a_time(method, local):
     keys = NOISE | {"privacy.clip": 0.05, "local.batch_size": 4}
     np.testing.assert_allclose(change(method, local=local, **keys), change(method, **keys), 0, 1e-6)
-    assert "other clients' data" in str(messages(fs.preset(method, local=local, **keys)))
+    assert "privacy_epsilon" in faults(fs.preset(method, local=local, **keys), "0.4.0")
 
 
 class Prior(Linear):

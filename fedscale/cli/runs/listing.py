@@ -45,6 +45,7 @@ def print_folder(folder: str, selectors: Sequence[str]) -> None:
         run_ids = runs["run_id"].tolist()
         notes = [*sweep.stale_notes(run_ids), *conflicts.notes(sweep, run_ids)]
         notes += conflicts.left_out(sweep, sweep.overwritten)
+        notes += conflicts.left_out(sweep, sweep.invalidated.keys() & run_ids)
         notes += dict.fromkeys(conflicts.namesakes(runs).values())
         for note in [*notes, *conflicts.losses(sweep, _checkpoint_sizes(sweep))]:
             echo(note)

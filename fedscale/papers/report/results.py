@@ -21,6 +21,7 @@ from fedscale.papers.report.experiments import Cell, Experiments
 from fedscale.report.notes import transport
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.results.finals import final_values
+from fedscale.store.migrations import invalidated
 from fedscale.store.parquet import reading, store
 
 
@@ -98,6 +99,7 @@ class Results:
         if not store.is_sweep(folder):
             return results
         runs = reading.load(folder, "runs")
+        runs = runs[~runs["run_id"].isin(list(invalidated.in_folder(folder)))]
         statuses = dict(zip(runs["run_id"], runs["status"], strict=True))
         results.failures = {
             run_id: status
@@ -161,7 +163,7 @@ class Results:
         # The folder may also hold runs that do not belong to the paper.
         cells = self.experiments.reported_cells()
         paper_runs = {run_id for cell in cells for run_id in cell.run_ids.values()}
-        rounds = reading.load(folder)
+        rounds = reading.load(folder, where={"run_id": runs["run_id"].tolist()})
         rounds = rounds[rounds["run_id"].isin(paper_runs)]
         runs = runs[runs["run_id"].isin(paper_runs)]
         self.evidence = Evidence(rounds, runs, folders=dict.fromkeys(paper_runs, folder))
@@ -197,7 +199,7 @@ class Results:
         if "clusters" not in reading.tables(folder):
             return pd.Series(dtype=float)
         # In this table, `S` is a number of clusters, and `score` is its convergence bound.
-        clusters = reading.load(folder, "clusters")
+        clusters = reading.load(folder, "clusters", {"run_id": runs["run_id"].tolist()})
         untrained = clusters["run_id"].isin(runs.loc[runs["rounds"] == 0, "run_id"])
         for run_id, rows in clusters[untrained].groupby("run_id", observed=True):
             bounds = rows.set_index("S")["score"].rename_axis("number of clusters")

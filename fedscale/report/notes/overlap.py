@@ -7,7 +7,6 @@ from contextlib import suppress
 
 import pandas as pd
 
-from fedscale.models.frozen_classifiers import with_caveats
 from fedscale.store import current, warning_kinds
 from fedscale.store.io import files
 from fedscale.store.parquet import store
@@ -38,10 +37,6 @@ _CAVEATS = {
     warning_kinds.UNSCORED_SITES: (
         "A metric has no value for the model's predictions at some sites, so its local means "
         "are missing or too good."
-    ),
-    warning_kinds.OMITTED_SITES: (
-        "Release 0.10 left out sites at which the predictions made a metric undefined, so its "
-        "local statistics may be too good; rerun with --fresh."
     ),
     warning_kinds.UNCOVERED_START: (
         "ε does not cover the training of the warm start's model, which may have used the same "
@@ -77,4 +72,4 @@ def _caveats(runs: pd.DataFrame) -> dict[str, str]:
             kinds -= {warning_kinds.VALIDATION_OVERLAP, warning_kinds.UNKNOWN_OVERLAP}
         if sentences := [text for kind, text in _CAVEATS.items() if kind in kinds]:
             found[run_id] = " ".join(sentences)
-    return with_caveats(found, runs)
+    return found

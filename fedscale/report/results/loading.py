@@ -43,17 +43,18 @@ def load(
             the swept runs in any table, including a reference that is also a point of the grid.
             `{"round": "last"}` selects each run's last stored round.
         replaced: Also return runs that were superseded by a rerun with edited code, data or
-            evaluation settings.
+            evaluation settings, and the results of runs that a correction has invalidated.
         short: Return only the method, the settings that vary, the seed, the status, the round and
             client, the main scores and the run ID. The table "final" always begins with these.
 
     Returns:
         The table, joined with each run's label, method, seed, status, precision and one column per
         setting (null if the run lacks it). Rows are sorted by the settings that vary, then by seed,
-        round and client. The column `version_status` is "current", "stale", "unselected" or
-        "superseded". In "final" and with `short`, `attrs["keys"]` lists the columns that identify
-        a configuration, so that grouping by them gives the rows of the sweep's table. In a
-        cross-validation they include `data.fold`, over which that table averages.
+        round and client. The column `version_status` is "current", "stale", "unselected",
+        "superseded" or "invalidated". In "final" and with `short`, `attrs["keys"]` lists the
+        columns that identify a configuration, so that grouping by them gives the rows of the
+        sweep's table. In a cross-validation they include `data.fold`, over which that table
+        averages.
 
     Raises:
         ValueError: The table or a column in `where` is unknown.

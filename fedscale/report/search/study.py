@@ -109,7 +109,7 @@ def _scored_trials(
     for search in searches:
         metric = _metric(search)
         scores = finals.reindex(columns=[metric])[metric].dropna().to_dict()
-        trials = ended_trials(search, sweep._stored.runs)
+        trials = ended_trials(search, sweep._stored.runs, omitted=sweep.invalidated)
         for trial in trials:
             run_ids = trial.user_attrs["run_ids"]
             by_seed = {seeds[run_id]: scores[run_id] for run_id in run_ids if run_id in scores}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import platform
-import re
 from datetime import datetime, timezone
 from functools import lru_cache
 from importlib import metadata
@@ -44,25 +43,6 @@ def changed_versions(text: str) -> str:
     now = json.loads(versions())
     stored = json.loads(text)
     return ", ".join(f"{name} {value}" for name, value in stored.items() if now.get(name) != value)
-
-
-def started_before(release: str, versions: object, warnings: object) -> bool:
-    """Return whether a release older than `release` trained any round of a stored run.
-
-    `versions` and `warnings` are the run's values in the `runs` table. If a newer release resumed
-    the run, only its warnings name the original version.
-    """
-    stored = json.loads(versions) if isinstance(versions, str) and versions else {}
-    # `DISTRIBUTION` is fedscale's package name. The warning that starts with `OTHER_VERSIONS` lists
-    # the earlier versions as `changed_versions` formats them.
-    resumed = re.findall(rf"{DISTRIBUTION} (\d[\d.]*|not installed)", str(warnings))
-    used = [stored.get(DISTRIBUTION, ""), *resumed]
-    return min(map(_release_number, used)) < _release_number(release)
-
-
-def _release_number(version: str) -> list[int]:
-    """Convert "0.4.0" to [0, 4, 0]. An unknown version gives [], which sorts first."""
-    return [int(number) for number in re.findall(r"\d+", version)]
 
 
 @lru_cache(maxsize=1)

@@ -14,6 +14,7 @@ import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -23,6 +24,7 @@ from fedscale.core.nested import leaves
 from fedscale.store import warning_kinds
 from fedscale.store.history import revisions
 from fedscale.store.io import files
+from fedscale.store.migrations import invalidated
 from fedscale.store.searches.tuning import Selection
 
 if TYPE_CHECKING:
@@ -266,6 +268,21 @@ def _run_row(run: Mapping[str, Any]) -> dict[str, Any]:
     return row
 
 
+def invalidated_runs(stored: Baselines) -> dict[str, str]:
+    """Return why each stored run that a correction affects does not count, by run ID."""
+    causes = {}
+    for run in stored.runs:
+        sizes = partial(_client_sizes, run)
+        if cause := invalidated.cause_in_baselines(stored.version, _run_row(run), sizes):
+            causes[run["run_id"]] = cause
+    return causes
+
+
+def _client_sizes(run: Mapping[str, Any]) -> list[int]:
+    clients = decode(run["clients"]).reindex(columns=["client", "samples"]).dropna()
+    return clients.drop_duplicates("client")["samples"].tolist()
+
+
 def as_table(stored: Baselines, table: str) -> pd.DataFrame:
     """Return stored runs as the table `runs`, `rounds` or `clients` of `fedscale.load`."""
     import pandas as pd
@@ -296,6 +313,7 @@ def append_stored(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
     if not (stored := read(folder)):
         return records
     added = as_table(stored, _table_name(records))
+    added = added[~added["run_id"].isin(list(invalidated_runs(stored)))]
     added = added[~added["run_id"].isin(records["run_id"])]  # Another command has trained them.
     added = added.dropna(axis=1, how="all")
     # `_encode` has written whole numbers as integers, so the sweep's float types are restored.

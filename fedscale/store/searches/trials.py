@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -87,8 +87,13 @@ def find(folder: files.Place, runs: pd.DataFrame) -> dict[str, Trial]:
     return trials
 
 
-def ended_trials(search: _Settings, runs: pd.DataFrame | None) -> list[optuna.trial.FrozenTrial]:
-    """Return a search's trials, each with the IDs of its stored runs in the attribute "run_ids"."""
+def ended_trials(
+    search: _Settings, runs: pd.DataFrame | None, omitted: Collection[str] = ()
+) -> list[optuna.trial.FrozenTrial]:
+    """Return a search's trials, each with the IDs of its stored runs in the attribute "run_ids".
+
+    A trial with one of the `omitted` runs is left out.
+    """
     about = search["about"]
     index = None if runs is None else _RunIndex(runs[runs["label"] == ""])
     trials = journal.finished_trials(search)
@@ -96,7 +101,8 @@ def ended_trials(search: _Settings, runs: pd.DataFrame | None) -> list[optuna.tr
         fixed = _fixed_settings(about, trial.params)
         run_ids = index.matching(trial.params, fixed, about.get("seeds", [])) if index else ()
         trial.set_user_attr("run_ids", sorted(run_ids))
-    return trials
+    omitted_ids = set(omitted)
+    return [trial for trial in trials if omitted_ids.isdisjoint(trial.user_attrs["run_ids"])]
 
 
 def empty_study(folder: files.Place, search: _Settings) -> optuna.Study:

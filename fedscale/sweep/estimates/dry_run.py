@@ -43,8 +43,8 @@ _OFFLINE = re.compile(r"(?i)offline.?mode|HF_HUB_OFFLINE|LocalEntryNotFound|coul
 
 def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> None:
     """Print a sweep's estimated duration, its runs and their resources, and then its settings."""
-    from fedscale.sweep.migrations.suspect_runs import print_warnings
-
+    stages = filter(None, (tuning, plan))
+    invalidated_lines = [line for stage in stages for line in stage.drop_invalidated()]
     console.print(f"sweep {plan.sweep.name} at scale {plan.request.scale}")
     with _status(console, "loading the data and timing a few training steps"):
         estimates = _estimates(plan, tuning)
@@ -53,8 +53,8 @@ def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> 
     for line in chain(estimates, _resources(plan), tuning_lines, _settings(plan)):
         console.print(line, highlight=False, markup=False)
     console.print(f"results would be saved in {files.display_path(plan.folder)}", highlight=False)
-    for stage in filter(None, (tuning, plan)):
-        print_warnings(stage, console)
+    for line in invalidated_lines:
+        console.print(line, highlight=False)
 
 
 def _status(console: Console, text: str) -> AbstractContextManager[object]:

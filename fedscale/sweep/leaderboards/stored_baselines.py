@@ -120,6 +120,11 @@ def comparable(plan: Plan) -> Baselines | None:
             f"{', '.join(outdated_names)} were stored; restore it, or store them again with: "
             f"{stored.command}"
         )
+    if causes := baselines.invalidated_runs(shown):
+        raise ConfigError(
+            f"{_OPTION}: {len(causes)} stored run(s) may be wrong, because {min(causes.values())}; "
+            f"store them again with: {stored.command}"
+        )
     if conflict := next(_conflicts(plan, stored), None):
         raise ConfigError(f"{_OPTION}: {conflict}")
     if difference := stored_images.difference(plan, stored):

@@ -43,7 +43,6 @@ from fedscale.store.parquet.index import RunIndex
 from fedscale.store.parquet.listing import LIVE, folder_of, list_results
 from fedscale.store.parquet.schemas import update_run_row
 from fedscale.store.parquet.tables import concatenate_tables, read_file, select_runs
-from fedscale.sweep.migrations.suspect_runs import reuse_warnings
 
 CHANGED_DEFAULTS: tuple[tuple[str, Any, Any, tuple[str, ...]], ...] = (
     ("graph.connect", "allow", "bridge", ("ssdfl", "sdfl", "pdfl", "stc", "cstc", "tthf")),
@@ -51,10 +50,7 @@ CHANGED_DEFAULTS: tuple[tuple[str, Any, Any, tuple[str, ...]], ...] = (
     ("merge.loops", 5, 50, ("pfpt", "pfpt_dec")),
     ("data.scale", "none", "standard", ()),
 )
-"""Key, old default, current default, and the affected methods (empty for all methods).
-
-docs/development/upgrading-older.md lists the same changes.
-"""
+"""Key, old default, current default, and the affected methods (empty for all methods)."""
 
 
 _Content = dict[str, Any]
@@ -82,7 +78,7 @@ def match_older_runs(
         root: the results folder or URI.
         sweep: name of the sweep. The caller holds its lock.
         planned: the runs that the sweep asks for.
-        stored: the sweep's `runs` table.
+        stored: the sweep's `runs` table, without the invalidated runs.
     """
     hints = Counter[str]()  # the number of similar runs that are not reused, by explanation
     adopted_ids: dict[str, str] = {}  # old ID → current ID of the runs that are reused
@@ -95,14 +91,11 @@ def match_older_runs(
         else:
             hints[_why_not_reused(older)] += 1
 
-    pages = "upgrading.md and upgrading-older.md in docs/development"
-    messages = [f"{n} stored run(s) {hint} (see {pages})" for hint, n in hints.items()]
+    messages = [f"{count} stored run(s) {hint}" for hint, count in hints.items()]
     if adopted := len(adopted_ids):
         packs.pack(root, sweep)  # This moves the copied rows into files that hold several runs.
         messages.append(f"{adopted} stored run(s) with older run IDs are equivalent and are reused")
-    # `reuse_warnings` names the reused runs that a later bug fix may have affected. It gets the
-    # adopted runs under their current IDs.
-    return messages + reuse_warnings(planned, stored.replace({"run_id": adopted_ids}))
+    return messages
 
 
 def _find_older_runs(

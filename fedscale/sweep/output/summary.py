@@ -57,6 +57,8 @@ def _print_findings(plan: Plan, console: Console, resume_command: str) -> tuple[
     except files.StoreError as error:  # for example, a full disk
         console.print(f"the table and figure could not be created: {error}")
         runs = plan.recorded()  # This reads the same table, but returns an empty one on failure.
+    if not runs.empty:
+        runs = runs[~runs["run_id"].isin(list(plan.ledger.invalidated))]
     status = failures.report(plan, runs, console, resume_command)
     return status, written
 

@@ -39,7 +39,8 @@ def best_score(plan: Plan) -> float | None:
     wanted = {"run_id": run_ids(plan), "scale": plan.base.scale}
 
     def read(sweep: current.StoredSweep) -> pd.DataFrame:
-        return final_table.values(sweep, sweep.select("runs", wanted, replaced=True))
+        runs = sweep.select("runs", wanted, replaced=True)
+        return final_table.values(sweep, runs[~runs["run_id"].isin(list(sweep.invalidated))])
 
     try:
         finals = consistently(plan.folder, read)

@@ -11,9 +11,10 @@ starts runs, and `Ledger.pack` after runs have finished.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
+from typing import TYPE_CHECKING
 
 from rich.console import Console
 
@@ -23,10 +24,17 @@ from fedscale.store.checkpoints import checkpoint
 from fedscale.store.checkpoints.retention import Retention
 from fedscale.store.copying import copy_checkpoints, copy_stopped, matching_runs, stored_run_ids
 from fedscale.store.io import files, logs
+from fedscale.store.migrations import invalidated
 from fedscale.store.parquet import packs, reading
 from fedscale.store.parquet.listing import folder_of, list_results
 from fedscale.sweep.execution.continuation import why_restart
+from fedscale.sweep.migrations import set_aside
+from fedscale.sweep.migrations.first_release import upgrade
+from fedscale.sweep.migrations.older_runs import match_older_runs
 from fedscale.sweep.output.counting import counted
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 
 class Ledger:
@@ -60,6 +68,7 @@ class Ledger:
         """Last committed round of each resumed run, by run ID."""
         self.restarts = Counter[str]()
         """The number of runs that cannot continue a shorter completed run, by reason."""
+        self._invalidated_by_sweep: dict[str, set[str]] = {}
         self._packer: packs.Packer | None = None
         """Appends runs to the packs and remembers their contents, to avoid reading them again.
 
@@ -68,7 +77,53 @@ class Ledger:
 
     def _completed(self) -> frozenset[str]:
         """Return the IDs of the sweep's completed runs, which its plan need not run again."""
-        return reading.completed_run_ids(*self.place) - self._outdated_ids
+        unusable_ids = self._outdated_ids | self.invalidated.keys()
+        return reading.completed_run_ids(*self.place) - unusable_ids
+
+    @cached_property
+    def invalidated(self) -> dict[str, str]:
+        """Why each of the stored runs that a correction affects must start over, by run ID."""
+        return {} if self.fresh else invalidated.in_folder(self._folder)
+
+    def _reread_invalidated(self) -> None:
+        """Discard `invalidated` after a migration, which may have changed run IDs."""
+        vars(self).pop("invalidated", None)
+
+    def adopt_older_runs(self, runs: Collection[RunConfig], stored: pd.DataFrame) -> list[str]:
+        """Reuse what the table `stored` has of `runs` under other IDs; return lines to print."""
+        valid = stored[~stored["run_id"].isin(list(self.invalidated))]
+        messages = match_older_runs(*self.place, runs, valid)
+        if messages:
+            self._reread_invalidated()
+        return messages
+
+    def invalidated_elsewhere(self, sweep: str) -> set[str]:
+        """Return the IDs of the invalidated runs of another sweep in the results folder."""
+        if sweep not in self._invalidated_by_sweep:
+            folder = files.join(self.place[0], sweep)
+            self._invalidated_by_sweep[sweep] = set()
+            with suppress(files.StoreError):  # Nothing can be copied from it either.
+                self._invalidated_by_sweep[sweep] = set(invalidated.in_folder(folder))
+        return self._invalidated_by_sweep[sweep]
+
+    def causes(self, run_ids: Iterable[str]) -> dict[str, str]:
+        """Return the entries of `invalidated` for some runs."""
+        if not self.invalidated:  # The IDs may take long to compute.
+            return {}
+        return {run_id: self.invalidated[run_id] for run_id in self.invalidated.keys() & run_ids}
+
+    def set_aside(self, run_ids: Iterable[str]) -> None:
+        """Move the invalidated ones of these runs out of the sweep, so that they count as new."""
+        moved_ids = set(self.causes(run_ids))
+        if not moved_ids:
+            return
+        existing_ids = self._existing_ids
+        set_aside.copy_runs(*self.place, moved_ids)
+        self._packer = None
+        self._delete(moved_ids)
+        existing_ids -= moved_ids
+        for run_id in moved_ids:
+            del self.invalidated[run_id]
 
     @cached_property
     def _outdated_ids(self) -> set[str]:
@@ -93,6 +148,8 @@ class Ledger:
             StoreError: A file cannot be written.
         """
         root, sweep = self.place
+        if self.invalidated:
+            self.set_aside(self._copyable(runs))
         source_sweeps, json_by_id = self._find_elsewhere(runs, with_started=replace)
         if not json_by_id:
             return set()
@@ -105,7 +162,7 @@ class Ledger:
     def _copyable(self, runs: Sequence[RunConfig]) -> set[str]:
         """Return the IDs that `copy` would return for `runs`, without writing anything."""
         root, sweep = self.place
-        started_ids = stored_run_ids(root, sweep)
+        started_ids = stored_run_ids(root, sweep) - self.invalidated.keys()
         new_runs = [run for run in runs if run.run_id not in started_ids]
         sources, json_by_id = self._find_elsewhere(new_runs, with_started=True)
         copyable: set[str] = set()
@@ -179,6 +236,7 @@ class Ledger:
         Raises:
             StoreError: A file cannot be read, written or removed.
         """
+        self.set_aside(run.run_id for run in runs)
         # Stored runs resume if they have a usable checkpoint, and are deleted otherwise.
         stored_ids = {run.run_id for run in runs} & self._existing_ids
         if stored_ids:
@@ -282,13 +340,12 @@ class Ledger:
 
         This covers the whole sweep, or only `run_ids` if they are given.
         """
-        from fedscale.sweep.migrations.first_release import upgrade
-
         if self.lost:
             return
         if run_ids is None:
             with suppress(files.StoreError):  # The next read reports the error.
                 upgrade(*self.place)
+            self._reread_invalidated()
         # After an error, or after packing the whole sweep, the packer's knowledge of the packs is
         # out of date. It is therefore taken out here, and put back only if `add_live` succeeds.
         packer = self._packer

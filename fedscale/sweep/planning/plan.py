@@ -36,6 +36,7 @@ from fedscale.sweep.execution import earlier_results
 from fedscale.sweep.execution.compaction import Compaction
 from fedscale.sweep.execution.requeue import Attempt
 from fedscale.sweep.execution.state import Progress
+from fedscale.sweep.migrations import searches, set_aside
 from fedscale.sweep.planning import computed_values, reuse
 from fedscale.sweep.planning.ledger import Ledger
 from fedscale.sweep.planning.metric_choice import MetricChoice
@@ -394,16 +395,16 @@ class Plan:
 
         Print how many results are reused, and update their saved labels to match this sweep.
         """
-        from fedscale.sweep.migrations.older_runs import match_older_runs
-
         if not self.request.fresh:
-            for message in match_older_runs(*self.ledger.place, self.every, self.recorded()):
+            for message in self.ledger.adopt_older_runs(self.every, self.recorded()):
                 console.print(message)
             self.progress.done = self.ledger._completed()
             missing = [config for config, _ in self.grid if config.run_id not in self.done]
             self.progress.done |= earlier_results.copy_from_other_sweeps(
                 self.ledger, missing, self.labels, self.request, console
             )
+        for line in self.drop_invalidated():
+            console.print(line, highlight=False)
         if self.space:
             self.study  # noqa: B018 (Resuming the search adds its finished runs to `run_ids`.)
         planned_runs = self.every  # The completed runs are removed from `grid` only below.
@@ -427,6 +428,26 @@ class Plan:
         if self._reports_other_runs and not self.request.tune:
             for line in reuse.describe_other_settings(planned_runs, self.sweep.axes, saved_runs):
                 console.print(line)
+
+    @property
+    def _writes(self) -> bool:
+        """Whether the command trains, and so may replace stored results."""
+        return self.request.train and not self.request.dry_run
+
+    def drop_invalidated(self) -> list[str]:
+        """Restart a search that has invalidated runs; say which runs are not reused, and why."""
+        causes = self.ledger.causes(self.run_ids)
+        if self.space and self.ledger.invalidated:
+            study = self._load_study()
+            run_ids = (run.run_id for point in study.points for run in self.runs(point))
+            if of_trials := self.ledger.causes(run_ids):
+                searches.restart(study, self.folder, writes=self._writes)
+                if self._writes:
+                    self.ledger.set_aside(of_trials)
+                self.study = study
+                self._num_finished_trials = 0
+                causes |= of_trials
+        return set_aside.describe(causes, self.folder, trains=self.request.train)
 
     def _declare_swept_references(self) -> None:
         """Tell the reports which of the labelled runs are also points of the grid."""

@@ -316,6 +316,13 @@ class Study:
         """Return whether a finished trial has neither failed nor been pruned."""
         return math.isfinite(self.told[number]) and number not in self.pruned
 
+    def restart(self) -> None:
+        """Discard all trials, also those that are saved with another number of random ones."""
+        self.others = saved_searches.without_search(self.others, self.about)
+        self.events = []
+        self.waiting = []
+        self._reset()
+
     def forget(self) -> None:
         """Delete this search's saved history, as `--fresh` requires, keeping other searches."""
         journal.write(self.place, self.others)

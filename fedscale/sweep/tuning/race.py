@@ -390,6 +390,17 @@ class Race(Search):
     def _possible_runs(self, values: Mapping[str, Any]) -> list[RunConfig]:
         return [*self.runs(values), *self._further_runs(values)]
 
+    def scored_run_ids(self, study: Study) -> set[str]:
+        """Add the finalists and the check of the baseline."""
+        return super().scored_run_ids(study) | RaceLog.read(str(study.place)).scores.keys()
+
+    def restart(self, *, writes: bool) -> None:
+        """Also discard the scores of the finalists."""
+        self._log = RaceLog()
+        if writes:
+            self._log.write(self._folder)
+        super().restart(writes=writes)
+
     def _forget(self) -> None:
         # A race with fixed ranges must go too, or a crash before the first trial would resume it.
         self.with_fixed_ranges().study.forget()

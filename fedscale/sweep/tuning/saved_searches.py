@@ -64,6 +64,11 @@ def choose(
     return Choice(matching[-1], others, replaced_points=[])
 
 
+def without_search(searches: Sequence[_SavedSearch], about: dict[str, Any]) -> list[_SavedSearch]:
+    """Return the saved searches from which the one with the settings `about` takes no trials."""
+    return [search for search in searches if _identity(search) != _identity({"about": about})]
+
+
 def _read_journal(folder: files.Place, fresh: bool) -> list[_SavedSearch]:
     """Return all saved searches. With `fresh`, a damaged journal counts as empty."""
     try:

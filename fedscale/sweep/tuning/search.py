@@ -18,6 +18,7 @@ from fedscale.store.io import files
 from fedscale.store.searches import journal
 from fedscale.store.searches.tuning import Selection
 from fedscale.sweep.axes import setting_value
+from fedscale.sweep.migrations import searches
 from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.planning.request import Point
 from fedscale.sweep.tuning import first_trials
@@ -153,6 +154,15 @@ class Search:
     def _forget(self) -> None:
         """Delete the saved log of this search."""
         self.study.forget()
+
+    def scored_run_ids(self, study: Study) -> set[str]:
+        """Return the runs on whose scores a sweep's `study` of this search may depend."""
+        return {run.run_id for values in study.points for run in self.runs(values)}
+
+    def restart(self, *, writes: bool) -> None:
+        """Discard the trials of this search; with `writes`, also their stored log."""
+        folder = files.join(self.final.request.results, validation_name(self.final))
+        searches.restart(self.study, folder, writes=writes)
 
     def _comparable_round(self, run: RunConfig, reached: int) -> int:
         """Return the round in which the untuned run is as far as `run` is in round `reached`."""

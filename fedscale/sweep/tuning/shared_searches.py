@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from fedscale.config import RunConfig
+from fedscale.core.containers.mappings import without
 from fedscale.store.io import files
 from fedscale.store.searches import journal
 from fedscale.sweep.tuning.race import Race
@@ -85,7 +86,8 @@ def _copy_finalists(plan: TuningPlan, race: Race) -> int:
     scores: dict[str, float | None] = {}
     for sweep_name in plan.ledger._other_sweeps:
         folder = race._journal_folder(sweep_name)
-        scores |= RaceLog.read(folder).scores
+        if logged := RaceLog.read(folder).scores:
+            scores |= without(logged, *plan.ledger.invalidated_elsewhere(sweep_name))
     scored = [run for run in pending if run.run_id in scores]
     missing = [run for run in scored if run.run_id not in plan.done]
     plan.progress.done |= plan.ledger.copy(missing, labels={}, replace=True)
@@ -113,7 +115,10 @@ def _studies_in_other_sweeps(plan: TuningPlan, search: Search) -> list[Study]:
         with suppress(files.StoreError):  # That sweep reports its damaged log itself.
             folder = search._journal_folder(sweep_name)
             if journal.read(folder):
-                studies.append(search._load_study(sweep_name))
+                study = search._load_study(sweep_name)
+                invalidated = plan.ledger.invalidated_elsewhere(sweep_name)
+                if not invalidated or search.scored_run_ids(study).isdisjoint(invalidated):
+                    studies.append(study)
     return studies
 
 

@@ -26,6 +26,7 @@ from fedscale.store.io import files
 from fedscale.store.parquet import reading
 from fedscale.store.searches.trials import VALIDATION
 from fedscale.sweep.axes import Axis
+from fedscale.sweep.migrations import set_aside
 from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.planning.request import Request
 from fedscale.sweep.planning.resolving import planned_points
@@ -121,6 +122,20 @@ class TuningPlan(Plan):
             saved_trials = search._saved_trials()
             _delete_test_runs(search, saved_trials)
             self._delete_trials(search, saved_trials)
+
+    def drop_invalidated(self) -> list[str]:
+        """Restart the searches that have invalidated runs, and say why."""
+        if not self.ledger.invalidated:
+            return []
+        causes: dict[str, str] = {}
+        for search in self.searches:
+            run_ids = search.scored_run_ids(search.study)
+            if of_search := self.ledger.causes(run_ids):
+                search.restart(writes=self._writes)
+                causes |= of_search
+        if self._writes:
+            self.ledger.set_aside(causes)
+        return set_aside.describe(causes, self.folder, trains=self.request.train)
 
     def _delete_trials(self, search: Search, saved_trials: Sequence[Mapping[str, Any]]) -> None:
         """With `--fresh`, delete a search's log and the validation runs of its saved trials."""

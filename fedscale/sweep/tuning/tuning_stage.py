@@ -63,9 +63,6 @@ def tune(
         yields
             its stages. If it is None, the test runs are only planned.
     """
-    from fedscale.sweep.migrations.suspect_runs import print_warnings
-
-    print_warnings(plan, console)
 
     def stages() -> Stages:
         """Yield the stage of the validation trials, and then the stages of the test runs."""
@@ -131,6 +128,8 @@ def _print_cost(plan: TuningPlan, console: Console) -> None:
 def _resume_searches(plan: TuningPlan, console: Console) -> None:
     """Add the results of earlier invocations to the plan, unless `--fresh` discards them."""
     if not plan.request.fresh:
+        for line in plan.drop_invalidated():
+            console.print(line, highlight=False)
         plan.progress.done = plan.ledger._completed()  # the IDs of the completed runs
         # Another sweep in the results folder may have finished more trials of the same search.
         copy_searches(plan, console)

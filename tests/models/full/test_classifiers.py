@@ -1,15 +1,15 @@
 """A frozen body's head includes every layer that computes the prediction."""
 
+import inspect
+
 import numpy as np
-import pandas as pd
 import pytest
 import torch
 from torch import nn
 
 import fedscale as fs
 from fedscale.models.full.network import Network
-from fedscale.report.notes.overlap import overlapping_splits
-from fedscale.sweep.migrations.suspect_runs import reuse_warnings
+from tests.support.corrections import faults
 
 SAMPLES = np.random.default_rng(0).normal(size=(30, 5)).astype("float32")
 LABELS = np.arange(30) % 3
@@ -136,17 +136,9 @@ def test_a_model_saved_with_a_frozen_classifier_predicts_as_before(keys, monkeyp
 
 
 def test_a_stored_run_with_a_frozen_classifier_is_not_reused():
-    def stored(config):
-        return pd.DataFrame(
-            [config.flat() | {"run_id": config.run_id, "config": config.json_text()}]
-        )
-
-    wrong, right = (configure("fedavg", ending) for ending in ("mean", "plain"))
-    with pytest.raises(fs.ConfigError, match=r"did not train the classifier a; .* --fresh"):
-        reuse_warnings([wrong], stored(wrong))
-    assert "combines several layers" in str(reuse_warnings([right], stored(right)))
-    assert "several classifiers" in overlapping_splits(stored(wrong), {}, {})[wrong.run_id]
-    assert not overlapping_splits(stored(wrong.replace({"backbone.train": "all"})), {}, {})
+    wrong = configure("fedavg", "mean")
+    assert "classifiers" in faults(wrong, "0.11.0", source=inspect.getsource(Net))
+    assert not faults(wrong.replace({"backbone.train": "all"}), "0.11.0")
 
 
 def test_a_fixed_head_is_told_that_labels_are_renumbered():
