@@ -1,9 +1,7 @@
-"""Give new IDs to the runs with `backbone.keep_classifier` that earlier releases trained wrongly.
+"""Label the runs with `backbone.keep_classifier` whose class order or new models matter.
 
-Releases up to 0.12 had two bugs. They ignored the class order that is saved with a model, and
-`new_model()` returned the kept classifier instead of a new one. A component's `correction` names
-such a fix and enters the run ID, so that the wrong results are not reused. It is set here, because
-whether a run is affected depends on its data and its algorithm, which the backbone does not know.
+A label is a component's `correction`, which is part of the run ID. It is set here, because it
+depends on the run's data and its algorithm, which the backbone does not know.
 """
 
 from __future__ import annotations
@@ -13,7 +11,6 @@ from collections.abc import Mapping
 from typing import Any, TypeGuard
 
 from fedscale.algorithms.runtime.base import Algorithm
-from fedscale.algorithms.runtime.declarations import referenced_names
 from fedscale.config.warm_start import WarmStart
 from fedscale.core.introspection.classes import is_builtin_class
 from fedscale.data.base import Data
@@ -76,14 +73,14 @@ def _class_order_correction(
 
 
 def _new_models_correction(backbone: Backbone, algorithm: Algorithm) -> str:
-    """Return a correction if the algorithm's new models used to start with the kept classifier."""
+    """Return a correction if the algorithm's new models need classifiers of their own."""
     if not (_keeps_classifier(backbone) and _trains_new_models(algorithm)):
         return ""
     return "" if _trains_one_layer(backbone) else _NEW_CLASSIFIERS
 
 
 def _trains_one_layer(backbone: PretrainedVisionBackbone) -> bool:
-    """Return whether features can be cached, which always gave new models new classifiers."""
+    """Return whether features can be cached, in which case a run gets no label."""
     try:
         return backbone.train == "head" and len(head_layers(backbone.network).classifiers) == 1
     except UnknownModelError:  # Loading the weights reports this.
@@ -91,17 +88,9 @@ def _trains_one_layer(backbone: PretrainedVisionBackbone) -> bool:
 
 
 def _trains_new_models(algorithm: Any) -> bool:
-    """Return whether an algorithm may train a model from the weights that `new_model()` gives."""
-    if not is_builtin_class(type(algorithm)):
-        return "new_model" in referenced_names(type(algorithm))
-    # Release 0.12's other methods overwrite those weights, and later methods never had the bug.
+    """Return whether a built-in algorithm gets the label for training from `new_model()`."""
     if algorithm.key == "fedem":
         return bool(algorithm.components > 1)
     if algorithm.key == "ifca":
         return bool(algorithm.clusters > 1)
     return bool(algorithm.key == "fml")
-
-
-def copies_kept_classifier(backbone: Backbone, algorithm: Algorithm) -> bool:
-    """Return whether releases up to 0.12 may have trained copies of a kept classifier."""
-    return _keeps_classifier(backbone) and _trains_new_models(algorithm)

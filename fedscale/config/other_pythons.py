@@ -86,17 +86,17 @@ class _StoredHashes:
                 for use in foreign
                 if portable and use.portable_code == portable
             }
-            found = found or _in_older_release(component, folder, in_slot)
+            found = found or _with_equal_files(component, folder, in_slot)
             if found:
                 foreign_hashes.update(found)
                 return min(found)
         return code
 
 
-def _in_older_release(
+def _with_equal_files(
     component: type[Part], folder: files.Place, uses: list[Use]
 ) -> dict[str, str]:
-    """Return {hash: Python} if a release without portable hashes has stored the same code."""
+    """Return {hash: Python} if a use without a portable hash has had the same code."""
     named = [use for use in uses if use.version.class_name == component.__name__]
     if all(use.python for use in named):
         return {}

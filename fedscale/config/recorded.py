@@ -16,14 +16,14 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from fedscale.config.presets import preset
 from fedscale.config.run import RunConfig
 from fedscale.config.settings import ConfigError, choices, format_validation_error, make_component
 from fedscale.config.slots import BASES, DEFAULTS, resolve_component
 from fedscale.core.containers.mappings import without
 from fedscale.core.keys import LATER, fill_added_settings, selector_key
 from fedscale.core.part import CORRECTION_PREFIX, Part
-from fedscale.identity.source_hash import has_same_source
-from fedscale.store.migrations import old_clustering, old_settings
+from fedscale.store.migrations import old_configs
 
 
 def restore_component(slot: str, written: Any, own: Any = None) -> Part:
@@ -37,26 +37,20 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     Raises:
         ConfigError: `own` is missing or unexpected, or a setting is invalid.
     """
-    if (
-        slot == "regime"
-        and isinstance(written, Mapping)
-        and {*old_clustering.OLD_SETTINGS} <= {*written}
-    ):
-        written = old_clustering.translate_overrides(old_clustering.DEFAULT_CLUSTERING, written)
     base = BASES[slot]  # The base class of all components of this kind, such as `Optimizer`
     if not isinstance(written, Mapping):
         raise ConfigError(
             f"{slot}={written}: expected a component's name and settings as a JSON object; "
             "use the unmodified output of RunConfig.json_text()"
         )
+    written = old_configs.current_settings(slot, written)
     # `selector` is the setting that chooses the class, usually "name", as in `optimizer.name=sgd`.
     name = str(written.get(base.selector))
     code = str(written.get("code") or "")
     cls = _stored_class(slot, name, code, custom_component=own)
 
-    # `LATER` maps each setting that a later release added to the value that gives the earlier
-    # behaviour. A stored run can have that value even if its class lacks the setting, and the class
-    # would reject it.
+    # A stored run can have a setting of `LATER` at its neutral value even if its class lacks that
+    # setting, and the class would reject it.
     inapplicable = [
         setting
         for setting, value in written.items()
@@ -65,8 +59,7 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     skipped = (base.selector, "code", *inapplicable)
     settings = without(written, *skipped)
     component: Part = make_component(cls, settings)
-    # A bug fix corrected the image normalization of some backbones. If such a backbone was stored
-    # without a "code", its model was trained before the fix and needs the old normalization.
+    # A component that was stored without its correction's label must behave as it did in that run.
     if not code and hasattr(component, "without_correction"):
         component = component.without_correction()
     return component
@@ -119,8 +112,8 @@ def from_json(text: str, **own: Any) -> RunConfig:
     Raises:
         ConfigError: the text is not a valid configuration, or a custom component is missing.
     """
-    if not own and old_settings.is_first_release(stored := old_settings.parse_config(text)):
-        return upgrade_configuration(stored)
+    if not own and (arguments := old_configs.as_preset(text)):
+        return preset(*arguments, [])  # With this list, it skips the settings that a method lacks.
     try:
         tree = json.loads(text)
         if not isinstance(tree, dict):
@@ -128,7 +121,7 @@ def from_json(text: str, **own: Any) -> RunConfig:
                 "the text is not a configuration; expected a JSON object "
                 "as returned by RunConfig.json_text()"
             )
-        # Add the settings that did not exist when the run was stored. Every valid configuration has
+        # Add the settings that the stored run lacks. Every valid configuration has
         # a "data" section; without one, the text is left as it is for the checks below.
         if isinstance(tree.get("data"), dict):
             tree = fill_added_settings(tree)
@@ -149,42 +142,3 @@ def from_json(text: str, **own: Any) -> RunConfig:
         raise ConfigError(format_validation_error(error)) from None
     except ValueError as error:
         raise ConfigError(str(error)) from None
-
-
-def changed_components(config: RunConfig, stored: str) -> list[str]:
-    """Return the components, such as "merge", whose code has changed since a run was stored.
-
-    Args:
-        config: the configuration, rebuilt with the current code.
-        stored: the run's `config` column (JSON), from this or an older release.
-    """
-    tree = json.loads(stored)
-    settings = config.flat()  # It has dotted keys, such as "merge.code", whereas `tree` is nested.
-    slots = [component.slot for component in config.parts]
-    return [
-        slot
-        for slot in slots
-        if settings.get(f"{slot}.code", "") != (code := tree.get(slot, {}).get("code", ""))
-        and not (config.code(slot) and has_same_source(type(getattr(config, slot)), code))
-    ]
-
-
-def upgrade_configuration(tree: Mapping[str, Any]) -> RunConfig:
-    """Convert a nested dict of settings from the first release to the equivalent `RunConfig`."""
-    from fedscale.config import preset
-
-    # The method and the scale are passed to `preset` separately, and the other two are dropped.
-    skipped = ("method", "scale", "cpus_per_worker", "backbone.sha256")
-    flat = dict(old_settings.leaves(tree))  # the settings by dotted key
-    translated = old_settings.translate_keys(without(flat, *skipped))
-    # Current presets may evaluate on a subset of the test set, decay the learning rate, or limit
-    # the number of local steps. These values turn all three off, unless the old settings use them.
-    complete = {"data.eval_size": 0, "local.decay": 1.0, "local.steps": 0} | translated
-    method = str(flat.get("method", "dfrost"))
-    method = old_settings.METHODS.get(method, method)  # the current name of a renamed method
-    # With a `spare` list as its last argument, `preset` skips the settings that the method lacks.
-    if not complete.keys().isdisjoint(old_clustering.REMOVED_KEYS):
-        old = {name: complete.pop(f"regime.{name}") for name in old_clustering.OLD_SETTINGS}
-        current = old_clustering.to_current_settings(old) or old
-        complete |= {f"regime.{name}": value for name, value in current.items()}
-    return preset(method, str(flat.get("scale", "paper")), complete, [])

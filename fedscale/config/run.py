@@ -57,7 +57,7 @@ from fedscale.config.slots import (
 )
 from fedscale.config.stated import record_preset_settings
 from fedscale.config.warm_start import WarmStart
-from fedscale.core import seeds
+from fedscale.core import hashed_clustering, seeds
 from fedscale.core.containers.mappings import without
 from fedscale.core.keys import ALWAYS_CONNECTED, selector_key
 from fedscale.core.keys import LATER as NEUTRAL_VALUES
@@ -78,7 +78,6 @@ from fedscale.regimes.graphs.base import Graph
 from fedscale.regimes.graphs.rounds import uses_custom_weights
 from fedscale.regimes.ssdfl.cycles import SSDFL
 from fedscale.regimes.timing.devices import Devices
-from fedscale.store.migrations import old_clustering
 from fedscale.store.run_ids import hash_settings
 from fedscale.tasks.base import Task
 from fedscale.tasks.causal_lm import Tokens
@@ -379,10 +378,11 @@ class RunConfig(PortableModel):
 
         omitted = keys_outside_run_id(self, settings)
         content = without(settings, *omitted)
-        if isinstance(self.regime, SSDFL):  # Its run IDs spell `clustering` as `rule` and `accept`.
-            now = {name: content[f"regime.{name}"] for name in old_clustering.CURRENT_SETTINGS}
+        if isinstance(self.regime, SSDFL):
+            clustering = {name: content[f"regime.{name}"] for name in hashed_clustering.SETTINGS}
             del content["regime.clustering"]
-            content |= {f"regime.{k}": v for k, v in old_clustering.to_old_settings(now).items()}
+            hashed = hashed_clustering.as_hashed(clustering)
+            content |= {f"regime.{name}": value for name, value in hashed.items()}
         return content
 
     @property

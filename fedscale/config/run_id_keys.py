@@ -1,7 +1,7 @@
 """Decide which settings are left out when a run's settings are hashed into its ID.
 
 A run keeps its ID, and therefore its stored results, on other hardware, after its files have moved,
-and after a new release has added settings.
+and when settings are added.
 """
 
 from __future__ import annotations
@@ -18,9 +18,8 @@ def keys_outside_run_id(run: RunSettings, settings: Mapping[str, Leaf]) -> list[
     """Return the keys that are left out when the run's `settings` are hashed."""
     # `LAYOUT_KEYS` are the labels, such as `case`, and hardware settings, such as `workers`.
     omitted = [*LAYOUT_KEYS, *_file_location_keys(run, settings)]
-    # A setting that was added after the first release has a neutral value, which gives the previous
-    # behaviour. For example, a run with `fast_paths=True` is hashed without that key, and so has
-    # the same ID as before the setting existed.
+    # An added setting is omitted at its neutral value, so that adding it changes no ID. For
+    # example, a run with `fast_paths=True` is hashed without that key.
     for key, neutral_value in NEUTRAL_VALUES.items():
         if settings.get(key) == neutral_value and _may_omit(run, key):
             omitted.append(key)
@@ -51,16 +50,13 @@ def _may_omit(run: RunSettings, key: str) -> bool:
     """Return whether an added setting with its neutral value may be left out of this run's ID.
 
     It may be, unless it belongs to a custom component whose author has declared a field of the same
-    name. For example, a user's own attack may have had a field `first_round` before the built-in
-    attacks got one. Its value has always been hashed, and must remain so.
+    name, such as a user's attack with its own `first_round`. That field is always hashed.
     """
     slot, _, name = key.partition(".")
     is_top_level = not name
     if is_top_level:
         return True
-    # An earlier release omitted these keys even for custom components. They are still omitted, so
-    # that the run IDs of that release stay valid.
-    if key in ALWAYS_OMITTED:
+    if key in ALWAYS_OMITTED:  # These are omitted even for custom components.
         return True
     component = getattr(run, slot)
     if not component.origin:  # The component is built in.

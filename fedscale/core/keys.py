@@ -1,7 +1,7 @@
 """Lists of settings that need special handling in run IDs and stored results.
 
-For example, worker counts are left out of run IDs, and settings added in later releases need a
-default value when older results are read.
+For example, worker counts are left out of run IDs, and a setting that a stored run lacks is read
+with its neutral value.
 
 A run ID contains a hash of the run's settings, so that stored results can be reused. A slot is a
 section of the configuration that holds one replaceable component, such as `merge` for the
@@ -42,8 +42,7 @@ ALWAYS_OMITTED: dict[str, Any] = {
 """Settings that are left out of a run ID whenever they have these values.
 
 The rule goes by the key alone, so it also covers a user's component with a field of the same name.
-Release 0.1c (commit ad9028a) computed run IDs in this way, and this table keeps them valid. Add new
-settings to `LATER` instead.
+The table is closed: add new settings to `LATER` instead.
 """
 
 LATER: dict[str, Any] = {
@@ -103,7 +102,7 @@ LATER: dict[str, Any] = {
     "server.follow_schedule": False,
     "warm_start.head": "saved",
 }
-"""Settings added after the first release, each with the value that gives the previous behaviour.
+"""Settings that a stored run may lack, each with its neutral value, at which it has no effect.
 
 At that value the setting is omitted from the run ID, so stored runs keep their IDs. For the keys
 that are not in `ALWAYS_OMITTED`, only the built-in setting is omitted. If a user's component has
@@ -186,10 +185,9 @@ def selector_key(slot: str) -> str:
 
 
 def fill_added_settings(config: dict[str, Any]) -> dict[str, Any]:
-    """Complete a configuration stored by an older release with the settings that it lacks.
+    """Complete a stored configuration with the neutral values of the settings that it lacks.
 
-    Each added setting gets the value that reproduces the older release's behaviour. `config` is
-    nested by slot, as in {"rounds": 5, "local": {"lr": 0.1}}.
+    `config` is nested by slot, as in {"rounds": 5, "local": {"lr": 0.1}}.
     """
     result = {**config}
     for key, value in LATER.items():
@@ -216,17 +214,17 @@ RUNS = "runs"
 
 
 def is_neutral_addition(model: Any, name: str) -> bool:
-    """Return whether the setting `name` can be left out of the run ID to keep old IDs valid.
+    """Return whether the setting `name` can be left out of the run ID.
 
-    This holds for a built-in setting that was added after release 0.1c and has the value that
-    reproduces that release's behaviour, as `local.warmup_rounds=0` does. It never holds for a field
-    that a user's class declares. `model` is a component or a `RunConfig`.
+    This holds for a built-in setting of `LATER` at its neutral value, as `local.warmup_rounds=0`
+    is. It never holds for a field that a user's class declares. `model` is a component or a
+    `RunConfig`.
     """
     slot = getattr(type(model), "slot", "")
     key = f"{slot}.{name}" if slot else name
     value = vars(model)[name]
-    # The settings in `ALWAYS_OMITTED` already existed in release 0.1c. `RunConfig` itself leaves
-    # them out of the run ID at their neutral values, even if a user's class declares them.
+    # `RunConfig` itself leaves the settings in `ALWAYS_OMITTED` out of the run ID at their neutral
+    # values, even if a user's class declares them.
     if key in ALWAYS_OMITTED:
         return False
     # The additions are the settings in `LATER` and some fields of `RunConfig`: its optional

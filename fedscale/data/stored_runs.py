@@ -1,7 +1,7 @@
 """Keep validation from deriving a stored run's data settings again.
 
-Release 0.7 divided some datasets differently. A stored run keeps the division that it was trained
-with, and thus its ID. Opening it also reads no data.
+A stored run keeps the division of its dataset that it was trained with, and thus its ID. Opening it
+also reads no data.
 """
 
 from __future__ import annotations

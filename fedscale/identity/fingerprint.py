@@ -23,8 +23,6 @@ log = logging.getLogger(__name__)
 
 LENGTH = 16
 """Hexadecimal digits of a fingerprint."""
-SOURCE_HASH_LENGTH = 12
-"""Hexadecimal digits of a source-file hash, which a stored run may have instead."""
 
 
 @dataclass(frozen=True)

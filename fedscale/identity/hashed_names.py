@@ -1,7 +1,8 @@
 """The names under which run IDs hash the public definitions and the built-in components.
 
-A custom component's ID covers the names of the definitions that it uses. Add an entry when one of
-them moves, and never change a value. The old paths cannot be imported.
+A custom component's ID covers the dotted names of the definitions that it uses. The table maps a
+definition's path to the fixed text that stands for it, which need not be importable. If a
+definition moves, change its key or add an entry, and never change a value.
 """
 
 from fedscale.core.introspection.classes import PACKAGE

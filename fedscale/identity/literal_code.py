@@ -1,6 +1,6 @@
 """Decide whether the text of a component's files determines all values that the component uses.
 
-Releases before 0.11 stored the hashes of these files, but no portable hash. Equal files prove equal
+A stored use may have the hashes of these files, but no portable hash. Equal files prove equal
 code only if no value comes from elsewhere, such as an environment variable or a function's
 argument. Whatever this module does not recognize counts as such a value.
 """

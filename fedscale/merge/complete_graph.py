@@ -1,8 +1,6 @@
-"""Label the runs on a complete graph whose results a correction has changed.
+"""Label the built-in rules that depend on their buckets or order of senders on a complete graph.
 
-Releases up to 0.13 compared the clients' mixing weights exactly, and so found them equal only if
-the number of clients was a power of two. Only then did the receivers share their buckets, and only
-otherwise did a receiver's own model come first among its senders.
+The label is part of run IDs, so the conditions for it must never change.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ def labelled_merge(parts: Mapping[str, Any]) -> Merge:
     merge: Merge = parts["merge"]
     if not is_builtin_class(type(merge)):
         return merge
-    is_affected = _has_changed(merge, parts["data"].clients) and has_complete_graph(parts)
+    is_affected = _needs_label(merge, parts["data"].clients) and _has_complete_graph(parts)
     label = _LABEL if is_affected else ""
     if label == vars(merge).get("_correction", ""):
         return merge
@@ -34,8 +32,8 @@ def labelled_merge(parts: Mapping[str, Any]) -> Merge:
     return labelled
 
 
-def _has_changed(merge: Merge, clients: int) -> bool:
-    """Return whether a rule's results on a complete graph have changed by more than rounding."""
+def _needs_label(merge: Merge, clients: int) -> bool:
+    """Return whether a rule gets the label on a complete graph of so many clients."""
     if clients.bit_count() == 1:  # a power of two
         # The barycenter's solver starts from the first sender's prompts.
         return isinstance(merge, Barycenter) and clients > 1
@@ -44,7 +42,7 @@ def _has_changed(merge: Merge, clients: int) -> bool:
     return isinstance(merge, RobustMerge) and merge.bucket_size > 1
 
 
-def has_complete_graph(parts: Mapping[str, Any]) -> bool:
+def _has_complete_graph(parts: Mapping[str, Any]) -> bool:
     """Return whether the settings let every client receive from all others."""
     regime = parts["regime"]
     if regime.server or "all clients" not in regime.offers:

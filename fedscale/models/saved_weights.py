@@ -314,7 +314,7 @@ def _to_saved_weights(
     store = PopulationPayload.of(models).store
     all_clients = np.arange(len(store.clients))
     compact = store.read(all_clients)
-    # Add the settings that an earlier release lacked, and flatten all of them to dotted keys.
+    # Add the settings that the run lacks, and flatten all of them to dotted keys.
     settings = dict(leaves(fill_added_settings(config)))
     return SavedWeights(compact, settings, input_format)
 

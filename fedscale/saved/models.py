@@ -294,20 +294,14 @@ class Model(nn.Module):
 
         # `engine.problems.describe_dataset` has created `input_format` during training.
         self.classes = tuple(input_format.get("names", ()))
-        sample_dtype, sample_shape = input_format["kinds"][0]  # of the first source dataset
         feature_scale = input_format.get("scale")
         self.scale = Scale.read(feature_scale) if feature_scale else None
         self.preprocessor = Preprocessor(input_format)
 
-        # Released programs may read these attributes. This class reads the first three only through
-        # the properties below, and the others not at all.
-        self.part = run.backbone
-        self.unit = input_format.get("unit")
-        self.names = list(payload)
-        self.kind = np.dtype(sample_dtype)
-        self.shape = tuple(sample_shape)
-        self.black_white = tuple(input_format.get("black_white", (0.0, 1.0)))  # pixel values
-        self.pictures = self.image_format
+        self._backbone_component: Backbone = run.backbone  # It tokenizes and generates text.
+        # These are the mean and standard deviation of standardized regression targets, or None.
+        self._target_scale = input_format.get("unit")
+        self._tensor_names = list(payload)
 
         self.network: nn.Module | None = learner.one(payload)
         if self.network is None:
@@ -315,21 +309,11 @@ class Model(nn.Module):
                 self.register_buffer(_buffer_name(position), value)
 
     @property
-    def _backbone_component(self) -> Backbone:
-        """The component that defines the model, and how it tokenizes and generates text."""
-        return self.part
-
-    @property
-    def _target_scale(self) -> Any:
-        """The mean and standard deviation of standardized regression targets, or else None."""
-        return self.unit
-
-    @property
     def _buffered_payload(self) -> Payload:
         """The trained tensors of a model without a `network`, with a client axis of length 1."""
         tensors = {
             name: self.get_buffer(_buffer_name(position))
-            for position, name in enumerate(self.names)
+            for position, name in enumerate(self._tensor_names)
         }
         return Payload(tensors)
 

@@ -20,6 +20,7 @@ from fedscale.data.partition.client_names import MAX_SAVED_NAMES, NameIndex
 from fedscale.models.full.custom import ModuleBackbone
 from fedscale.models.language.component import Language
 from fedscale.models.learner import Learner
+from fedscale.saved.migrations.frozen_tensors import thaw
 from fedscale.saved.stand_in import worker_without_data
 
 
@@ -71,7 +72,7 @@ def rebuild_client(
     frozen, payload = _frozen_and_trained(tensors, row_of_client[client_id], device)
     try:
         # `fix` loads the frozen weights into the learner, and checks the shapes in `payload`.
-        worker.learner.fix(frozen, payload)
+        worker.learner.fix(thaw(worker.learner, frozen, payload), payload)
     except (RuntimeError, LookupError, ValueError) as error:
         mismatch = str(error).partition("\n")[0]
         raise ConfigError(

@@ -8,17 +8,18 @@ and a description of the input format (`samples`). A slot is the kind of a compo
 
 from __future__ import annotations
 
+import json
 import warnings
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedscale.config import ConfigError, RunConfig, from_json
 from fedscale.config.other_pythons import stored_hashes
-from fedscale.config.recorded import changed_components
 from fedscale.core.part import CORRECTION_PREFIX
 from fedscale.data import stored_runs
 from fedscale.engine.api import Run
 from fedscale.models.saved_weights import completed_runs, locate_source, missing_checkpoint
+from fedscale.saved.migrations.source_hash import has_same_source
 from fedscale.store.checkpoints import checkpoint, verified_checkpoint
 from fedscale.store.checkpoints.state import PopulationPayload
 from fedscale.store.history import provenance
@@ -70,7 +71,7 @@ def load_run(folder: str | Path, run_id: str, *, changed: bool = False, **own: A
     with stored_runs.restoring(), stored_hashes(folder):
         config = from_json(record["config"], **own)
     # The run ID includes a hash of custom code, so it differs if that code has changed.
-    if config.run_id != run_id and (slots := changed_components(config, record["config"])):
+    if config.run_id != run_id and (slots := _changed_components(config, record["config"])):
         _report_changed_code(config, record, slots, accept_changed_model=changed)
     if config.warm_start:
         path = locate_source(config.warm_start.path, saved.samples, str(folder))
@@ -154,6 +155,20 @@ def _result_frame(table: pd.DataFrame, record: dict[Any, Any], last_round: int) 
     if "round" in frame:  # an interrupted run may have rows beyond its checkpoint
         frame = frame[frame["round"] <= last_round]
     return frame
+
+
+def _changed_components(config: RunConfig, stored: str) -> list[str]:
+    """Return the components, such as "merge", whose code differs from that in a run's JSON."""
+    tree = json.loads(stored)
+    settings = config.flat()  # It has dotted keys, such as "merge.code", whereas `tree` is nested.
+    changed = []
+    for part in config.parts:
+        code = tree.get(part.slot, {}).get("code", "")
+        if settings.get(f"{part.slot}.code", "") == code:
+            continue
+        if not (config.code(part.slot) and has_same_source(type(part), code)):
+            changed.append(part.slot)
+    return changed
 
 
 def _report_changed_code(

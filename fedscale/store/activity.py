@@ -135,7 +135,7 @@ def _read(folder: files.Place) -> Activity | None:
         activity = TypeAdapter(Activity).validate_json(files.read_bytes(folder, NAME) or b"")
     except ValueError:
         return None
-    # A later command may come from a merged copy, or from a release that stores no state.
+    # A later command may come from a merged copy, or may have stored no state.
     is_latest = all(command.precedes(activity.since) for command in COMMANDS.read(folder))
     return activity if is_latest else None
 

@@ -152,6 +152,6 @@ def losses(sweep: StoredSweep, saved: Collection[str] | None = None) -> list[str
         return []
     return [
         f"'{sweep.name}' has lost the results of {len(lost)} of its runs, such as {min(lost)}, "
-        "probably because a copy from a release before 0.9 has overwritten their files; repeat "
+        "probably because a merged copy had files of the same names; repeat "
         "their commands"
     ]

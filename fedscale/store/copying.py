@@ -211,7 +211,7 @@ def _unpacked_runs(
 
 def _is_same_run(run_row: Mapping[str, Any], config: str) -> bool:
     """Return whether a stored run has the JSON configuration `config` and the current versions."""
-    # `fill_added_settings` supplies the settings that an older release did not store.
+    # `fill_added_settings` supplies the settings that a stored run lacks.
     wanted_config = fill_added_settings(json.loads(config))
     # `case` only names the run within its sweep, so it may differ.
     stored_config = {

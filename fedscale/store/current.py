@@ -400,7 +400,7 @@ class StoredSweep:
         return {tuple(use.sources) for use in self.uses if use.version == version and use.sources}
 
     def _candidate_sources(self, source: StoredSweep, version: Version) -> pd.DataFrame:
-        """Return the matching runs that precede a warm start of a release before 0.9."""
+        """Return the matching runs that precede a warm start whose sources are not recorded."""
         own = self._stored.runs[[version in each for each in self.dependencies.values()]]
         runs = source._stored.runs
         is_earlier = runs["start"].fillna("") <= own["start"].fillna("").min()
@@ -436,7 +436,7 @@ class StoredSweep:
         )
 
     def _without_history(self) -> set[str]:
-        """Return the runs with an outdated version that only releases before 0.9 have used."""
+        """Return the runs with an outdated version whose uses have recorded no history."""
         outdated = set(filter(self._lineages.age, self._in_use))
         outdated -= {use.version for use in self.uses if use.steps}
         return {run_id for run_id, each in self.dependencies.items() if outdated.intersection(each)}
@@ -467,7 +467,7 @@ class StoredSweep:
         for name in [name for name, uses in others.items() if has_code and not uses]:
             folder = files.join(self.root, name)
             with suppress(files.StoreError, json.JSONDecodeError):
-                if not COMMANDS.paths(folder) and reading.is_sweep(folder):  # It predates 0.8.
+                if not COMMANDS.paths(folder) and reading.is_sweep(folder):  # It records no uses.
                     others[name] = StoredSweep(folder).uses
         return Lineages(self.uses, others)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 
 COLUMN = "warning_kinds"
@@ -17,22 +16,6 @@ TARGET_SCALE = "target_scale"
 NARROW_FOLDS = "narrow_folds"
 UNSCORED_SITES = "unscored_sites"
 UNCOVERED_START = "uncovered_start"
-
-_SHARED = (
-    "samples (are among the|share their group with|have the [^;]+ of a|equal training samples)"
-)
-_RELEASED_WORDING = {
-    TEST_OVERLAP: f"test {_SHARED}|test set repeats the training text|test windows may overlap",
-    VALIDATION_OVERLAP: f"(validation|early-stopping) {_SHARED}|on this run's validation samples",
-    UNKNOWN_OVERLAP: "with this run's test samples is unknown",
-    LABEL_LEAK: "alone determines the (label|class)",
-}
-"""Releases before 0.10 stored only the texts. These patterns are final, as those texts are."""
-_RELEASED_UNCOVERED_START = (
-    "treats the saved run's training data as public",
-    "private samples equal|with this run's test samples is unknown",
-)
-"""Up to 0.10, a private warm start on possibly the same samples had these texts, but no kind."""
 
 
 class TaggedWarning(str):
@@ -69,15 +52,3 @@ def to_text(warnings: Iterable[str]) -> str:
     """Return the value of `COLUMN` for a run with these warnings."""
     kinds = {kind for warning in warnings for kind in kind_of(warning).split(",") if kind}
     return ",".join(sorted(kinds))
-
-
-def of_run(kinds: object, warnings: object) -> set[str]:
-    """Return a stored run's kinds, given its values of `COLUMN` and "warnings"."""
-    text = str(warnings)
-    if isinstance(kinds, str):
-        found = set(kinds.split(",")) - {""}
-    else:
-        found = {kind for kind, words in _RELEASED_WORDING.items() if re.search(words, text)}
-    if all(re.search(words, text) for words in _RELEASED_UNCOVERED_START):
-        found.add(UNCOVERED_START)
-    return found

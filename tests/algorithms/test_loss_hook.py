@@ -226,7 +226,7 @@ def test_only_the_affected_runs_of_one_release_are_reported(algorithm, is_report
     run = config(algorithm)
     source = inspect.getsource(type(algorithm)).replace(type(algorithm).__doc__ or "\0", "")
     source += str(type(algorithm).__bases__)
-    source += inspect.getsource(skips_a_round) if custom_loss(type(algorithm)) else ""
+    source += inspect.getsource(skips_a_round) if "client_loss" in vars(type(algorithm)) else ""
     for release in ("0.7.0", "0.8.0", "0.9.0"):
         found = faults(run, release, source=source)
         has_cause = "builds on" in found or "skips batches" in found

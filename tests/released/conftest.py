@@ -28,6 +28,12 @@ def unpack_release(tmp_path_factory):
 
 
 @pytest.fixture
+def without_corrections(monkeypatch):
+    """Let all stored runs count. The corrections suspect many, but have changed none of these."""
+    monkeypatch.setattr("fedscale.store.migrations.corrections.CORRECTIONS", ())
+
+
+@pytest.fixture
 def without_figures(monkeypatch):
     """Skip the rendering of figures, which takes longer than these sweeps' training."""
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda *_, **__: None)

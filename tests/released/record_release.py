@@ -6,9 +6,7 @@ the runs of `interrupted.py` without Ray, then the sweep of `tuned.py` and the c
 `interrupted.tar.xz`.
 """
 
-import inspect
 import json
-import pkgutil
 import runpy
 import shutil
 import sys
@@ -26,7 +24,6 @@ import pytest
 
 import fedscale as fs
 from fedscale.cli.main import cli
-from fedscale.identity.hashed_names import stable_name
 from fedscale.store.searches import tuning
 from fedscale.sweep.options import run_command
 from tests.support.inline_tune import inline_tune
@@ -80,7 +77,7 @@ def record_attempts(config, results, label):
     problem = api.load_problem(config)
     sink = api.Sink(results, sweep="interrupted", label=label)
     for _ in range(3):
-        pool = api.pools.InlinePool(1, "cpu")
+        pool = api.client_actors.InlinePool(1, "cpu")
         api.RoundOrchestrator(config, problem, problem.dataset, pool, sink, resume=True).advance()
 
 
@@ -96,7 +93,7 @@ def record_runs(folder):
             record_attempts(config, f"{folder}/results", label)
             continue
         sink = partial(api.Sink, sweep="interrupted", label=label)
-        sink.sweep = "interrupted"  # Since 0.11, the command is recorded in this folder.
+        sink.sweep = "interrupted"  # The command is recorded in this folder.
         with mock.patch.object(api, "Sink", sink), suppress(KeyboardInterrupt):
             fs.run(
                 config, results=f"{folder}/results", on_measure=None if is_complete else interrupt
@@ -271,29 +268,6 @@ def custom_run_ids():
     return run_ids
 
 
-def definitions():
-    """Return the public classes and functions that each module defines."""
-    names = (module.name for module in pkgutil.walk_packages(fs.__path__, "fedscale."))
-    return {
-        module: [
-            name
-            for name, value in vars(import_module(module)).items()
-            if (inspect.isclass(value) or inspect.isfunction(value))
-            and (value.__module__, value.__name__) == (module, name)
-            and not name.startswith("_")
-        ]
-        for module in names
-        if not module.startswith("fedscale.compat") and "._" not in module
-    }
-
-
-def hashed_names():
-    """Return the names under which run IDs hash the definitions that had already been renamed."""
-    names = [(module, name) for module, defined in definitions().items() for name in defined]
-    hashed = {f"{module}.{name}": stable_name(module, name) for module, name in names}
-    return {name: stable for name, stable in hashed.items() if name != stable}
-
-
 def anonymous(entry):
     entry.uid, entry.gid, entry.uname, entry.gname = 0, 0, "", ""
     return entry
@@ -315,8 +289,6 @@ if __name__ == "__main__":
             "merged": record_merged(output),
             "hospitals": record_hospitals(output),
             "analysis": record_analysis(output),
-            "definitions": definitions(),
-            "hashed_names": hashed_names(),
         }
         (output / "expected.json").write_text(json.dumps(facts))
         with tarfile.open("interrupted.tar.xz", "w:xz") as archive:

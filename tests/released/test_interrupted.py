@@ -33,7 +33,6 @@ VERSIONS = (
     "d54a5761",
 )
 FOLDER = "results/interrupted"
-pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning", "ignore:Field name")
 
 
 @pytest.fixture
@@ -43,7 +42,7 @@ def release(request, unpack_release, without_figures, monkeypatch):
         pytest.skip("the fixtures were recorded with another Python version")
     monkeypatch.chdir(release.folder)
     release.script = runpy.run_path("interrupted.py")
-    # The components of the other runs use names that no longer exist, so they are only read.
+    # The components of the other runs use removed names; see test_renamed_hooks.py.
     release.labels = {*release.runs}
     release.runs = {label: release.runs[label] for label in release.script["RUNS"]}
     return release
@@ -96,6 +95,7 @@ def test_models_train_as_they_did_on_every_path(release, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", VERSIONS[2:], indirect=True)
+@pytest.mark.usefixtures("without_corrections")
 def test_a_tuned_sweep_is_reused(release, capsys):
     sweep = runpy.run_path("tuned.py")["SWEEP"]
     before = fs.load("results/tuned-validation", "runs")
@@ -110,7 +110,7 @@ def test_a_tuned_sweep_is_reused(release, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", VERSIONS, indirect=True)
-@pytest.mark.usefixtures("without_ray")
+@pytest.mark.usefixtures("without_ray", "without_corrections")
 def test_an_interrupted_sweep_resumes_to_the_same_results(release):
     before = fs.load(FOLDER, "runs").set_index("label")
     assert {*before["status"]} == {"running", "completed"} and {*before.index} == release.labels
@@ -123,14 +123,44 @@ def test_an_interrupted_sweep_resumes_to_the_same_results(release):
         assert "add: graph.connect=allow" in output.getvalue()
         unfinished.remove(different["run_id"])
     assert not unfinished, output.getvalue()
-    suspect = release.version in VERSIONS[:2]  # These may have got custom models wrong.
-    assert output.getvalue().count("predate fedscale 0.4.0") == suspect
     rounds = fs.load(FOLDER)
     assert len(rounds[rounds["label"] == "complete custom"]) == 4, "a reused run counts once"
     for label, expected in release.runs.items():
         run_id = planned(release, label).run_id
         assert after.loc[run_id, "start"] == before.loc[label, "start"], f"{label} started over"
         assert_same_rounds(rounds[rounds["run_id"] == run_id], expected, label)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["d54a5761"], indirect=True)
+@pytest.mark.usefixtures("without_ray")
+def test_the_last_release_resumes_without_training_a_stored_round(release, capsys):
+    runs = fs.load(FOLDER, "runs").set_index("run_id")
+    assert set(runs["version_status"]) == {"current"}
+    before = fs.load(FOLDER).set_index(["run_id", "round"])["train_seconds"]
+    release.script["SWEEP"].run(address="local", workers=0, results="results")
+    output = capsys.readouterr().out
+    assert f"3 of {len(runs)} runs are complete" in output
+    assert f"{runs['steps'].sum() - len(before)} rounds in total" in output
+    after = fs.load(FOLDER).set_index(["run_id", "round"])["train_seconds"]
+    assert after[before.index].equals(before) and len(after) == runs["steps"].sum()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["ff312ef", "fd0c20b2"], indirect=True)
+@pytest.mark.usefixtures("without_ray")
+def test_invalidated_runs_train_again_and_the_others_resume(release):
+    before = fs.load(FOLDER, "runs").set_index("label")
+    is_invalidated = before["version_status"] == "invalidated"
+    assert 0 < is_invalidated.sum() < len(before)
+    release.script["SWEEP"].run(address="local", workers=0, results="results")
+    after = fs.load(FOLDER, "runs").set_index("run_id")
+    release.runs.pop("disconnected", None)
+    for label, expected in release.runs.items():
+        run_id = planned(release, label).run_id
+        assert after.loc[run_id, "version_status"] == "current", label
+        assert (after.loc[run_id, "start"] != before.loc[label, "start"]) == is_invalidated[label]
+        assert_same_rounds(fs.load(FOLDER, where={"run_id": run_id}), expected, label)
 
 
 @pytest.fixture
@@ -169,7 +199,7 @@ def recorded_rounding(release, monkeypatch):
     ],
     indirect=["release"],
 )
-@pytest.mark.usefixtures("without_ray", "recorded_rounding")
+@pytest.mark.usefixtures("without_ray", "without_corrections", "recorded_rounding")
 def test_an_interrupted_command_trains_only_what_remains(release, name, monkeypatch):
     table = [item for item in PAPERS["ssdfl"].items if item.name == "table1"]
     monkeypatch.setitem(PAPERS, "ssdfl", replace(PAPERS["ssdfl"], items=table))  # a short report

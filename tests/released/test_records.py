@@ -63,6 +63,7 @@ def stored(tmp_path_factory):
 
 
 @pytest.mark.slow_except("a9610d0-results/stopped-*")
+@pytest.mark.usefixtures("without_corrections")
 @pytest.mark.parametrize(("version", "folder", "expected"), EXPECTED, ids=lambda x: str(x)[:20])
 def test_tables_load_completely(version, folder, expected, stored):
     place = stored / version / folder

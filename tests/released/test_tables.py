@@ -27,7 +27,7 @@ def comparable(table, columns):
 
 
 @pytest.mark.slow_except("326b504d-own")
-@pytest.mark.filterwarnings("ignore::FutureWarning")
+@pytest.mark.usefixtures("without_corrections")
 @pytest.mark.parametrize("name", TABLES)
 def test_a_stored_sweep_has_the_recorded_rows_settings_and_differences(name, tmp_path):
     path = TABLES[name]

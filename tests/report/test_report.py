@@ -13,6 +13,7 @@ from matplotlib.figure import Figure
 from rich.console import Console
 from scipy import stats
 
+from fedscale import load
 from fedscale.cli.main import cli
 from fedscale.config import preset
 from fedscale.report import build, declare, progress, tables, watch
@@ -23,8 +24,7 @@ from fedscale.report.options import ReportOptions, checked_options
 from fedscale.report.page import PAGES, SCREEN
 from fedscale.report.results import scores
 from fedscale.report.summary.numbers import number_text
-from fedscale.store import loading
-from fedscale.store.loading import load
+from fedscale.store.history import preferred
 from fedscale.store.parquet import reading, store
 from fedscale.store.searches.tuning import Selection
 from fedscale.store.searches.tuning import write as write_selections
@@ -569,7 +569,7 @@ def test_current_code_takes_priority_over_newer_runs(tmp_path):
         store.write_run(tmp_path, "s", records.run_record(config, start=start))
         texts.append(json.dumps(config))
     assert set(load(tmp_path / "s")["merge.code"]) == {"bbb"}
-    loading.prefer_code(tmp_path / "s", texts[:1])
+    preferred.prefer_code(tmp_path / "s", texts[:1])
     assert set(load(tmp_path / "s")["merge.code"]) == {"aaa"}
     assert set(load(tmp_path / "s", replaced=True)["merge.code"]) == {"aaa", "bbb"}
 

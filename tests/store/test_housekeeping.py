@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.store import loading
+from fedscale.store.history import preferred
 from fedscale.store.io import files, lock
 from fedscale.store.parquet import packs
 from fedscale.store.searches import selection_updates
@@ -28,7 +28,7 @@ def run_ids(tmp_path, monkeypatch):
         for code in ("aaaa", "bbbb"):
             config = records.config(seed, rounds=4, name="rule.py:Rule", code=code)
             run_id = ids[code, seed] = records.write("results", "s", config, links=False)
-            loading.prefer_code("results/s", [records.run_record(config)["config"]])
+            preferred.prefer_code("results/s", [records.run_record(config)["config"]])
             for name in (f"_state/{run_id}.safetensors", f"_state/{run_id}.shards/a"):
                 files.write_bytes("results/s", name, bytes(1000))
     return ids

@@ -25,7 +25,7 @@ from fedscale.config import preset
 from fedscale.store.io import files
 from fedscale.store.io.files import StoreError
 from fedscale.store.migrations.old_settings import RENAMED
-from fedscale.store.parquet import listing, packs, reading, schemas, store, tables
+from fedscale.store.parquet import packs, reading, schemas, store, tables
 from fedscale.sweep.options import run_command
 from tests.support import records
 
@@ -479,18 +479,6 @@ def test_rows_that_an_earlier_release_had_only_half_appended_are_dropped(results
     assert len(reading.load(results / "eps")) == 14 * 6
     packs.clean_up(results, "eps")
     assert len(pd.read_parquet(results / "eps/rounds")) == 14 * 6
-
-
-def test_a_program_can_still_append_to_a_pack_of_its_choice(tmp_path):
-    names = [records.write(tmp_path, "s", records.config(seed)) for seed in range(2)]
-    place = listing.folder_of(tmp_path, "s")
-    for name in names:
-        own = listing.list_live_runs(*place, [name]).run_files
-        rows = {table: tables.read(place[0], table, own[table]) for table in TABLES}
-        there = packs.Packer(listing.list_results(*place)).last
-        assert packs.write_pack(*place, "pack-00001.parquet", there, {name: rows}) == 1
-    assert len(pd.read_parquet(tmp_path / "s/rounds/pack-00001.parquet")) == 12
-    assert reading.completed_run_ids(tmp_path, "s") == set(names)
 
 
 def unpacked_files(root, copy, name):

@@ -16,7 +16,7 @@ from fedscale.regimes.asynchronous import FedAsync, FedBuff
 from fedscale.report.options import checked_options
 from fedscale.report.search.tuning import budget_curve
 from fedscale.report.tables import sweep_summary
-from fedscale.store import loading
+from fedscale.store.history import preferred
 from fedscale.store.parquet import reading
 from fedscale.sweep import Request, shipped
 from fedscale.sweep.options import run_command
@@ -347,7 +347,7 @@ def test_the_last_evaluations_are_those_that_the_sweep_asked_for(tmp_path):
     for config in configs:
         records.write(tmp_path, "s", config)
     for wanted, shown in ((0, [1, 2]), (1, [2, 2]), (0, [1, 2])):
-        loading.prefer_code(tmp_path / "s", [json.dumps(configs[wanted])])
+        preferred.prefer_code(tmp_path / "s", [json.dumps(configs[wanted])])
         assert sorted(fs.load(tmp_path / "s", "runs")["eval_every"]) == shown
     assert sweep_table(fs.load(tmp_path / "s"))["runs"].tolist() == [2]
     options = checked_options(last=2)

@@ -77,7 +77,7 @@ def _print_commands(sweep: StoredSweep, runs: pd.DataFrame) -> None:
     for run_id, start in zip(runs["run_id"], runs["start"].fillna(""), strict=True):
         commands = log.of_run(run_id, start)
         if not commands:
-            descriptions.append("command:   not recorded, as in releases before 0.8")
+            descriptions.append("command:   not recorded")
             continue
         first = commands[0]
         title = "command:  " if first.precedes(start) else "reused by:"

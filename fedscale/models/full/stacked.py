@@ -31,7 +31,7 @@ from fedscale.core import seeds
 from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.part import RunSettings, has_custom_hook, overrides_hook
 from fedscale.core.payload import DRAWS, Outputs, Payload
-from fedscale.models import frozen_classifiers, passes
+from fedscale.models import passes
 from fedscale.models.base import plain_path_reason
 from fedscale.models.client_axis import count_clients, zero_gradients
 from fedscale.models.fast.compiled import CompiledPasses
@@ -838,15 +838,9 @@ class Stacked(Learner):
         Raises:
             ValueError: the saved tensors belong to a different architecture.
         """
-        fixed = frozen_classifiers.thaw(self, fixed, payload)
         # `network.held` returns the initial tensors of one client's payload. Only their names and
         # shapes are used here, so any seed will do.
         expected = self.network.held(self.network.module, seeds.stream(0, "weights"))
-        fixed = dict(fixed)
-        for name, path in self.network._buffer_paths.items():
-            # A model from an earlier release may have saved this buffer among the frozen tensors.
-            if name not in payload and path in fixed:
-                payload[name] = fixed.pop(path)[None].to(self.device, torch.float32)
         # LoRA aggregation may add full-size updates of frozen weights (residuals) to a payload.
         # An initial payload has none, so they are left out of the comparison.
         residual_names = self.network._residual_prefixes

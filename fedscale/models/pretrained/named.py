@@ -30,7 +30,7 @@ from fedscale.models.full.custom import ModuleBackbone
 from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.pretrained import class_order, hub, sizes
 from fedscale.models.pretrained.architecture import classifier_shapes, head_layers
-from fedscale.models.pretrained.released_heads import head_correction, with_released_head
+from fedscale.models.pretrained.head_corrections import head_correction, with_uncorrected_head
 from fedscale.models.pretrained.specs import Weights
 from fedscale.models.problem import Problem
 
@@ -152,7 +152,7 @@ class PretrainedVisionBackbone(PretrainedBackbone):
             mean, std = description.legacy_normalization
             legacy_description = replace(description, mean=mean, std=std, legacy_normalization=None)
         else:
-            legacy_description = with_released_head(description, self.train)
+            legacy_description = with_uncorrected_head(description, self.train)
         # A description belongs to a class, so changing it takes a new class. `make_component_class`
         # creates a subclass of its first argument with the attribute `source = (description,)`.
         legacy_class = make_component_class(

@@ -107,7 +107,7 @@ def check_supported(model: Any) -> None:
         is_known_attention = type(block.attn) in (Attention, convit.MHSA)
         require(is_known_attention, model, f"attention {class_name(block.attn)}")
         _check_block(model, block)
-    # This check comes last, so that `released_heads` can tell if it is the only obstacle.
+    # This check comes last, so that `head_corrections` can tell if it is the only obstacle.
     require(model.global_pool in ("token", ""), model, PATCH_POOLING)
 
 

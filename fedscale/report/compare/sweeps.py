@@ -33,14 +33,14 @@ from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
 from fedscale.report.sweep_names import recorded_sweeps
 from fedscale.report.table import markup
-from fedscale.store import loading
 from fedscale.store.current import split_folder, with_common_hashes
+from fedscale.store.history.reruns import REPETITION_KEYS
 from fedscale.store.io import files
 from fedscale.store.parquet import store
 from fedscale.store.searches import baselines
 from fedscale.store.searches.trials import without_trial_folders
 
-LABELS = (*loading.REPETITION_KEYS, "data.eval_size", "data.split_sha256", "sweep", "benchmark")
+LABELS = (*REPETITION_KEYS, "data.eval_size", "data.split_sha256", "sweep", "benchmark")
 """Keys in which repetitions of one configuration may differ, such as the seed and the sweep."""
 
 

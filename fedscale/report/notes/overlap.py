@@ -9,6 +9,7 @@ import pandas as pd
 
 from fedscale.store import current, warning_kinds
 from fedscale.store.io import files
+from fedscale.store.migrations.old_warnings import kinds_of_run
 from fedscale.store.parquet import store
 from fedscale.store.searches.trials import VALIDATION
 from fedscale.store.searches.tuning import Selection
@@ -67,7 +68,7 @@ def _caveats(runs: pd.DataFrame) -> dict[str, str]:
     found = {}
     stored = runs.reindex(columns=["run_id", warning_kinds.COLUMN, "warnings"])
     for run_id, listed_kinds, warnings in stored.itertuples(index=False):
-        kinds = warning_kinds.of_run(listed_kinds, warnings)
+        kinds = kinds_of_run(listed_kinds, warnings)
         if warning_kinds.TEST_OVERLAP in kinds:  # Its caveat covers the weaker findings.
             kinds -= {warning_kinds.VALIDATION_OVERLAP, warning_kinds.UNKNOWN_OVERLAP}
         if sentences := [text for kind, text in _CAVEATS.items() if kind in kinds]:

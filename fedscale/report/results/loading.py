@@ -117,7 +117,7 @@ def load(
             "name from the column reference_metric"
         )
     for note in dict.fromkeys(notes):
-        warnings.warn(note, stacklevel=4)  # The decorator adds two frames.
+        warnings.warn(note, stacklevel=2)
     return rows
 
 

@@ -75,7 +75,7 @@ class Checkpoint:
         simulation: in runs with simulated time, the clock and the stale models still in use.
         is_best: whether `write` keeps this round as the best one.
         read_best: in a stored checkpoint with early stopping, reads the best round's checkpoint.
-        attempt: the ID of the attempt that saved it; "" for earlier releases.
+        attempt: the ID of the attempt that saved it, which may be "".
         is_final: whether that attempt saves no later round.
     """
 
@@ -388,7 +388,7 @@ def _decode(content: bytes, shard_folder: str) -> Checkpoint | None:
     if stores_shared_tensors_once:
         shared = {name: arrays[f"shared.{name}"] for name in metadata["order"]}
         payload = PopulationPayload(metadata["clients"], shared, read_private_state)
-    else:  # Older files have no format number, and store every tensor once per client.
+    else:  # A file without a format number stores every tensor once per client.
         payload = {name: arrays[name] for name in metadata["order"]}
     counts = select_prefix(arrays, FACTS)
     simulation = select_prefix(arrays, SIMULATION)

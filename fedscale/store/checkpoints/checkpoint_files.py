@@ -6,8 +6,8 @@
     _attempts/RUN/ATTEMPT                    an empty marker
 
 The final checkpoint has a name of its own, so an older copy of the folder cannot overwrite it. The
-markers find a run's attempts without listing all checkpoints. Releases before 0.9 had one attempt
-per run, whose ID is "", with the files `_state/RUN.safetensors` and `_state/RUN.shards/`.
+markers find a run's attempts without listing all checkpoints. The attempt with the ID "" has no
+marker, and its files are `_state/RUN.safetensors` and `_state/RUN.shards/`.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class CheckpointFiles(NamedTuple):
         return any(map(self._has, dict.fromkeys([self.interim, self.final])))
 
     def is_final(self) -> bool:
-        """Return whether the attempt has saved its last round, or may have before 0.9."""
+        """Return whether the attempt has saved its last round; one without an ID may have."""
         return self._has(self.final)
 
     def read_main_file(self) -> tuple[bytes | None, bool]:

@@ -2,7 +2,7 @@
 
 A command records which versions its own one replaces. Two copies of a results folder can thus be
 merged without comparing their clocks, and versions that did not know of each other stay unordered.
-Releases before 0.9 recorded only a time, which still orders their commands among themselves.
+Commands that recorded only a time are ordered by it among themselves.
 """
 
 from __future__ import annotations

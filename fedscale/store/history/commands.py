@@ -53,7 +53,7 @@ class Command:
     experiment: str = ""
     """A hash of the sweep's definition, by which the same definition finds its runs again."""
     is_grid: bool = False
-    """Whether the user, and no search, has chosen its runs. It is stored since 0.12."""
+    """Whether the user, and no search, has chosen its runs."""
 
     def precedes(self, start: str) -> bool:
         """Return whether the command began no later than a run's `start`, given in seconds."""

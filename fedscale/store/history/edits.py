@@ -47,7 +47,7 @@ def _is_same_name(first: Use, name: str, second: Use, other_name: str) -> bool:
 
 
 def _is_edit_by_files(first: Use, second: Use) -> bool:
-    """Decide for releases before 0.11, which stored only whole files and top-level hashes."""
+    """Decide for uses that have only whole files and top-level hashes."""
     if not (first.is_recorded and second.is_recorded):
         # Only a model can be passed as an object, and its name then lacks a file or module.
         uses = (first, second)

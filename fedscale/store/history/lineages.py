@@ -181,7 +181,7 @@ class Lineages:
         return bool(self.age(version) or self.extension(version))
 
     def has_history(self, version: Version) -> bool:
-        """Return False for a file that only releases before 0.9 read, which kept all contents."""
+        """Return False for a file whose uses recorded no history, so that all contents count."""
         return self._root(("", version)) in self._versioned
 
     def age(self, version: Version) -> int:

@@ -55,10 +55,10 @@ class _Run:
     execution: Hashable
     """Its settings, seed, start and duration."""
     id_scheme: Hashable
-    """The formats of its hashes, which differ between releases."""
+    """The formats of its hashes."""
 
     def is_copy_of(self, other: _Run) -> bool:
-        """Return whether a sweep has reused `other` under the run ID of a later release."""
+        """Return whether a sweep has reused `other` under a run ID of another format."""
         return self.execution == other.execution and self.id_scheme != other.id_scheme
 
 

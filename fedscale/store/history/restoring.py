@@ -82,7 +82,7 @@ class RunCode:
         """Return the source files by path. Raise StoreError if they were not stored."""
         if self.sweep.versions[self.run_id] and not self.sources:
             raise files.StoreError(
-                f"{self.run_id}: its source was not recorded, as in releases before 0.8; if you "
+                f"{self.run_id}: its source was not recorded; if you "
                 "still have that code, repeat the sweep's command, which records it"
             )
         return read_files(self.sweep.folder, self.sources.values())

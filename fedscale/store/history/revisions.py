@@ -4,7 +4,7 @@ Each content of such a file is also stored as `_revisions/tuning/ID-DIGEST-PAREN
 changes. The names alone give the history. After two folders were merged, it may end in several
 revisions, which `read` combines with a three-way merge.
 
-The plain file remains for other programs and earlier releases, and deleting it resets the content.
+The plain file remains for other programs, and deleting it resets the content.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def write(folder: files.Place, name: str, content: bytes) -> None:
     history = _History(folder, name)
     plain = files.read_bytes(folder, name)
     if plain and not plain.endswith(_DRAFT) and _digest(plain) not in history.digests.values():
-        history.add(plain)  # An earlier release wrote it, and other copies may still have it.
+        history.add(plain)  # It has no revision yet, and other copies may still have it.
     history.add(content)
     if plain != content:
         files.write_bytes(folder, name, content)
@@ -126,7 +126,7 @@ def read(folder: files.Place, name: str, prevails: Prevails | None = None) -> by
         first = heads.pop(0)
         merged = contents[first]
         included = history.ancestors(first)
-    else:  # The user or an earlier release wrote the file.
+    else:  # The file was written without a revision, as by the user.
         merged = plain
         included = set()
     for head in heads:

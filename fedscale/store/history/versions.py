@@ -1,7 +1,7 @@
 """The versions of custom components' code and of input files, and the commands' uses of them.
 
 A command adds a file to `<sweep>/_versions` for each of its versions, unless that would repeat the
-previous one. For results of releases before 0.8, the uses come from `_code.json` and the runs.
+previous one. For results without these files, the uses come from `_code.json` and the runs.
 """
 
 from __future__ import annotations
@@ -102,19 +102,19 @@ class Use:
     file_digests: dict[str, str] = field(default_factory=dict)
     """The SHA-256 of each source file, by path."""
     steps: dict[str, Step] = field(default_factory=dict)
-    """The place of each of the `hashes` in its history. Releases before 0.9 did not store it."""
+    """The place of each of the `hashes` in its history. It may be empty."""
     project: str = ""
-    """A hash of the working directory. Releases before 0.12 stored it only for files."""
+    """A hash of the working directory. It may be unknown."""
     directory: str = ""
     """A hash of that directory's path from the parent of the results folder; "" outside it."""
     sources: list[str] = field(default_factory=list)
     """For a warm start, the IDs of the runs whose weights it reads."""
     source_digests: list[str] = field(default_factory=list)
-    """A hash of each of these runs' weights. Releases before 0.10 did not store it."""
+    """A hash of each of these runs' weights. It may be empty."""
     continues: list[str] = field(default_factory=list)
     """For a warm start, the hashes of the weights from which the saved runs have started."""
     definitions: dict[str, Definition] | None = None
-    """The user's classes and functions, by "module:Name". Releases before 0.11 stored none."""
+    """The user's classes and functions, by "module:Name"; None if they were not stored."""
     compiled: dict[str, Definition] = field(default_factory=dict)
     """The bytecode of the user's functions, to compare with a use whose text is unknown."""
     origins: dict[str, str] = field(default_factory=dict)
@@ -124,7 +124,7 @@ class Use:
     arguments: str = ""
     """A hash of the values that set it apart from its variants. An edit leaves it unchanged."""
     python: str = ""
-    """The version, such as "3.11", whose bytecode gives the hash; "" before release 0.11."""
+    """The version, such as "3.11", whose bytecode gives the hash; "" if it is unknown."""
     portable_code: str = ""
     """A hash of the code that is the same in every Python, or "" if its source is unknown."""
     is_recorded: bool = True

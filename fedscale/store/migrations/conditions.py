@@ -6,6 +6,7 @@ import math
 import re
 
 from fedscale.store import warning_kinds
+from fedscale.store.migrations.old_warnings import kinds_of_run
 from fedscale.store.migrations.stored_run import StoredRun
 
 _NAMED_MODELS = ("timm:", "hf:")
@@ -177,7 +178,7 @@ def _may_have_single_sample(run: StoredRun) -> bool:
 
 def starts_from_leaked_samples(run: StoredRun) -> bool:
     """Return whether a warm start has warned that its model had seen the test samples."""
-    kinds = warning_kinds.of_run(run.get(warning_kinds.COLUMN, None), run.get("warnings"))
+    kinds = kinds_of_run(run.get(warning_kinds.COLUMN, None), run.get("warnings"))
     return bool(run.name("warm_start")) and warning_kinds.TEST_OVERLAP in kinds
 
 

@@ -6,7 +6,6 @@ For example, the first release's column `local.momentum` becomes `optimizer.mome
 
 from __future__ import annotations
 
-import warnings
 from typing import Any
 
 import pyarrow as pa
@@ -78,11 +77,6 @@ def _rename_methods(table: pa.Table, is_first_release: Any) -> pa.Table:
     for old_name, new_name in settings.METHODS.items():
         matching = pc.and_(is_first_release, pc.equal(table["method"], old_name))
         if pc.any(matching).as_py():
-            warnings.warn(
-                f"the stored method {old_name} is now called {new_name}",
-                FutureWarning,
-                stacklevel=1,
-            )
             table = _set_column(table, "method", pc.if_else(matching, new_name, table["method"]))
     return table
 

@@ -1,4 +1,4 @@
-"""Setting keys of older releases, as they appear in overrides and stored results.
+"""Setting keys of older releases, as they appear in stored results.
 
 The "first release" is commit a9610d0. A slot, such as "merge", is the first part of a dotted key.
 """
@@ -6,8 +6,10 @@ The "first release" is commit a9610d0. A slot, such as "merge", is the first par
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
+
+from fedscale.core.nested import leaves
 
 RENAMED = {
     "prompts.limit": "merge.limit",
@@ -41,15 +43,6 @@ DISTILLATION = ("dense", "coboosting")
 
 METHODS = {"fedavg": "fedavg_oneshot"}
 """The current name of each method of the first release whose old name now means another method."""
-
-
-def leaves(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Flatten a nested configuration into (dotted key, value) pairs, such as ("local.lr", 0.1)."""
-    for key, value in tree.items():
-        if isinstance(value, Mapping):
-            yield from leaves(value, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}", value
 
 
 def parse_config(text: str) -> dict[str, Any]:

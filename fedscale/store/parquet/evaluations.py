@@ -149,7 +149,7 @@ class History:
 
     def _own_files(self, table: str, copy: Copy) -> list[RunFile]:
         """Return an unpacked copy's files of one table, including those written since `stored`."""
-        if not packs.is_live(copy.file):  # The first release wrote it.
+        if not packs.is_live(copy.file):  # It lies in its table's folder.
             return self._index.own_files(copy, table)
         listed = list_live_files(self.system, copy.file.path.rpartition("/")[0], table)
         # Packing writes a pack and then deletes the run's files, which the listing may thus lack.

@@ -3,7 +3,7 @@
 A sweep has the result tables named in `SCHEMAS`: `runs`, `rounds`, `clients` and `clusters`. A run
 first writes its own files, such as `_live/RUN/rounds-00001-00005~ATTEMPT.parquet`. After it ends,
 its rows are moved into a pack in each table's folder, such as `rounds/pack-00001-HASH.parquet`.
-Releases before 0.9 wrote these names without the attempt's ID and the hash.
+The attempt's ID and the hash may be absent from these names.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ _TABLES = {"run" if table == "runs" else table: table for table in SCHEMAS}
 # A pack is `pack-00001-HASH.parquet`, or `run-RUN~HASH.parquet` if it holds a standalone run.
 PACK = re.compile(r"(pack-(\d{5,})(-[0-9a-f]+)?|run-[^/]+)\.parquet")
 ATTEMPT_ID = "[0-9a-f]{20}"
-# This matches `RUN_ID/rounds-00001-00005.parquet` or `RUN_ID/run.parquet`. Releases without packs
-# named the run's folder `run_id=RUN_ID`. The groups are the run ID, the table's prefix, and the
+# This matches `RUN_ID/rounds-00001-00005.parquet` or `RUN_ID/run.parquet`. In a table's folder,
+# the run's folder is `run_id=RUN_ID`. The groups are the run ID, the table's prefix, and the
 # optional first round, last round and attempt.
 _RUN_FILE = re.compile(
     rf"(?:run_id=)?([^/]+)/({'|'.join(_TABLES)})(?:-(\d{{5,}})-(\d{{5,}}))?"
@@ -63,7 +63,7 @@ class Listing:
     packs: dict[str, dict[str, RunFile]] = field(default_factory=lambda: {t: {} for t in SCHEMAS})
     """Table → file name → pack. Packs with the same name hold the same runs in every table."""
     run_files: dict[str, list[RunFile]] = field(default_factory=lambda: {t: [] for t in SCHEMAS})
-    """Table → per-run files, from unpacked runs and from releases that had no packs."""
+    """Table → per-run files, under `LIVE` or in the table's folder."""
 
 
 class DamagedFileError(StoreError):
@@ -119,7 +119,7 @@ def list_results(system: fs.FileSystem, folder: str) -> Listing:
 
 
 def _add_table_folder(listing: Listing, table: str) -> None:
-    """Add the files in a table's folder: packs, and per-run files from releases without packs."""
+    """Add the files in a table's folder: packs, and any per-run files."""
     folder = f"{listing.folder}/{table}"
     for entry in _paths(listing.system, folder):
         path = entry.path

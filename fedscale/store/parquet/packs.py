@@ -69,7 +69,7 @@ Rows = dict[str, list[pa.Table]]
 """One run's results: table name → the Arrow tables with its rows, one for each file."""
 _HASH_DIGITS = 16
 APPENDABLE_PACK = re.compile(r"pack-\d+\.parquet")
-"""The name of a pack that a release before 0.9 extended in place."""
+"""The name of a pack without a hash, which may have been extended in place."""
 
 
 @exclusive()
@@ -109,7 +109,7 @@ def pack(
 def is_live(file: RunFile) -> bool:
     """Return whether a per-run file lies under `_live`, which is required for packing it.
 
-    Releases without packs wrote their per-run files to the tables' folders, where they stay.
+    Per-run files in the tables' folders stay where they are.
     """
     return f"/{LIVE}/" in file.path
 

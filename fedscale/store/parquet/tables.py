@@ -205,7 +205,7 @@ def write_columns(system: fs.FileSystem, folder: str, table: str, columns: pa.Sc
     """
     table_folder = f"{folder}/{table}"
     # The schema file is named `ALL_COLUMNS`. If it does not exist yet, the columns are collected
-    # from the first release's files, which are in the subfolders TABLE/run_id=ID/.
+    # from any per-run files in the subfolders TABLE/run_id=ID/.
     with files.as_store_error(table_folder):
         paths = [file.path for file in folders.entries(system, table_folder, recursive=True)]
         old_paths = [path for path in paths if "/run_id=" in path and path.endswith(".parquet")]

@@ -39,7 +39,7 @@ STORED = "stored"
 _RUN_FIELDS = ("run_id", "method", "seed", "status", "reason", "warnings", "precision", "steps")
 """The columns of the `runs` table that are stored for every run."""
 _LATER_FIELDS = ("ignored_conditions", warning_kinds.COLUMN)
-"""Further columns of `runs` that are stored, but that the files of earlier releases lack."""
+"""Further columns of `runs` that are stored, but that a file may lack."""
 _TIMINGS = ("train_seconds", "merge_seconds", "measure_seconds")
 """These columns describe the machine that stored the runs, so they are left out."""
 
@@ -258,7 +258,6 @@ def decode(columns: Mapping[str, Any]) -> pd.DataFrame:
 
 def _run_row(run: Mapping[str, Any]) -> dict[str, Any]:
     """Return a stored run's row of the `runs` table, with a column for each setting."""
-    # A run that an earlier release stored lacks the settings that have been added since.
     config = fill_added_settings(run["config"])
     row = dict(leaves(config))  # {"local": {"lr": 0.1}} becomes the column "local.lr".
     row |= {key: run[key] for key in _RUN_FIELDS}

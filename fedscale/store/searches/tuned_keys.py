@@ -25,7 +25,7 @@ def find(
 ) -> dict[str, set[str]]:
     """Return the keys of each run's tuned or inherited settings, by run ID.
 
-    `without_history` has the outdated runs of releases that did not keep former inherited values.
+    `without_history` has the outdated runs whose former inherited values were not kept.
     """
     tuned: dict[str, set[str]] = defaultdict(set)
     for selection in selections:

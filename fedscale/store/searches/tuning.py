@@ -53,13 +53,13 @@ class Selection:
     content: dict[str, Any]
     """The winner's `RunConfig.content()`, which gives its run ID at any seed."""
     ranges: dict[str, str] = field(default_factory=dict)
-    """The search range of each tuned key, as text. Releases before 0.6.0 did not store it."""
+    """The search range of each tuned key, as text; empty if it was not stored."""
     trial_runs: list[str] = field(default_factory=list)
-    """The IDs of the validation runs. Releases before 0.6.0 did not store them."""
+    """The IDs of the validation runs; empty if they were not stored."""
     tuner: str = "tpe"
     """The protocol of the search, "tpe" or "race"."""
     trial: int | None = None
-    """The number of the winning trial, from 0. Releases before 0.8.0 did not store it."""
+    """The number of the winning trial, from 0; None if it was not stored."""
     finalists: list[Finalist] = field(default_factory=list)
     """The trials that a race has run with further seeds."""
     inherited_from: str = ""
@@ -69,7 +69,7 @@ class Selection:
     seeds: list[int] = field(default_factory=list)
     """The test seeds of this repeat. Without repeats, it is empty, which stands for all seeds."""
     unvaried: list[str] = field(default_factory=list)
-    """The chosen keys that had one value in all trials. Releases before 0.8.0 did not store it."""
+    """The chosen keys that had one value in all trials."""
     failed_trials: int = 0
     """The number of trials in which a run raised an exception. Divergence does not count."""
     baseline_check: BaselineCheck | None = None

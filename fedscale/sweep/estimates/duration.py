@@ -28,7 +28,7 @@ from fedscale.config import RunConfig, preset
 from fedscale.config.custom_methods import preset_source
 from fedscale.core.containers.mappings import without
 from fedscale.core.durations import format_range
-from fedscale.store.loading import RerunKey
+from fedscale.store.history.preferred import RerunKey
 from fedscale.sweep.estimates import computing, downloads
 from fedscale.sweep.estimates.sample_counts import gradient_count, training_size
 from fedscale.sweep.estimates.schedule import Schedule, Wave

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from fedscale.config import RunConfig
-from fedscale.store import loading
+from fedscale.store.history import preferred
 from fedscale.store.io import files
 from fedscale.sweep.output.counting import counted
 from fedscale.sweep.planning import reuse
@@ -63,7 +63,7 @@ def prefer_planned_versions(folder: str, runs: list[RunConfig], recorded: pd.Dat
     # `counted` yields the same runs, and shows the progress.
     configs = (run.json_text() for run in counted(versioned, "recording versions"))
     # This saves the runs' code hashes and evaluation settings as the version to show.
-    loading.prefer_code(folder, configs)
+    preferred.prefer_code(folder, configs)
 
 
 def report_reused(

@@ -9,17 +9,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pyarrow as pa
 from pyarrow import fs
 
-from fedscale.config.recorded import upgrade_configuration
+from fedscale.config import RunConfig, preset
 from fedscale.core.containers.mappings import without
 from fedscale.core.part import ConfigError
 from fedscale.store.checkpoints import checkpoint
 from fedscale.store.io import files
 from fedscale.store.migrations import old_settings as settings
+from fedscale.store.migrations.old_configs import first_release_preset
 from fedscale.store.parquet import packs
 from fedscale.store.parquet.listing import (
     LIVE,
@@ -32,9 +33,6 @@ from fedscale.store.parquet.listing import (
 from fedscale.store.parquet.schemas import update_run_row
 from fedscale.store.parquet.tables import concatenate_tables, read_file
 from fedscale.store.searches import journal
-
-if TYPE_CHECKING:
-    from fedscale.config import RunConfig
 
 
 def upgrade(root: str, sweep: str) -> None:
@@ -51,6 +49,10 @@ def upgrade(root: str, sweep: str) -> None:
     searches = journal.read(files.join(root, sweep))
     if any(_is_old_search(search) for search in searches):
         journal.write(files.join(root, sweep), [_upgrade_search(search) for search in searches])
+
+
+def _current_config(tree: Mapping[str, Any]) -> RunConfig:
+    return preset(*first_release_preset(tree), [])
 
 
 def _upgrade_runs(root: str, sweep: str) -> None:
@@ -70,7 +72,7 @@ def _upgrade_runs(root: str, sweep: str) -> None:
         old_id = file.run_id
         (row,) = read_file(system, "runs", file).to_pylist()
         with suppress(ConfigError):  # A run whose settings are no longer valid is skipped.
-            run = upgrade_configuration(settings.parse_config(row["config"]))
+            run = _current_config(settings.parse_config(row["config"]))
             if _is_superseded(system, run, row, live_files, packed_ids):
                 continue
             # Any files that have the current ID are a copy from an interrupted migration.
@@ -191,7 +193,7 @@ def _upgrade_search(search: Mapping[str, Any]) -> dict[str, Any]:
         return dict(search)
     stored_settings = search["about"]  # those of the search and those of its runs
     search_keys = ("metric", "seeds", "mode", "space")
-    run = upgrade_configuration(without(stored_settings, *search_keys))
+    run = _current_config(without(stored_settings, *search_keys))
     space = {settings.current_key(key): axis for key, axis in stored_settings["space"].items()}
     # An "ask" event holds the hyperparameters that were proposed for a trial.
     events = [

@@ -34,8 +34,7 @@ from fedscale.core.keys import LATER as NEUTRAL_VALUES
 from fedscale.core.lazy import nx
 from fedscale.core.part import CORRECTION_PREFIX
 from fedscale.data.custom.loading import with_earlier_hashes
-from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH
-from fedscale.identity.source_hash import source_hash
+from fedscale.saved.migrations.source_hash import SOURCE_HASH_LENGTH, source_hash
 from fedscale.store.checkpoints import checkpoint
 from fedscale.store.io import files
 from fedscale.store.parquet import packs

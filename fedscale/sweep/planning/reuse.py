@@ -16,10 +16,10 @@ from fedscale.config import RunConfig
 from fedscale.config.recording import custom_components
 from fedscale.core.keys import selector_key
 from fedscale.core.part import Part
-from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH
 from fedscale.store.history import provenance
+from fedscale.store.history.preferred import RerunKey
+from fedscale.store.history.reruns import REPETITION_KEYS
 from fedscale.store.history.versions import is_code_hash
-from fedscale.store.loading import REPETITION_KEYS, RerunKey
 from fedscale.store.parquet.schemas import SCHEMAS
 from fedscale.sweep.output.counting import counted
 
@@ -58,17 +58,10 @@ def describe_code_changes(grid: Grid, runs: pd.DataFrame) -> list[str]:
     custom_configs = [config for config, _ in grid if config.own_parts]
     if not custom_configs or runs.empty:
         return []
-    messages = []
-    for (name, has_old_hash), count in _count_reruns(custom_configs, runs).items():
-        if has_old_hash:
-            cause = (
-                f"{count} of these runs were saved by a fedscale version that hashed only part of "
-                f"{name}'s code"
-            )
-        else:
-            cause = f"{name} has changed since {count} of these runs were saved"
-        messages.append(f"{cause}; they will be rerun")
-    return messages
+    return [
+        f"{name} has changed since {count} of these runs were saved; they will be rerun"
+        for name, count in _count_reruns(custom_configs, runs).items()
+    ]
 
 
 def _rerun_key(config_text: str) -> RerunKey:
@@ -96,18 +89,15 @@ def _saved_code_hashes(
     return versions
 
 
-def _count_reruns(
-    custom_configs: Sequence[RunConfig], runs: pd.DataFrame
-) -> Counter[tuple[str, bool]]:
+def _count_reruns(custom_configs: Sequence[RunConfig], runs: pd.DataFrame) -> Counter[str]:
     """Count the planned runs that were saved with the same settings and seed, but other code.
 
-    Each key is a pair: the name of a changed component, and whether its saved hashes have the
-    format of an older release. In that case, the code itself need not have changed.
+    The keys are the names of the changed components.
     """
     saved_versions = _saved_code_hashes(
         runs, excluded_ids={config.run_id for config in custom_configs}
     )
-    reruns = Counter[tuple[str, bool]]()
+    reruns = Counter[str]()
     for config in counted(custom_configs, "comparing custom code"):
         planned = _rerun_key(config.json_text())
         hash_by_slot = json.loads(planned.code)
@@ -118,10 +108,10 @@ def _count_reruns(
         for component in config.own_parts:
             saved_hashes = {version.get(component.slot, "") for version in earlier_versions}
             planned_hash = hash_by_slot[component.slot]
-            if is_code_hash(planned_hash) and planned_hash not in saved_hashes:
-                # A hash in the older format is recognized by its length.
-                has_old_hash = all(len(digest) == SOURCE_HASH_LENGTH for digest in saved_hashes)
-                reruns[_describe_component(component), has_old_hash] += 1
+            # A hash of another length has another format, and so reveals no change.
+            is_comparable = any(len(digest) == len(planned_hash) for digest in saved_hashes)
+            if is_code_hash(planned_hash) and is_comparable and planned_hash not in saved_hashes:
+                reruns[_describe_component(component)] += 1
     return reruns
 
 

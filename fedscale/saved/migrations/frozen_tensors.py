@@ -1,25 +1,38 @@
-"""Read the results of releases up to 0.11, which left parts of some models' heads untrained."""
+"""Load the models in which earlier releases saved trainable tensors among the frozen ones.
+
+Releases up to 0.11 left all but one of a model's classifiers untrained, and some saved the clients'
+buffers as frozen too.
+"""
 
 from __future__ import annotations
 
 import copy
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
 
 from fedscale.core import seeds
-from fedscale.core.lazy import torch
-
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from fedscale.core.payload import Payload
-    from fedscale.models.full.stacked import Stacked
+from fedscale.core.payload import Payload
+from fedscale.models.full.classifiers import belongs_to
+from fedscale.models.full.stacked import Stacked
+from fedscale.models.learner import Learner
 
 
-def thaw(learner: Stacked, fixed: Mapping[str, Tensor], payload: Payload) -> dict[str, Tensor]:
-    """Move classifiers that were saved as frozen into `payload`; return the rest of `fixed`."""
-    from fedscale.models.full.classifiers import belongs_to
+def thaw(learner: Learner, fixed: Mapping[str, Tensor], payload: Payload) -> dict[str, Tensor]:
+    """Move the tensors that clients now hold from `fixed` to `payload`; return the rest."""
+    if not isinstance(learner, Stacked):
+        return dict(fixed)
+    remaining = _thaw_classifiers(learner, fixed, payload)
+    for name, path in learner.network._buffer_paths.items():
+        if name not in payload and path in remaining:
+            payload[name] = remaining.pop(path)[None].to(learner.device, torch.float32)
+    return remaining
 
+
+def _thaw_classifiers(
+    learner: Stacked, fixed: Mapping[str, Tensor], payload: Payload
+) -> dict[str, Tensor]:
     network = learner.network
     fixed = dict(fixed)
     for name, path in network._trained_paths.items():

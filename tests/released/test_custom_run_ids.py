@@ -1,13 +1,32 @@
-"""Moving or renaming a definition changes no run ID."""
+"""Custom components keep their run IDs, even if a definition that they use moves."""
 
+import json
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 import fedscale as fs
+from fedscale.identity.hashed_names import HASHED_AS, stable_name
 
 HERE = Path(__file__).parent
-pytestmark = pytest.mark.filterwarnings("ignore::FutureWarning")
+
+
+def hashed_name(path):
+    module, _, name = path.rpartition(".")
+    definition = getattr(import_module(f"fedscale.{module}"), name)
+    return stable_name(definition.__module__, definition.__qualname__).removeprefix("fedscale.")
+
+
+def test_every_key_of_the_hashed_names_is_the_home_of_a_definition():
+    assert {path: hashed_name(path) for path in HASHED_AS} == HASHED_AS
+
+
+def test_public_definitions_and_built_in_components_keep_their_hashed_names():
+    """After a move, give the definition an entry in `HASHED_AS`, and leave the pins unchanged."""
+    pinned = json.loads((HERE / "hashed_names.json").read_text())
+    paths = {name: path for path, name in HASHED_AS.items()}
+    assert [hashed_name(paths.get(name, name)) for name in pinned] == pinned
 
 
 @pytest.fixture(

@@ -1,4 +1,7 @@
-"""The pretrained vision models whose head or pooling the releases up to 0.11 misread."""
+"""The labels in the run IDs of pretrained vision models with an unusual head or pooling.
+
+A model that was saved without its label has a simpler head, with which it must be loaded.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def head_correction(network: VisionModelSpec, train: str, weights: str) -> str:
     if network.legacy_head:
         return ""
     if train == "prompts":
-        return OTHER_POOLING if _was_read_at_cls(network) else ""
+        return OTHER_POOLING if _pools_patches(network) else ""
     if train != "all" and len(head_layers(network).classifiers) > 1:
         return RANDOM_CLASSIFIER
     if weights != "random" and head_layers(network).hidden_tensors:
@@ -33,8 +36,8 @@ def head_correction(network: VisionModelSpec, train: str, weights: str) -> str:
     return ""
 
 
-def with_released_head(network: VisionModelSpec, train: str) -> VisionModelSpec:
-    """Return the description with which a model that those releases saved predicts as it did."""
+def with_uncorrected_head(network: VisionModelSpec, train: str) -> VisionModelSpec:
+    """Return the description with which a model that was saved without its label is loaded."""
     make = partial(_with_cls_pooling, network.make) if train == "prompts" else network.make
     return replace(network, make=make, legacy_head=True)
 
@@ -45,8 +48,8 @@ def _with_cls_pooling(make: Callable[[int], Any], classes: int) -> Any:
     return module
 
 
-def _was_read_at_cls(network: VisionModelSpec) -> bool:
-    """Return whether prompt tuning took a model's CLS token, although it pools the patches."""
+def _pools_patches(network: VisionModelSpec) -> bool:
+    """Return whether only a model's pooling of its patches keeps it off the fast prompt path."""
     from fedscale.models.prompted import timm
 
     try:

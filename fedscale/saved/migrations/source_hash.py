@@ -26,9 +26,11 @@ from fedscale.core.keys import LATER
 from fedscale.core.part import Part
 from fedscale.identity import modules
 from fedscale.identity.files import file_sha256
-from fedscale.identity.fingerprint import SOURCE_HASH_LENGTH, identify
+from fedscale.identity.fingerprint import identify
 from fedscale.identity.sources import loaded_from
 
+SOURCE_HASH_LENGTH = 12
+"""The hexadecimal digits of such a hash, which are fewer than those of a current one."""
 _HASHED_GLOBALS = (type, FunctionType, BuiltinFunctionType, ModuleType, int, float, str)
 """The types of global variables, other than containers, that count as covered by the old hash."""
 

@@ -1,45 +1,19 @@
-"""Read stored results into pandas. The module `current` decides which runs count."""
+"""Record which versions of its runs a sweep shows, and recognize the reruns of an experiment."""
 
 from __future__ import annotations
 
 import json
-import warnings
-from collections.abc import Iterable, Mapping
-from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple
 
-from fedscale.store import user_tables
 from fedscale.store.history import reruns, revisions
 from fedscale.store.io.files import Place
-from fedscale.store.parquet import reading
-
-if TYPE_CHECKING:
-    import pandas as pd
-
-PREFERRED = reruns.PREFERRED
-REPETITION_KEYS = reruns.REPETITION_KEYS
-
-
-def load(
-    path_or_uri: Place,
-    table: str = "rounds",
-    where: Mapping[str, Any] | None = None,
-    *,
-    replaced: bool = False,
-) -> pd.DataFrame:
-    """Load one of the stored tables; `fedscale.load` also computes the table "final"."""
-    reading.check_table(table)
-    select = partial(user_tables.stored_rows, table)
-    rows, notes = user_tables.read(path_or_uri, select, where or {}, replaced)
-    for note in notes:
-        warnings.warn(note, stacklevel=4)  # The decorator adds two frames.
-    return rows
 
 
 def prefer_code(folder: Place, configs: Iterable[str]) -> None:
     """Save the code hashes and evaluation settings that a sweep currently uses.
 
-    If the folder has results from several versions of these, `load` prefers the saved version.
+    If the folder has results from several versions of these, tables prefer the saved version.
 
     Args:
         folder: The sweep's folder.
@@ -56,7 +30,7 @@ def prefer_code(folder: Place, configs: Iterable[str]) -> None:
     saved = reruns.read_preferred(folder)
     # The current versions move to the end of the list, which marks them as the most recent.
     earlier = [version for version in saved if version not in versions]
-    revisions.write(folder, PREFERRED, json.dumps(earlier + sorted(versions)).encode())
+    revisions.write(folder, reruns.PREFERRED, json.dumps(earlier + sorted(versions)).encode())
 
 
 class RerunKey(NamedTuple):

@@ -1,0 +1,1 @@
+"""Load the models and recognize the custom code that earlier releases stored."""
