@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 import pandas as pd
@@ -16,8 +15,6 @@ from matplotlib.ticker import MaxNLocator
 from fedscale.report.compare import values
 from fedscale.report.compare.arrangement import Arrangement, Position
 from fedscale.report.compare.figure_data import (
-    LINE_WIDTH,
-    MARKERS,
     ROUND,
     FigureData,
     Panel,
@@ -27,8 +24,8 @@ from fedscale.report.compare.figure_data import (
 from fedscale.report.compare.folds import count_seeds, of_cell
 from fedscale.report.compare.run import Run
 from fedscale.report.compare.values import Quantity
-from fedscale.report.figures import axes as scales
-from fedscale.report.figures import canvas
+from fedscale.report.figures.axes import is_wide
+from fedscale.report.figures.series import Series, draw_curves
 from fedscale.report.results.cross_validation import of_runs, seed_means
 from fedscale.report.table import markup
 
@@ -48,7 +45,7 @@ def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:
     y_divisor, y_title = data.summary.heading(quantity, [overall_points["y"].max()])
     x_divisor, x_title = _progress_heading(data, overall_points["x"])
 
-    handles: dict[Position, Artist] = {}
+    curves = {}
     points = overall_points
     for row, column in data.panel_samples(panel):
         runs = data.grid.cells[row, column]  # A cell has one run per seed and fold.
@@ -59,19 +56,20 @@ def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:
             points = overall_points.assign(y=_client_values(data, quantity, client))
         mean, std = _over_seeds(points, data.grid, runs)
         if len(mean):
-            handles[row] = _draw_curve(
-                data,
-                axes,
-                line=row,
-                x=mean["x"] / x_divisor,
-                y=mean["y"] / y_divisor,
-                std=std / y_divisor,
-            )
+            x = mean["x"] / x_divisor
+            y = mean["y"] / y_divisor
+            curves[row] = Series(x, y, std / y_divisor, data.style_of(row), is_stored(row))
 
-    # If the curves show different clients, the last client's values decide the y scale.
-    _scale_axes(data, axes, quantity, points["y"])
+    # Other quantities than scores and costs, such as the loss, may need a logarithmic axis. If the
+    # curves show different clients, the last client's values decide.
+    is_logarithmic = not (quantity.is_score or quantity.is_cost) and is_wide(points["y"])
+    lines = draw_curves(
+        axes, [*curves.values()], is_score=quantity.is_score, is_logarithmic=is_logarithmic
+    )
+    if data.x == ROUND:
+        axes.xaxis.set_major_locator(MaxNLocator(5, integer=True, steps=[1, 2, 5, 10]))
     axes.set(xlabel=markup.to_plot(x_title), ylabel=wrapped(y_title))
-    return handles
+    return dict(zip(curves, lines, strict=True))
 
 
 def _progress(data: FigureData) -> pd.Series:
@@ -111,34 +109,4 @@ def _over_seeds(
     by_round = own.dropna(subset=["x", "y"]).groupby("round")[["x", "y"]]
     # A mean over fewer seeds in some rounds would bend the curve, so those rounds are left out.
     has_all_seeds = by_round.size() == count_seeds(grid, runs)
-    return by_round.mean()[has_all_seeds], by_round.std()["y"][has_all_seeds].fillna(0)
-
-
-def _draw_curve(
-    data: FigureData, axes: Axes, line: Position, x: pd.Series, y: pd.Series, std: pd.Series
-) -> Artist:
-    """Draw one line's curve and its band, and return the curve for the legend."""
-    style = data.style_of(line) | {
-        "linewidth": LINE_WIDTH,
-        "marker": MARKERS[data.lines.index(line) % len(MARKERS)],
-        "markersize": 3,
-        "markevery": math.ceil(len(x) / 8),  # at most eight markers
-    }
-    # Beside stored baselines, the sweep's own methods are drawn thicker and on top.
-    if any(map(is_stored, data.lines)):
-        style |= canvas.emphasis_options(is_own=not is_stored(line), width=LINE_WIDTH)
-    (curve,) = axes.plot(x, y, **style)
-    alpha = canvas.FAINT if is_stored(line) else 0.13
-    axes.fill_between(x, y - std, y + std, linewidth=0, color=style["color"], alpha=alpha)
-    return curve
-
-
-def _scale_axes(data: FigureData, axes: Axes, quantity: Quantity, y: pd.Series) -> None:
-    """Choose the limits, ticks and scale of a panel of curves with the y coordinates `y`."""
-    if quantity.is_score:
-        canvas.zoom_if_crowded(axes)  # With many curves, this cuts off the low early scores.
-    if data.x == ROUND:
-        axes.xaxis.set_major_locator(MaxNLocator(5, integer=True, steps=[1, 2, 5, 10]))
-    # Other quantities, such as the loss, get a logarithmic axis if they span a wide range.
-    if not (quantity.is_score or quantity.is_cost) and scales.is_wide(y):
-        axes.set_yscale("log")
+    return by_round.mean()[has_all_seeds], by_round.std()["y"][has_all_seeds]

@@ -15,7 +15,6 @@ from matplotlib.ticker import MaxNLocator
 from fedscale.report.compare.arrangement import Position
 from fedscale.report.compare.figure_data import (
     FONT_SIZE,
-    LINE_WIDTH,
     FigureData,
     Panel,
     is_stored,
@@ -53,9 +52,7 @@ def draw(data: FigureData, axes: Axes, panel: Panel, labels: Sequence[str]) -> N
             xerr=np.nan_to_num(sample.std) / unit,
             fmt="o",
             color=color,
-            markersize=3.5,
             capsize=2,
-            linewidth=LINE_WIDTH,
         )
     axes.set_yticks(range(len(data.lines)), labels or [""] * len(data.lines))
     axes.xaxis.set_major_locator(MaxNLocator(4))
@@ -66,5 +63,5 @@ def draw(data: FigureData, axes: Axes, panel: Panel, labels: Sequence[str]) -> N
 def _dot_color(data: FigureData, row: Position) -> Any:
     """Return the colour of a row's dots, which is grey for stored results by default."""
     if data.user_colors or (data.line_keys == ["method"] and not is_stored(row)):
-        return data.style_of(row)["color"]
+        return data.style_of(row).color
     return GREYS[0] if is_stored(row) else canvas.COLORS[0]

@@ -5,7 +5,7 @@ as the accuracy. `Plot.draw` usually draws one panel for each quantity and colum
 it for each row. For example, the accuracy of FedAvg and FedProx on three datasets gives three
 panels with two lines each. The x axis determines how a panel shows the rows:
 
-- "round" or a running total: a learning curve for each row (`_curves`);
+- "round" or a running total: a learning curve for each row (`curves`);
 - a setting of the table: the final values against that setting (`points`);
 - "rows": a labelled point for each row (`dots`).
 """
@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Literal
 
+from matplotlib import rc_context
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -32,6 +33,7 @@ from fedscale.report.compare.titles import capitalize
 from fedscale.report.compare.values import Quantity
 from fedscale.report.figures import canvas
 from fedscale.report.figures.lines import COLORS_AND_STYLES
+from fedscale.report.figures.series import CROWDED
 from fedscale.report.notes import lost_runs
 from fedscale.report.results import finals
 from fedscale.report.summary.numbers import status_text
@@ -104,11 +106,20 @@ class Plot:
 
         canvas.show_in_notebooks()  # This lets a notebook display figures without pyplot.
         figure = Figure(figsize=(width, height), layout="constrained")
-        handles = self._draw_panels(figure, panel_rows, panels_per_row, labels)
+        with rc_context({"lines.linewidth": 1.1, "lines.markersize": 3.5}):
+            handles = self._draw_panels(figure, panel_rows, panels_per_row, labels)
         if has_legend:
             named = zip(self.data.lines, labels, strict=True)
             entries = [(handles[line], label) for line, label in named if line in handles]
-            _add_legend(figure, entries, legend_columns)
+            canvas.legend_of(
+                figure,
+                entries,
+                loc="outside lower center",
+                ncols=legend_columns,
+                fontsize=FONT_SIZE - 1,
+                frameon=False,
+                columnspacing=1.2,
+            )
         return figure
 
     def _panels_across(self) -> int:
@@ -192,8 +203,8 @@ class Plot:
             return False
         num_rows = len(self.grid.rows)
         num_panels = len(quantities) * len(self.grid.columns)
-        # More than `_CROWDED` curves would hide each other, so dots are drawn if they fit the page.
-        if num_rows > canvas.CROWDED and num_panels * _dots_height(num_rows) <= MAX_HEIGHT:
+        # More than `CROWDED` curves would hide each other, so dots are drawn if they fit the page.
+        if num_rows > CROWDED and num_panels * _dots_height(num_rows) <= MAX_HEIGHT:
             return False
         # A curve needs two points, so some run must have recorded each quantity more than once.
         # `by_round` returns a quantity's value in each record, or NaN if it was not recorded.
@@ -245,23 +256,4 @@ def _style_panel(axes: Axes, title: str, gridlines: Literal["x", "both"]) -> Non
     for axis in (axes.xaxis, axes.yaxis):
         axis.label.set_fontsize(FONT_SIZE)
         axis.get_offset_text().set_fontsize(FONT_SIZE - 1)
-    axes.grid(axis=gridlines, color="#e5e5e5", linewidth=0.6)
-    axes.set_axisbelow(True)
-    axes.spines[["top", "right"]].set_visible(False)
-
-
-def _add_legend(figure: Figure, entries: Sequence[tuple[Artist, str]], columns: int) -> None:
-    handles = [handle for handle, _ in entries]
-    # `legend` would drop a label that starts with an underscore, so it gets placeholders, and the
-    # real labels are set afterwards.
-    legend = figure.legend(
-        handles,
-        ["label"] * len(handles),
-        loc="outside lower center",
-        ncols=columns,
-        fontsize=FONT_SIZE - 1,
-        frameon=False,
-        columnspacing=1.2,
-    )
-    for text, (_, label) in zip(legend.get_texts(), entries, strict=True):
-        text.set_text(label)
+    canvas.style_panel(axes, gridlines, linewidth=0.6)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 import textwrap
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from fedscale.report.compare.arrangement import Position
 from fedscale.report.compare.samples import Samples
@@ -20,13 +20,13 @@ from fedscale.report.compare.summary import Summary
 from fedscale.report.compare.titles import STORED
 from fedscale.report.compare.values import Quantity
 from fedscale.report.figures.lines import COLORS_AND_STYLES, line_style_indices
+from fedscale.report.figures.series import Style
 from fedscale.report.table import markup
 
 ROUND = "round"
 """The value of `x` that draws learning curves against the round."""
 FONT_SIZE = 8
-LINE_WIDTH = 1.1
-MARKERS = "osD^v<>P"
+_MARKERS = "osD^v<>P"
 
 
 class Panel(NamedTuple):
@@ -89,18 +89,18 @@ class FigureData:
     def _without_x(self, keys: Sequence[str], position: Position) -> Position:
         return tuple(entry for key, entry in zip(keys, position, strict=True) if key != self.x)
 
-    def style_of(self, line: Position) -> dict[str, Any]:
-        """Return a line's colour and dash pattern, as keyword arguments for matplotlib."""
+    def style_of(self, line: Position) -> Style:
+        """Return a line's colour, dash pattern and marker."""
         # Stored baselines are sorted last, so that the sweep's own methods get the first styles,
         # which are solid.
         lines = sorted(self.lines, key=is_stored)
         names = [str(each[0]).removesuffix(STORED) if each else "" for each in lines]
         index = line_style_indices(names, self.grid.sweeps.legend.color_order)[lines.index(line)]
-        default_color, style = COLORS_AND_STYLES[index % len(COLORS_AND_STYLES)]
-        for name in self._color_names(line):
-            if name in self.user_colors:
-                return {"color": self.user_colors[name], "linestyle": style}
-        return {"color": default_color, "linestyle": style}
+        color, dashes = COLORS_AND_STYLES[index % len(COLORS_AND_STYLES)]
+        chosen_names = [name for name in self._color_names(line) if name in self.user_colors]
+        if chosen_names:
+            color = self.user_colors[chosen_names[0]]
+        return Style(color, dashes, _MARKERS[self.lines.index(line) % len(_MARKERS)])
 
     def _color_names(self, line: Position) -> list[str]:
         """Return the names by which the user can choose a line's colour, in order of priority.

@@ -5,17 +5,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
-import numpy as np
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 
 from fedscale.report.compare.arrangement import Position
 from fedscale.report.compare.figure_data import (
-    LINE_WIDTH,
-    MARKERS,
     FigureData,
     Panel,
     drawn_length,
@@ -23,7 +20,9 @@ from fedscale.report.compare.figure_data import (
 )
 from fedscale.report.compare.samples import Samples
 from fedscale.report.figures import axes as scales
+from fedscale.report.figures.series import Series, draw_level, draw_points
 from fedscale.report.table import markup
+from fedscale.report.table.samples import Sample
 
 
 def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:
@@ -47,26 +46,20 @@ def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:
     }
 
     handles: dict[Position, Artist] = {}
+    series_by_line = {}
     for line in data.lines:
+        style = data.style_of(line)
         if line in level_by_line:
-            level = level_by_line[line] / divisor
-            color = data.style_of(line)["color"]
-            handles[line] = axes.axhline(level, linewidth=1, color=color, linestyle="--")
-        sample_by_setting = {
-            _x_setting(data, row, column): sample
-            for (row, column), sample in point_samples.items()
-            if data.line_of(row) == line
-        }
-        if sample_by_setting:
-            handles[line] = _error_bars(
-                data,
-                axes,
-                line,
-                x=[x_by_setting[setting] for setting in sample_by_setting],
-                mean=np.array([sample.mean for sample in sample_by_setting.values()]) / divisor,
-                std=np.array([sample.std for sample in sample_by_setting.values()]) / divisor,
-                is_numeric=is_numeric,
-            )
+            level = level_by_line[line]
+            handles[line] = draw_level(axes, level.mean / divisor, level.std / divisor, style)
+        cells = [(row, column) for row, column in point_samples if data.line_of(row) == line]
+        if cells:
+            x = [x_by_setting[_x_setting(data, *cell)] for cell in cells]
+            mean = [point_samples[cell].mean / divisor for cell in cells]
+            std = [point_samples[cell].std / divisor for cell in cells]
+            series_by_line[line] = Series(x, mean, std, style)
+    lines = draw_points(axes, [*series_by_line.values()], is_categorical=not is_numeric)
+    handles.update(zip(series_by_line, lines, strict=True))
 
     if is_numeric:
         scales.set_x_scale(axes, list(x_by_setting.items()))
@@ -77,15 +70,17 @@ def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:
     return handles
 
 
-def _levels_and_points(data: FigureData, samples: Samples) -> tuple[dict[Position, float], Samples]:
-    """Return the mean of each line that is drawn as a level, and the samples of all others."""
+def _levels_and_points(
+    data: FigureData, samples: Samples
+) -> tuple[dict[Position, Sample], Samples]:
+    """Return the sample of each line that is drawn as a level, and the samples of all others."""
     # A line that also has points keeps a column without the setting as a category of its own.
     rows_with_points = {row for row, column in samples if _x_setting(data, row, column) is not None}
     level_by_line = {}
     point_samples = {}
     for (row, column), sample in samples.items():
         if row not in rows_with_points:
-            level_by_line[data.line_of(row)] = sample.mean
+            level_by_line[data.line_of(row)] = sample
         else:
             point_samples[row, column] = sample
     if not point_samples:  # All rows lack the setting, and become the points of one category.
@@ -96,37 +91,6 @@ def _levels_and_points(data: FigureData, samples: Samples) -> tuple[dict[Positio
 def _x_setting(data: FigureData, row: Position, column: Position) -> Any:
     """Return a cell's value of the setting on the x axis, which is a row or a column key."""
     return data.grid.settings_at((row, column))[data.x]
-
-
-def _error_bars(
-    data: FigureData,
-    axes: Axes,
-    line: Position,
-    x: Sequence[float],
-    mean: np.ndarray,
-    std: np.ndarray,
-    is_numeric: bool,
-) -> Artist:
-    """Draw one line's points with their error bars, and return the points for the legend."""
-    index = data.lines.index(line)
-    style = data.style_of(line)
-    shift = 0.0
-    if not is_numeric:
-        # The markers of a category are not connected to the next one's. They stand side by
-        # side in a band of width 0.5: two lines are shifted by −0.125 and +0.125.
-        style["linestyle"] = ""
-        shift = 0.5 * ((index + 0.5) / len(data.lines) - 0.5)
-    bars = axes.errorbar(
-        [place + shift for place in x],
-        mean,
-        yerr=np.nan_to_num(std),
-        marker=MARKERS[index % len(MARKERS)],
-        markersize=3.5,
-        linewidth=LINE_WIDTH,
-        capsize=2,
-        **style,
-    )
-    return bars.lines[0]
 
 
 def _label_categories(data: FigureData, axes: Axes, x_by_setting: Mapping[Any, float]) -> None:

@@ -3,7 +3,7 @@
 Figures are sized for a `Page`. They display automatically in notebooks.
 
 A figure function calls `canvas`, draws into the two panels, and calls `finish` for the legend.
-`mean_band` draws the curves, and `save` writes the figure's files.
+`series` draws the curves, and `save` writes the figure's files.
 """
 
 from __future__ import annotations
@@ -16,9 +16,8 @@ import sys
 import textwrap
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, Literal
 
-import numpy as np
 from matplotlib import rc_context, rcParams
 from matplotlib.artist import Artist
 from matplotlib.axes import Axes
@@ -26,6 +25,7 @@ from matplotlib.figure import Figure
 from matplotlib.legend import Legend
 
 from fedscale.report.figures import legends
+from fedscale.report.figures.series import draw_band
 from fedscale.report.page import IMAGES, Page
 from fedscale.store.io import files
 
@@ -38,10 +38,6 @@ _PNG_WIDTH = 1200
 """The width of an image in pixels."""
 LINE_HEIGHT = 0.022
 """The height of a line of text, in inches per point of font size."""
-CROWDED = 8
-"""More learning curves than this hide each other, unless the plot shows only their upper part."""
-FAINT = 0.04
-"""The opacity of the standard deviation bands in a plot that has many of them."""
 
 
 class PageFigure(Figure):
@@ -85,9 +81,11 @@ def canvas(
     return figure, panels
 
 
-def style_panel(axes: Axes) -> None:
+def style_panel(
+    axes: Axes, gridlines: Literal["x", "both"] = "both", linewidth: float = 0.8
+) -> None:
     """Give a panel the grid and frame of all figures."""
-    axes.grid(color="#e5e5e5", linewidth=0.8)
+    axes.grid(axis=gridlines, color="#e5e5e5", linewidth=linewidth)
     axes.set_axisbelow(True)
     axes.spines[["top", "right"]].set_visible(False)
 
@@ -114,51 +112,13 @@ def _resize(figure: PageFigure, text_lines: float) -> None:
     figure.set_size_inches(page.width, height)
 
 
-def emphasis_options(is_own: bool, width: float) -> dict[str, Any]:
-    """Return the `plot` options for a curve in a figure that also shows stored baselines.
-
-    Stored baselines are results that come with a benchmark. The methods that the sweep has trained
-    itself (`is_own`) are thicker than the usual `width` and lie on top, so that the baselines do
-    not hide them. `report.figures.curves` and the export for papers use this style.
-    """
-    return {"linewidth": 2 * width, "zorder": 3} if is_own else {"linewidth": 0.8 * width}
-
-
-def mean_band(axes: Axes, grouped: Any, unit: float, *, _faint: bool = False, **look: Any) -> None:
+def mean_band(axes: Axes, grouped: Any, unit: float, **look: Any) -> None:
     """Plot the mean of each pandas group as a line, with a band of one standard deviation.
 
     Values are multiplied by `unit`, such as 100 for percentages. `look` is passed to `axes.plot`.
-    `_faint` makes the band almost transparent, as it is for stored baselines.
     """
     mean = unit * grouped.mean()
-    std = unit * grouped.std(ddof=1).fillna(0)
-    axes.plot(mean.index, mean, **look)
-    alpha = FAINT if _faint else 0.12
-    axes.fill_between(
-        mean.index, mean - std, mean + std, color=look["color"], alpha=alpha, linewidth=0
-    )
-
-
-def zoom_if_crowded(axes: Axes) -> None:
-    """With many curves of a score, cut off the early rounds' low values and fade the bands.
-
-    Every curve's end stays visible, and so do the last three quarters of a typical curve.
-    `report.figures.curves` and the export for papers call this after drawing a panel's learning
-    curves.
-    """
-    curves = [np.asarray(line.get_ydata(), float) for line in axes.lines]
-    curves = [curve for curve in curves if len(curve) > 1 and np.isfinite(curve).all()]
-    if len(curves) <= CROWDED:
-        return
-    # This is the typical score after a quarter of the evaluations.
-    early = np.median([curve[(len(curve) - 1) // 4] for curve in curves])
-    low = min(early, *(curve[-1] for curve in curves))
-    high = max(curve.max() for curve in curves)
-    if high > low:
-        margin = 0.08 * (high - low)
-        axes.set_ylim(low - margin, high + margin)
-    for band in axes.collections:
-        band.set_alpha(FAINT)
+    draw_band(axes, mean.index, mean, unit * grouped.std(ddof=1), **look)
 
 
 def _labelled_artists(axes: Axes) -> list[Artist]:
@@ -173,11 +133,22 @@ def add_legend(parent: Figure | Axes, axes: Axes, **options: Any) -> Legend:
     """Add a legend for the lines in `axes` to `parent`, without parsing labels as math text."""
     handles = _labelled_artists(axes)
     handles.sort(key=lambda handle: legends.position(str(handle.get_label())))
+    entries = [(handle, legends.printed(str(handle.get_label()))) for handle in handles]
+    legend = legend_of(parent, entries, **options)
+    for text in (legend.get_title(), *legend.get_texts()):
+        text.set_parse_math(False)
+    return legend
+
+
+def legend_of(
+    parent: Figure | Axes, entries: Sequence[tuple[Artist, str]], **options: Any
+) -> Legend:
+    """Add a legend of (plot element, label) pairs. `options` are those of `parent.legend`."""
+    handles = [handle for handle, _ in entries]
     # The texts are set afterwards, because `legend` drops labels that start with an underscore.
     legend = parent.legend(handles, ["label"] * len(handles), **options)
-    for text, handle in zip(legend.get_texts(), handles, strict=True):
-        text.set(text=legends.printed(str(handle.get_label())), parse_math=False)
-    legend.get_title().set_parse_math(False)
+    for text, (_, label) in zip(legend.get_texts(), entries, strict=True):
+        text.set_text(label)
     return legend
 
 

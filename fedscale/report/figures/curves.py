@@ -36,9 +36,10 @@ from fedscale.report.figures.axes import (
     set_x_scale,
     x_positions,
 )
-from fedscale.report.figures.canvas import PageFigure, canvas, finish, zoom_if_crowded
-from fedscale.report.figures.learning_curves import draw_learning_curves, shade_attack
+from fedscale.report.figures.canvas import PageFigure, canvas, finish
+from fedscale.report.figures.learning_curves import learning_curves, shade_attack
 from fedscale.report.figures.lines import line_colors
+from fedscale.report.figures.series import draw_curves
 from fedscale.report.figures.setting_curve import SettingCurve
 from fedscale.report.figures.titles import describe
 from fedscale.report.notes import lost_runs
@@ -292,18 +293,12 @@ def rounds_curve(
     for axes, panel in zip(all_axes, shown_panels, strict=True):
         plotted_rounds = _rounds_with_metric(rounds, y) if panel.column == _CHOSEN else evaluated
         plotted_rounds = components.with_none(plotted_rounds, keys)
-        draw_learning_curves(axes, plotted_rounds, table, keys, panel, folds)
+        curves = learning_curves(plotted_rounds, table, keys, panel, folds)
+        is_logarithmic = panel.column == "consensus_error" and is_wide(evaluated[panel.recorded])
+        draw_curves(axes, curves, is_score=panel.is_score, is_logarithmic=is_logarithmic)
         shade_attack(axes, evaluated)
-        if panel.is_score:
-            zoom_if_crowded(axes)  # With many curves, this cuts off the early rounds' low scores.
         set_integer_axis(axes, "communication round")
         axes.set_ylabel(panel.label)
-        if panel.column == "consensus_error" and is_wide(evaluated[panel.recorded]):
-            axes.set_yscale("log")
-        low, high = axes.get_ylim()
-        is_nearly_constant = high - low < 1e-4 * high
-        if is_nearly_constant:  # The automatic limits would magnify rounding noise.
-            axes.set_ylim(0, 1.5 * high)
     return finish(figure, _legend_axes(all_axes, y), "; ".join(captions), note)
 
 

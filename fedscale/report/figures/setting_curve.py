@@ -11,10 +11,8 @@ from collections.abc import Sequence
 from itertools import cycle, product
 from typing import Any, NamedTuple
 
-import numpy as np
 import pandas as pd
 from matplotlib.axes import Axes
-from matplotlib.transforms import ScaledTranslation
 
 from fedscale.report.figures import legends
 from fedscale.report.figures.axes import Panel, x_positions
@@ -26,6 +24,7 @@ from fedscale.report.figures.lines import (
     names_of,
     records_of,
 )
+from fedscale.report.figures.series import Series, Style, draw_level, draw_points
 from fedscale.report.results import cross_validation
 
 MARKERS = "osD"
@@ -75,10 +74,6 @@ class SettingCurve:
         self.x_by_value = x_positions(x_values)
         self.is_categorical = any(value != x for value, x in self.x_by_value.items())
         self.lines = self._group_into_lines(table)
-        with_markers = [index for index, line in enumerate(self.lines) if not line.is_band]
-        markers_overlap = self.is_categorical and bool(x_values.duplicated().any())
-        offsets = _line_offsets(len(with_markers), markers_overlap)
-        self.offset_by_line = dict(zip(with_markers, offsets, strict=True))
 
     def _group_into_lines(self, table: pd.DataFrame) -> list[_Line]:
         """Return the lines that have at least one completed run."""
@@ -97,6 +92,7 @@ class SettingCurve:
         names = [line.values[0] for line in self.lines if not line.is_reference]
         swept_styles = (styles[index % len(styles)] for index in line_style_indices(names))
         reference_styles = cycle(product(MARKERS, GREYS))
+        all_series = []
         for index, line in enumerate(self.lines):
             marker, default_color = next(reference_styles if line.is_reference else swept_styles)
             # The label is a text such as "fedavg, graph.name=ring (3 runs)".
@@ -110,80 +106,32 @@ class SettingCurve:
                     label += f", without {self.x_key}"
                 if shares_label:
                     color = GREYS[0] if len(self.lines) == 2 else color
-                _horizontal_band(axes, mean.iloc[0], std.iloc[0], color, label)
-                continue
-            offset = self.offset_by_line[index]
-            axes.errorbar(
-                self._x(line.rows, offset),
-                mean,
-                yerr=std,
-                marker=marker,
-                capsize=3,
-                label=label,
-                zorder=3,
-                color=color,
-                linestyle=self._line_style(line.is_reference),
-            )
-            if line.rows["runs"].max() > 1:
-                # `records_of` selects the runs that belong to this line. A metric's column in these
-                # results is `panel.recorded` ("accuracy_mean"), whereas its column in the summary
-                # table is `panel.column` ("accuracy").
-                line_runs = records_of(self.finals, line.is_reference, self.line_keys, line.values)
-                line_runs = line_runs[line_runs[self.x_key].isin(line.rows[self.x_key])]
-                line_runs = cross_validation.seed_means(
-                    line_runs, [self.x_key], [panel.recorded], self.folds
-                )
-                x = self._x(line_runs, offset)
-                _faint_dots(axes, x, panel.factor * line_runs[panel.recorded], color)
+                draw_level(axes, mean.iloc[0], std.iloc[0], Style(color, label=label))
+            else:
+                style = Style(color, "--" if line.is_reference else "-", marker, label)
+                seeds = self._seeds(line, panel) if line.rows["runs"].max() > 1 else None
+                all_series.append(Series(self._x(line.rows), mean, std, style, seeds=seeds))
+        draw_points(axes, all_series, is_categorical=self.is_categorical)
 
-    def _x(self, rows: pd.DataFrame, offset: float) -> list[float]:
-        return [self.x_by_value[value] + offset for value in rows[self.x_key]]
+    def _seeds(self, line: _Line, panel: Panel) -> tuple[list[float], pd.Series]:
+        """Return the coordinates of each seed's result on a line."""
+        # A metric's column in the runs' results is `panel.recorded` ("accuracy_mean"), whereas its
+        # column in the summary table is `panel.column` ("accuracy").
+        runs = records_of(self.finals, line.is_reference, self.line_keys, line.values)
+        runs = runs[runs[self.x_key].isin(line.rows[self.x_key])]
+        seeds = cross_validation.seed_means(runs, [self.x_key], [panel.recorded], self.folds)
+        return self._x(seeds), panel.factor * seeds[panel.recorded]
 
-    def _line_style(self, is_reference: bool) -> str:
-        if self.is_categorical:
-            return ""  # Categories have no order, so they are not connected.
-        return "--" if is_reference else "-"
-
-
-def _line_offsets(num_lines: int, markers_overlap: bool) -> np.ndarray:
-    """Return each line's shift along x, which puts the markers of one category side by side."""
-    # Categories are 1 apart. Neighbouring markers are 0.18 apart, or closer if that would put one
-    # more than 0.3 from its category. Three lines get the shifts −0.18, 0 and 0.18.
-    max_offset = min(0.3, 0.09 * (num_lines - 1)) if markers_overlap else 0.0
-    return np.linspace(-1, 1, num_lines) * max_offset
+    def _x(self, rows: pd.DataFrame) -> list[float]:
+        return [self.x_by_value[value] for value in rows[self.x_key]]
 
 
 def _mean_and_std(rows: pd.DataFrame, panel: Panel) -> tuple[pd.Series, pd.Series]:
     """Return the mean and standard deviation of a panel's metric, in the units of its axis.
 
-    The standard deviation is 0 where it is missing, as it is for a single seed or for a cost.
+    A cost has no standard deviation in the summary, and gets 0.
     """
     mean = panel.factor * rows[panel.column]
     zeros = 0 * rows[panel.column]
     std = panel.factor * rows.get(f"{panel.column}_std", zeros)
-    return mean, std.fillna(0.0)
-
-
-def _horizontal_band(axes: Axes, mean: float, std: float, color: str, label: str) -> None:
-    """Draw a configuration that lacks the setting on the x axis across the whole panel."""
-    axes.axhline(mean, color=color, linestyle="--", label=label, zorder=1)
-    axes.axhspan(mean - std, mean + std, color=color, alpha=0.15, linewidth=0, zorder=0)
-
-
-def _faint_dots(axes: Axes, x: Sequence[float], y: pd.Series, color: str) -> None:
-    """Draw each seed's result as a faint dot, just to the right of the marker for the mean."""
-    assert axes.figure is not None
-    shift_right = ScaledTranslation(7 / 72, 0, axes.figure.dpi_scale_trans)  # 7 points, in inches
-    # Matplotlib does not extend the axes to fit shifted points, so the y range is extended here.
-    axes.update_datalim([(0.0, float(value)) for value in y.dropna()], updatex=False)
-    axes.plot(
-        x,
-        y,
-        color=color,
-        linestyle="",
-        marker="o",
-        markersize=4,
-        markeredgewidth=0,
-        alpha=0.4,
-        transform=axes.transData + shift_right,
-    )
+    return mean, std
