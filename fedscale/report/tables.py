@@ -146,7 +146,7 @@ def summarize(
     standard_columns = columns(primary_metrics)
     standard_metrics = metrics_among(standard_columns)
     extra_columns = [summary_column(name, rounds) for name in extra_metrics(rounds)]
-    # `_objective.VALUE` is the name of the column that holds the objective.
+    # `VALUE` is the name of the column that holds the objective.
     added_metrics = [*extra_columns, VALUE] if objective else extra_columns
     added_metrics = [*added_metrics, *(f"at.{number}" for number in options.at)]
     configurations = by_run.groupby(["reference", "name", *keys], dropna=False).ngroup()
@@ -424,7 +424,7 @@ def _with_objective_as_score(
     """Return `by_run` with the objective's final values, which also replace the runs' scores.
 
     Comparisons assume that a higher score is better, so an objective that is minimized is negated.
-    For example, a run with a loss of 0.3 gets 0.3 in `_objective.VALUE` and the score −0.3.
+    For example, a run with a loss of 0.3 gets 0.3 in `VALUE` and the score −0.3.
     """
     values = finals.set_index("run_id").reindex(columns=[objective.column]).astype(float)
     joined = by_run.join(values.set_axis([VALUE], axis=1), on="run_id")

@@ -985,7 +985,7 @@ import sys
 print(type(figure).__name__, [m for m in ("torch", "ray", "matplotlib.pyplot") if m in sys.modules])
 """
     done = subprocess.run([sys.executable, "-B", "-c", code], capture_output=True, text=True)
-    assert done.stdout == "Figure []\n", done.stderr
+    assert done.stdout == "PageFigure []\n", done.stderr
 
 
 # Names and colours for a paper

@@ -8,6 +8,7 @@ from fedscale.report.figures import legends
 from fedscale.report.html import html_report
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import DEFAULTS
+from fedscale.report.results import objective
 from fedscale.report.summary import worst_case
 from tests.support import records
 
@@ -89,3 +90,12 @@ def test_a_robust_rule_at_the_default_strength_gets_a_warning(settings, warns):
     keys |= {"regime.participation": 1, "merge.name": "krum", "attack.name": "ipm", **settings}
     warnings = fs.run(fs.preset("fedavg", **keys)).summary["warnings"]
     assert ("attack.scale=0.1,0.5,2,10" in warnings) == warns
+
+
+@pytest.mark.slow
+def test_the_html_report_chooses_the_worst_strengths_by_the_saved_objective(tmp_path):
+    worst(tmp_path, ACCURACY)
+    objective.save(tmp_path / "s", "accuracy:min")
+    table = html_report.sweep_data(tmp_path / "s", "s")["worst_case"]
+    rows = [" ".join(cell["text"] for cell in row) for row in table["rows"]]
+    assert any("krum" in row and "61.0" in row for row in rows)

@@ -84,7 +84,7 @@ def _problem(settings: Mapping[str, object]) -> dict[str, object]:
 
 
 def _with_partition_of(baseline: Place, places: Sequence[Place], cells: RunsByCell) -> list[Place]:
-    """Keep the `places` whose partition allows a comparison; see `_problems.shares_partition`."""
+    """Keep the `places` whose partition allows a comparison; see `problems.shares_partition`."""
     settings = pd.DataFrame([cells[place][0].settings for place in [baseline, *places]])
     problems = pd.DataFrame(columns(settings)).assign(reference=False)
     is_comparable = shares_partition(problems[1:], problems[:1])

@@ -42,7 +42,7 @@ class Run:
     @property
     def client(self) -> str | None:
         """The client whose values a cell shows, or None for those of the whole run."""
-        # For a table by client, `_clients.py` makes one copy of the run per client, with this key.
+        # For a table by client, `clients.py` makes one copy of the run per client, with this key.
         return self.settings.get(CLIENT)
 
     @property

@@ -1,4 +1,4 @@
-"""Draw one panel of `figures.sweep_curve`: a metric's final values against a swept setting.
+"""Draw one panel of `sweep_curve`: a metric's final values against a swept setting.
 
 `table` is the summary from `sweep_summary`. It has one row per configuration, with its `name`, its
 swept settings, its number of completed `runs`, and each metric's mean and `*_std`. The column

@@ -30,7 +30,7 @@ class Folds(NamedTuple):
 
 
 FoldsByDataset = Mapping[str, Folds]
-"""The cross-validations of a table, by `_problems.dataset_of` without the fold."""
+"""The cross-validations of a table, by `problems.dataset_of` without the fold."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -33,11 +33,6 @@ _MIN_EXPLAINED = 0.3
 """The shares are withheld if the main effects explain less of the held-out trials' variance."""
 
 
-def evaluator() -> optuna.importance.FanovaImportanceEvaluator:
-    """Return Optuna's own fANOVA evaluator, seeded. Its results differ from `importances`."""
-    return optuna.importance.FanovaImportanceEvaluator(seed=0)
-
-
 class _CachedEvaluator(optuna.importance.BaseImportanceEvaluator):
     """Gives Optuna's plot the importances that the summary prints."""
 
