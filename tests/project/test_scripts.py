@@ -38,7 +38,7 @@ def declaration(sweep):
     arguments |= inspect.getclosurevars(arguments["write_scale"]).nonlocals
     keys = [arguments["key"]] if isinstance(arguments["key"], str) else arguments["key"]
     has_further_axes = bool(sweep.axes.keys() - keys)
-    kind = (arguments["function"], arguments["figure"], has_further_axes, *arguments["options"])
+    kind = (arguments["function"], arguments["figure"], has_further_axes, *arguments["arguments"])
     return keys, kind
 
 

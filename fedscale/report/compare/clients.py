@@ -188,7 +188,7 @@ def adapt(values: Sequence[Quantity], loaded: Sweeps) -> list[Quantity]:
             warnings.warn(
                 f"value {value.name}: each site's model is scored on the test samples of all "
                 f"sites; use {local_column.removesuffix('_mean')} for each site's own samples",
-                stacklevel=5,
+                stacklevel=6,
             )
         # The column `loss` is the training loss in `rounds`, but the evaluation loss in `clients`.
         adapted.append(replace(shown, title="evaluation loss") if shown.column == "loss" else shown)
@@ -211,18 +211,18 @@ def _instead_of_pooled(value: Quantity, local_column: str, loaded: Sweeps) -> Qu
     local_name = local_column.removesuffix("_mean")
     problem = f"value {value.name}: the sites of a shared model have one value, on all test samples"
     if value.is_score:
-        warnings.warn(f"{problem}; use {local_name} for each site's own samples", stacklevel=6)
+        warnings.warn(f"{problem}; use {local_name} for each site's own samples", stacklevel=7)
         return value
     if value.column not in _test_metrics(loaded.rounds):  # An algorithm has computed or logged it.
-        warnings.warn(f"value {value.name}: all sites of a run have the same value", stacklevel=6)
+        warnings.warn(f"value {value.name}: all sites of a run have the same value", stacklevel=7)
         return value
     with_local_metrics = _runs_with(loaded.rounds, "own_max")
     if local_column not in loaded.rounds or with_local_metrics < _runs_with(loaded.rounds, "mean"):
         raise ConfigError(
             f"value {value.name}: it is not recorded per client in all runs; a local metric needs "
-            "the clients' own test samples and a run of 0.10 or later"
+            "the clients' own test samples, and every run must have recorded it"
         )
-    warnings.warn(f"{problem}, so the table shows {local_name}; use that name", stacklevel=6)
+    warnings.warn(f"{problem}, so the table shows {local_name}; use that name", stacklevel=7)
     return replace(parse(local_column, loaded.rounds), name=value.name, best=value.best)
 
 

@@ -103,7 +103,7 @@ class Sweeps:
             names = ", ".join(str(name).removesuffix("_mean") for name in client_rounds)
             raise ConfigError(
                 f"value {column}: it is not recorded per client in all runs (a local metric needs "
-                f"the clients' own test samples and a run of 0.10 or later); choose from {names}"
+                f"the clients' own test samples); choose from {names}"
             )
         return self.rounds.drop(columns=column).join(client_rounds[column], on=["run_id", "round"])
 
