@@ -18,6 +18,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from fedscale.core.durations import format_duration
 from fedscale.core.keys import RUNS
 from fedscale.report.notes import subsets
 from fedscale.report.options import DEFAULTS
@@ -153,7 +154,7 @@ def _headline(
     is_active: bool,
     has_unfinished: bool,
 ) -> str:
-    """Return a text such as "8 of 12 runs: 2 running, 6 completed; about 5 min left"."""
+    """Return a text such as "8 of 12 runs: 2 running, 6 completed; about 5 minutes left"."""
     planned = runs
     if "reused" in plan:
         planned = runs[_is_trained(runs, plan) | runs["run_id"].isin(plan["reused"])]
@@ -169,7 +170,7 @@ def _headline(
 
 
 def _time_remaining(plan: dict[str, Any], runs: pd.DataFrame, rounds: pd.DataFrame) -> str:
-    """Estimate a sweep's remaining time from its speed so far, as in "; about 5 min left"."""
+    """Estimate a sweep's remaining time from its speed so far, as in "; about 5 minutes left"."""
     # Only the rounds that were trained since the sweep last started show its speed. These are the
     # rounds of the new and the resumed runs, less those that the resumed runs already had.
     earlier_rounds_by_run = plan.get("begun", {})
@@ -180,7 +181,7 @@ def _time_remaining(plan: dict[str, Any], runs: pd.DataFrame, rounds: pd.DataFra
         return ""
     elapsed = (pd.Timestamp.now("UTC") - pd.Timestamp(plan["since"])).total_seconds()
     seconds_left = max(0, plan["rounds"] - rounds_trained) * elapsed / rounds_trained
-    return f"; about {seconds_left / 60:.0f} min left"
+    return f"; about {format_duration(seconds_left)} left"
 
 
 def _run_tables(

@@ -99,7 +99,7 @@ def test_the_command_writes_one_table_in_every_format(results, capsys):
     assert {*re.findall(r"@\w+\{(\w+)", text["references.bib"])} == cited
     assert {*re.findall(r"\\cite\{(\w+)", text["main_appendix.tex"])} == cited
     assert "PyTorch 2.5.1" in text["main_appendix.md"]
-    assert "| FedAvg | 0.1 | 0–2 | 1.5 s |" in text["main_appendix.md"]
+    assert "| FedAvg | 0.1 | 0–2 | 1.5 seconds |" in text["main_appendix.md"]
     assert not (results / "figures").exists()
 
 
@@ -255,7 +255,7 @@ def test_the_appendix_has_the_tuned_values_that_the_cells_omit(tmp_path, monkeyp
     assert body(fs.compare(tmp_path)) == ["| FedAvg | 70.0 ‡ |"]  # It leaves out the earlier run.
     assert body(fs.compare(tmp_path, rows="local.lr")) == ["| 0.25 | 70.0 ‡ |"]
     fs.compare(tmp_path).save()
-    row = r"| FedAvg ‡ | local.lr | 0.25\* | 0.01 … 0.3 (log) | 2 | 1.5 s | 0 | 1.5 s |"
+    row = r"| FedAvg ‡ | local.lr | 0.25\* | 0.01 … 0.3 (log) | 2 | 1.5 seconds | 0 | 1.5 seconds |"
     assert row in (tmp_path / "paper/t_appendix.md").read_text()
     tuning.write(tmp_path / "t", [replace(selection, unvaried=["local.lr"])])
     fs.compare(tmp_path).save()

@@ -25,7 +25,7 @@ def test_status_lists_running_best_and_failed_runs(tmp_path, capsys):
         assert run_command(cli, ["watch", str(tmp_path)]) == 0
     output = capsys.readouterr().out
     assert "eps: 8 runs: 1 running, 6 completed, 1 failed" in output
-    assert "4/6" in output and f"{failed}: failed: " in output and "min left" not in output
+    assert "4/6" in output and f"{failed}: failed: " in output and " left" not in output
     assert run_command(cli, ["watch", str(tmp_path)]) == 0
     output = capsys.readouterr().out
     assert "1 unfinished, 6 completed, 1 failed; the sweep is not running" in output
@@ -76,7 +76,7 @@ def test_time_estimate_excludes_rounds_before_resume(tmp_path, capsys):
     files.write_bytes(tmp_path / "s", "_plan.json", json.dumps(plan).encode())
     with lock.hold_lock(tmp_path / "s", lambda: None):
         assert run_command(cli, ["watch", str(tmp_path)]) == 0
-    assert "about 22 min left" in capsys.readouterr().out  # 82 rounds, 38 took 10 minutes
+    assert "about 22 minutes left" in capsys.readouterr().out  # 82 rounds, 38 took 10 minutes
 
 
 def test_folder_without_sweeps_gives_one_error(tmp_path, capsys):

@@ -18,6 +18,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from fedscale.core.durations import format_duration
 from fedscale.core.folds import FOLD, fold_of
 from fedscale.core.install import DISTRIBUTION
 from fedscale.report.compare import citations
@@ -156,7 +157,7 @@ def _tuning_cells(run: Run, trial_seconds: dict[str, float]) -> tuple[list[str],
         return ["–", "–"], dashes
     times = [trial_seconds[run_id] for run_id in {*selection.trial_runs} if run_id in trial_seconds]
     num_trials = len(selection.best)  # `best` lists the best score after each trial.
-    search_cells = [str(num_trials), _duration(sum(times)) if times else "–"]
+    search_cells = [str(num_trials), format_duration(sum(times), decimals=1) if times else "–"]
     cells_by_setting = []
     for key, value in selection.chosen.items():
         mark = _EDGE if key in selection.at_edge else ""
@@ -326,11 +327,4 @@ def _seed_ranges(seeds: Sequence[int]) -> str:
 def _mean_time(runs: Sequence[Run]) -> str:
     recorded = [run.row.get("seconds") or math.nan for run in runs]
     times = [seconds for seconds in recorded if math.isfinite(seconds)]
-    return _duration(sum(times) / len(times)) if times else "–"
-
-
-def _duration(seconds: float) -> str:
-    """Format a time, changing to the next unit at 100 seconds and at 100 minutes."""
-    if seconds >= 100 * 60:
-        return f"{seconds / 3600:.1f} h"
-    return f"{seconds / 60:.1f} min" if seconds >= 100 else f"{seconds:.1f} s"
+    return format_duration(sum(times) / len(times), decimals=1) if times else "–"
