@@ -58,11 +58,22 @@ def restore_component(slot: str, written: Any, own: Any = None) -> Part:
     ]
     skipped = (base.selector, "code", *inapplicable)
     settings = without(written, *skipped)
+    if isinstance(own, Part) and own.model_fields_set - written.keys():
+        settings = _with_renamed_settings(settings, own)
     component: Part = make_component(cls, settings)
     # A component that was stored without its correction's label must behave as it did in that run.
     if not code and hasattr(component, "without_correction"):
         component = component.without_correction()
     return component
+
+
+def _with_renamed_settings(stored: Mapping[str, Any], edited: Part) -> dict[str, Any]:
+    """Return the settings for an edited component that states a setting which the run lacks.
+
+    Its stated values take precedence, and the stored settings that it no longer has are dropped.
+    """
+    kept = {name: stored[name] for name in stored if name in type(edited).model_fields}
+    return kept | {name: getattr(edited, name) for name in edited.model_fields_set}
 
 
 def is_sklearn_metric(name: str) -> bool:

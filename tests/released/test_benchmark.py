@@ -55,6 +55,7 @@ def test_a_new_sweep_accepts_the_stored_baselines(release):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("without_corrections")
 def test_stored_results_are_exported_without_the_benchmark(release):
     for name in ("benchmark.py", "small.baselines.jsonl"):
         Path(name).unlink()

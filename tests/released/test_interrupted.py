@@ -50,7 +50,7 @@ def release(request, unpack_release, without_figures, monkeypatch):
 
 def planned(release, label):
     method, overrides = release.script["RUNS"][label]
-    return fs.preset(method, overrides=overrides)
+    return fs.preset(method, "offline", overrides, [])  # Like the sweep, it skips unused settings.
 
 
 def assert_same_rounds(rounds, expected, label):
@@ -147,7 +147,7 @@ def test_the_last_release_resumes_without_training_a_stored_round(release, capsy
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["ff312ef", "fd0c20b2"], indirect=True)
+@pytest.mark.parametrize("release", ["ff312ef", "24fd958"], indirect=True)
 @pytest.mark.usefixtures("without_ray")
 def test_invalidated_runs_train_again_and_the_others_resume(release):
     before = fs.load(FOLDER, "runs").set_index("label")
@@ -161,6 +161,18 @@ def test_invalidated_runs_train_again_and_the_others_resume(release):
         assert after.loc[run_id, "version_status"] == "current", label
         assert (after.loc[run_id, "start"] != before.loc[label, "start"]) == is_invalidated[label]
         assert_same_rounds(fs.load(FOLDER, where={"run_id": run_id}), expected, label)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["fd0c20b2"], indirect=True)
+@pytest.mark.usefixtures("without_ray")
+def test_a_run_counts_again_once_its_source_rules_the_bug_out(release):
+    where = {"label": "complete custom"}
+    before = fs.load(FOLDER, "runs", where)
+    release.script["SWEEP"].run(address="local", workers=0, results="results")
+    after = fs.load(FOLDER, "runs", where)
+    assert [*before["version_status"], *after["version_status"]] == ["invalidated", "current"]
+    assert after["start"].item() == before["start"].item()
 
 
 @pytest.fixture

@@ -20,10 +20,6 @@ RUNS = {
     "tracking": ("tracking", SAMPLED),
     "custom merge": ("fedavg", {**CUSTOM, "merge.name": "parts/trimmed.py:Trimmed"}),
     "custom momentum": ("fedavg", {**CUSTOM, "local.name": "parts/momentum.py:ServerMomentum"}),
-    "custom sampling": (
-        "fedavg",
-        {**CNN, "regime.name": "parts/internals.py:FirstFew", "regime.clients_per_round": 3},
-    ),
     "complete": ("scaffold", SAMPLED | {"local.lr": 0.02}),
     "complete custom": ("fedavg", CUSTOM),
 }

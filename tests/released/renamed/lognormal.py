@@ -4,9 +4,9 @@ import fedscale as fs
 
 
 class Lognormal(fs.Data):
-    scale: float = 0.5
+    spread: float = 1.0
 
     def split(self, labels, clients, rng):
-        p = rng.lognormal(0, self.scale, clients)
+        p = rng.lognormal(0, self.spread, clients)
         cuts = (np.cumsum(p / p.sum())[:-1] * len(labels)).astype(int)
         return np.split(rng.permutation(len(labels)), cuts)

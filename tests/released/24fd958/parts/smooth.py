@@ -3,7 +3,7 @@ import torch.nn.functional as F
 import fedscale as fs
 
 
-class Smooth(fs.Classes):
+class Smooth(fs.Classification):
     """Cross-entropy with label smoothing."""
 
     share: float = 0.1

@@ -3,7 +3,7 @@ import torch.nn.functional as F
 import fedscale as fs
 
 
-class Smooth(fs.Classes):
+class Smooth(fs.Classification):
     """Cross-entropy with smoothed labels."""
 
     share: float = 0.1

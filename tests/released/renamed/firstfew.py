@@ -5,9 +5,9 @@ from fedscale.regimes.server import Server
 
 
 class FirstFew(Server):
-    clients_per_round: int = 0
+    count: int = 0
 
     def steps(self, run, facts, start):
-        active = np.arange(run.data.clients) < (self.clients_per_round or 2)
+        active = np.arange(run.data.clients) < (self.count or 2)
         for round in range(start, run.rounds + 1):
             yield fs.Step(round, np.tile(active / active.sum(), (len(active), 1)), active)
