@@ -16,7 +16,7 @@ from fedscale.report.notes import subsets
 from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.results import objective
 from fedscale.report.simulated_time import has_clock, time_report
-from fedscale.report.sweep_names import recorded_sweeps
+from fedscale.report.sweep_names import recorded_sweeps, with_valid_runs
 from fedscale.report.written import print_paths
 from fedscale.store import current
 from fedscale.store.parquet import store
@@ -72,13 +72,7 @@ def find_sweeps(results: str, sweep: str | None = None) -> list[str]:
 
     A sweep whose runs are all invalidated is skipped with a note, unless no other is left.
     """
-    names = recorded_sweeps(results, sweep)
-    notes = {name: current.why_empty(store.join(results, name)) for name in names}
-    if all(notes.values()):
-        return names  # Their reports raise the error.
-    for note in filter(None, notes.values()):
-        print(note)
-    return [name for name in names if not notes[name]]
+    return with_valid_runs(results, recorded_sweeps(results, sweep), tell=print)
 
 
 def report_all(

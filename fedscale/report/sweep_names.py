@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from fedscale.store import activity
-from fedscale.store.current import split_folder
+from fedscale.store.current import split_folder, why_empty
 from fedscale.store.parquet import reading, store
 
 
@@ -33,6 +35,18 @@ def recorded_sweeps(results: str, sweep: str | None = None) -> list[str]:
         "results folder and the sweep's name; available sweeps: "
         f"{', '.join(available) or 'none'}"
     )
+
+
+def with_valid_runs(results: str, names: list[str], tell: Callable[[str], None]) -> list[str]:
+    """Skip the sweeps whose runs are all invalidated, and `tell` why, unless no other is left."""
+    if len(names) < 2:
+        return names
+    notes = {name: why_empty(store.join(results, name)) for name in names}
+    if all(notes.values()):
+        return names  # Loading them raises the error.
+    for note in filter(None, notes.values()):
+        tell(note)
+    return [name for name in names if not notes[name]]
 
 
 def watched_sweeps(results: str, name: str | None) -> list[str]:

@@ -175,6 +175,14 @@ def test_a_run_counts_again_once_its_source_rules_the_bug_out(release):
     assert after["start"].item() == before["start"].item()
 
 
+@pytest.mark.parametrize("release", ["1cc4646e"], indirect=True)
+def test_a_sweep_of_only_invalidated_runs_still_loads(release):
+    assert len(fs.load(FOLDER, "final", replaced=True)) == len(release.labels)
+    for table in ("final", "rounds", "clients"):
+        with pytest.warns(UserWarning, match="leaves out 11 invalidated runs"):
+            assert fs.load(FOLDER, table, short=True).empty
+
+
 @pytest.fixture
 def recorded_rounding(release, monkeypatch):
     """Round Optuna's suggestions as the recording CPU did, because run IDs hash every digit."""

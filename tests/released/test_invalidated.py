@@ -103,6 +103,8 @@ def test_an_emptied_table_says_why_and_commands_that_only_read_change_nothing(ca
     capsys.readouterr()
     assert fedscale("report results") == 0
     assert NOTICE in capsys.readouterr().out
+    with pytest.warns(UserWarning, match=NOTICE):
+        assert len(fs.compare("results").to_frame()) == 1
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ key is the dotted name of a setting, such as "data.alpha", or one of "method", "
 from __future__ import annotations
 
 import difflib
+import warnings
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -31,7 +32,7 @@ from fedscale.report.options import ReportOptions
 from fedscale.report.results import components, objective, sequential
 from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
-from fedscale.report.sweep_names import recorded_sweeps
+from fedscale.report.sweep_names import recorded_sweeps, with_valid_runs
 from fedscale.report.table import markup
 from fedscale.store.current import split_folder, with_common_hashes
 from fedscale.store.history.reruns import REPETITION_KEYS
@@ -230,7 +231,8 @@ def _sweep_names(results: files.Place, requested: Sequence[str]) -> list[str]:
     names = [recorded_sweeps(str(results), name)[0] for name in dict.fromkeys(requested)]
     if names:
         return names
-    return without_trial_folders(results, recorded_sweeps(str(results)))
+    names = without_trial_folders(results, recorded_sweeps(str(results)))
+    return with_valid_runs(str(results), names, tell=warnings.warn)
 
 
 def _completed_rounds(

@@ -41,7 +41,10 @@ def doubts(folder: files.Place, records: pd.DataFrame) -> list[str]:
 
 def _candidates(folder: files.Place) -> dict[str, bool]:
     """Return whether the grid has all values of each reference that may be one of its points."""
-    runs = current.load(folder, "runs")
+    try:
+        runs = current.load(folder, "runs")
+    except current.NoValidRunError:
+        return {}
     is_swept = runs["label"] == ""
     # Neither cases nor a search have every combination of their values.
     is_plain_grid = not (has_cases(runs) or trials.COLUMN in runs)
