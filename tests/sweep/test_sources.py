@@ -26,6 +26,15 @@ def named(plan, name):
     return [run for run, label in plan.grid if name in (label, run.case)]
 
 
+def test_a_reference_is_refused_if_it_would_train_without_its_own_setting():
+    references = {"FedProx": ("fedavg", {"local.mu": 0.1})}
+    with pytest.raises(fs.ConfigError, match=r"local\.mu"):
+        plan_of("fedavg", references=references)
+    references["FedProx"][1]["local.name"] = "fedprox"
+    plan = plan_of("fedavg", references=references)
+    assert {run.local.mu for run in named(plan, "FedProx")} == {0.1}
+
+
 def test_each_source_has_priority_over_the_earlier_ones():
     keys = ["local.lr", "local.epochs", "local.batch_size", "rounds"]
     sweep = fs.Sweep(

@@ -209,13 +209,15 @@ class SettingsCheck:
     def _must_apply(self, key: str) -> bool:
         """Return whether `key` is meant for the very runs that this command plans.
 
-        The keys of a case, a reference or a scale may instead be meant for another sweep.
+        The keys of a case or a scale, and most of a reference, may be meant for another sweep.
         """
         if is_typed(self._request, key):
             return True
         is_replaced = selector_key(slot_of(key)) in self._replaced_keys
         if is_replaced or may_be_left_over(self._sweep, self._request, key):
             return False
+        if any(map(_defines_reference, self._ignored[key])):
+            return True
         reaches_all_points = len(self._ignored[key]) + self._num_uses[key] == len(self._configs)
         return reaches_all_points and (key in self._sweep.overrides or key in self._sweep.axes)
 
@@ -242,6 +244,18 @@ class SettingsCheck:
             raise
         self._sweep.config(self._request, point)
         raise ConfigError(f"{entry.text}: no run of this sweep uses this setting; remove it")
+
+
+def _defines_reference(ignored: _Ignored) -> bool:
+    """Return whether a reference has a setting of another local update or kind of prompts.
+
+    An example is `references={"FedProx": ("fedavg", {"local.mu": 0.1})}`, which would train FedAvg.
+    """
+    entry, _, config = ignored
+    slot = slot_of(entry.key)
+    if entry.source is not Source.REFERENCE or slot not in ("local", "prompts"):
+        return False
+    return getattr(config, slot) is not None and entry.key not in config.flat()
 
 
 def _are_equal(first: Any, second: Any) -> bool:
