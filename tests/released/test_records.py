@@ -273,4 +273,5 @@ def test_server_optimizer_columns_coexist_with_the_old_server_keys(tmp_path):
     runs = fedscale.load(results / "runs", "runs").set_index("method")
     assert runs["server.lr"].dropna().to_dict() == {"fedadam": 0.01}
     assert runs.loc["fedadam", "merge.name"] == "mean"
-    assert len(fedscale.load(results / "runs", "runs", {"server.name": "adam"})) == 1
+    for name, count in {"adam": 1, "none": len(runs) - 1}.items():
+        assert len(fedscale.load(results / "runs", "runs", {"server.name": name})) == count

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedscale.core import rounding
-from fedscale.core.keys import SPELLINGS
+from fedscale.core.keys import OPTIONAL_SLOTS, SPELLINGS, selector_key
 from fedscale.store.parquet.schemas import SCHEMAS
 
 if TYPE_CHECKING:
@@ -81,7 +81,11 @@ def filter_rows(frame: pd.DataFrame, wanted: Mapping[str, list[Any]]) -> pd.Data
             if "." in name and frame[name].dtype.kind == "f":  # a numeric setting
                 stored = frame[name].dropna().unique().tolist()
                 numbers = [number for value in values for number in rounding.meant(value, stored)]
-            frame = frame[frame[name].isin([*values, *aliases, *numbers])]
+            is_wanted = frame[name].isin([*values, *aliases, *numbers])
+            # A run without an optional component has no value where a user writes "none".
+            if "none" in values and name in map(selector_key, OPTIONAL_SLOTS):
+                is_wanted |= frame[name].isna()
+            frame = frame[is_wanted]
     return frame
 
 
