@@ -106,5 +106,3 @@ nav:
       - Tuners and error rates: results/statistics.md
   - Development:
       - Architecture: development/design.md
-      - Upgrading: development/upgrading.md
-      - Upgrading from older releases: development/upgrading-older.md

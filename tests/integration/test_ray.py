@@ -123,7 +123,7 @@ def test_a_divergence_in_a_worker_is_one_line(method, where, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "load", ["placement.sessions import import_ray", "sweep.tune_runner import import_tune"]
+    "load", ["cluster.sessions import import_ray", "sweep.tune_runner import import_tune"]
 )
 def test_ray_is_told_to_be_quiet_before_it_is_imported(load):
     """Ray reads some environment variables only on import."""

@@ -8,7 +8,7 @@ from fedscale.config.methods import METHODS
 from tools.manual.checkout import ROOT
 
 PAGE = ROOT / "docs/reference/methods.md"
-INDEX = ROOT / "fedscale" / "config" / "_method_index.py"
+INDEX = ROOT / "fedscale" / "config" / "method_index.py"
 PEER_CASES = ROOT / "tests/algorithms/peer_weights/cases.json"
 INDEX_HEADER = '''"""The rows of `fedscale methods`, which lists them without importing PyTorch.
 

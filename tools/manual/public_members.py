@@ -10,7 +10,7 @@ MEMBERS = {
     "Algorithm": """check_model initialize select broadcast client_update aggregate eval_model
         client_loss metrics""",
     "Attack": "relabel corrupt craft omniscient changes_updates faulty attacked",
-    "Axis": "of searched choices grid",
+    "Axis": "of searched choices",
     "Backbone": "frozen predicts_tokens learner check_data width_arguments",
     "Client": """label_counts dataset loader optimizer train model state lr loss predict new_model
         log warn public_loader neighbours count_bytes step shared_rng""",

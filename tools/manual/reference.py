@@ -132,15 +132,10 @@ def _is_ours(cls: type) -> bool:
 
 
 @cache
-def public_objects() -> dict[Any, list[str]]:
-    """Return each public function and class with its names, of which the first is the main one."""
-    names: dict[Any, list[str]] = {cls: [] for cls in UNEXPORTED}
-    for name in fedscale.__all__:
-        names.setdefault(getattr(fedscale, name), []).append(f"fs.{name}")
-    return {
-        value: sorted(found, key=lambda name: name != f"fs.{value.__name__}") or [value.__name__]
-        for value, found in names.items()
-    }
+def public_objects() -> dict[Any, str]:
+    """Return each public function and class with its name."""
+    exported = {getattr(fedscale, name): f"fs.{name}" for name in fedscale.__all__}
+    return {cls: cls.__name__ for cls in UNEXPORTED} | exported
 
 
 def describe(name: str, value: Any) -> Entry:
@@ -191,7 +186,7 @@ def members(cls: type) -> Iterator[Entry]:
 def undocumented() -> list[str]:
     """Return the public names without a docstring, and the arguments that no docstring names."""
     missing = []
-    for value, (name, *_) in public_objects().items():
+    for value, name in public_objects().items():
         inside = list(members(value)) if isinstance(value, type) else []
         attributes = " ".join(each.name for each in inside if each.signature is None)
         for entry in (describe(name, value), *inside):
@@ -233,17 +228,15 @@ def markdown(doc: str) -> str:
     return "\n\n".join(blocks)
 
 
-def _render_object(value: Any, names: list[str]) -> Iterator[str]:
-    entry = describe(names[0], value)
-    yield f"### {names[0].removeprefix('fs.')}"
+def _render_object(value: Any, name: str) -> Iterator[str]:
+    entry = describe(name, value)
+    yield f"### {name.removeprefix('fs.')}"
     call = textwrap.fill(entry.call(), 100, subsequent_indent="  ")
     if value not in UNEXPORTED:
         yield f"```py\n{call}\n```"
-    if names[1:]:
-        yield f"Also available as `{'`, `'.join(names[1:])}`."
     public = public_objects()
     if parent := next((b for b in getattr(value, "__mro__", ())[1:] if b in public), None):
-        title = public[parent][0].removeprefix("fs.")
+        title = public[parent].removeprefix("fs.")
         yield f"Inherits from [`{title}`](#{title.lower()})."
     yield markdown(entry.doc)
     if isinstance(value, type):
@@ -274,18 +267,18 @@ def _position(value: Any, name: str) -> tuple[int, int, str]:
 def render_api() -> str:
     """Return the page that documents the Python API."""
     contents, blocks = ["| Section | Names |", "|---|---|"], []
-    objects = sorted(public_objects().items(), key=lambda item: _position(item[0], item[1][0]))
-    for section, group in groupby(objects, lambda item: _position(item[0], item[1][0])[0]):
+    objects = sorted(public_objects().items(), key=lambda item: _position(*item))
+    for section, group in groupby(objects, lambda item: _position(*item)[0]):
         blocks.append(f"## {SECTIONS[section]}")
         links: list[str] = []
-        for value, names in group:
-            title = names[0].removeprefix("fs.")
+        for value, name in group:
+            title = name.removeprefix("fs.")
             # A repeated heading, such as `run` and `Run`, has another anchor in each renderer.
             if f"(#{title.lower()})" not in "".join([*contents, *links]):
                 links.append(f"[`{title}`](#{title.lower()})")
             else:
                 links.append(f"`{title}`")
-            blocks += _render_object(value, names)
+            blocks += _render_object(value, name)
         contents.append(f"| {SECTIONS[section]} | {', '.join(links)} |")
     head = ["# Python API", NOTICE, API_INTRODUCTION.strip(), COMMON, "\n".join(contents)]
     return "\n\n".join([*head, *blocks]) + "\n"
