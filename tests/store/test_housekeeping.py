@@ -131,7 +131,7 @@ def test_removing_survives_a_kill_before_any_change(run_ids, tmp_path):
         changes_left = allowed
         shutil.copytree("original", "results")
         with pytest.MonkeyPatch.context() as patch, suppress(Killed):
-            for name in ("put", "_delete", "remove_folder"):
+            for name in ("put", "delete_path", "remove_folder"):
                 patch.setattr(files, name, mortal(getattr(files, name)))
             fedscale("runs remove results aaaa --yes")
             break
