@@ -2,8 +2,8 @@
 
 Command: python benchmarks/same_numbers.py CHECKOUT
 
-CHECKOUT is a folder with release ad9028a or a later version, for example from
-`git worktree add ../before ad9028a`. Each version runs small configurations in its own process. The
+CHECKOUT is a folder with release 0.14 or a later version, for example from
+`git worktree add ../before d54a5761`. Each version runs small configurations in its own process. The
 run IDs, the final models and the tables `rounds` and `clients` are compared, ignoring timings and
 new columns. A case is `identical`, equal up to `rounding`, or `DIFFERENT`.
 """
@@ -22,7 +22,7 @@ import click
 import numpy as np
 
 ROOT = Path(__file__).resolve().parent.parent
-COMPONENTS = ROOT / "tests/released/ff312ef/parts"
+RELEASES = ROOT / "tests/released"
 TOLERANCE = 1e-4
 """The largest difference, relative to max(1, the largest value), that counts as rounding."""
 
@@ -62,17 +62,25 @@ GROUPS: dict[str, dict[str, object]] = {
     "dpsgd dfedavgm tracking d2 ntkdfl": MODELS,
 }
 CUSTOM = {
-    "merge": "trimmed.py:Trimmed krum.py:Krum",
-    "local": "prox.py:Prox control.py:Control moon.py:Moon momentum.py:ServerMomentum topk.py:TopK",
-    "regime": "pairs.py:Pairs choice.py:Choice",
+    "d54a5761": {
+        "merge": "trimmed.py:Trimmed",
+        "local": "prox.py:Prox control.py:Control",
+        "regime": "pairs.py:Pairs choice.py:Choice",
+    },
+    "ff312ef": {
+        "merge": "krum.py:Krum",
+        "local": "moon.py:Moon momentum.py:ServerMomentum topk.py:TopK",
+    },
 }
+"""The custom components of each slot, by the release whose fixture has their files."""
 CASES: dict[str, dict[str, object]] = {
     **{method: settings for methods, settings in GROUPS.items() for method in methods.split()},
     **{
         f"fedavg, {name.partition(':')[2]}": MODELS
         | SAMPLED
-        | {f"{slot}.name": f"{COMPONENTS}/{name}"}
-        for slot, names in CUSTOM.items()
+        | {f"{slot}.name": f"{RELEASES}/{release}/parts/{name}"}
+        for release, slots in CUSTOM.items()
+        for slot, names in slots.items()
         for name in names.split()
     },
     "dfrost, link failures": PROMPTS | SAMPLED | {"graph.link_drop": 0.3, "merge.start": "sample"},

@@ -191,7 +191,7 @@ while turn < 4 or time.monotonic() < limit:  # the fourth packs
         store.write_rows(root, "s", name, table, rows)
     store.write_run(root, "s", records.run_record(config))
     if turn % 2:
-        store.forget(root, "s", name)
+        store.delete_live_run(root, "s", name)
     elif turn % 4 == 0:
         packs.pack(root, "s", [name], alone=True)
 print(turn)

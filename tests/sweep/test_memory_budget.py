@@ -46,7 +46,7 @@ def test_run_that_cannot_fit_is_refused_before_ray_starts(command, monkeypatch, 
     monkeypatch.setattr(machine, "total_memory", lambda: 10**8)
     monkeypatch.setattr(sessions, "session", pytest.fail)
     assert run_command(cli, [*command, *ARGUMENTS]) == 2
-    assert re.fullmatch(r"error: .* only 0\.1 GB .*; .+\n", capsys.readouterr().err)
+    assert re.fullmatch(r"error: .* only 100\.0 MB .*; .+\n", capsys.readouterr().err)
 
 
 class Slow(fs.Local):

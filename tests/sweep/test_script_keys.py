@@ -168,10 +168,10 @@ def test_the_number_of_folds_alone_gets_a_warning(plan_of):
 
 
 class Rotated(fs.Data):
-    fold: int = 0
+    shift: int = 0
 
     def split(self, labels, clients, rng):
-        return np.array_split(np.roll(np.arange(len(labels)), self.fold), clients)
+        return np.array_split(np.roll(np.arange(len(labels)), self.shift), clients)
 
 
 def test_only_cross_validation_repeats_the_references():
@@ -179,7 +179,7 @@ def test_only_cross_validation_repeats_the_references():
         sweep = fs.Sweep("fedprox", grid=grid, references={"plain": "fedavg"}, seeds=1, **overrides)
         return [(run.data.folds, run.data.fold) for run, label in make_plan(sweep).grid if label]
 
-    assert references({"data.fold": [0, 1, 2]}, data=Rotated()) == [(0, 0)]
+    assert references({"data.shift": [0, 1, 2]}, data=Rotated()) == [(0, 0)]
     assert references({"data.fold": [0, 1]}, **{"data.folds": 2}) == [(2, 0), (2, 1)]
     both = references({"data.folds": [2, 3], "data.fold": [0, 1]})
     assert both == [(2, 0), (2, 1), (3, 0), (3, 1)]

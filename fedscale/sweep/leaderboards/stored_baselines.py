@@ -93,10 +93,7 @@ def outdated(benchmark: Benchmark, stored: Baselines) -> list[str]:
 
 
 def _run_ids(run: RunConfig) -> list[str]:
-    """Return a run's ID, followed by the IDs that earlier releases may have given it.
-
-    Those releases hashed a folder of data differently, and that hash is part of the ID.
-    """
+    """Return a run's ID, followed by its IDs under the other hashes of its data folder."""
     return [run.run_id, *map(run_id_of, with_earlier_hashes(run.content()))]
 
 
@@ -177,7 +174,7 @@ def _describe_change(plan: Plan, stored: Baselines) -> str:
     # built-in method is therefore configured again, from the benchmark alone.
     method = stored.runs[0]["method"]
     run = preset(method, benchmark=plan.request.benchmark) if method in METHODS else plan.base
-    # `with_current_hashes` updates any data hash that an earlier release computed differently.
+    # `with_current_hashes` replaces any other hash of the same data folder.
     keys = _differing_keys(conditions(run), with_current_hashes(stored.conditions))
     if "data.sha256" in keys or "data.public_sha256" in keys:
         return "the data has changed"
