@@ -16,8 +16,8 @@ import pandas as pd
 import fedscale as fs
 from fedscale.report import dispatch, tables
 from fedscale.report.notes import lost_runs
-from fedscale.report.results import components, rank, scores
-from fedscale.report.results.view import SweepView
+from fedscale.report.values import components, rank, scores
+from fedscale.report.values.view import SweepView
 from fedscale.store.parquet import store
 
 FOLD = "data.fold"

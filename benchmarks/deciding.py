@@ -14,7 +14,7 @@ from rich.console import Console
 from rich.table import Table
 from scipy.stats import t as student
 
-from fedscale.report.results.sequential import MAX_SEEDS, MIN_SEEDS, judge
+from fedscale.report.values.sequential import MAX_SEEDS, MIN_SEEDS, judge
 
 POINTS = 4
 

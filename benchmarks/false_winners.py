@@ -22,8 +22,8 @@ import sklearn
 from sklearn.linear_model import SGDClassifier
 
 from fedscale.data.partition.folds import assign_folds
-from fedscale.report.results.cross_validation import Folds
 from fedscale.report.table.samples import RunValue, Sample, collect, with_differences
+from fedscale.report.values.cross_validation import Folds
 
 FOLDS = Folds(total=5, tested=(0, 1, 2, 3, 4))
 SEEDS = (0, 1, 2)

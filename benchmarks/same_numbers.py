@@ -3,9 +3,9 @@
 Command: python benchmarks/same_numbers.py CHECKOUT
 
 CHECKOUT is a folder with release 0.14 or a later version, for example from
-`git worktree add ../before d54a5761`. Each version runs small configurations in its own process. The
-run IDs, the final models and the tables `rounds` and `clients` are compared, ignoring timings and
-new columns. A case is `identical`, equal up to `rounding`, or `DIFFERENT`.
+`git worktree add ../before d54a5761`. Each version runs small configurations in its own process.
+The run IDs, the final models and the tables `rounds` and `clients` are compared, ignoring timings
+and new columns. A case is `identical`, equal up to `rounding`, or `DIFFERENT`.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from rich.progress import track
 
 import fedscale as fs
 from fedscale.report.notes.lucky_leads import is_explained
-from fedscale.report.results.differences import half_width
+from fedscale.report.values.differences import half_width
 from fedscale.store.searches.tuning import Selection
 from fedscale.sweep import Request
 from fedscale.sweep.execution.dispatcher import Dispatcher

@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from fedscale.regimes.timing.devices import Device, Devices
     from fedscale.report.compare.comparison import Comparison, compare
     from fedscale.report.effects.api import effects
-    from fedscale.report.results.loading import load
     from fedscale.report.search.study import load_study
+    from fedscale.report.values.loading import load
     from fedscale.saved.models import export_adapter, load_model, save_model
     from fedscale.saved.runs import load_run
     from fedscale.store.io.files import StoreError
@@ -83,7 +83,7 @@ _MODULE_OF = {
     "NotConnectedError": "regimes.graphs.topology",
     "StoreError": "store.io.files",
     "preset": "config",
-    "load": "report.results.loading",
+    "load": "report.values.loading",
     "effects": "report.effects.api",
     "load_study": "report.search.study",
     "compare": "report.compare.comparison",

@@ -91,7 +91,7 @@ HASHED_AS = {
     "report.compare.comparison.Comparison": "report._export.comparison.Comparison",
     "report.compare.comparison.compare": "report._export.comparison.compare",
     "report.effects.api.effects": "report._effects.api.effects",
-    "report.results.loading.load": "report._loading.load",
+    "report.values.loading.load": "report._loading.load",
     "report.search.study.load_study": "report._search.study.load_study",
     "saved.models.export_adapter": "engine.saved_models.export_adapter",
     "saved.models.load_model": "engine.saved_models.load_model",

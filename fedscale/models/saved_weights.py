@@ -24,7 +24,7 @@ from fedscale.core.nested import leaves
 from fedscale.models.entries import is_model_entry
 from fedscale.store import current
 from fedscale.store.checkpoints import checkpoint, checkpoint_files, verified_checkpoint
-from fedscale.store.checkpoints import trained_samples as checkpoints_trained_samples
+from fedscale.store.checkpoints import trained_samples as sample_records
 from fedscale.store.checkpoints.state import Block, PopulationPayload
 from fedscale.store.io import files, folders, safetensors
 from fedscale.store.io.files import StoreError
@@ -65,9 +65,7 @@ class SavedWeights:
     input_format: Mapping[str, Any]
     other_state: tuple[str, ...] = ()
     evaluates_other_models: bool = False
-    trained_samples: checkpoints_trained_samples.TrainedSamples = (
-        checkpoints_trained_samples.UNKNOWN
-    )
+    trained_samples: sample_records.TrainedSamples = sample_records.UNKNOWN
     run_id: str = ""
     folder: str = field(default="", repr=False)
     frozen: Block = field(default_factory=dict)
@@ -268,7 +266,7 @@ def _from_checkpoint(
         run_id=run_id,
         folder=folder,
         evaluates_other_models=saved.past.get("evaluates_other_models", False),
-        trained_samples=checkpoints_trained_samples.read(folder, saved.past, hashes),
+        trained_samples=sample_records.read(folder, saved.past, hashes),
     )
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from fedscale.report import scales
 from fedscale.report.options import ReportOptions
-from fedscale.report.results.view import SweepView
+from fedscale.report.values.view import SweepView
 from fedscale.store.io import files
 
 

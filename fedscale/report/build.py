@@ -25,8 +25,6 @@ from fedscale.report.figures.curves import rounds_curve, sweep_curve
 from fedscale.report.figures.titles import describe
 from fedscale.report.notes import subsets
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import scores
-from fedscale.report.results.view import SweepView
 from fedscale.report.saving import save_text_table
 from fedscale.report.search import tuning
 from fedscale.report.search.study import has_several_settings, searched_in
@@ -37,6 +35,8 @@ from fedscale.report.summary.shortening import shorten
 from fedscale.report.summary.terminal import print_comparison
 from fedscale.report.table import fitting, typesetting
 from fedscale.report.table.model import TextTable
+from fedscale.report.values import scores
+from fedscale.report.values.view import SweepView
 from fedscale.store.io import files
 from fedscale.store.parquet import reading
 from fedscale.store.searches import trials

@@ -16,8 +16,6 @@ from typing import Any, NamedTuple
 import pandas as pd
 
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import objective
-from fedscale.report.results.varying import varying_keys
 from fedscale.report.table.model import Cell, TextTable
 from fedscale.report.tables import (
     final_rounds,
@@ -26,6 +24,8 @@ from fedscale.report.tables import (
     method_title,
     select_rows,
 )
+from fedscale.report.values import objective
+from fedscale.report.values.varying import varying_keys
 
 
 class Query(NamedTuple):

@@ -14,9 +14,9 @@ from fedscale.report.declared import declared_report
 from fedscale.report.figures import canvas, legends
 from fedscale.report.notes import subsets
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import objective
 from fedscale.report.simulated_time import has_clock, time_report
 from fedscale.report.sweep_names import recorded_sweeps, with_valid_runs
+from fedscale.report.values import objective
 from fedscale.report.written import print_paths
 from fedscale.store import current
 from fedscale.store.parquet import store

@@ -9,8 +9,8 @@ from fedscale.config import ConfigError
 from fedscale.report import scales, tables
 from fedscale.report.compare.comparison import arrange
 from fedscale.report.options import ReportOptions
-from fedscale.report.results import objective
 from fedscale.report.table.model import TextTable
+from fedscale.report.values import objective
 from fedscale.store.io import files
 
 

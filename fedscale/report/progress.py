@@ -19,8 +19,6 @@ from fedscale.report.figures.canvas import PageFigure, canvas, finish
 from fedscale.report.figures.lines import line_styles
 from fedscale.report.figures.titles import describe
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import scores
-from fedscale.report.results.view import SweepView
 from fedscale.report.table.cells import reached_note
 from fedscale.report.table.model import Cell, TextTable
 from fedscale.report.tables import (
@@ -32,6 +30,8 @@ from fedscale.report.tables import (
     setting_cell,
     varying_keys,
 )
+from fedscale.report.values import scores
+from fedscale.report.values.view import SweepView
 from fedscale.store.io import files
 from fedscale.tasks.measures import Measure
 

@@ -36,9 +36,6 @@ from fedscale.report.figures.titles import describe
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.page import SCREEN, Page
-from fedscale.report.results import components, cross_validation, rank, scores
-from fedscale.report.results.varying import varies_within
-from fedscale.report.results.view import SweepView
 from fedscale.report.saving import save_text_table
 from fedscale.report.summary import note_columns
 from fedscale.report.table.model import TextTable
@@ -50,6 +47,9 @@ from fedscale.report.tables import (
     shown_keys,
 )
 from fedscale.report.times_table import RESULT_COLUMNS, keys_of, times_table
+from fedscale.report.values import components, cross_validation, rank, scores
+from fedscale.report.values.varying import varies_within
+from fedscale.report.values.view import SweepView
 from fedscale.store.checkpoints import checkpoint
 from fedscale.store.checkpoints.timeline import ACTIVITIES, Timeline
 from fedscale.store.io import files

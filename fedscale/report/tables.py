@@ -29,27 +29,6 @@ from fedscale.report.figures import legends
 from fedscale.report.notes import experiment, subsets
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import components, cross_validation, problems, scores
-from fedscale.report.results.differences import (
-    SEED_SCORE,
-    TRIAL,
-    count_comparisons,
-    describe_baseline,
-    differences,
-    unpaired,
-)
-from fedscale.report.results.finals import (
-    completed_metrics,
-    costs_to_target,
-    final_values,
-    reported_round,
-    target_suffixes,
-    until_best,
-    values_at,
-)
-from fedscale.report.results.objective import VALUE, Objective, current
-from fedscale.report.results.sequential import WORST_CLIENT, verdicts_by_run
-from fedscale.report.results.varying import differing_conditions, varying_keys
 from fedscale.report.summary import cells as summary_cells
 from fedscale.report.summary.column_names import (
     COSTS,
@@ -62,6 +41,27 @@ from fedscale.report.summary.column_names import (
     with_std,
 )
 from fedscale.report.summary.model import SweepSummary
+from fedscale.report.values import components, cross_validation, problems, scores
+from fedscale.report.values.differences import (
+    SEED_SCORE,
+    TRIAL,
+    count_comparisons,
+    describe_baseline,
+    differences,
+    unpaired,
+)
+from fedscale.report.values.finals import (
+    completed_metrics,
+    costs_to_target,
+    final_values,
+    reported_round,
+    target_suffixes,
+    until_best,
+    values_at,
+)
+from fedscale.report.values.objective import VALUE, Objective, current
+from fedscale.report.values.sequential import WORST_CLIENT, verdicts_by_run
+from fedscale.report.values.varying import differing_conditions, varying_keys
 from fedscale.store.io.files import StoreError
 from fedscale.store.parquet.schemas import SCHEMAS, STATUSES
 from fedscale.store.searches import trials

@@ -8,11 +8,11 @@ from typing import Any
 import pandas as pd
 
 from fedscale.core.folds import FOLD
-from fedscale.report.results import cross_validation, scores
 from fedscale.report.summary import note_columns
 from fedscale.report.table.cells import reached_note
 from fedscale.report.table.model import Cell, TextTable
 from fedscale.report.tables import format_cell, setting_cell
+from fedscale.report.values import cross_validation, scores
 
 RESULT_COLUMNS = ("target", "sim_seconds", "sim_seconds_std", "reached", "runs")
 """The columns of `time_to_target` besides those that identify a configuration."""

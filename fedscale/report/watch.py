@@ -22,11 +22,11 @@ from fedscale.core.durations import format_duration
 from fedscale.core.keys import RUNS
 from fedscale.report.notes import subsets
 from fedscale.report.options import DEFAULTS
-from fedscale.report.results import objective as results_objective
-from fedscale.report.results import roles, scores
-from fedscale.report.results.finals import SCORE_SETTINGS, until_best
 from fedscale.report.tables import format_statuses, setting_cell
-from fedscale.store import activity as store_activity
+from fedscale.report.values import objective as objectives
+from fedscale.report.values import roles, scores
+from fedscale.report.values.finals import SCORE_SETTINGS, until_best
+from fedscale.store import activity as activity_file
 from fedscale.store.current import COLUMN, IN_TABLES, STALE
 from fedscale.store.history.commands import COMMANDS
 from fedscale.store.io import files, lock
@@ -75,7 +75,7 @@ def render_status(results: files.Place, names: Sequence[str]) -> RenderableType:
 
 def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     """Return a sweep's run counts and its running, best and failed runs, ready to print."""
-    activity = store_activity.read(place)
+    activity = activity_file.read(place)
     if activity and not reading.is_sweep(place):
         return [Text(f"{name}: no run yet; {_describe(activity)}")]
     # These tables also include the runs that a rerun has superseded.
@@ -117,7 +117,7 @@ def sweep_status(place: files.Place, name: str) -> list[RenderableType]:
     return parts
 
 
-def _describe(activity: store_activity.Activity) -> str:
+def _describe(activity: activity_file.Activity) -> str:
     """Return a text such as "waiting (since 2026-01-31 12:00 UTC): the cluster has no GPU"."""
     minute = activity.since[: len("2026-01-31T12:00")].replace("T", " ")
     state = f"{activity.state} ({'after' if activity.is_lost else 'since'} {minute} UTC)"
@@ -239,8 +239,8 @@ def _best_runs(
     """
     # A sweep may have stored an objective in its folder: a result column, such as a loss, that
     # ranks its runs in place of the score. Without one, `objective` is None.
-    options = results_objective.with_saved(DEFAULTS, place)
-    objective = results_objective.current(evaluated if len(evaluated) else rounds, options)
+    options = objectives.with_saved(DEFAULTS, place)
+    objective = objectives.current(evaluated if len(evaluated) else rounds, options)
     # `merits` has each run's final result, signed so that higher is better. With early stopping,
     # the final result is that of the best round, so `until_best` drops the rounds after it.
     if objective and objective.column in rounds:

@@ -127,7 +127,7 @@ def load_selected_run(
 
 def _described_runs(runs: pd.DataFrame) -> list[str]:
     """Return some runs' IDs, each with its method, its seed and what else tells it apart."""
-    from fedscale.report.results.varying import varying_keys  # It imports pandas.
+    from fedscale.report.values.varying import varying_keys  # It imports pandas.
 
     # The fold and the held-out client have a wording of their own.
     swept = [key for key in varying_keys(runs) if key not in ("data.fold", "data.test_client")]

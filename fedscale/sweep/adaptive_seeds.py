@@ -35,7 +35,7 @@ class AdaptiveSeeds:
             within: Target confidence-interval half-width in percentage points; with 0, seeds are
                 added until the sign of each score difference is known.
         """
-        from fedscale.report.results.sequential import MAX_SEEDS
+        from fedscale.report.values.sequential import MAX_SEEDS
 
         self.plan = plan
         self.within = within
@@ -90,8 +90,8 @@ class AdaptiveSeeds:
         Return the new runs of those configurations and of their baselines.
         """
         from fedscale.report.options import DEFAULTS
-        from fedscale.report.results import objective, sequential
         from fedscale.report.tables import compared_runs, setting_keys
+        from fedscale.report.values import objective, sequential
 
         rounds = self._load_planned("rounds")
         runs = self._load_planned("runs")

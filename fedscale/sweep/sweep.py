@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
     from fedscale.report.effects.table import SweepEffects
     from fedscale.report.options import ReportOptions
-    from fedscale.report.results.view import SweepView
+    from fedscale.report.values.view import SweepView
     from fedscale.sweep.planning.plan import Plan
 
 _DEFAULT_SEEDS = 3
@@ -345,7 +345,7 @@ class Sweep:
                 the folds. Without this argument, they are averaged with a warning.
         """
         from fedscale.report.options import checked_options
-        from fedscale.report.results import cross_validation
+        from fedscale.report.values import cross_validation
 
         view = self._view(self.rounds, checked_options(last, target, at, objective=objective))
         if by_fold is None:
@@ -358,7 +358,7 @@ class Sweep:
 
     def _view(self, rounds: pd.DataFrame, options: ReportOptions) -> SweepView:
         """Describe this sweep's own runs, given their `rounds`."""
-        from fedscale.report.results.view import SweepView
+        from fedscale.report.values.view import SweepView
 
         return SweepView(self._plan.folder, self.runs, rounds, options=self._ranked(options))
 
@@ -404,8 +404,8 @@ class Sweep:
                 the folds. Without this argument, they are kept apart with a warning.
         """
         from fedscale.report.options import ReportOptions
-        from fedscale.report.results import cross_validation
         from fedscale.report.search.pareto.front import trade_off
+        from fedscale.report.values import cross_validation
 
         view = self._view(self.rounds, ReportOptions(objective=_objective_text(objective)))
         if by_fold is None:

@@ -21,8 +21,8 @@ from fedscale.data import catalogue
 from fedscale.report import build, dispatch
 from fedscale.report.figures import legends
 from fedscale.report.html import html_report
-from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
+from fedscale.report.values.view import SweepView
 from fedscale.store.parquet.store import write_rows, write_run
 from fedscale.store.searches import baselines, caveats
 from fedscale.sweep.leaderboards import board_text, kept_baselines, leaderboard, stored_baselines

@@ -582,8 +582,7 @@ def test_old_hashes_are_distinguished_from_code_changes(workdir):
     run = small("dpsgd_pt", **{"merge.name": "trimmed.py:Trimmed"})
     code = run.code("merge")
     before = {"run_id": ["before"], "config": [run.json_text().replace(code, code[:12])]}
-    (output,) = reuse.describe_code_changes([(run, "")], pd.DataFrame(before))
-    assert output.startswith("1 of these runs were saved by a fedscale version that hashed only")
+    assert reuse.describe_code_changes([(run, "")], pd.DataFrame(before)) == []
 
 
 @pytest.mark.slow

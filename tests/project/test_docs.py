@@ -34,7 +34,7 @@ PATHS = [
 ]
 PAGES = {path.name: path.read_text() for path in PATHS}
 EXTERNAL = {
-    *("git", "make", "pip", "ray", "tensorboard", "kubectl", "sbatch", "ls", "rsync"),
+    *("git", "make", "pip", "ray", "tensorboard", "kubectl", "sbatch", "ls", "rsync", "iconv"),
     "python -m venv",
     "python benchmarks",
     "python -m fedscale",

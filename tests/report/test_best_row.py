@@ -11,9 +11,9 @@ import fedscale as fs
 from fedscale.report import simulated_time, watch
 from fedscale.report.html import html_report
 from fedscale.report.options import ReportOptions
-from fedscale.report.results import rank, swept_references
-from fedscale.report.results.view import SweepView
 from fedscale.report.search.pareto.front import trade_off
+from fedscale.report.values import rank, swept_references
+from fedscale.report.values.view import SweepView
 from tests.support import grids, shown_tables
 from tests.support.summaries import summary_of
 

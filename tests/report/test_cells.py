@@ -23,10 +23,10 @@ from fedscale.report.compare import appendix
 from fedscale.report.figures import curves, legends
 from fedscale.report.notes import evidence
 from fedscale.report.options import DEFAULTS, checked_options
-from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
 from fedscale.report.summary.layout import summary_table
 from fedscale.report.table import floats, typesetting
+from fedscale.report.values.view import SweepView
 from fedscale.store.parquet import packs, store
 from fedscale.store.searches import baselines, inherited
 from fedscale.store.searches.tuning import Selection

@@ -3,9 +3,9 @@
 import pandas as pd
 import pytest
 
-from fedscale.report.results import scores
 from fedscale.report.sweep_figures import equal_cost
 from fedscale.report.table.typesetting import markdown
+from fedscale.report.values import scores
 from tests.report.test_claims import rounds
 
 KEY = "regime.tau_a"

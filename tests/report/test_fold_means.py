@@ -15,12 +15,12 @@ from fedscale.report.html import html_report
 from fedscale.report.notes import decisions
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import sequential
-from fedscale.report.results.cross_validation import Folds
-from fedscale.report.results.view import SweepView
 from fedscale.report.search.pareto.front import trade_off
 from fedscale.report.summary import worst_case
 from fedscale.report.table.samples import RunValue, collect, mean_of, with_differences
+from fedscale.report.values import sequential
+from fedscale.report.values.cross_validation import Folds
+from fedscale.report.values.view import SweepView
 from tests.support import grids
 from tests.support.summaries import summary_of, sweep_table
 

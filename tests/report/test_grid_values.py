@@ -8,8 +8,8 @@ import pytest
 
 import fedscale as fs
 from fedscale.report.figures import curves, titles
-from fedscale.report.results import swept_references
-from fedscale.report.results.view import SweepView
+from fedscale.report.values import swept_references
+from fedscale.report.values.view import SweepView
 from tests.support import grids
 from tests.support.summaries import summary_of
 

@@ -12,9 +12,9 @@ from scipy import stats
 
 import fedscale as fs
 from fedscale.report.compare import appendix
-from fedscale.report.results.intervals import interval
 from fedscale.report.search.tuning import _with_stored_baselines
 from fedscale.report.table import samples, typesetting
+from fedscale.report.values.intervals import interval
 from fedscale.store.parquet import store
 from fedscale.store.searches import baselines, tuning
 from tests.report.test_effort import summary

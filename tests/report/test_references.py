@@ -10,8 +10,8 @@ import fedscale as fs
 from fedscale.report import build
 from fedscale.report.figures import curves
 from fedscale.report.html import html_report
-from fedscale.report.results import swept_references
 from fedscale.report.table import typesetting
+from fedscale.report.values import swept_references
 from tests.support import grids
 
 SCORES = {"fedavg": [0.50, 0.54, 0.51], "scaffold": [0.60, 0.61, 0.66], "fedprox": [0.4, 0.5, 0.42]}

@@ -22,8 +22,8 @@ from fedscale.report.figures.axes import set_x_scale
 from fedscale.report.html import html_report
 from fedscale.report.options import ReportOptions, checked_options
 from fedscale.report.page import PAGES, SCREEN
-from fedscale.report.results import scores
 from fedscale.report.summary.numbers import number_text
+from fedscale.report.values import scores
 from fedscale.store.history import preferred
 from fedscale.store.parquet import reading, store
 from fedscale.store.searches.tuning import Selection

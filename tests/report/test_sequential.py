@@ -7,7 +7,7 @@ from scipy import stats
 import fedscale as fs
 from fedscale import load
 from fedscale.report import tables
-from fedscale.report.results import sequential
+from fedscale.report.values import sequential
 from tests.report import test_export
 from tests.support import records
 from tests.support.summaries import render, summary_of, sweep_table

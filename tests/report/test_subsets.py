@@ -10,7 +10,7 @@ from fedscale.config import subsets
 from fedscale.report import dispatch
 from fedscale.report.figures import titles
 from fedscale.report.html import html_report
-from fedscale.report.results.view import SweepView
+from fedscale.report.values.view import SweepView
 from fedscale.sweep.options import run_command
 from tests.support import records
 

@@ -14,9 +14,9 @@ from fedscale.report import tables
 from fedscale.report.figures import axes
 from fedscale.report.notes import evidence, experiment
 from fedscale.report.options import checked_options
-from fedscale.report.results import order
 from fedscale.report.summary.layout import summary_table
 from fedscale.report.table import fitting, floats, typesetting
+from fedscale.report.values import order
 from tests.report import test_effort
 from tests.report.test_export import body, report, write
 from tests.support.summaries import render, summary_of, sweep_table

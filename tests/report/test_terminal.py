@@ -11,8 +11,8 @@ from rich.console import Console
 from fedscale.report import build
 from fedscale.report.figures import legends
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results.view import SweepView
 from fedscale.report.summary import ranking, terminal
+from fedscale.report.values.view import SweepView
 from tests.report.test_export import write
 from tests.support.summaries import render
 

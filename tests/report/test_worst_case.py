@@ -8,8 +8,8 @@ from fedscale.report.figures import legends
 from fedscale.report.html import html_report
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import DEFAULTS
-from fedscale.report.results import objective
 from fedscale.report.summary import worst_case
+from fedscale.report.values import objective
 from tests.support import records
 
 ACCURACY = {  # (rule, attack, scale): the weak attack harms Krum and the strong one the mean.

@@ -12,7 +12,7 @@ import pandas as pd
 from optuna.distributions import FloatDistribution, IntDistribution
 
 import fedscale as fs
-from fedscale.report.results import order, swept_references
+from fedscale.report.values import order, swept_references
 from fedscale.store.parquet import packs
 from fedscale.store.parquet import store as results
 from fedscale.store.searches import tuning

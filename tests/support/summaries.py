@@ -3,11 +3,11 @@
 import fedscale as fs
 from fedscale.report import tables
 from fedscale.report.options import DEFAULTS
-from fedscale.report.results.view import SweepView
 from fedscale.report.search import searches
 from fedscale.report.search.optuna_plots import study_figures
 from fedscale.report.summary.layout import summary_table
 from fedscale.report.table import floats, typesetting
+from fedscale.report.values.view import SweepView
 
 
 def sweep_table(*args, **options):

@@ -10,9 +10,9 @@ import pytest
 import fedscale as fs
 from fedscale.cli.main import cli
 from fedscale.report.compare.paper_files import _appendix_files
-from fedscale.report.results import objective
+from fedscale.report.values import objective
 from fedscale.store.parquet import store
-from fedscale.store.searches import inherited as searches_inherited
+from fedscale.store.searches import inherited as inherited_file
 from fedscale.store.searches import tuning
 from fedscale.sweep.options import run_command
 from fedscale.sweep.planning import starting_values
@@ -120,11 +120,11 @@ def test_a_run_is_credited_with_the_tuned_values_that_it_kept():
     store_winners(*((fs.preset("mine.py:Mine", **each), keys, "") for each in points))
     plan = resolve_command("fedscale sweep mine.py:NoClip data.alpha=0.1,1 --from results/main/")
     inherited = [*starting_values.inherited(plan)]
-    kept = searches_inherited.kept(inherited, "NoClip", points[1])
+    kept = inherited_file.kept(inherited, "NoClip", points[1])
     assert (kept.source, [*kept.selection.chosen.values()]) == ("the sweep main", [0.25, 0.3])
-    ablated = searches_inherited.kept(inherited, "NoClip", points[0] | {"algorithm.beta": 0})
+    ablated = inherited_file.kept(inherited, "NoClip", points[0] | {"algorithm.beta": 0})
     assert ablated.selection.chosen == {"local.lr": 0.2}
-    assert searches_inherited.kept(inherited, "fedavg", points[0]) is None
+    assert inherited_file.kept(inherited, "fedavg", points[0]) is None
 
 
 def test_a_benchmark_supplies_its_custom_model():

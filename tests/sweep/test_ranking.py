@@ -13,7 +13,7 @@ from fedscale.report import watch
 from fedscale.report.figures import curves
 from fedscale.report.html import html_report
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import objective, sequential
+from fedscale.report.values import objective, sequential
 from fedscale.store.parquet import store
 from fedscale.sweep import Request
 from fedscale.sweep.options import run_command

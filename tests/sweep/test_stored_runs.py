@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 
 import fedscale as fs
-from fedscale.report.results import swept_references
+from fedscale.report.values import swept_references
 from fedscale.sweep.command import sweep_
 from fedscale.sweep.options import run_command
 from fedscale.sweep.planning import reuse

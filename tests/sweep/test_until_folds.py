@@ -3,7 +3,7 @@
 import pytest
 
 import fedscale as fs
-from fedscale.report.results import sequential
+from fedscale.report.values import sequential
 
 KEYS = {"data.name": "synthetic", "data.synthetic_samples": 120, "data.clients": 2, "rounds": 1}
 KEYS |= {"data.folds": 2, "backbone.name": "linear", "regime.participation": 1}

@@ -35,12 +35,12 @@ from fedscale.config import ConfigError, RunConfig
 from fedscale.report.compare import citations
 from fedscale.report.notes import effort
 from fedscale.report.notes.footnotes import Note, across_columns, compare, marked_names
-from fedscale.report.results.scores import is_percent
 from fedscale.report.search.tuning import trial_counts
 from fedscale.report.table.cells import Style, format_column
 from fedscale.report.table.samples import Sample, with_differences
 from fedscale.report.table.typesetting import Cell as Text
 from fedscale.report.table.typesetting import TextTable, markdown
+from fedscale.report.values.scores import is_percent
 from fedscale.store.searches import tuning
 from fedscale.sweep.execution import running
 from fedscale.sweep.options import run_command

@@ -18,7 +18,7 @@ from fedscale.papers.report.experiments import Cell
 from fedscale.papers.report.intervals import Interval, Mean
 from fedscale.papers.report.results import Results
 from fedscale.papers.ssdfl import METHODS, OURS, THRESHOLDS
-from fedscale.report.results.differences import MIN_SEEDS
+from fedscale.report.values.differences import MIN_SEEDS
 from tools.manual.markdown import markdown_table
 
 BLOCK = re.compile(r"(<!-- column -->\n).*?(<!-- end -->)", re.S)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 from scipy.special import stdtrit
 
-from fedscale.report.results import differences
+from fedscale.report.values import differences
 
 POWER = 0.8
 """The probability with which a suggested number of seeds should decide a claim."""

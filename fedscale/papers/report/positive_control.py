@@ -12,7 +12,7 @@ from fedscale.papers.declaration import FROZEN_ROW, Claim, Item
 from fedscale.papers.report.experiments import Cell, Experiments
 from fedscale.papers.report.intervals import Evidence, Mean
 from fedscale.papers.report.results import Results
-from fedscale.report.results.differences import MIN_SEEDS
+from fedscale.report.values.differences import MIN_SEEDS
 
 
 def objection(results: Results, item: Item, claim: Claim) -> str:

@@ -20,7 +20,7 @@ from fedscale.papers.declaration import Item
 from fedscale.papers.report.experiments import Cell, Experiments
 from fedscale.report.notes import transport
 from fedscale.report.notes.evidence import Evidence
-from fedscale.report.results.finals import final_values
+from fedscale.report.values.finals import final_values
 from fedscale.store.migrations import invalidated
 from fedscale.store.parquet import reading, store
 

@@ -11,7 +11,7 @@ from fedscale.papers.report import positive_control
 from fedscale.papers.report.experiments import Cell
 from fedscale.papers.report.intervals import Evidence, Interval, Mean
 from fedscale.papers.report.results import MEASURES, Results
-from fedscale.report.results.differences import MIN_SEEDS
+from fedscale.report.values.differences import MIN_SEEDS
 
 RULE = (
     "A claim compares cells seed by seed, and its lead is the advantage over the best of its "

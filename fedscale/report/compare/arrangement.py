@@ -32,8 +32,8 @@ from fedscale.report.compare.run import CLIENT, Run
 from fedscale.report.compare.sweeps import Sweeps
 from fedscale.report.compare.titles import SELECTOR_SUFFIXES, STORED, Titles
 from fedscale.report.notes.evidence import Evidence
-from fedscale.report.results import cross_validation
 from fedscale.report.table import markup
+from fedscale.report.values import cross_validation
 from fedscale.store.experiments import defines_experiment
 
 Position = tuple[Any, ...]

@@ -19,9 +19,9 @@ from fedscale.report.compare.titles import STORED
 from fedscale.report.compare.values import Quantity
 from fedscale.report.notes import experiment, subsets
 from fedscale.report.notes.guarantee import phrase
-from fedscale.report.results import finals, scores
 from fedscale.report.summary.layout import with_remarks
 from fedscale.report.table import markup
+from fedscale.report.values import finals, scores
 from fedscale.store.searches import caveats
 
 _SETTING_PHRASES = {

@@ -18,7 +18,7 @@ from fedscale.config import ConfigError
 from fedscale.report.compare.run import CLIENT
 from fedscale.report.compare.sweeps import Sweeps
 from fedscale.report.compare.values import Quantity, parse
-from fedscale.report.results import scores
+from fedscale.report.values import scores
 from fedscale.store import current
 from fedscale.store.parquet import store
 from fedscale.store.searches import baselines

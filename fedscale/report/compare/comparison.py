@@ -26,8 +26,8 @@ from fedscale.report.compare.run import CLIENT
 from fedscale.report.compare.summary import Summary
 from fedscale.report.notes import merged
 from fedscale.report.options import ReportOptions, checked_options
-from fedscale.report.results import scores
 from fedscale.report.table import floats, latex, typesetting
+from fedscale.report.values import scores
 
 
 def compare(

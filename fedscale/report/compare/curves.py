@@ -26,8 +26,8 @@ from fedscale.report.compare.run import Run
 from fedscale.report.compare.values import Quantity
 from fedscale.report.figures.axes import is_wide
 from fedscale.report.figures.series import Series, draw_curves
-from fedscale.report.results.cross_validation import of_runs, seed_means
 from fedscale.report.table import markup
+from fedscale.report.values.cross_validation import of_runs, seed_means
 
 
 def draw(data: FigureData, axes: Axes, panel: Panel) -> dict[Position, Artist]:

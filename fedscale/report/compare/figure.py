@@ -35,9 +35,9 @@ from fedscale.report.figures import canvas
 from fedscale.report.figures.lines import COLORS_AND_STYLES
 from fedscale.report.figures.series import CROWDED
 from fedscale.report.notes import lost_runs
-from fedscale.report.results import finals
 from fedscale.report.summary.numbers import status_text
 from fedscale.report.table import markup
+from fedscale.report.values import finals
 
 COLUMN = 3.25
 """The narrowest column of text in the common two-column paper styles, in inches."""

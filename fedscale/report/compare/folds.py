@@ -9,8 +9,8 @@ from fedscale.core.folds import FOLD
 from fedscale.report.compare.arrangement import Arrangement, Place
 from fedscale.report.compare.clients import MEAN
 from fedscale.report.compare.run import CLIENT, Run
-from fedscale.report.results import cross_validation
 from fedscale.report.table.samples import Sample, mean_of
+from fedscale.report.values import cross_validation
 
 
 def of_cell(grid: Arrangement, runs: Sequence[Run]) -> cross_validation.Folds | None:

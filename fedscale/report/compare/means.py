@@ -8,8 +8,8 @@ from fedscale.core.folds import FOLD, fold_of
 from fedscale.report.compare.arrangement import Arrangement, Place
 from fedscale.report.compare.samples import Samples
 from fedscale.report.compare.titles import MEAN
-from fedscale.report.results.cross_validation import FoldValues
 from fedscale.report.table.samples import Sample, mean_of
+from fedscale.report.values.cross_validation import FoldValues
 
 
 def parts(grid: Arrangement, key: str) -> dict[Place, list[Place]]:

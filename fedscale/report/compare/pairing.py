@@ -10,7 +10,7 @@ from fedscale.report.compare.arrangement import Arrangement, Place
 from fedscale.report.compare.rivals import PROBLEM_KEYS, Baseline
 from fedscale.report.compare.run import Run
 from fedscale.report.compare.titles import MEAN
-from fedscale.report.results.problems import columns, dataset_of, shares_partition
+from fedscale.report.values.problems import columns, dataset_of, shares_partition
 
 RunsByCell = Mapping[Place, Sequence[Run]]
 

@@ -19,8 +19,8 @@ from fedscale.report.compare.folds import of_cell, with_client_means
 from fedscale.report.compare.sweeps import Sweeps
 from fedscale.report.compare.values import Quantity
 from fedscale.report.notes import rising
-from fedscale.report.results.finals import final_values
 from fedscale.report.table.samples import RunValue, Sample, collect
+from fedscale.report.values.finals import final_values
 
 Samples = dict[tuple[Position, Position], Sample]
 """One quantity's values by (row, column). A `Sample` holds the values of one cell, by seed.

@@ -23,7 +23,7 @@ import pandas as pd
 
 from fedscale.config import ConfigError
 from fedscale.report.compare import folds, means, pairing
-from fedscale.report.compare import rivals as compare_rivals
+from fedscale.report.compare import rivals as rival_rows
 from fedscale.report.compare.arrangement import Arrangement, Place, Position
 from fedscale.report.compare.caption import (
     about_samples,
@@ -40,13 +40,13 @@ from fedscale.report.compare.samples import Samples, cell_samples
 from fedscale.report.compare.titles import STORED, Aggregate, capitalize
 from fedscale.report.compare.values import Quantity
 from fedscale.report.notes import decisions
-from fedscale.report.notes import footnotes as notes_footnotes
-from fedscale.report.results import finals, intervals, scores
+from fedscale.report.notes import footnotes as footnote_marks
 from fedscale.report.summary import note_columns
 from fedscale.report.table import markup
 from fedscale.report.table.cells import RISING, Style, format_column, states_seed_count
 from fedscale.report.table.model import Cell, TextTable
 from fedscale.report.table.samples import Sample, paired_differences, with_differences
+from fedscale.report.values import finals, intervals, scores
 from fedscale.store.searches.tuning import Selection
 
 _ARROWS = {"max": " ↑", "min": " ↓", None: ""}
@@ -169,9 +169,7 @@ class Summary:
     def _value_cells(self, quantity: Quantity, divisor: float) -> dict[Place, Cell]:
         samples = self._compared if quantity is self.quantities[0] else self._samples[quantity]
         cells: dict[Place, Cell] = {}
-        for group in compare_rivals.groups(
-            self.grid, samples, compare_rivals.ranked_keys(self.grid)
-        ):
+        for group in rival_rows.groups(self.grid, samples, rival_rows.ranked_keys(self.grid)):
             rivals = {place: samples[place] for place in group}
             cells |= format_column(rivals, _style(quantity, divisor), self.seeds)
         return cells
@@ -184,8 +182,8 @@ class Summary:
         return max(most_common, default=1)
 
     @cached_property
-    def _baseline(self) -> compare_rivals.Baseline:
-        return compare_rivals.find_baseline(self.grid, self.versus) if self.versus else {}
+    def _baseline(self) -> rival_rows.Baseline:
+        return rival_rows.find_baseline(self.grid, self.versus) if self.versus else {}
 
     @cached_property
     def _comparable_runs(self) -> dict[Place, list[Run]]:
@@ -319,13 +317,13 @@ class Summary:
             yield _NEEDS_SEEDS
 
     @cached_property
-    def _row_notes(self) -> dict[Position, notes_footnotes.Note]:
+    def _row_notes(self) -> dict[Position, footnote_marks.Note]:
         return effort_notes(
             self.grid, self._compared, self._baseline, self._pairs, of_columns=False
         )
 
     @cached_property
-    def _column_notes(self) -> dict[Position, notes_footnotes.Note]:
+    def _column_notes(self) -> dict[Position, footnote_marks.Note]:
         return effort_notes(self.grid, self._compared, self._baseline, self._pairs, of_columns=True)
 
     def _effort_marks(self) -> tuple[dict[Position, str], dict[Position, str], list[str]]:
@@ -335,7 +333,7 @@ class Summary:
         columns = self._column_notes
         titles = [grid.titles.of_position(grid.row_keys, row) for row in rows]
         titles += [grid.titles.of_position(grid.column_keys, column) for column in columns]
-        marks, footnotes = notes_footnotes.write([*rows.values(), *columns.values()], titles)
+        marks, footnotes = footnote_marks.write([*rows.values(), *columns.values()], titles)
         row_marks = dict(zip(rows, marks[: len(rows)], strict=True))
         column_marks = dict(zip(columns, marks[len(rows) :], strict=True))
         return row_marks, column_marks, footnotes
@@ -447,7 +445,7 @@ class Summary:
             # The resulting names look like "accuracy_std data.alpha=0.1".
             for suffix, frame in frames.items():
                 columns[column.quantity.name + suffix + condition] = frame.iloc[:, index]
-        row_notes = [self._row_notes.get(row, notes_footnotes.Note()) for row in self._rows]
+        row_notes = [self._row_notes.get(row, footnote_marks.Note()) for row in self._rows]
         notes = _effort_columns(row_notes)
         for position, note in self._column_notes.items():
             for name, texts in _effort_columns([note] * len(self._rows)).items():
@@ -474,7 +472,7 @@ class Summary:
         return "".join(f" {key}={setting}" for key, setting in settings)
 
 
-def _effort_columns(notes: Sequence[notes_footnotes.Note]) -> dict[str, list[Any]]:
+def _effort_columns(notes: Sequence[footnote_marks.Note]) -> dict[str, list[Any]]:
     without_markup = [
         note._replace(text=markup.to_text(note.text), baseline=markup.to_text(note.baseline))
         for note in notes
@@ -485,11 +483,11 @@ def _effort_columns(notes: Sequence[notes_footnotes.Note]) -> dict[str, list[Any
 def _marked(names: Iterable[str], mark: str) -> tuple[str, ...]:
     """Return the names of a row or column, with a footnote's `mark` after the last."""
     *leading, last = names
-    return *leading, notes_footnotes.marked(last, mark)
+    return *leading, footnote_marks.marked(last, mark)
 
 
 def _about_bold(grid: Arrangement) -> str:
-    ranked = compare_rivals.ranked_keys(grid)
+    ranked = rival_rows.ranked_keys(grid)
     line, keys = (
         ("column", grid.row_keys) if ranked[0] in grid.row_keys else ("row", grid.column_keys)
     )

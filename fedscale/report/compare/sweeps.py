@@ -29,11 +29,11 @@ from fedscale.report.compare import citations, references
 from fedscale.report.compare.run import Run
 from fedscale.report.figures import legends
 from fedscale.report.options import ReportOptions
-from fedscale.report.results import components, objective, sequential
-from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
 from fedscale.report.sweep_names import recorded_sweeps, with_valid_runs
 from fedscale.report.table import markup
+from fedscale.report.values import components, objective, sequential
+from fedscale.report.values.view import SweepView
 from fedscale.store.current import split_folder, with_common_hashes
 from fedscale.store.history.reruns import REPETITION_KEYS
 from fedscale.store.io import files

@@ -17,9 +17,9 @@ import pandas as pd
 from fedscale.config import ConfigError, RunConfig
 from fedscale.report import tables
 from fedscale.report.notes import privacy
-from fedscale.report.results import finals, scores
-from fedscale.report.results.objective import TITLES, cost_mode, metric_title
 from fedscale.report.table.cells import byte_unit
+from fedscale.report.values import finals, scores
+from fedscale.report.values.objective import TITLES, cost_mode, metric_title
 from fedscale.tasks import measures
 
 COUNTERS = {

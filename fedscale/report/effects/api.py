@@ -13,9 +13,9 @@ from fedscale.config import ConfigError
 from fedscale.report import scales
 from fedscale.report.effects.table import SweepEffects
 from fedscale.report.options import ReportOptions
-from fedscale.report.results import roles
-from fedscale.report.results.view import SweepView
 from fedscale.report.search import tuning
+from fedscale.report.values import roles
+from fedscale.report.values.view import SweepView
 from fedscale.store import user_tables
 from fedscale.store.io import files
 

@@ -16,9 +16,9 @@ from typing import Any
 import numpy as np
 
 from fedscale.report.effects.grids import CompleteGrid
-from fedscale.report.results import differences
 from fedscale.report.table import samples
 from fedscale.report.table.samples import Sample
+from fedscale.report.values import differences
 
 INTERACTION_SHARE = 0.2
 """The interactions' share of the error rate. Equal shares would cost the main effects' power."""

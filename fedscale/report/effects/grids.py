@@ -20,9 +20,9 @@ from fedscale.core.folds import FOLD, FOLDS
 from fedscale.core.keys import selector_key
 from fedscale.report import tables
 from fedscale.report.figures import legends
-from fedscale.report.results import differences, scores
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.table.samples import Sample
+from fedscale.report.values import differences, scores
 from fedscale.store.searches import trials
 
 FOLD_KEYS = (FOLD, "data.test_client")

@@ -14,12 +14,12 @@ from fedscale.report.effects.contrasts import Effect
 from fedscale.report.effects.grids import CompleteGrid, value_text
 from fedscale.report.figures import legends
 from fedscale.report.notes import decisions, footnotes
-from fedscale.report.results import intervals, scores
 from fedscale.report.summary import table_caption
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.summary.note_columns import NOTE
 from fedscale.report.summary.numbers import score_text
 from fedscale.report.table.model import ROW_CAVEATS, SEPARATOR, Cell, TextTable
+from fedscale.report.values import intervals, scores
 from fedscale.tasks import measures
 
 _BRIEF_INTERACTIONS = 3

@@ -19,10 +19,10 @@ from matplotlib.ticker import Formatter, FuncFormatter, MaxNLocator, NullLocator
 from fedscale.report.escaping import plot_text
 from fedscale.report.figures import legends
 from fedscale.report.options import ReportOptions
-from fedscale.report.results import scores
-from fedscale.report.results.objective import current
-from fedscale.report.results.scores import has_values
 from fedscale.report.tables import extra_metrics, format_value, summary_column
+from fedscale.report.values import scores
+from fedscale.report.values.objective import current
+from fedscale.report.values.scores import has_values
 from fedscale.tasks.measures import ATTACK_SUCCESS_RATE, KNOWN, Measure
 
 LOG_SPAN = 30.0

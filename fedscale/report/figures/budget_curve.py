@@ -15,7 +15,7 @@ from fedscale.report.figures.axes import set_integer_axis
 from fedscale.report.figures.canvas import PageFigure, canvas, finish
 from fedscale.report.figures.lines import GREYS, line_colors
 from fedscale.report.page import SCREEN, Page
-from fedscale.report.results import scores
+from fedscale.report.values import scores
 from fedscale.store.searches.tuning import Selection
 from fedscale.tasks import measures
 

@@ -45,8 +45,6 @@ from fedscale.report.figures.titles import describe
 from fedscale.report.notes import lost_runs
 from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.page import Page
-from fedscale.report.results import components, cross_validation, reference_places
-from fedscale.report.results.varying import varies_within
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.summary.ranking import best_first
 from fedscale.report.tables import (
@@ -58,6 +56,8 @@ from fedscale.report.tables import (
     sweep_summary,
     varying_keys,
 )
+from fedscale.report.values import components, cross_validation, reference_places
+from fedscale.report.values.varying import varies_within
 
 MAX_LINES = 24
 """Maximum number of lines in a figure. Larger sweeps use a scatter plot or show only the best."""

@@ -16,7 +16,7 @@ from fedscale.report.figures import legends
 from fedscale.report.figures.axes import Panel
 from fedscale.report.figures.lines import GREYS, legend_text, line_styles, names_of, records_of
 from fedscale.report.figures.series import Series, Style
-from fedscale.report.results import cross_validation
+from fedscale.report.values import cross_validation
 from fedscale.store.searches import baselines
 
 

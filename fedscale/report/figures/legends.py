@@ -23,10 +23,10 @@ from matplotlib.colors import is_color_like
 from fedscale.config import ConfigError
 from fedscale.core.containers.context import set_temporarily
 from fedscale.report.compare import citations
-from fedscale.report.results import order
+from fedscale.report.values import order
 from fedscale.store.history import revisions
 from fedscale.store.io import files
-from fedscale.store.searches import baselines as searches_baselines
+from fedscale.store.searches import baselines as baselines_file
 
 NAME = "_legend.json"
 """The file in a sweep's results folder that stores the user's labels and colours."""
@@ -106,7 +106,7 @@ def use_legend(place: files.Place, runs: pd.DataFrame) -> Iterator[None]:
     """
     legend = combined([place], runs)
     # Results that come with a benchmark are marked, because this sweep did not train them.
-    baselines = searches_baselines.read(place, with_runs=False)
+    baselines = baselines_file.read(place, with_runs=False)
     methods = baselines.scores if baselines else ()  # The keys of `scores` are the methods' names.
     marked = {method: f"{legend.labels.get(method, method)} (stored)" for method in methods}
     with set_temporarily(current_legend, legend._replace(labels={**legend.labels, **marked})):
@@ -121,7 +121,7 @@ def combined(places: Iterable[files.Place], runs: pd.DataFrame) -> Legend:
     stored: set[str] = set()
     for place in places:
         known += order.read(place).get("method", ())
-        if baselines := searches_baselines.read(place, with_runs=False):
+        if baselines := baselines_file.read(place, with_runs=False):
             stored.update(baselines.scores)
         saved = _read(place)
         labels |= saved["labels"]

@@ -22,8 +22,8 @@ from matplotlib import colormaps
 
 from fedscale.report.figures import legends
 from fedscale.report.figures.canvas import COLORS
-from fedscale.report.results import components
 from fedscale.report.tables import format_value, setting_cell, varying_keys, with_method
+from fedscale.report.values import components
 
 GREYS = ("#555555", "#999999", "#bbbbbb")
 """Colours of reference runs, which are drawn dashed."""

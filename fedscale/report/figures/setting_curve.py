@@ -25,7 +25,7 @@ from fedscale.report.figures.lines import (
     records_of,
 )
 from fedscale.report.figures.series import Series, Style, draw_level, draw_points
-from fedscale.report.results import cross_validation
+from fedscale.report.values import cross_validation
 
 MARKERS = "osD"
 """Marker shapes. The next one is used when the colours repeat."""

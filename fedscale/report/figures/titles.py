@@ -22,8 +22,8 @@ from fedscale.core.keys import LATER, selector_key
 from fedscale.report.figures import legends
 from fedscale.report.notes import privacy, subsets
 from fedscale.report.notes.experiment import CYCLE_KEY
-from fedscale.report.results import scores
 from fedscale.report.tables import format_value
+from fedscale.report.values import scores
 from fedscale.store import current
 
 MAX_SETTINGS = 4

@@ -39,8 +39,6 @@ from fedscale.report.html.values import json_value
 from fedscale.report.notes import privacy, subsets, transport
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import components, finals, scores
-from fedscale.report.results.view import SweepView
 from fedscale.report.search import searches
 from fedscale.report.search.study import has_several_settings, searched_in
 from fedscale.report.simulated_time import annotated_table, has_clock
@@ -52,6 +50,8 @@ from fedscale.report.summary.shortening import shorten
 from fedscale.report.table import markup
 from fedscale.report.table.typesetting import for_page
 from fedscale.report.tables import extra_metrics, format_statuses
+from fedscale.report.values import components, finals, scores
+from fedscale.report.values.view import SweepView
 from fedscale.store import current
 from fedscale.store.history import provenance
 from fedscale.store.io import files

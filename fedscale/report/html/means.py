@@ -9,9 +9,9 @@ import pandas as pd
 
 from fedscale.report.html.runs import Measurements, columns_by
 from fedscale.report.notes import lost_runs
-from fedscale.report.results import cross_validation
-from fedscale.report.results.view import SweepView
 from fedscale.report.summary.numbers import status_text
+from fedscale.report.values import cross_validation
+from fedscale.report.values.view import SweepView
 from fedscale.store.parquet.schemas import STATUSES
 
 

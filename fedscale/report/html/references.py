@@ -7,8 +7,8 @@ from typing import Any
 import pandas as pd
 
 from fedscale.report.html.values import json_value
-from fedscale.report.results import components, reference_places
-from fedscale.report.results.view import SweepView
+from fedscale.report.values import components, reference_places
+from fedscale.report.values.view import SweepView
 
 
 def places_data(view: SweepView) -> dict[str, dict[str, Any]]:

@@ -15,9 +15,9 @@ import pandas as pd
 from fedscale.report.figures import legends
 from fedscale.report.html.topologies import MAX_NODES, Sites, topologies
 from fedscale.report.html.values import is_missing, json_value
-from fedscale.report.results.finals import final_values, until_best
-from fedscale.report.results.view import SweepView
 from fedscale.report.tables import run_names
+from fedscale.report.values.finals import final_values, until_best
+from fedscale.report.values.view import SweepView
 from fedscale.store.searches import baselines
 
 SECONDS = ["train_seconds", "merge_seconds", "measure_seconds"]

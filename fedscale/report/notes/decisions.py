@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from itertools import count, islice
 from typing import NamedTuple
 
-from fedscale.report.results import differences
-from fedscale.report.results.cross_validation import wider
-from fedscale.report.results.intervals import interval
-from fedscale.report.results.sequential import MAX_SEEDS
 from fedscale.report.table.samples import Sample, paired_differences
+from fedscale.report.values import differences
+from fedscale.report.values.cross_validation import wider
+from fedscale.report.values.intervals import interval
+from fedscale.report.values.sequential import MAX_SEEDS
 
 _MAX_LETTERS = 80
 _MORE_SEEDS = "Rerun with --seeds"

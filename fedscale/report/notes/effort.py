@@ -21,7 +21,7 @@ import pandas as pd
 
 from fedscale.report.compare.citations import METHODS
 from fedscale.report.notes.experiment import counted
-from fedscale.report.results import finals
+from fedscale.report.values import finals
 from fedscale.store.parquet.schemas import CONDITIONS
 
 Row = TypeVar("Row")

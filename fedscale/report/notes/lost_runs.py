@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import pandas as pd
 
-from fedscale.report.results import components
 from fedscale.report.summary.numbers import status_text
 from fedscale.report.tables import format_value, method_title
+from fedscale.report.values import components
 
 HEADING = "not completed, not drawn"
 MAX_ENTRIES = 3

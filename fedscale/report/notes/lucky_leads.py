@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 import pandas as pd
 
 from fedscale.report.compare.citations import method_title
-from fedscale.report.results import finals
+from fedscale.report.values import finals
 from fedscale.store.run_ids import search_id, selections_by_run_id
 from fedscale.store.searches.baseline_check import BaselineCheck
 from fedscale.store.searches.tuning import Selection

@@ -14,8 +14,8 @@ import pandas as pd
 from numpy.typing import NDArray
 from scipy.special import stdtrit
 
-from fedscale.report.results import finals, scores
-from fedscale.report.results.objective import Objective
+from fedscale.report.values import finals, scores
+from fedscale.report.values.objective import Objective
 
 MIN_GAIN = 0.01
 """The smallest slope that is reported; 0.01 is one point of accuracy for twice the rounds."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pandas as pd
 
 from fedscale.core.folds import FOLD
-from fedscale.report.results import cross_validation, problems
+from fedscale.report.values import cross_validation, problems
 
 
 def untested_folds(runs: pd.DataFrame) -> dict[str, str]:

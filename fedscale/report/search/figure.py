@@ -22,9 +22,9 @@ from fedscale.report.figures.lines import GREYS
 from fedscale.report.figures.panel_grid import panel_grid
 from fedscale.report.figures.titles import describe
 from fedscale.report.page import SCREEN, Page
-from fedscale.report.results import objective, rank, scores
-from fedscale.report.results.finals import final_values
 from fedscale.report.search import importance
+from fedscale.report.values import objective, rank, scores
+from fedscale.report.values.finals import final_values
 
 _HISTORY_LINES = 13
 _UNSCORED = {TrialState.PRUNED: ("pruned", "|"), TrialState.FAIL: ("failed or diverged", "x")}

@@ -18,10 +18,10 @@ from optuna.distributions import BaseDistribution
 from optuna.trial import FrozenTrial, TrialState
 
 from fedscale.report.notes.experiment import counted
-from fedscale.report.results.differences import ERROR, MIN_SEEDS
 from fedscale.report.search import main_effects, signal, trial_groups
 from fedscale.report.search.main_effects import MainEffects
 from fedscale.report.search.trial_groups import ALL, TrialGroup
+from fedscale.report.values.differences import ERROR, MIN_SEEDS
 
 if TYPE_CHECKING:
     from plotly.graph_objects import Figure

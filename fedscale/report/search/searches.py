@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 from fedscale.report import scales, steps
 from fedscale.report.figures import legends
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import scores
 from fedscale.report.search import tuned
 from fedscale.report.search.optuna_plots import study_figures
 from fedscale.report.search.study import has_several_settings, latest, load_study
+from fedscale.report.values import scores
 from fedscale.store.io import files
 from fedscale.store.parquet import reading
 from fedscale.store.searches import journal, trials

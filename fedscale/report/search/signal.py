@@ -13,7 +13,7 @@ from optuna.distributions import CategoricalDistribution
 from optuna.trial import FrozenTrial
 from scipy.special import fdtrc
 
-from fedscale.report.results.differences import MIN_SEEDS, ROUNDING_ERROR
+from fedscale.report.values.differences import MIN_SEEDS, ROUNDING_ERROR
 
 _MIN_FREEDOM = 3
 """With fewer residual degrees of freedom, ranks too often fit exactly by chance."""

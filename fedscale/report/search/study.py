@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from fedscale.report.results import final_table, rank
+from fedscale.report.values import final_table, rank
 from fedscale.store.current import StoredSweep
 from fedscale.store.io import files
 from fedscale.store.parquet import reading

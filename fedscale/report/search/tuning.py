@@ -31,19 +31,19 @@ from fedscale.report.figures.titles import TUNED_KEYS
 from fedscale.report.notes import subsets
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import ReportOptions
-from fedscale.report.results import (
+from fedscale.report.summary import note_columns, personalization, tuned
+from fedscale.report.summary.model import SweepSummary
+from fedscale.report.values import (
     cross_validation,
     intervals,
     scores,
     sequential,
 )
-from fedscale.report.results.varying import setting_columns
-from fedscale.report.summary import note_columns, personalization, tuned
-from fedscale.report.summary.model import SweepSummary
+from fedscale.report.values.varying import setting_columns
 from fedscale.store.io import files
 from fedscale.store.run_ids import selections_by_run_id
 from fedscale.store.searches import baselines, caveats, tuning
-from fedscale.store.searches import inherited as searches_inherited
+from fedscale.store.searches import inherited as inherited_file
 from fedscale.store.searches.tuning import Selection
 
 
@@ -67,7 +67,7 @@ def as_grid(folder: files.Place, records: pd.DataFrame) -> pd.DataFrame:
     # rows, they differ only in their method. If there are selections, `current_winners` has
     # returned a copy, so the caller's table is not modified.
     _reset_to_untuned(records, selections)
-    records = _without_values_of_folds(records, searches_inherited.read(folder))
+    records = _without_values_of_folds(records, inherited_file.read(folder))
     records = with_one_spelling(records)
 
     # Step 3 appends the stored baselines, and names the tuned settings.
@@ -99,7 +99,7 @@ def _reset_to_untuned(records: pd.DataFrame, selections: Sequence[Selection]) ->
 
 
 def _without_values_of_folds(
-    records: pd.DataFrame, inherited: Sequence[searches_inherited.Inherited]
+    records: pd.DataFrame, inherited: Sequence[inherited_file.Inherited]
 ) -> pd.DataFrame:
     """Clear the values that each fold has inherited from its own search, so that folds share a row.
 
@@ -212,7 +212,7 @@ def whole_selections(
 ) -> dict[str, Selection]:
     """Drop the runs that changed some inherited values, since no search chose their combination."""
     winners = [
-        (entry.selection.name, entry.selection.chosen) for entry in searches_inherited.read(folder)
+        (entry.selection.name, entry.selection.chosen) for entry in inherited_file.read(folder)
     ]
     return {
         run_id: selection
@@ -266,7 +266,7 @@ def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selectio
         if run_id in selection_of
     }
     # The remaining runs may have inherited values that another sweep or a benchmark has tuned.
-    inherited = searches_inherited.read(folder)
+    inherited = inherited_file.read(folder)
     if not inherited:
         return origin_by_run
     other_runs = runs[~runs["run_id"].isin(origin_by_run)]
@@ -276,7 +276,7 @@ def origins(folder: files.Place, runs: pd.DataFrame) -> dict[str, tuple[Selectio
         # A run may override inherited values. `kept` returns None if it uses none of them.
         # Otherwise, the result has a `selection` with the values that the run still uses, and a
         # `source` such as "the sweep main".
-        if origin := searches_inherited.kept(inherited, name, settings):
+        if origin := inherited_file.kept(inherited, name, settings):
             # All seeds share the inherited values, even if their search was one of several.
             selection = replace(origin.selection, repeat=0, seeds=[])
             origin_by_run[run["run_id"]] = selection, origin.source

@@ -9,11 +9,11 @@ import pandas as pd
 
 from fedscale.report.notes import rising
 from fedscale.report.notes.evidence import Evidence
-from fedscale.report.results import cross_validation, differences
-from fedscale.report.results.objective import Objective
-from fedscale.report.results.problems import AVERAGED_FOLD, DATASET
-from fedscale.report.results.sequential import WORST_CLIENT
 from fedscale.report.table import samples
+from fedscale.report.values import cross_validation, differences
+from fedscale.report.values.objective import Objective
+from fedscale.report.values.problems import AVERAGED_FOLD, DATASET
+from fedscale.report.values.sequential import WORST_CLIENT
 
 ROW = "summary.row"
 """The column with the number of the summary's row to which a run belongs."""

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 import pandas as pd
 
 from fedscale.config import BASES, RunConfig
-from fedscale.report.results import scores
+from fedscale.report.values import scores
 from fedscale.store import current
 from fedscale.store.parquet.schemas import SCHEMAS, STATUSES
 from fedscale.tasks.column_names import split_statistic, split_target

@@ -14,7 +14,6 @@ import pandas as pd
 
 from fedscale.core.folds import FOLD, FOLDS
 from fedscale.report.figures import legends
-from fedscale.report.results import components, finals, rank, scores
 from fedscale.report.summary.column_names import TO_TARGET
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.summary.numbers import (
@@ -28,6 +27,7 @@ from fedscale.report.summary.ranking import has_lost_seeds
 from fedscale.report.table.cells import reached_note
 from fedscale.report.table.model import Cell
 from fedscale.report.tables import format_cell, format_value
+from fedscale.report.values import components, finals, rank, scores
 from fedscale.store.parquet.schemas import STATUSES
 from fedscale.store.searches import trials
 from fedscale.tasks import measures

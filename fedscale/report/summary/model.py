@@ -8,11 +8,11 @@ from dataclasses import dataclass
 import pandas as pd
 
 from fedscale.core.folds import FOLD
-from fedscale.report.results.cross_validation import Folds
-from fedscale.report.results.objective import VALUE, Objective
 from fedscale.report.summary.cells import Group
 from fedscale.report.summary.column_names import columns
 from fedscale.report.table.samples import Sample
+from fedscale.report.values.cross_validation import Folds
+from fedscale.report.values.objective import VALUE, Objective
 from fedscale.store.searches import trials
 from fedscale.tasks import measures
 

@@ -17,10 +17,10 @@ from fedscale.report.figures import legends
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.notes.footnotes import Note, marked_names
 from fedscale.report.options import ReportOptions
-from fedscale.report.results import components
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.table import samples
 from fedscale.report.table.model import ROW_CAVEATS, SEPARATOR, Cell
+from fedscale.report.values import components
 
 # These columns of a summary table or CSV file hold the three fields of each row's `Note`.
 NOTE = "effort.note"

@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
-from fedscale.report.results import objective, scores
 from fedscale.report.table.cells import byte_unit, number, three_digits
+from fedscale.report.values import objective, scores
 from fedscale.store.parquet.schemas import STATUSES
 from fedscale.tasks.measures import Measure
 

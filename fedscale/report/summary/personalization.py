@@ -22,8 +22,6 @@ from fedscale.report.figures.lines import COLORS_AND_STYLES, lines
 from fedscale.report.figures.titles import describe
 from fedscale.report.notes import lost_runs
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import scores
-from fedscale.report.results.finals import is_after_best
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.tables import (
     completed_rounds,
@@ -33,6 +31,8 @@ from fedscale.report.tables import (
     summarize_runs,
     sweep_summary,
 )
+from fedscale.report.values import scores
+from fedscale.report.values.finals import is_after_best
 from fedscale.store.current import load
 from fedscale.store.io import files
 from fedscale.store.searches import baselines

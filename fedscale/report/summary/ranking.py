@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pandas as pd
 
-from fedscale.report.results import differences, rank
 from fedscale.report.summary.model import SweepSummary
+from fedscale.report.values import differences, rank
 from fedscale.store.searches.trials import COLUMN
 
 

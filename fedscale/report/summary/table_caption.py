@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from fedscale.report.figures import legends
 from fedscale.report.notes import decisions
-from fedscale.report.results import components, cross_validation, finals, intervals, scores
-from fedscale.report.results.differences import MIN_SEEDS
-from fedscale.report.results.varying import not_constant
 from fedscale.report.summary.columns import (
     CLIENT_COLUMNS,
     ranked_measure,
@@ -15,6 +12,9 @@ from fedscale.report.summary.columns import (
 )
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.tables import format_value, method_title
+from fedscale.report.values import components, cross_validation, finals, intervals, scores
+from fedscale.report.values.differences import MIN_SEEDS
+from fedscale.report.values.varying import not_constant
 from fedscale.store.searches.tuning import unimproved_note
 
 SEQUENTIAL_NOTE = " (corrected for adaptive stopping)"

@@ -16,10 +16,10 @@ import pandas as pd
 from fedscale.report.notes import subsets
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import ReportOptions
-from fedscale.report.results import cross_validation
 from fedscale.report.summary import note_columns
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.tables import compared_runs, varying_keys
+from fedscale.report.values import cross_validation
 from fedscale.tasks.measures import ATTACK_SUCCESS_RATE
 
 TITLE = "each attack at the strength that harms the row most"

@@ -19,8 +19,8 @@ from fedscale.report.figures.curves import sweep_curve
 from fedscale.report.figures.lines import lines
 from fedscale.report.figures.titles import describe
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import scores
 from fedscale.report.tables import final_rounds
+from fedscale.report.values import scores
 
 _CONVERGED = 1e-6
 """A smaller error or eigenvalue is float32 rounding noise."""

@@ -22,9 +22,6 @@ from fedscale.report.figures.canvas import PageFigure, canvas, finish, mean_band
 from fedscale.report.figures.lines import lines
 from fedscale.report.figures.titles import describe
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import scores
-from fedscale.report.results.objective import of_average_model
-from fedscale.report.results.view import SweepView
 from fedscale.report.sweep_figures import equal_cost
 from fedscale.report.sweep_figures.networks import topology_figure
 from fedscale.report.table.cells import reached_note
@@ -38,6 +35,9 @@ from fedscale.report.tables import (
     method_title,
     select_rows,
 )
+from fedscale.report.values import scores
+from fedscale.report.values.objective import of_average_model
+from fedscale.report.values.view import SweepView
 from fedscale.store.io import files
 from fedscale.tasks.measures import Measure
 

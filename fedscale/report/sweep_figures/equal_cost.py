@@ -15,12 +15,12 @@ from fedscale.report.figures.axes import split_label
 from fedscale.report.figures.canvas import PageFigure, canvas, finish
 from fedscale.report.figures.lines import lines
 from fedscale.report.page import SCREEN, Page
-from fedscale.report.results import scores
-from fedscale.report.results.finals import running_total
 from fedscale.report.table.cells import Style, format_column
 from fedscale.report.table.model import Cell, TextTable
 from fedscale.report.table.samples import Sample
 from fedscale.report.tables import format_cell, method_title
+from fedscale.report.values import scores
+from fedscale.report.values.finals import running_total
 from fedscale.tasks.measures import Measure
 
 COSTS = {"gradient_steps": "steps", "bytes_sent": "bytes"}

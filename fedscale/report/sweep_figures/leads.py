@@ -20,8 +20,8 @@ from fedscale.report.figures.canvas import COLORS, PageFigure, canvas, finish
 from fedscale.report.figures.lines import line_colors
 from fedscale.report.figures.titles import describe
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import scores, sequential
 from fedscale.report.tables import format_value, sweep_summary
+from fedscale.report.values import scores, sequential
 from fedscale.store.parquet import store
 
 

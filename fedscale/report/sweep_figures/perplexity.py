@@ -14,8 +14,8 @@ from fedscale.report.figures.lines import lines
 from fedscale.report.figures.titles import describe
 from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.progress import progress
-from fedscale.report.results import finals, scores
 from fedscale.report.tables import NOTHING_TO_DRAW, run_names
+from fedscale.report.values import finals, scores
 
 
 def perplexity_by_bytes(

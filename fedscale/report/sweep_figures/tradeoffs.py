@@ -18,9 +18,9 @@ from fedscale.report.figures.canvas import PageFigure, canvas, finish
 from fedscale.report.figures.lines import lines
 from fedscale.report.figures.titles import describe
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import scores
 from fedscale.report.summary import worst_case
 from fedscale.report.tables import completed_rounds, final_rounds, format_cell, varying_keys
+from fedscale.report.values import scores
 
 
 def bytes_curve(

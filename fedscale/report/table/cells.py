@@ -15,10 +15,10 @@ from itertools import compress
 
 import pandas as pd
 
-from fedscale.report.results import rank
 from fedscale.report.table import markup
 from fedscale.report.table.model import Cell
 from fedscale.report.table.samples import Key, Sample
+from fedscale.report.values import rank
 
 RISING = "↗"
 

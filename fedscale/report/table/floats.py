@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 
-from fedscale.report.table import latex as table_latex
+from fedscale.report.table import latex as latex_text
 from fedscale.report.table.markup import plain, to_latex, to_text
 from fedscale.report.table.model import Cell, TextTable
 
@@ -32,7 +32,7 @@ def latex(table: TextTable, name: str) -> str:
     page continues in further floats.
     """
     table = table.printed()
-    notes = table_latex.notes([*map(to_latex, table.notes)])  # small paragraphs, or ""
+    notes = latex_text.notes([*map(to_latex, table.notes)])  # small paragraphs, or ""
     # Long notes follow as ordinary text, because a float cannot continue on the next page.
     fits_float = len(notes) <= _MAX_NOTES
     notes_inside = notes if fits_float else ""
@@ -69,7 +69,7 @@ def plain_latex(table: TextTable) -> str:
         "% \\usepackage{booktabs}\n"
         f"\\begin{{table}}\n  \\centering\n  \\footnotesize\n  \\caption{{{caption}.}}\n"
         f"  \\begin{{tabular}}{{{alignment}}}\n    {body}\n  \\end{{tabular}}\n"
-        f"{table_latex.notes(map(to_latex, table.notes))}\\end{{table}}\n"
+        f"{latex_text.notes(map(to_latex, table.notes))}\\end{{table}}\n"
     )
 
 

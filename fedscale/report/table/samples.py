@@ -18,10 +18,10 @@ import pandas as pd
 from fedscale.report.notes import footnotes, rising
 from fedscale.report.notes.effort import Effort
 from fedscale.report.notes.evidence import Evidence
-from fedscale.report.results import cross_validation, differences, sequential
-from fedscale.report.results.cross_validation import Folds, FoldValues
-from fedscale.report.results.intervals import Interval, Searches, interval, searches_of
-from fedscale.report.results.rank import LOST
+from fedscale.report.values import cross_validation, differences, sequential
+from fedscale.report.values.cross_validation import Folds, FoldValues
+from fedscale.report.values.intervals import Interval, Searches, interval, searches_of
+from fedscale.report.values.rank import LOST
 from fedscale.store.searches.tuning import Selection
 
 Key = TypeVar("Key", bound=Hashable)

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from fedscale.store.history import edits as history_edits
+from fedscale.store.history import edits as edit_rules
 from fedscale.store.history.ancestry import Ancestry, Event, next_step
 from fedscale.store.history.versions import Use, Version
 
@@ -94,12 +94,12 @@ class Lineages:
             return False
         if first in self._compared[root, second] or second in self._compared[root, first]:
             return False
-        return history_edits.is_edit(uses[root, first], uses[root, second])
+        return edit_rules.is_edit(uses[root, first], uses[root, second])
 
     def _edits_among(
         self, root: Hashable, code: str, by_source: Mapping[Hashable, list[str]]
     ) -> Iterator[str]:
-        own_source = history_edits.source_key(self._code_uses[root, code])
+        own_source = edit_rules.source_key(self._code_uses[root, code])
         for source, codes in by_source.items():
             if source != own_source:  # This skips the many variants of a loop at once.
                 yield from (other for other in codes if self._is_edit(root, code, other))
@@ -112,7 +112,7 @@ class Lineages:
             for code in sorted({event.code for event in self._events[root]}, key=ancestry.age):
                 edits = self._edits_among(root, code, by_source)
                 if not any(ancestry.follows(edit, code) for edit in edits):
-                    by_source[history_edits.source_key(self._code_uses[root, code])].append(code)
+                    by_source[edit_rules.source_key(self._code_uses[root, code])].append(code)
             self._up_to_date[root] = by_source
         return self._up_to_date[root]
 
@@ -126,7 +126,7 @@ class Lineages:
     def is_same_model(self, first: Version, second: Version) -> bool:
         """Return whether two versions are equal, or differ only in their random initial weights."""
         uses = self._last_uses
-        return first.code == second.code or history_edits.is_same_model(uses[first], uses[second])
+        return first.code == second.code or edit_rules.is_same_model(uses[first], uses[second])
 
     def were_compared(self, version: Version, code: str) -> bool:
         """Return whether a single command has used a version and the one with the hash `code`."""
@@ -189,7 +189,7 @@ class Lineages:
         root = self._root(("", version))
         age = self._ancestry(root).age(version.code)
         if age and not version.is_input:
-            source = history_edits.source_key(self._code_uses[root, version.code])
+            source = edit_rules.source_key(self._code_uses[root, version.code])
             return 0 if version.code in self._up_to_date_code(root).get(source, ()) else age
         return age if age and self.has_history(version) and self._other_heads(version) else 0
 
@@ -221,7 +221,7 @@ class Lineages:
             uses = reversed(self._uses[definition])
             last = next(each for each in uses if each.dependencies[definition] in ancestry.heads)
             # Without an edit, a program has set a variable. No rerun would clear the mark.
-            if history_edits.is_edit(use, last) and last.time != use.time:
+            if edit_rules.is_edit(use, last) and last.time != use.time:
                 names.append(definition.rpartition(":")[2])
         return names
 

@@ -103,7 +103,7 @@ def _train(
     stop: StopHandler,
 ) -> None:
     """Tune if that was requested, and train the planned runs."""
-    from fedscale.report.results import objective, order
+    from fedscale.report.values import objective, order
     from fedscale.sweep import tune_runner
     from fedscale.sweep.tuning import tuning_stage
 

@@ -10,10 +10,10 @@ from fedscale.report.compare.citations import method_title
 from fedscale.report.notes import effort
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.notes.footnotes import marked_names
-from fedscale.report.results.intervals import tuning_caveats
 from fedscale.report.table import markup, samples
 from fedscale.report.table.cells import Style, format_column
 from fedscale.report.table.model import Cell, TextTable
+from fedscale.report.values.intervals import tuning_caveats
 from fedscale.store.searches import baselines
 from fedscale.store.searches.baselines import Baselines
 from fedscale.store.searches.tuning import Selection

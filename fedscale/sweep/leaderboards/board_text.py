@@ -27,7 +27,7 @@ The gain is measured by a second hyperparameter search with another seed.
 
 def notes(benchmark: Benchmark, stored: Baselines, title: Callable[[str], str]) -> list[str]:
     """Return the sentences that follow the table and its footnotes."""
-    from fedscale.report.results.intervals import margin_caveats  # It imports pandas.
+    from fedscale.report.values.intervals import margin_caveats  # It imports pandas.
 
     return [
         *_budget_notes(stored, title),

@@ -23,7 +23,7 @@ from fedscale.benchmarks.definition.base import Benchmark
 from fedscale.config import ConfigError, RunConfig
 from fedscale.config.benchmarks import conditions
 from fedscale.core.version import __version__
-from fedscale.report.results import finals
+from fedscale.report.values import finals
 from fedscale.store.io import files
 from fedscale.store.parquet import reading
 from fedscale.store.searches import baselines, tuning

@@ -100,7 +100,7 @@ def _is_built_in(column: str) -> bool:
 
 def _varied_settings(runs: pd.DataFrame) -> pd.DataFrame:
     """Return the columns of the settings that have more than one value among `runs`."""
-    from fedscale.report.results.differences import TOP_LEVEL_KEYS  # It imports pandas.
+    from fedscale.report.values.differences import TOP_LEVEL_KEYS  # It imports pandas.
 
     settings = runs[[key for key in runs.columns if "." in key or key in TOP_LEVEL_KEYS]]
     return settings.loc[:, settings.nunique(dropna=False) > 1]

@@ -32,7 +32,7 @@ from fedscale.cluster.unattended import NO_TERMINAL
 from fedscale.config import RunConfig
 from fedscale.config.rerun import rerun_advice
 from fedscale.core.durations import format_clock
-from fedscale.report.results import scores
+from fedscale.report.values import scores
 from fedscale.sweep.execution.interrupt import qualify_commands
 from fedscale.sweep.execution.result import TrialResult
 

@@ -32,7 +32,7 @@ def run_ids(plan: Plan) -> set[str]:
 
 def best_score(plan: Plan) -> float | None:
     """Return the best final score among the table's completed runs at the plan's scale, if any."""
-    from fedscale.report.results import final_table
+    from fedscale.report.values import final_table
 
     if not (plan.metric and plan.done):
         return None

@@ -6,8 +6,8 @@ from itertools import count
 
 import pandas as pd
 
-from fedscale.report.results import differences
 from fedscale.report.tables import varying_keys
+from fedscale.report.values import differences
 from fedscale.sweep.planning.plan import Plan
 
 WIDE = 8.0

@@ -128,7 +128,7 @@ class MetricChoice:
     @cached_property
     def _requested_objective(self) -> _Objective:
         """The column and the mode of `--objective`; each is "" unless the user gave it."""
-        from fedscale.report.results.objective import parse
+        from fedscale.report.values.objective import parse
 
         # `parse` needs the name of the task's score to expand "accuracy" to "accuracy_mean".
         score_name = self._plan.base.task.main_measure.name
@@ -137,7 +137,7 @@ class MetricChoice:
     @cached_property
     def two_objectives(self) -> dict[str, str]:
         """The mode of each column if the sweep has two objectives, and otherwise {}."""
-        from fedscale.report.results import objective
+        from fedscale.report.values import objective
 
         if not self._request._has_two_objectives:
             return {}

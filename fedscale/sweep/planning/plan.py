@@ -26,7 +26,7 @@ from fedscale.cluster import sessions
 from fedscale.config import BASES, ConfigError, RunConfig
 from fedscale.config.other_pythons import stored_hashes
 from fedscale.identity import fingerprint, serialization
-from fedscale.report.results import swept_references
+from fedscale.report.values import swept_references
 from fedscale.store.io import files, lock
 from fedscale.store.parquet import reading, schemas, store
 from fedscale.store.reuse import rename

@@ -73,7 +73,7 @@ class Winners:
     @staticmethod
     def load(folder: str | os.PathLike[str]) -> Winners:
         """Read a sweep's winners. Raise ConfigError if it has tested none."""
-        from fedscale.report.results import objective
+        from fedscale.report.values import objective
 
         folder = os.fspath(folder)
         try:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fedscale.config import RunConfig
-from fedscale.report.results import swept_references
+from fedscale.report.values import swept_references
 from fedscale.sweep.proposers.base import Proposer, Work
 
 if TYPE_CHECKING:

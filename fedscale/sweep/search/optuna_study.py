@@ -25,9 +25,9 @@ from typing import Any
 import optuna
 import pandas as pd
 
-from fedscale.report.results.rank import best_first
 from fedscale.report.search import importance
 from fedscale.report.search.study import of_search
+from fedscale.report.values.rank import best_first
 from fedscale.store.io import files
 from fedscale.store.searches import journal
 from fedscale.store.searches.journal import SearchJournalError

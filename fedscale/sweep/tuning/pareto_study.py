@@ -10,7 +10,7 @@ from typing import Any
 import optuna
 
 from fedscale.config import RunConfig
-from fedscale.report.results.finals import final_values
+from fedscale.report.values.finals import final_values
 from fedscale.store.parquet import reading
 from fedscale.sweep.search.optuna_study import Study
 from fedscale.sweep.search.suggestions import Point

@@ -9,9 +9,9 @@ from fedscale.report.figures import legends, lines
 from fedscale.report.figures.canvas import PageFigure, canvas, finish
 from fedscale.report.figures.titles import describe
 from fedscale.report.page import SCREEN, Page
-from fedscale.report.results import scores
-from fedscale.report.results.problems import DATASET
 from fedscale.report.search.pareto.front import TradeOff
+from fedscale.report.values import scores
+from fedscale.report.values.problems import DATASET
 
 _LOG_SCALE_RATIO = 30
 """An axis is logarithmic if its values differ by more than this factor."""

@@ -16,8 +16,8 @@ from fedscale.report.compare import values as quantities
 from fedscale.report.compare.values import Quantity
 from fedscale.report.notes import privacy
 from fedscale.report.options import ReportOptions
-from fedscale.report.results import cross_validation, problems
-from fedscale.report.results.objective import check_distinct, pair
+from fedscale.report.values import cross_validation, problems
+from fedscale.report.values.objective import check_distinct, pair
 from fedscale.store.searches.dominance import non_dominated
 
 ON_FRONT = "pareto.on_front"

@@ -7,13 +7,13 @@ from functools import partial
 from fedscale.report import build, tables
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import ReportOptions
-from fedscale.report.results import scores
-from fedscale.report.results.view import SweepView
 from fedscale.report.saving import save_text_table
 from fedscale.report.search.pareto.figure import pareto_figure
 from fedscale.report.search.pareto.front import RUN_IDS, TradeOff, trade_off
 from fedscale.report.summary.numbers import mean_std_text
 from fedscale.report.table.model import Cell, TextTable
+from fedscale.report.values import scores
+from fedscale.report.values.view import SweepView
 from fedscale.store.io import files
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from fedscale.core.folds import fold_of
-from fedscale.report.results import differences
+from fedscale.report.values import differences
 from fedscale.store.searches.tuning import Selection
 
 Searches = Sequence[frozenset[int]]

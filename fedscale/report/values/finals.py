@@ -13,7 +13,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import pandas as pd
 
-from fedscale.report.results import scores
+from fedscale.report.values import scores
 from fedscale.tasks.measures import BEST_ROUND
 
 COUNTERS = ("bytes_sent", "bytes_downloaded", "gradient_steps")

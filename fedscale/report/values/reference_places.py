@@ -11,9 +11,9 @@ from typing import Any
 
 import pandas as pd
 
-from fedscale.report.results.problems import DATASET, columns, shares_partition
 from fedscale.report.summary.model import SweepSummary
 from fedscale.report.tables import run_names
+from fedscale.report.values.problems import DATASET, columns, shares_partition
 from fedscale.store.experiments import defines_experiment
 
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pandas as pd
 
-from fedscale.report.results import order
-from fedscale.report.results import swept_references as results_swept_references
-from fedscale.report.results.varying import has_cases, setting_columns, varying_keys
+from fedscale.report.values import order
+from fedscale.report.values import swept_references as references_file
+from fedscale.report.values.varying import has_cases, setting_columns, varying_keys
 from fedscale.store import current
 from fedscale.store.io import files
 from fedscale.store.searches import trials
@@ -22,14 +22,14 @@ def swept_references(folder: files.Place, records: pd.DataFrame) -> Mapping[str,
     """Return the case of each such run, which is "" in a sweep without cases, by run ID."""
     if records["label"].eq("").all():
         return {}
-    if results_swept_references.is_declared(folder):
-        return results_swept_references.read(folder)
+    if references_file.is_declared(folder):
+        return references_file.read(folder)
     return {run_id: "" for run_id, is_certain in _candidates(folder).items() if is_certain}
 
 
 def doubts(folder: files.Place, records: pd.DataFrame) -> list[str]:
     """Warn of the references that may be points of the grid, in a folder that does not tell."""
-    if records["label"].eq("").all() or results_swept_references.is_declared(folder):
+    if records["label"].eq("").all() or references_file.is_declared(folder):
         return []
     run_ids = [run_id for run_id, is_certain in _candidates(folder).items() if not is_certain]
     return [

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import pandas as pd
 
 from fedscale.core.keys import selector_key
-from fedscale.report.results.differences import TOP_LEVEL_KEYS
+from fedscale.report.values.differences import TOP_LEVEL_KEYS
 
 _SPLIT_HASH = "data.split_sha256"
 """This setting follows from others, such as early stopping, which tables show in its place."""

@@ -18,8 +18,8 @@ import numpy as np
 import pandas as pd
 
 from fedscale.core.folds import FOLD, FOLDS, fold_of
-from fedscale.report.results import differences, problems
-from fedscale.report.results.varying import varying_keys
+from fedscale.report.values import differences, problems
+from fedscale.report.values.varying import varying_keys
 
 
 class Folds(NamedTuple):

@@ -22,7 +22,7 @@ import pandas as pd
 
 from fedscale.config import ConfigError
 from fedscale.report.options import ReportOptions
-from fedscale.report.results import finals, scores
+from fedscale.report.values import finals, scores
 from fedscale.store.history import revisions
 from fedscale.store.io import files
 from fedscale.tasks import measures

@@ -19,7 +19,7 @@ import numpy as np
 import pandas as pd
 from scipy.special import stdtrit
 
-from fedscale.report.results import problems, rank
+from fedscale.report.values import problems, rank
 from fedscale.store.experiments import defines_experiment
 
 TOP_LEVEL_KEYS = ("rounds", "precision", "diagnostics")

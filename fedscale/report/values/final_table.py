@@ -9,8 +9,8 @@ import numpy as np
 import pandas as pd
 
 from fedscale.core.containers.mappings import without
-from fedscale.report.results import scores
-from fedscale.report.results.finals import COUNTERS, SCORE_SETTINGS, TOTAL, TOTALS, of_completed
+from fedscale.report.values import scores
+from fedscale.report.values.finals import COUNTERS, SCORE_SETTINGS, TOTAL, TOTALS, of_completed
 from fedscale.store import user_tables
 from fedscale.store.current import StoredSweep
 from fedscale.store.searches import trials

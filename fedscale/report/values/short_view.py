@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterator, Sequence
 
 import pandas as pd
 
-from fedscale.report.results import objective, scores
-from fedscale.report.results.varying import differing_conditions, varying_keys
-from fedscale.report.results.view import SweepView
+from fedscale.report.values import objective, scores
+from fedscale.report.values.varying import differing_conditions, varying_keys
+from fedscale.report.values.view import SweepView
 from fedscale.store import current
 from fedscale.store.io import files
 from fedscale.store.parquet import reading

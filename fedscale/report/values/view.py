@@ -12,10 +12,10 @@ from fedscale.report import scales
 from fedscale.report.notes import lost_runs
 from fedscale.report.notes.evidence import Evidence
 from fedscale.report.options import DEFAULTS, ReportOptions
-from fedscale.report.results import cross_validation, objective, order, roles
 from fedscale.report.search import tuning
 from fedscale.report.summary import ranking
 from fedscale.report.summary.model import SweepSummary
+from fedscale.report.values import cross_validation, objective, order, roles
 from fedscale.store.io import files
 
 

@@ -69,8 +69,8 @@ def load(
         >>> fs.load("results/runs", "final")["round"].tolist()
         [2]
     """
-    from fedscale.report.results import final_table, short_view  # They import pandas.
     from fedscale.report.search.tuning import with_one_spelling
+    from fedscale.report.values import final_table, short_view  # They import pandas.
 
     filters = dict(where or {})
     mentions_references = not filters.keys().isdisjoint(["label", final_table.REFERENCE])
@@ -128,7 +128,7 @@ def _with_swept_references(
     where: Mapping[str, Any],
 ) -> pd.DataFrame:
     """Select rows, in which the references that are also points of the grid have that role."""
-    from fedscale.report.results import final_table, roles
+    from fedscale.report.values import final_table, roles
 
     # The role gives a run its case, so that filter must wait.
     later = {key: where[key] for key in where if key == "case" and key in sweep.runs}

@@ -24,15 +24,15 @@ import numpy as np
 import pandas as pd
 from scipy.special import stdtrit
 
-from fedscale.report.results import cross_validation
-from fedscale.report.results.differences import (
+from fedscale.report.values import cross_validation
+from fedscale.report.values.differences import (
     ERROR,
     MIN_SEEDS,
     ROUNDING_ERROR,
     comparisons,
     count_comparisons,
 )
-from fedscale.report.results.problems import DATASET
+from fedscale.report.values.problems import DATASET
 from fedscale.store.history import revisions
 from fedscale.store.io import files
 
