@@ -8,6 +8,7 @@ from pathlib import Path
 from pydantic.errors import PydanticUserError
 
 from fedscale.core.part import ConfigError, Part
+from fedscale.core.reserved_names import member_meant
 from fedscale.identity.modules import is_users_file
 
 
@@ -39,6 +40,8 @@ def locate_user_error(error: BaseException, file: str = "") -> str:
         assignment = text.split("`")[1]
         attribute = assignment.split()[0]
         text = f"{attribute} needs a type, as in `trim: float = 0.1`"
+        if meant := member_meant(attribute):
+            text += f"; to override {meant}, use that name instead"
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         if frame.filename == file or (not file and is_users_file(frame.filename)):
             name = "notebook" if "ipykernel" in frame.filename else Path(frame.filename).name

@@ -34,6 +34,11 @@ _MEMBER_MEANT = {
 """For each base class: a reserved name → the member that a subclass must define instead."""
 
 
+def member_meant(name: str) -> str:
+    """Return the member for which some component reserves `name`, or "" if none does."""
+    return next((names[name] for names in _MEMBER_MEANT.values() if name in names), "")
+
+
 def reserved_names(component_class: type) -> dict[str, str]:
     """Return the names that a component class must not define, each with the member to use."""
     names: dict[str, str] = {}

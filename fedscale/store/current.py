@@ -235,8 +235,8 @@ class StoredSweep:
         first, *others = sorted(set(causes))
         further = f" (and for {len(others)} other reason(s))" if others else ""
         return (
-            f"'{self.name}' leaves out {count}, because {first}{further}. Repeat their command to "
-            "train them again, or load them with replaced=True."
+            f"'{self.name}' leaves out {count} that may be wrong, because {first}{further}. Repeat "
+            "their command to train them again, or read them with fs.load(FOLDER, replaced=True)."
         )
 
     @cached_property

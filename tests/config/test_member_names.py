@@ -196,3 +196,10 @@ def test_a_class_that_calls_its_own_loss_trains_with_it():
     )
     assert actual.clients["loss"].tolist() == pytest.approx(expected.clients["loss"].tolist())
     assert "client_loss" not in actual.summary["warnings"] + own.summary["warnings"]
+
+
+def test_a_reserved_attribute_without_a_type_names_its_replacement(tmp_path):
+    source = "import fedscale as fs\nclass Mine(fs.Classification):\n    takes = 'classes'\n"
+    (tmp_path / "mine.py").write_text(source)
+    with pytest.raises(fs.ConfigError, match="to override target_type, use that name"):
+        fs.preset("fedavg", overrides={"task.name": f"{tmp_path}/mine.py:Mine"})

@@ -30,7 +30,7 @@ KEYS = {
 }
 FOLDER = "results/main"
 RELEASE = "0.8.0"
-NOTICE = "'main' leaves out 1 invalidated run, because releases before 0.9 could apply batch norm"
+NOTICE = "leaves out 1 invalidated run that may be wrong, because releases before 0.9 could apply"
 
 
 @pytest.fixture

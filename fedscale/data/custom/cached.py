@@ -38,7 +38,7 @@ from fedscale.store.io.atomic import atomic_path, remove_leftovers
 
 log = logging.getLogger(__name__)
 
-CACHE_VERSION = "25"
+CACHE_VERSION = "26"
 """Cache version. Increment it whenever the same files would be read differently."""
 MANY_IMAGES = 5_000
 """Number of images above which decoding is announced, and grayscale is stored as one channel."""
