@@ -315,7 +315,7 @@ class Sweep:
             self._plan = Plan.make(self._named_for(request), request)
             status = running.run(self._plan)
         except ConfigError as error:
-            # If the error is about a failed download, `_with_advice` appends the advice to download
+            # If the error is about a failed download, `with_advice` appends the advice to download
             # in advance. It leaves other messages unchanged.
             if not request.download:
                 error.args = (downloads.with_advice(str(error), "run(download=True)"),)

@@ -65,7 +65,7 @@ def run(final: Plan, stored: Baselines) -> tuple[int, dict[str, float]]:
             tune_runner.run_all(trial_stages, stop)  # The results go into `plan.searches`.
     except KeyboardInterrupt:
         stop.requested = True
-    # `_is_finished` also prints the searches' failures.
+    # `is_finished` also prints the searches' failures.
     if not tuning_stage.is_finished(plan, console, stop):
         console.print("the second search is incomplete; repeat the command to resume it")
         status = STOPPED if stop.requested else FAILED
