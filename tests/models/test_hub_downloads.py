@@ -289,4 +289,4 @@ def test_wrongly_normalized_runs_are_not_reused_but_their_models_still_load(clip
     assert legacy.run_id != current.run_id == from_json(current.json_text()).run_id
     for config, std in ((legacy, 0.5), (current, 0.26862954)):
         fs.save_model(fs.run(config, workers=0), tmp_path / f"{std}.safetensors")
-        assert fs.load_model(tmp_path / f"{std}.safetensors").pictures["std"][0] == std
+        assert fs.load_model(tmp_path / f"{std}.safetensors").image_format["std"][0] == std

@@ -19,7 +19,7 @@ from tools.pretraining.pretrain import Recipe
 
 HASH = (
     "import hashlib; from tools.pretraining import formula as f; "
-    "x, y = f.batch(f.shapes(3), 3, 7, 24, 0.2); "
+    "x, y = f.batch(f.make_shapes(3), 3, 7, 24, 0.2); "
     "print(hashlib.sha256((x * 255).round().byte().numpy().tobytes() + y.numpy().tobytes())"
     ".hexdigest())"
 )
@@ -94,7 +94,7 @@ def test_no_dataset_is_read():
     """The generator imports no module that provides datasets."""
     code = (
         "import sys; from tools.pretraining import formula as f; "
-        "f.batch(f.shapes(0), 0, 1, 4); "
+        "f.batch(f.make_shapes(0), 0, 1, 4); "
         "other = ('sklearn', 'torchvision', 'fedscale.data'); "
         "print([name for name in sys.modules if name.startswith(other)])"
     )

@@ -274,7 +274,9 @@ def test_stored_baselines_are_marked_and_paired_by_seed(tmp_path):
     ]
     about = dict.fromkeys(baselines.Baselines.__dataclass_fields__)
     about |= {"seeds": [0, 1, 2], "scores": {"fedavg": [0.5, 0.7, 0.6]}, "selections": {}}
-    stored = baselines.Baselines(**about | {"runs": encoded, "notes": []})
+    stored = baselines.Baselines(
+        **about | {"runs": encoded, "notes": [], "version": fs.__version__}
+    )
     baselines.write(tmp_path / "s", baselines.NAME, stored)
     comparison = fs.compare(tmp_path, "s", values="accuracy,total_bytes_sent", versus="fedavg")
     assert body(comparison) == [

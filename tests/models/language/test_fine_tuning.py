@@ -306,7 +306,9 @@ def test_an_encoder_is_probed_at_full_length_only_once(configure, monkeypatch):
     assert sum(length > 8 for length in lengths) == 1
     monkeypatch.setattr("fedscale.models.full.stacked.PROBE_TOKENS", 99)
     full = config.backbone.learner(config, load_problem(config), "float32", "cpu")
-    findings = attrgetter("network.values", "one_by_one", "uncut_batches", "random")
+    findings = attrgetter(
+        "network._activations_per_sample", "one_by_one", "uncut_batches", "random"
+    )
     assert findings(short) == findings(full)
 
 
