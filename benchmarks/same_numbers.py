@@ -67,7 +67,7 @@ CUSTOM = {
         "local": "prox.py:Prox control.py:Control",
         "regime": "pairs.py:Pairs choice.py:Choice",
     },
-    "ff312ef": {
+    "ad9028a": {
         "merge": "krum.py:Krum",
         "local": "moon.py:Moon momentum.py:ServerMomentum topk.py:TopK",
     },
