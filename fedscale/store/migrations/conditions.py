@@ -87,7 +87,7 @@ def _may_be_complete(run: StoredRun, clients: int) -> bool:
 
 
 def samples_clients(run: StoredRun) -> bool:
-    """Return whether only some clients take part in a round."""
+    """Return whether only some clients participate in a round."""
     return bool(run.get("regime.participation", 1) < 1 or run.get("regime.clients_per_round"))
 
 

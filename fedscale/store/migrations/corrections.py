@@ -53,7 +53,8 @@ class Correction(NamedTuple):
 
 def cause_of(run: StoredRun) -> str:
     """Return why a stored run does not count, or "" if it does."""
-    return next((each.cause for each in CORRECTIONS if each.applies_to(run)), "")
+    causes = (correction.cause for correction in CORRECTIONS if correction.applies_to(run))
+    return next(causes, "")
 
 
 LAST_RELEASE = (0, 14)
@@ -67,7 +68,7 @@ CORRECTIONS = (
     ),
     Correction(
         (0, 4),
-        "sample the topology among clients that did not take part",
+        "sample the topology among clients that did not participate",
         lambda run: run.is_uncorrected("regime", "gossip") and conditions.samples_clients(run),
     ),
     Correction(
