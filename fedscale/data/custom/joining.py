@@ -99,7 +99,8 @@ def _join_splits(by_client: Mapping[Any, RawSplit]) -> RawSplit:
         # `tokens` says that the samples are token IDs. `_check_alike` lets only sequences of
         # integers differ in width, so arrays that do are taken to be padded tokens.
         tokens=any(split.tokens for split in splits) or _are_ragged(samples),
-        indices=_join_indices(splits),
+        indices=_join_numbers([split.indices for split in splits], sizes),
+        _related=_join_numbers([split._related for split in splits], sizes),
         files=frozenset().union(*(split.files for split in splits)),
         # `client` names the column or folder level that a split's client IDs came from, if any.
         client="",
@@ -287,22 +288,21 @@ def _join_frames(parts: Sequence[Frame]) -> Frame:
         ) from None
 
 
-def _join_indices(splits: Sequence[RawSplit]) -> np.ndarray | None:
-    """Number the samples of all clients, so that only the copies of one sample share a number.
+def _join_numbers(numbers: Sequence[np.ndarray | None], sizes: Sequence[int]) -> np.ndarray | None:
+    """Number the samples of all clients, so that only related samples of one client are equal.
 
-    A split has `indices`, each sample's index in its source, only if a sampler has repeated some.
-    Each client's indices are replaced by their ranks, plus the number of samples before the client.
-    For example, [7, 7, 9] and [7, 8] become [0, 0, 1] and [3, 4], which are then concatenated.
+    A client has None if none of its samples are related. Each client's numbers are replaced by
+    their ranks, plus the number of samples before the client. For example, [7, 7, 9] and [7, 8]
+    become [0, 0, 1] and [3, 4], which are then concatenated.
     """
-    if all(split.indices is None for split in splits):
+    if all(own is None for own in numbers):
         return None
     joined = []
     start = 0
-    for split in splits:
-        indices = np.arange(len(split.labels)) if split.indices is None else split.indices
-        _, ranks = np.unique(indices, return_inverse=True)
+    for own, size in zip(numbers, sizes, strict=True):
+        _, ranks = np.unique(np.arange(size) if own is None else own, return_inverse=True)
         joined.append(start + ranks)
-        start += len(indices)
+        start += size
     return np.concatenate(joined)
 
 

@@ -62,6 +62,8 @@ COLUMN_SETTINGS = (
 """The data settings that name columns."""
 NO_CLIENTS = "none"
 """The value of `data.client` that reads no column or folder as clients."""
+NO_GROUPS = "none"
+"""The value of `data.group_by` that splits samples at random, however they are related."""
 PATH_LABEL = "label (from the file names)"
 """The name of the label column that is added to tables whose paths name their classes."""
 NOT_A_FOLDER = (
@@ -160,6 +162,9 @@ class RawSplit:
     """In a training split, the column by which its rows were selected."""
     _fold_numbers: np.ndarray | None = None
     """The N folds that a column has stated, with −1 for a sample that always trains."""
+    _related: np.ndarray | None = None
+    """N integers that are equal for samples that belong together, such as an image and its copies.
+    Every split that is drawn keeps them on one side. They are compared only within this split."""
 
     def __post_init__(self) -> None:
         """Check that every sample has exactly one label and one client."""

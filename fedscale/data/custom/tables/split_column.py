@@ -103,7 +103,7 @@ def _select(split: RawSplit, dropped: str, is_selected: np.ndarray) -> RawSplit:
             return Texts.of(values[row] for row in rows.tolist())
         return None if values is None else values[rows]
 
-    fields = "items", "labels", "clients", "indices", "_other_columns"
+    fields = "items", "labels", "clients", "indices", "_related", "_other_columns"
     return replace(split, **{name: take(getattr(split, name)) for name in fields})
 
 
