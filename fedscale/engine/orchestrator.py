@@ -243,12 +243,6 @@ class RoundOrchestrator:
     def _add_initial_warnings(self, dataset: Dataset) -> None:
         """Add the warnings that follow from the configuration and the partition."""
         run = self.config
-        components = run.parts
-        self.warnings += [
-            f"{component.as_setting}: batched=False processes one client at a time, which is slower"
-            for component in components
-            if not component.batched
-        ]
         self.warnings += show.partition_warnings(run.data, dataset, self.client_stats["samples"])
         self.warnings += achieved_split_warnings(run.data, dataset, self._client_partition)
         self.warnings += unused_sample_warnings(
@@ -257,7 +251,7 @@ class RoundOrchestrator:
         self.warnings += [with_names(text, self.client_names) for text in topology_warnings(run)]
         self.warnings += timing_warnings(run)
         self.warnings += split_warnings(run, self._client_partition)
-        for component in components:
+        for component in run.parts:
             self.warnings += component._warnings(run, dataset)
 
     def _set_up_workers(self, problem: Any) -> None:

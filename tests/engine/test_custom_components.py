@@ -714,7 +714,7 @@ def test_unbatched_hooks_match_batched_ones(workdir):
     keys = {**dict(word.split("=") for word in SMALL), "data.clients": 4}
     slow = fedscale.run(fedscale.preset("fedavg", local=Alone(), **keys))
     fast = fedscale.run(fedscale.preset("fedavg", **{"local.name": "control.py:Control", **keys}))
-    assert "one client at a time" in slow.summary["warnings"]
+    assert slow.summary["warnings"] == fast.summary["warnings"]
     assert abs(slow.payload["head.weight"] - fast.payload["head.weight"]).max() < 1e-6
 
 
