@@ -48,7 +48,7 @@ ROW_KEYS = {
 
 _PLAIN_TYPES = {FLOAT: float, INT: int, LONG: int, TEXT: str, ID: str}
 
-STATUSES = ("running", "completed", "diverged", "failed", "pruned")
+STATUSES = ("running", "completed", "diverged", "failed", "pruned", "stopped")
 
 
 def to_table(table: str, rows: Sequence[Mapping[str, Any]]) -> pa.Table:

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
     import optuna
 
 NAME = "_search.json"
+STOPPED = "stopped"
+"""The value of the "fail" event of a trial that the user has stopped, which counts as pruned."""
 
 
 RESTART_HINT = f"remove {NAME} to restart the search; its completed runs are kept"
@@ -28,9 +30,9 @@ def read(place: files.Place) -> list[dict[str, Any]]:
 
     Each search has `about`, the settings that determine its results, and `events`, a list of
     `[kind, trial number, value]`. The kinds and their values are "ask" (the suggested settings),
-    "tell" (the result), "report" (`[round, value]`), "prune" (the last value) and "fail" (null).
-    Trials are numbered in the order of their "ask" events. If `about` lists two "objectives", each
-    as `[column, mode]`, a result is a list of two values.
+    "tell" (the result), "report" (`[round, value]`), "prune" (the last value) and "fail" (null
+    or `STOPPED`). Trials are numbered in the order of their "ask" events. If `about` lists two
+    "objectives", each as `[column, mode]`, a result is a list of two values.
 
     Raises:
         SearchJournalError: The journal is damaged.
@@ -68,7 +70,7 @@ def _validate(search: Mapping[str, Any]) -> dict[str, Any]:
                 f"the hyperparameter search log has an unknown or out-of-order event {kind!r} for "
                 f"trial {number}, so the search cannot be resumed"
             )
-        if kind == "fail":  # It has no value.
+        if kind == "fail":  # It has no score.
             continue
         # A report is [round, value]; the sum checks both numbers at once.
         checked_number = value[1] + int(value[0]) if kind == "report" else value
@@ -137,7 +139,7 @@ def finished_trials(search: Mapping[str, Any]) -> list[optuna.trial.FrozenTrial]
             # A report is [round, value].
             trials[number]["intermediate_values"][value[0]] = value[1]
         elif kind == "fail":
-            trials[number]["state"] = TrialState.FAIL
+            trials[number]["state"] = TrialState.PRUNED if value == STOPPED else TrialState.FAIL
         else:
             state = TrialState.PRUNED if kind == "prune" else TrialState.COMPLETE
             values = value if isinstance(value, list) else [value]
