@@ -35,7 +35,6 @@ SWEEP = Sweep(
     # The variant's pilots used the seeds 31, 100 and 101.
     seeds=range(40, 48),
     tune=16,
-    tuner="race",
 )
 
 if __name__ == "__main__":

@@ -13,6 +13,7 @@ SWEEP = Sweep(
         "local.epochs": 1,
     },
     tune=12,
+    tuner="tpe",  # as in the published table
 )
 
 if __name__ == "__main__":

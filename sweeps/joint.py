@@ -24,7 +24,6 @@ SWEEP = Sweep(
         "data.alpha": 0.3,
         "data.clients": 10,
         "data.train_size": 1000,
-        "data.test_size": 500,
     },
     paper={"data.name": "cifar10", "data.partition": "dirichlet", "data.clients": 50},
     seeds=1,

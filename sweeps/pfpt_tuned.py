@@ -14,7 +14,7 @@ SWEEP = Sweep(
         "local.lr": Axis(low=0.003, high=0.03, log=True),
         "local.prompt_lr": Axis(low=0.003, high=0.3, log=True),
     },
-    tune=5,
+    tune=8,
     tune_overrides={"rounds": 8, "eval_every": 1000},
     seeds=(3, 4, 5),
 )

@@ -19,7 +19,7 @@ SWEEP = Sweep(
         "backbone.channels": "8-16",
         "regime.tau_r": 1,
     },
-    tune=6,
+    tune=8,
     # Trials take as many steps as a test run, on an eighth of the images. Trials with fewer
     # cycles would end near chance level, where they cannot rank learning rates.
     tune_overrides={"local.batch_size": 8, "local.steps": 94, "eval_every": 1000},

@@ -119,7 +119,8 @@ SWITCHES = (
         "--tuner",
         type=click.Choice(TUNERS),
         help="The protocol of --tune. race runs trials in batches and checks the best ones with "
-        "further seeds; tpe picks the best single trial.  [default: the benchmark's, else tpe]",
+        "further seeds; tpe picks the best single trial.  [default: that of the benchmark or the "
+        "stored searches, else race; tpe with --prune]",
     ),
     click.option(
         "--tune-batch",
@@ -215,7 +216,7 @@ def _options(seeds: Sequence[int], search: int) -> tuple[Callable[[Any], Any], .
             default="optuna" if search else "grid",
             type=click.Choice(["grid", "optuna"]),
             show_default=True,
-            help="Run the full grid, or a hyperparameter search with Optuna.",
+            help="Run the full grid, or a hyperparameter search with Optuna on validation data.",
         ),
         click.option(
             "--num-samples",

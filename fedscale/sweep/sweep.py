@@ -82,11 +82,12 @@ class Sweep:
         baselines: "stored" adds the benchmark's stored baselines to the tables and figures.
         name: Name of the results subfolder; by default derived from the methods and keys.
         overrides: Settings or components for all runs.
-        search: Number of trials for an Optuna search; 0 runs the full grid.
+        search: Number of trials for an Optuna search on validation data; 0 runs the full grid.
         tune: Number of validation trials for each method and grid point, whose winner is then
             scored on the test set. Lists remain grid axes, and ranges are tuned.
         tuner: "race" runs the trials in batches and checks the best ones with further seeds; "tpe"
-            picks the best single trial. The default is the benchmark's tuner, or else "tpe".
+            picks the best single trial. The default is that of the benchmark or of the sweep's
+            stored searches, or else "race". Pruning needs "tpe", and selects it.
         tune_batch: Number of trials that a race runs at once; by default half of them, at most 8.
         tune_repeats: Number of independent searches, among which the seeds are divided. With 3 or
             more, intervals include the variation from tuning.

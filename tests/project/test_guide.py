@@ -17,7 +17,7 @@ from tests.project.test_docs import commands
 
 GUIDE = Path(__file__).parents[2] / "docs/guide"
 PAGES = ("first-sweep", "method", "gossip", "data", "compare", "paper", "clusters")
-SHORTENED = {"--tune 12 --tuner": "--tune 2 rounds=2 --tuner", "rounds=10 graph": "rounds=1 graph"}
+SHORTENED = {"--tune 12 --name": "--tune 2 rounds=2 --name", "rounds=10 graph": "rounds=1 graph"}
 WORD = r"[a-zA-Z][a-zA-Z.]{3,}"
 SCORE = r"(\d+\.\d) [±%]"
 

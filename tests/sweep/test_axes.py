@@ -99,7 +99,8 @@ def test_a_search_gives_a_fixed_setting_to_the_component_that_it_samples():
         grid = {"merge.name": ["mean", "trimmed_mean"]}
         return plan_of("fedavg", {**SMALL, "merge.fraction": fraction}, grid=grid, search=2)
 
-    expected = fs.preset("fedavg", **SMALL, **{"merge.name": "trimmed_mean", "merge.fraction": 0.3})
+    trimmed = {"merge.name": "trimmed_mean", "merge.fraction": 0.3, "data.validation": 0.2}
+    expected = fs.preset("fedavg", **SMALL, **trimmed)
     assert plan(0.3).space.run({"merge.name": "trimmed_mean"}).run_id == expected.run_id
     assert plan(0.3).study.about != plan(0.4).study.about
 
@@ -116,7 +117,8 @@ def test_a_reference_takes_a_swept_value_only_instead_of_an_invalid_default(sear
     grid = {"local.lr": [0.3, 0.7], "graph.degree": [2, 3]}
     plan = plan_of("dpsgd", grid=grid, references={"usual": "dpsgd"}, search=search)
     (reference,) = [run for run, label in plan.grid if label]
-    assert reference.run_id == fs.preset("dpsgd", **SMALL, **{"graph.degree": 2}).run_id
+    settings = {"graph.degree": 2, "data.validation": 0.2 if search else 0}
+    assert reference.run_id == fs.preset("dpsgd", **SMALL, **settings).run_id
     assert "the reference 'usual' uses graph.degree=2, because the default is invalid" in plan.notes
 
 

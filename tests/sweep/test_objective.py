@@ -42,17 +42,20 @@ def optimize(study, count, objective=float):
 )
 def test_direction_follows_the_metric_unless_a_mode_is_given(tmp_path, options, mode):
     plan = make_plan(tmp_path, **options)
-    assert plan.mode == mode and not plan.notes
+    assert plan.mode == mode
     assert plan.study.study.direction.name.lower() == f"{mode}imize"
 
 
-def test_unknown_direction_is_maximized_with_a_warning(tmp_path):
+def test_unknown_direction_is_refused(tmp_path):
     class Noting(fs.Local):
         columns = ("wobble",)
 
-    plan = make_plan(tmp_path, metric="wobble", local=Noting())
-    assert plan.mode == "max" and "direction is unknown" in plan.notes[0]
-    assert not make_plan(tmp_path, metric="wobble", mode="min", local=Noting()).notes
+    with pytest.raises(fs.ConfigError, match="add mode='min' or mode='max'"):
+        make_plan(tmp_path, metric="wobble", local=Noting())
+    assert make_plan(tmp_path, metric="wobble", mode="min", local=Noting()).mode == "min"
+    sweep = fs.Sweep("fedavg", objective="wobble", local=Noting())
+    with pytest.raises(fs.ConfigError, match="write wobble:min or wobble:max"):
+        sweep.run(results=str(tmp_path), dry_run=True)
 
 
 @pytest.mark.slow

@@ -264,7 +264,7 @@ def test_tuned_sweeps_add_up_by_method_and_dataset(tmp_path):
     "words, message",
     [
         ("--tuner race", "applies only to tuning"),
-        ("--tune 4 --tune-batch 2", "only a race has batches"),
+        ("--tune 4 --tuner tpe --tune-batch 2", "only a race has batches"),
         ("--tune 4 --tuner race --prune", "would depend on timing"),
         ("--tune 4 --tune-repeats 2", "at least 3 repeats"),
         ("--tune 4 --tune-repeats 5", "use --seeds 0-4"),

@@ -32,10 +32,11 @@ def preview(cache, capsys):
         (RATES, "add --tune 16 or --search optuna", "", SEARCH),
         ("data.synthetic_alpha=0.1..1", "or add --search optuna", "", SEARCH),
         ("--prune", "or add --tune 16 (", "", "--tune 16"),
-        ("--tune-batch 2", "add --tune 12 --tuner race", "", "--tune 12 --tuner race"),
+        ("--tune-batch 2", "add --tune 12 (", "", "--tune 12"),
         ("--tuner race", "add --tune 12", "", "--tune 12"),
         (f"{RATES} {SEARCH} --tuner race", "tuning; remove it", "--tuner race", ""),
-        ("--tune 2 --tune-batch 2", "add --tuner race", "", "--tuner race"),
+        ("--tune 2 --tuner tpe --tune-batch 2", "add --tuner race", "", "--tuner race"),
+        ("--tune 2 --prune --tune-batch 2", "--tune-batch or --prune", "--prune", ""),
         ("--tune 2 --tuner race --prune", "use --tuner tpe", "--tuner race", "--tuner tpe"),
         ("--tune 2 --tune-repeats 4", "use --seeds 0-3", "", "--seeds 0-3"),
         ("--tune 2 --num-samples 4", "grid; remove --num-samples", "--num-samples 4", ""),
@@ -46,13 +47,6 @@ def preview(cache, capsys):
         ("data.folds=2", "add data.fold=0-1", "", "data.fold=0-1"),
         ("seed=0,1", "use --seeds 0,1,2", "seed=0,1", "--seeds 0,1,2"),
         ("workers=2", "use --workers 2", "workers=2", "--workers 2"),
-        (f"{RATES} {SEARCH}", "use --tune N instead of --search", SEARCH, "--tune 2"),
-        (
-            f"data.synthetic_alpha=0.1..1 {SEARCH}",
-            "add data.validation=0.2",
-            "",
-            "data.validation=0.2",
-        ),
     ],
 )
 def test_following_the_advice_removes_the_message(preview, words, advice, removed, added):

@@ -14,7 +14,7 @@ from fedscale.sweep.trial import Trial
 SMALL = {"data.name": "synthetic", "data.synthetic_samples": 300, "backbone.name": "linear"}
 SMALL |= {"data.clients": 2, "data.partition": "iid", "rounds": 2, "eval_every": 1}
 SEARCHES = {
-    "tpe": ({"tune": 4}, {}),
+    "tpe": ({"tune": 4, "tuner": "tpe"}, {}),
     "race": ({"tune": 3, "tuner": "race"}, {}),
     "pruned": ({"tune": 4}, {"prune": "halving"}),
     "penalty": ({"search": 4, "penalty": 0.0}, {}),

@@ -111,7 +111,7 @@ def test_searches_and_tuning_count_their_trials(tmp_path, capsys):
     two_runs = preview()
     grid = {"local.lr": fs.Axis(low=0.01, high=1)}
     assert preview(grid=grid, search=5) == pytest.approx(5 * two_runs, rel=0.05)
-    assert preview(grid=grid, tune=6) == pytest.approx(4 * two_runs, rel=0.05)
+    assert preview(grid=grid, tune=6, tuner="tpe") == pytest.approx(4 * two_runs, rel=0.05)
 
 
 def test_a_bucket_gets_no_warning_and_an_unknown_model_no_guess(monkeypatch):

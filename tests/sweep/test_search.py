@@ -508,7 +508,7 @@ def test_search_ignores_cases_and_accepts_their_keys(capsys):
     plan = Plan.make(sweep, replace(request, address="local"))
     assert plan.base.data.labels_per_client == 1
     assert not any("cases" in note for note in plan.notes)
-    (note,) = Plan.make(sweep, replace(request, address="local", overrides={})).notes
+    note, _ = Plan.make(sweep, replace(request, address="local", overrides={})).notes
     assert note == ("a search ignores the cases (mild, extreme) and uses data.labels_per_client=3")
 
 

@@ -111,8 +111,10 @@ def test_a_fixed_dataset_is_split_by_the_partitions_of_presets(in_memory, tmp_pa
     dotted = plan_of("fedavg", fixed, grid={"data.alpha": [1, 10]})
     assert plan_of("fedavg", fixed, grid={"data": partitions}).run_ids == dotted.run_ids
     search = plan_of("fedavg", fixed, grid={"data": partitions}, search=2)
-    assert {run.run_id for run in search.space.examples()} == dotted.run_ids
-    assert not search.notes
+    held_out = {run.replace({"data.validation": 0.2}).run_id for run in dotted.every}
+    assert {run.run_id for run in search.space.examples()} == held_out
+    (note,) = search.notes
+    assert "held-out training data" in note
 
 
 def test_a_fixed_partition_splits_the_datasets_of_presets():

@@ -31,9 +31,10 @@ SMALL = {"backbone.name": "linear", "data.clients": 4, "rounds": 2, "eval_every"
 
 
 def plan_of(folder, methods="fedavg", tune=8, prune="", fresh=False, **options):
+    """Plan with `tpe`, which needs no stored losses. `test_race.py` simulates the race."""
     sweep = fs.Sweep(methods, tune=tune, name="tiny", **options)
     request = Request(results=str(folder), address="local", tune=tune, prune=prune, workers=0)
-    return TuningPlan.of(Plan.make(sweep, replace(request, fresh=fresh)))
+    return TuningPlan.of(Plan.make(sweep, replace(request, fresh=fresh, tuner="tpe")))
 
 
 def peak(run):
@@ -379,10 +380,10 @@ def test_bad_input_gets_one_line_before_anything_is_written(words, message, tmp_
 def test_dry_runs_and_saved_scripts(tmp_path, capsys):
     command = ["sweep", "fedavg", "local.lr=0.01..1:log", "--address", "local"]
     assert run_command(cli, [*command, "--search", "optuna", "--dry-run"]) == 0
-    assert "selects on the test set" in capsys.readouterr().out
+    assert "scored on held-out training data" in capsys.readouterr().out
     command += ["data.validation=0.3", "--tune", "5"]
     assert run_command(cli, [*command, "--dry-run"]) == 0
-    assert "5 validation runs in all (data.validation=0.3" in capsys.readouterr().out
+    assert "13 validation runs in all (data.validation=0.3" in capsys.readouterr().out
     assert run_command(cli, [*command, "--save", str(tmp_path / "s.py")]) == 0
     saved = runpy.run_path(str(tmp_path / "s.py"))["SWEEP"]
     assert saved.tune == 5 and saved.overrides == {"data.validation": 0.3}

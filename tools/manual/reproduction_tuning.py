@@ -40,7 +40,6 @@ def tune(paper: Paper, tuning: Tuning, results: str) -> tuned.Search:
         grid=ranges,
         seeds=[seed],
         tune=TRIALS,
-        tuner="race",
         tune_overrides={"eval_every": cell.config.rounds},
     )
     sweep.run(scale="paper", workers=0, results=results)

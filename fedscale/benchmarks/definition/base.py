@@ -67,7 +67,8 @@ class Benchmark:
         hyperparameters: Starting values that differ between methods, by method name.
         ranges: Search ranges that replace the methods' own, such as {"local.lr": "0.01..1:log"}.
             Ranges under a method's name apply only to it: {"fedbabu": {"local.lr": "0.1..5:log"}}.
-        tuner: The protocol with which `--tune` searches on this benchmark, as in `Sweep`.
+        tuner: The protocol with which `--tune` searches on this benchmark, as in `Sweep`. The
+            default is that of the stored baselines, or else the race.
         file: The file of stored baselines. By default it is NAME.baselines.jsonl, in the folder of
             the file that defines the benchmark.
 
@@ -101,7 +102,7 @@ class Benchmark:
         baselines: Sequence[Any] = (),
         hyperparameters: Mapping[str, Mapping[str, Any]] | None = None,
         ranges: Mapping[str, Any] | None = None,
-        tuner: str = "tpe",
+        tuner: str = "",
         file: str | Path | None = None,
     ) -> None:
         if not isinstance(name, str) or not re.fullmatch(NAME, name):
@@ -144,7 +145,7 @@ class Benchmark:
         return f"<Benchmark {self.name}>"
 
     def _check(self) -> None:
-        if self.tuner not in TUNERS:
+        if self.tuner not in ("", *TUNERS):
             raise ConfigError(
                 f"benchmark={self.name}: the tuner {self.tuner!r:.40} is unknown; choose from "
                 f"{', '.join(TUNERS)}"

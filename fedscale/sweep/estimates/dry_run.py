@@ -385,7 +385,6 @@ def _resources(plan: Plan) -> Iterator[str]:
             "--workers 1, the sweep trains on any number of GPUs"
         )
     yield from plan.notes  # These are the warnings and hints that arose during planning.
-    yield from plan.split_notes  # This warns if a search selects on the test set.
 
 
 def _describe_run_count(plan: Plan) -> str:

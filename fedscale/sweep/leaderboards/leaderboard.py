@@ -67,6 +67,8 @@ def store(
     # `_without_stored` returns a copy that ignores them.
     full_plan = _plan(benchmark._without_stored(), methods, request, stage="baselines")
     _check_storable(benchmark, full_plan)
+    if request.tune:  # All stages use the tuner of the baselines.
+        request = replace(request, tuner=full_plan.request._chosen_tuner)
     # A plan has the methods' names in `sweep.methods`, and the first one's configuration in `base`.
     methods_by_name = dict(zip(full_plan.sweep.methods, methods, strict=True))
     checks = _Checks(benchmark, methods_by_name, request, simplest_config=full_plan.base)
@@ -100,7 +102,7 @@ def store(
         try:
             results = checks.add_controls(results)
             results = checks.add_doubled_budget(results)
-            if benchmark.tuner == "race":
+            if request.tuner == "race":
                 results = checks.add_margin(results)
             else:
                 results = checks.add_second_searches(results)
@@ -148,7 +150,7 @@ class _Checks:
         num_seeds = len(self.request.seeds)
         # The unit of cost is one run with the benchmark's number of rounds. A baseline or a control
         # needs its validation runs, and then one test run per seed.
-        is_race = self.benchmark.tuner == "race"
+        is_race = self.request.tuner == "race"
         row_cost = num_trials + num_seeds
         if is_race:
             row_cost += min(race.FINALISTS, num_trials) * race.FURTHER_SEEDS
@@ -236,7 +238,7 @@ class _Checks:
             tuned_benchmark = self.benchmark._without_stored(
                 {name: results.tuned(name) for name in missing_names}
             )
-            request = replace(self.request, tune=0, overrides={"rounds": rounds})
+            request = replace(self.request, tune=0, tuner="", overrides={"rounds": rounds})
             methods = [self.methods_by_name[name] for name in missing_names]
             plan = _plan(tuned_benchmark, methods, request, stage="doubled")
             if status := running.run(plan):

@@ -189,7 +189,7 @@ def _conflicts(plan: Plan, stored: Baselines) -> Iterator[str]:
     seeds = ",".join(map(str, stored.seeds))
     if request.search != "grid":
         remedy = f"use --tune {stored.trials or 12} instead of --search"
-        yield f"a search selects on the test set, unlike the baselines; {remedy}"
+        yield f"a search is scored on validation data, unlike the baselines; {remedy}"
     if request.until is not None:  # `--until` adds seeds until the confidence intervals are narrow.
         yield f"the baselines have only the seeds {seeds}, so none can be added; remove --until"
     if not set(request.seeds) <= set(stored.seeds):

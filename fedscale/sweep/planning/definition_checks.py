@@ -148,10 +148,15 @@ def _check_tuner(request: Request) -> None:
             remedy = "add --tune 12 (in Python: tune=12)"
             if not _is_grid(request):
                 remedy = "remove it"
-            elif request.tune_batch and request._chosen_tuner != "race":
+            elif request.tune_batch and request._stated_tuner == "tpe":
                 remedy = "add --tune 12 --tuner race (in Python: tune=12, tuner='race')"
             raise ConfigError(f"{name}={value}: this option applies only to tuning; {remedy}")
     is_race = request.tune and request._chosen_tuner == "race"
+    if request.tune_batch and request.prune:
+        raise ConfigError(
+            f"tune_batch={request.tune_batch}: only a race has batches, and its trials cannot be "
+            "pruned; remove --tune-batch or --prune (in Python: tune_batch= or prune=)"
+        )
     if request.tune_batch and not is_race:
         raise ConfigError(
             f"tune_batch={request.tune_batch}: only a race has batches; add --tuner race (in "
@@ -237,7 +242,7 @@ def _check_search_options(sweep: SweepSpec, request: Request) -> None:
     if request.prune and _is_grid(request) and not request.tune:
         option = "--prune" if is_command_line else "prune=True"
         remedy = "--tune 16 (in Python: tune=16)"
-        if request._chosen_tuner == "race":
+        if request._stated_tuner == "race":
             remedy = "--tune 16 --tuner tpe (in Python: tune=16, tuner='tpe')"
         raise ConfigError(
             f"{option}: pruning applies only to searches, but this sweep is a grid; remove the "

@@ -116,14 +116,21 @@ class MetricChoice:
     @property
     def mode(self) -> str:
         """Whether the sweep looks for the highest ("max") or lowest ("min") value of its metric."""
+        return self._stated_mode or self._implied_mode or "max"
+
+    @property
+    def _stated_mode(self) -> str:
         if self._requested_objective.mode:  # The user has given it, as in `--objective loss:min`.
             return self._requested_objective.mode
         # The mode in the sweep's definition belongs to the metric in that definition, so it is
         # ignored if `--objective` has replaced that metric.
         is_sweep_metric_replaced = self._sweep.metric and self._plan.objective
-        if self._sweep.mode and not is_sweep_metric_replaced:
-            return self._sweep.mode
-        return self._implied_mode or "max"
+        return "" if is_sweep_metric_replaced else self._sweep.mode
+
+    @property
+    def seeks_worst_value(self) -> bool:
+        """Whether the user has reversed the metric's own direction, as in "accuracy:min"."""
+        return self._implied_mode not in (None, self.mode)
 
     @cached_property
     def _requested_objective(self) -> _Objective:
@@ -190,6 +197,20 @@ class MetricChoice:
             )
         if self._plan.metric:
             self._check_recorded(self._plan.metric, self._metric_setting)
+            self._check_direction()
+
+    def _check_direction(self) -> None:
+        """Raise ConfigError if the metric ranks runs, but it is unknown which values are better."""
+        ranks_runs = self._plan.objective or self._plan.space or self._request.tune
+        if ranks_runs and not (self._stated_mode or self._implied_mode):
+            metric = self._plan.metric
+            remedy = f"write {metric}:min or {metric}:max"
+            if not self._request.objective:
+                remedy = "add mode='min' or mode='max'"
+            raise ConfigError(
+                f"{self._metric_setting}: it is unknown whether higher or lower values are better; "
+                f"{remedy}"
+            )
 
     def _check_recorded(self, column: str, setting: str, derived: Sequence[str] = ()) -> None:
         """Raise ConfigError unless every run records `column`, or it is a `derived` one."""
@@ -209,12 +230,6 @@ class MetricChoice:
         if self.two_objectives:
             goals = [f"{mode}imize {column}" for column, mode in self.two_objectives.items()]
             yield f"two objectives: {' and '.join(goals)}"
-        is_mode_known = self._requested_objective.mode or self._sweep.mode or self._implied_mode
-        if not is_mode_known:
-            yield (
-                f"{self._metric_setting}: its direction is unknown, so it is maximized; use the "
-                f"objective {self._plan.metric}:min or :max, or set greater_is_better on the metric"
-            )
         score_column = self._plan.base.task.main_measure.mean
         # Without `--objective`, only a personalized method gives the plan an objective.
         uses_local_score = self._plan.objective and not self._request.objective

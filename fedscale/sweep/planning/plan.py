@@ -31,19 +31,20 @@ from fedscale.store.io import files, lock
 from fedscale.store.parquet import reading, schemas, store
 from fedscale.store.reuse import rename
 from fedscale.store.searches import journal, tuning
-from fedscale.sweep.axes import Space, is_tunable
+from fedscale.sweep.axes import Space
 from fedscale.sweep.execution import earlier_results
 from fedscale.sweep.execution.compaction import Compaction
 from fedscale.sweep.execution.requeue import Attempt
 from fedscale.sweep.execution.state import Progress
 from fedscale.sweep.migrations import searches, set_aside
-from fedscale.sweep.planning import computed_values, reuse
+from fedscale.sweep.planning import computed_values, reuse, search_split
 from fedscale.sweep.planning.ledger import Ledger
 from fedscale.sweep.planning.metric_choice import MetricChoice
 from fedscale.sweep.planning.request import Request
 from fedscale.sweep.planning.resolving import fit_search_axes, planned_points, resolve
 from fedscale.sweep.planning.spec import SweepSpec
 from fedscale.sweep.planning.trial_configs import TrialConfigs
+from fedscale.sweep.tuning import earlier_tuner
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -151,22 +152,26 @@ class Plan:
 
         folder = files.join(request.results, sweep.name)
         listing_error = ""
+        default_notes: list[str] = []
         if request.search == "grid":  # The values of a search are part of its identity.
             try:
                 sweep.axes = computed_values.as_stored(sweep, request, folder)
             except files.StoreError as error:
                 listing_error = str(error)
+        if request.tune and not listing_error:
+            request, default_notes = earlier_tuner.keep(sweep, request)
         # Custom code is hashed only once for all run IDs.
         with fingerprint.cache_fingerprints(), stored_hashes(folder):
             if request.search != "grid":
                 fit_search_axes(sweep, request)
+                default_notes = search_split.hold_out_validation_data(sweep, request)
             # A `Point` is a method together with the values of its swept settings.
             points = planned_points(sweep, request)
             base, grid, notes, space, swept_references = resolve(sweep, request, points)
             address = sessions.resolve(request.address)
             plan = Plan(sweep, request, base=base, space=space, address=address, grid=grid)
             plan._metric_choice.check()
-            plan.notes = (*notes, *plan._metric_choice.notes())
+            plan.notes = (*notes, *default_notes, *plan._metric_choice.notes())
             if _must_fit_this_machine(request):
                 plan._preflight()
             plan._check_serializable()
@@ -282,20 +287,8 @@ class Plan:
 
     @property
     def split_notes(self) -> list[str]:
-        """Warnings to print if the search selects hyperparameters on the test set."""
-        if not self.space:  # A grid selects nothing.
-            return []
-        if self.base.data.validation or "data.validation" in self.sweep.axes:
-            return []
-        result = "Pareto front" if self.request._has_two_objectives else "best score"
-        remedy = "use --tune N instead of --search (in Python: tune=N)"
-        if self.request._has_two_objectives or not all(map(is_tunable, self.sweep.axes)):
-            remedy = "add data.validation=0.2"
-        note = (
-            f"this search selects on the test set, so its {result} is optimistic; {remedy} to "
-            "select on validation data"
-        )
-        return [note] if self.base.total_steps else []  # Without rounds, nothing is tested.
+        """No lines, because the note on a search's split is among `notes`."""
+        return []
 
     def check_storage(self) -> None:
         """Raise ConfigError if the sweep cannot save its results in its folder.

@@ -120,7 +120,7 @@ class Request:
     fresh_since: str = ""
     """In a requeued Slurm job, the time at which an earlier attempt applied `fresh`."""
     tuner: str = ""
-    """The protocol of `tune`; "" stands for the benchmark's, or else for "tpe"."""
+    """The protocol of `tune`; "" stands for the default, which is `_chosen_tuner`."""
     tune_batch: int = 0
     """The number of trials that a race suggests together; 0 stands for the default."""
     tune_repeats: int = 1
@@ -141,8 +141,17 @@ class Request:
         return "," in str(self.objective)
 
     @property
+    def _stated_tuner(self) -> str:
+        return self.tuner or (self.benchmark.tuner if self.benchmark else "")
+
+    @property
     def _chosen_tuner(self) -> str:
-        return self.tuner or (self.benchmark.tuner if self.benchmark else "tpe")
+        """The stated tuner, or else the race, unless the trials are pruned.
+
+        It is "tpe" without tuning, because the stored hashes of such commands include that name.
+        """
+        can_race = self.tune and not self.prune
+        return self._stated_tuner or ("race" if can_race else "tpe")
 
     def _starting_baselines(self) -> Baselines | None:
         """Load the benchmark's stored baselines, if the methods start from their tuned values."""

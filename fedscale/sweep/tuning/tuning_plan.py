@@ -71,6 +71,7 @@ class TuningPlan(Plan):
         searches = _with_repeats(searches, request)
         tuned_axes = {key: axis for search in searches for key, axis in search.space.axes.items()}
         _check_axes(final, searches, tuned_axes, user_ranges)
+        _check_attack_ranges(final, tuned_axes)
 
         # The validation runs get a copy of the sweep, whose new name is their results folder.
         sweep = copy.copy(final.sweep)
@@ -166,9 +167,6 @@ class TuningPlan(Plan):
                 f"each search is repeated {request.tune_repeats} times with other seeds, and each "
                 "repeat's winner is tested with its share of the test seeds"
             )
-        if not (self._races or request.tuner or request.baselines):
-            option = "--tuner race" if request.typed else "tuner='race'"
-            yield f"{option} runs more trials at once, and checks the best ones with further seeds"
         if any(search._is_unguided for search in self.searches):
             remedy = f"at least {_ADVISED_TRIALS} trials"
             if request.tune_batch:
@@ -185,9 +183,6 @@ class TuningPlan(Plan):
             yield f"unlike the test runs, the trials use {changes}"
         if any(search.base.privacy for search in self.searches):
             yield "the reported privacy budget covers one run, not the selection among trials"
-        for key, axis in self.sweep.axes.items():
-            if key.startswith("attack.") and not axis.values:
-                yield f"warning: tuning {key} selects the weakest attack; list its values instead"
         for search in self.searches:
             if search.repeat != request._first_repeat:
                 continue
@@ -314,6 +309,20 @@ def _check_axes(
             f"tune={final.request.tune}: there is nothing to tune, because every hyperparameter of "
             f"{', '.join(final.sweep.methods)} is fixed or has no default search range; {remedy}"
         )
+
+
+def _check_attack_ranges(final: Plan, tuned_axes: Mapping[str, Axis]) -> None:
+    """Refuse to tune an attack, unless the objective rewards the harm that it does."""
+    if final._metric_choice.seeks_worst_value:
+        return
+    for key, axis in tuned_axes.items():
+        if key.startswith("attack."):
+            worst = "min" if final.mode == "max" else "max"
+            raise ConfigError(
+                f"{key}={axis.text(search=True)}: tuning would select the weakest attack; list its "
+                "values instead, or fix all other ranges and look for the strongest attack with "
+                f"--objective {final.metric}:{worst}"
+            )
 
 
 def _delete_test_runs(search: Search, saved_trials: Sequence[Mapping[str, Any]]) -> None:

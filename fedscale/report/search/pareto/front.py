@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -65,7 +64,8 @@ def trade_off(
     Each seed counts with its mean over the folds of a cross-validation, unless `by_fold` is set.
 
     Raises:
-        ConfigError: There are not two objectives, or no completed run has recorded one of them.
+        ConfigError: There are not two objectives, no completed run has recorded one of them, or
+            its direction is unknown.
     """
     texts = pair(options)
     if not texts:
@@ -78,14 +78,15 @@ def trade_off(
         raise ConfigError("no run has completed, so there is no Pareto front; see `sweep.runs`")
     objectives = [quantities.parse(text, rounds) for text in texts]
     columns = [objective.column for objective in objectives]
-    modes = [objective.best or "max" for objective in objectives]
     check_distinct(columns)
-    for column in (objective.column for objective in objectives if not objective.best):
-        warnings.warn(
-            f"objective={column}: its direction is unknown, so the Pareto front maximizes it; "
-            f"write {column}:min or {column}:max",
-            stacklevel=3,
-        )
+    modes = []
+    for objective in objectives:
+        if not objective.best:
+            raise ConfigError(
+                f"objective={objective.column}: it is unknown whether higher or lower values are "
+                f"better; write {objective.column}:min or {objective.column}:max"
+            )
+        modes.append(objective.best)
 
     folds = {} if by_fold else cross_validation.of_runs(runs)
     keys = [key for key in tables.shown_keys(runs, swept_keys, options) if key != FOLD or not folds]
