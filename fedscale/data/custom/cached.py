@@ -1,7 +1,8 @@
 """Content-addressed disk cache of decoded custom datasets, memory-mapped by all workers.
 
 A cache entry is a folder with the samples (items.npy), the labels and other values per sample
-(rows.npz) and the metadata (facts.json). `ensure_cached` writes an entry, and `read` loads it.
+(rows.npz) and the metadata (facts.json). `ensure_cached` writes an entry, and `read` loads it. The
+entry also lists the sizes of these files (sizes.json), so that a truncated copy is written again.
 
 An entry can be found in two ways. `ensure_cached` starts from the dataset's files, so the entry's
 folder is named after the hash of all of those files. Other code starts from a run's setting
@@ -15,6 +16,7 @@ import json
 import logging
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -40,10 +42,14 @@ log = logging.getLogger(__name__)
 
 CACHE_VERSION = "26"
 """Cache version. Increment it whenever the same files would be read differently."""
+_SIZES = "sizes.json"
 MANY_IMAGES = 5_000
 """Number of images above which decoding is announced, and grayscale is stored as one channel."""
 LARGE_IMAGE_PIXELS = 256 * 256
 """Pixels per image above which the user is advised to set `data.image_size`."""
+IMAGES_EXCEED_MEMORY = (
+    "memory ran out while the images were read; shrink them with data.image_size=64, or use fewer"
+)
 
 
 def root() -> Path:
@@ -130,7 +136,10 @@ def ensure_cached(
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with FileLock(folder.parent / f".{folder.name}.lock"):
-            if not folder.is_dir():  # Another process may have written it in the meantime.
+            if not is_complete(folder):  # Another process may have written it in the meantime.
+                if folder.is_dir():
+                    log.warning("data.name=%s: its cache entry is damaged, and is made again", name)
+                    shutil.rmtree(folder)
                 remove_leftovers(folder)
                 with atomic_path(folder) as temporary:
                     temporary.mkdir()
@@ -144,6 +153,7 @@ def ensure_cached(
                         sha_of_read_files=sha_of_read_files,
                         sha_of_all_files=sha,
                     )
+                    _write_sizes(temporary)
     except OSError as error:
         raise BadDataError(
             f"cannot write the cache of decoded datasets in {folder.parent} "
@@ -152,11 +162,32 @@ def ensure_cached(
     return _link_and_read_metadata(folder, options)
 
 
+def _write_sizes(folder: Path) -> None:
+    sizes = {file.name: file.stat().st_size for file in folder.iterdir()}
+    (folder / _SIZES).write_text(json.dumps(sizes), "utf-8")
+
+
+def is_complete(folder: Path) -> bool:
+    """Return whether a cache entry exists, and all its files have their original sizes."""
+    try:
+        json.loads((folder / "facts.json").read_bytes())  # `read` notices damage to the others.
+        sizes = json.loads((folder / _SIZES).read_bytes())
+        return all((folder / name).stat().st_size == size for name, size in sizes.items())
+    except (OSError, ValueError):
+        return False
+
+
+def mark_damaged(folder: Path) -> None:
+    """Make `ensure_cached` write an entry again, although its files have the right sizes."""
+    with suppress(OSError):
+        (folder / _SIZES).unlink()
+
+
 def _existing_entry(usual_entry: Path, natural_entry: Path, natural: bool) -> Path | None:
     """Return the one of a dataset's two entries that the run can use, or None on a cache miss."""
-    if natural and (natural_entry / "facts.json").is_file():
+    if natural and is_complete(natural_entry):
         return natural_entry
-    if not (usual_entry / "facts.json").is_file():
+    if not is_complete(usual_entry):
         return None
     if natural and read_metadata(usual_entry).two_readings:
         return None  # The usual entry treats the outer folders as classes, and not as clients.
@@ -194,6 +225,8 @@ def _link_and_read_metadata(folder: Path, options: ReadOptions) -> DatasetMetada
     # `_hashes` has `data.sha256`, and any other hash that stored runs may have.
     for sha in metadata._hashes:
         link = entry_path(sha, options)
+        if link.is_dir() and not link.is_symlink():  # Tools such as scp copy a link's target.
+            shutil.rmtree(link, ignore_errors=True)
         if not link.is_symlink() or link.readlink().name != folder.name:
             with atomic_path(link) as temporary:
                 temporary.symlink_to(folder.name)
@@ -305,8 +338,11 @@ def _decode_to_file(file: Path, name: str, decoder: Decoder) -> np.ndarray:
     with file.open("wb") as stream:
         header = {"descr": "|u1", "fortran_order": False, "shape": shape}
         np.lib.format.write_array_header_2_0(stream, header)
-        for block in decoder.batches(channels):
-            stream.write(block.data)
+        try:
+            for block in decoder.batches(channels):
+                stream.write(block.data)
+        except MemoryError:
+            raise BadDataError(IMAGES_EXCEED_MEMORY) from None
     return map_array(file)
 
 

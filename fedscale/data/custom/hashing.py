@@ -8,6 +8,7 @@ Local datasets are hashed by their files (`hash_files`), Python objects by their
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -48,10 +49,10 @@ def hash_files(
             f"\0{file.name}\0{file.size}\0{file.changed}".encode("utf-8", "surrogateescape")
         )
     cache_file = root / "seen" / metadata_hash.hexdigest()
-    try:
-        return cache_file.read_text("ascii")
-    except OSError:
-        pass
+    with suppress(OSError, ValueError):
+        remembered = cache_file.read_text("ascii")
+        if re.fullmatch("[0-9a-f]{64}", remembered):  # A truncated hash would change the run's ID.
+            return remembered
     file_hashes = {} if known is None else known
     unhashed_paths = [file.path for file in files if file.path not in file_hashes]
     with ThreadPoolExecutor(min(8, 2 * cpu_count())) as pool:

@@ -24,6 +24,7 @@ import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
+from zipfile import BadZipFile
 
 from fedscale.data import utf8
 from fedscale.data.catalogue import Dataset, DataUnavailableError
@@ -62,9 +63,11 @@ CHANGED = (
     "run; restore the original files, or remove data.sha256 to start a new run"
 )
 _OUT_OF_MEMORY = (
-    "memory ran out while the data was read; shrink images with data.image_size=64, or use fewer "
-    "samples"
+    "memory ran out while the data was read; remove samples or columns from its files, or use a "
+    "machine with more memory"
 )
+_DAMAGE = (BadZipFile, EOFError, ValueError)
+"""The errors with which NumPy rejects a damaged file."""
 
 
 held = in_memory.held
@@ -203,35 +206,49 @@ def load(
     Raises:
         DataUnavailableError: the dataset is missing or has changed.
     """
-    if sha not in held and cached_metadata(sha, options) is None:
-        # This machine has not cached the dataset yet. Inspecting it does so, and yields its hashes.
+    if sha in held:
+        data = in_memory.select(sha, options)
+    else:
         try:
-            changed = sha not in inspect_dataset(name, options, natural)._hashes
-        except BadDataError as error:
-            raise DataUnavailableError(f"data.name={name}: {error}") from None
-        if changed:
-            raise DataUnavailableError(CHANGED.format(name=name, sha=sha))
-    data = in_memory.select(sha, options) if sha in held else _read_cached(name, sha, options)
+            data = _read_cached(name, sha, options, natural)
+        except _DAMAGE:
+            cached.mark_damaged(cached.entry_path(sha, options))
+            data = _read_cached(name, sha, options, natural)
     if test_clients and _omits_drawn_test_set:
         data = replace(data, metadata=replace(data.metadata, _has_drawn_test_set=False))
     return data.dataset(name, train_size, test_size, test_clients)
 
 
-def _read_cached(name: str, sha: str, options: ReadOptions) -> UserData:
+def _read_cached(name: str, sha: str, options: ReadOptions, natural: bool) -> UserData:
+    """Load a dataset from the disk cache, after writing it there if necessary."""
+    metadata = cached_metadata(sha, options)
+    if metadata is None:
+        # This machine has not cached the dataset yet. Inspecting it does so, and yields its hashes.
+        try:
+            metadata = inspect_dataset(name, options, natural)
+        except BadDataError as error:
+            raise DataUnavailableError(f"data.name={name}: {error}") from None
+        if sha not in metadata._hashes:
+            raise DataUnavailableError(CHANGED.format(name=name, sha=sha))
     try:
         return cached.read(cached.entry_path(sha, options))
     except OSError as error:
         if error.errno != errno.ENOMEM:  # A limit on address space also applies to mapped files.
             raise
-        raise DataUnavailableError(f"data.name={name}: {_OUT_OF_MEMORY}") from None
+        has_images = metadata.dtype == "uint8" and len(metadata.shape) == 3
+        problem = cached.IMAGES_EXCEED_MEMORY if has_images else _OUT_OF_MEMORY
+        raise DataUnavailableError(f"data.name={name}: {problem}") from None
 
 
 def cached_metadata(sha: str, options: ReadOptions = DEFAULT_OPTIONS) -> DatasetMetadata | None:
     """Return the metadata of the dataset with content hash `sha`, or None if it is not cached."""
     if sha in held:
         return in_memory.select(sha, options).metadata
+    entry = cached.entry_path(sha, options)
+    if not cached.is_complete(entry):
+        return None
     try:
-        metadata = cached.read_metadata(cached.entry_path(sha, options))
+        metadata = cached.read_metadata(entry)
     except (OSError, ValueError):
         return None
     return metadata if sha in metadata._hashes else None
@@ -246,7 +263,12 @@ def client_names(sha: str, options: ReadOptions) -> list[str] | None:
         return None
     if sha in held:
         return list(map(str, in_memory.select(sha, options).client_names))
-    return cached.read_client_names(cached.entry_path(sha, options))
+    entry = cached.entry_path(sha, options)
+    try:
+        return cached.read_client_names(entry)
+    except _DAMAGE:
+        cached.mark_damaged(entry)
+        return None
 
 
 def check_masks(name: str, sha: str) -> None:

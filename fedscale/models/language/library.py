@@ -194,9 +194,11 @@ def localize(source: LanguageModelSpec, files: ModelFiles | None) -> LanguageMod
         folder.mkdir(parents=True, exist_ok=True)
         with FileLock(folder / ".lock"):
             for name, content in files.contents.items():
-                if not (folder / name).exists():
-                    remove_leftovers(folder / name)
-                    with atomic_path(folder / name) as temporary:
+                file = folder / name
+                is_complete = file.exists() and file.stat().st_size == content.nbytes
+                if not is_complete:
+                    remove_leftovers(file)
+                    with atomic_path(file) as temporary:
                         content.tofile(temporary)
     return replace(source, repo=str(folder))
 
