@@ -30,6 +30,14 @@ class Proposer(ABC):
         the run says nothing about its hyperparameters, because it was stopped or lost its node.
         """
 
+    def stop(self, run: RunConfig) -> bool:
+        """Receive, instead of `finish`, a run that the user has stopped.
+
+        Return whether it counts as pruned. Otherwise, a repeated command resumes it.
+        """
+        self.finish(run, None)
+        return False
+
     @abstractmethod
     def remaining(self) -> Work:
         """Estimate the work that has not been proposed yet."""

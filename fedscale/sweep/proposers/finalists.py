@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from fedscale.config import RunConfig
 from fedscale.sweep.proposers.base import Proposer, Work
 from fedscale.sweep.tuning.race import Race
@@ -28,6 +30,11 @@ class Finalists(Proposer):
         if score is not None:
             self._race.tell(run, score)
             self._unscored_ids.remove(run.run_id)
+
+    def stop(self, run: RunConfig) -> bool:
+        """Rank the run's finalist last."""
+        self.finish(run, math.nan)
+        return True
 
     def remaining(self) -> Work:
         """Return the work of the finalists' runs, including those that are not known yet."""

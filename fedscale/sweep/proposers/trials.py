@@ -94,11 +94,20 @@ class _Trials(Proposer):
         trial.scores[run.seed] = score
         trial.num_ended += 1
         if trial.number in self._study.pruned:
-            del self._open[trial.number]
+            # The other seeds of a stopped trial may end after it.
+            self._open.pop(trial.number, None)
         elif trial.num_ended == len(trial.runs):
             self._close(trial)
         elif self._prunes and run is trial.runs[0]:
             self._ready.extend((trial, later) for later in trial.runs[1:])
+
+    def stop(self, run: RunConfig) -> bool:
+        """Prune the run's trial, and drop its seeds that have not started."""
+        trial, _ = self._running[self._position(run)]
+        self._ready = deque(entry for entry in self._ready if entry[0] is not trial)
+        self._study.stop(trial.number)
+        self.finish(run, None)
+        return True
 
     def _close(self, trial: _OpenTrial) -> None:
         """Tell the study a trial's score. Without one, the trial runs again on resuming."""

@@ -242,6 +242,13 @@ class Study:
         self._apply(kind, number, score)
         self._write(kind, number, score)
 
+    def stop(self, number: int) -> None:
+        """Prune trial `number` at the user's request. Having no score, it ranks last."""
+        if number in self.told:
+            return
+        self._replay([["fail", number, journal.STOPPED]])
+        self._write("fail", number, journal.STOPPED)
+
     def report(self, number: int, step: int, value: float) -> bool:
         """Pass trial `number`'s score at round `step` to Optuna; return True to stop it early."""
         if number in self.told or (number, step) in self.reported or not math.isfinite(value):
@@ -263,6 +270,8 @@ class Study:
     def pruning_reason(self, number: int) -> str:
         """Return a message that explains why trial `number` was stopped early."""
         value = self.told[number]
+        if not math.isfinite(value):
+            return "`fedscale runs stop` ended its trial"
         metric = self.about["metric"]
         uses_median_rule = self.about["prune"] is _STORED_MEDIAN_RULE
         verdict = "worse than the median" if uses_median_rule else "not among the best"
@@ -296,7 +305,7 @@ class Study:
     def _describe_trials(self, failed: Collection[int] = ()) -> list[str]:
         """Say how many trials have failed or were pruned, and whether any point is left."""
         unscored = [number for number, score in self.told.items() if not math.isfinite(score)]
-        all_failed = {*failed, *unscored}
+        all_failed = {*failed, *unscored} - self.pruned
         lines = []
         if all_failed:
             lines.append(f"failed and ranked last: {len(all_failed)} of {len(self.told)}")
@@ -452,6 +461,8 @@ class Study:
                 self.points[number] = value
             else:
                 self._apply(kind, number, value)
+            if value == journal.STOPPED:
+                self.pruned.add(number)
 
     def _ask_again(self, saved_point: Point) -> None:
         """Repeat the call of `_ask` that gave `saved_point` in the saved search.
