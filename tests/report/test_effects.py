@@ -10,10 +10,13 @@ from scipy import stats
 
 import fedscale as fs
 from fedscale.report import dispatch
+from fedscale.report.effects import api
 from fedscale.report.effects.contrasts import estimate
 from fedscale.report.effects.grids import CompleteGrid, _arrange
+from fedscale.report.effects.lines import mean_lines
 from fedscale.report.html import html_report
 from fedscale.report.table.samples import RunValue, Sample, collect
+from fedscale.report.values.view import SweepView
 from tests.support import grids
 
 EPS, LAM = "merge.epsilon", "merge.lam"
@@ -144,3 +147,53 @@ def test_each_scale_is_reported_as_if_it_were_alone(tmp_path, capsys):
     assert '"name":"s (scale offline)","effects":null' in page
     with pytest.warns(UserWarning, match="mix the scales offline and paper"):
         fs.load(tmp_path / "s", "final")
+
+
+def write_methods(root, rates, diverged=()):
+    """Store grids with the score α / 10 + 0.2, or 0.1 at the rate 1000."""
+    for method, own_rates in rates.items():
+        for rate, alpha in product(own_rates, (1, 2)):
+            status = "diverged" if (method, rate, alpha) in diverged else "completed"
+            settings = {"method": method, "local.lr": rate, "data.alpha": alpha}
+            grids.write(root, settings, 0, 0.1 if rate == 1000 else alpha / 10 + 0.2, status=status)
+    return api.for_report(SweepView.load(root / "s"))
+
+
+def scores_by_method(found, key):
+    return {line.grid.name: pytest.approx(line.scores) for line in mean_lines(found, key)}
+
+
+def test_a_method_gains_nothing_from_diverging(tmp_path):
+    rates = dict.fromkeys(["fedavg", "scaffold"], (0.01, 0.1, 1000))
+    found = write_methods(tmp_path, rates, diverged=[("scaffold", 1000, 1)])
+    assert scores_by_method(found, "data.alpha") == {"fedavg": [30, 40], "scaffold": [30, 40]}
+    assert scores_by_method(found, "local.lr") == {"fedavg": [35, 35, 10], "scaffold": [35, 35]}
+    effects = found.to_frame().query("setting == 'data.alpha' and other_setting.isna()")
+    assert effects["effect"].tolist() == pytest.approx([0.1, 0.1])
+    assert found.notes[0].startswith("fedavg: The means at each data.alpha omit local.lr=1000,")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("other_rates", "expected", "note"),
+    [
+        ((0.1,), [30, 40], "omit local.lr=1000"),
+        ((0.01, 0.1), [30, 40], "omit local.lr=1000"),
+        ((0.01, 0.02), [20, 25], "cannot be compared"),
+    ],
+)
+def test_methods_with_other_rates_are_compared_at_the_common_ones(
+    tmp_path, other_rates, expected, note
+):
+    found = write_methods(tmp_path, {"fedavg": (0.1, 1000), "scaffold": other_rates})
+    assert scores_by_method(found, "data.alpha") == {"fedavg": expected, "scaffold": [30, 40]}
+    assert note in " ".join(found.notes)
+
+
+@pytest.mark.slow
+def test_a_method_that_survives_only_elsewhere_gets_no_line(tmp_path):
+    rates = dict.fromkeys(["fedavg", "scaffold"], (0.01, 0.1, 1, 1000))
+    lost = [("fedavg", 1000), ("fedavg", 1), ("scaffold", 0.01), ("scaffold", 0.1)]
+    found = write_methods(tmp_path, rates, [(*run, alpha) for run in lost for alpha in (1, 2)])
+    assert scores_by_method(found, "data.alpha") == {"fedavg": [30, 40]}
+    assert "share no combination" in found.table("").caption

@@ -10,6 +10,7 @@ from matplotlib.axes import Axes
 
 from fedscale.report.effects.contrasts import Effect
 from fedscale.report.effects.grids import CompleteGrid, ordered, value_text
+from fedscale.report.effects.lines import mean_lines
 from fedscale.report.effects.table import SweepEffects, changes_text, marked_names
 from fedscale.report.escaping import plot_text
 from fedscale.report.figures import legends
@@ -90,13 +91,12 @@ def _draw_intervals(
 def _draw_means(
     axes: Axes, found: SweepEffects, key: str, colors: Mapping[CompleteGrid, str]
 ) -> None:
-    grids = [grid for grid in found.grids if key in grid.levels and grid.part([key]).seeds]
-    values = ordered(value for grid in grids for value in grid.levels[key])
-    for grid in grids:
-        x = [*map(values.index, grid.levels[key])]
-        by_seed = found.sign * found.measure(grid).factor * grid.part([key]).means([key])
-        axes.plot(x, by_seed, color=colors[grid], alpha=0.25, linewidth=1)
-        axes.plot(x, by_seed.mean(axis=1), color=colors[grid], marker="o")
+    lines = mean_lines(found, key)
+    values = ordered(value for line in lines for value in line.values)
+    for line in lines:
+        x = [*map(values.index, line.values)]
+        axes.plot(x, line.by_seed, color=colors[line.grid], alpha=0.25, linewidth=1)
+        axes.plot(x, line.scores, color=colors[line.grid], marker="o", label=line.grid.title)
     ticks = range(0, len(values), 1 + (len(values) - 1) // _MAX_TICKS)
     labels = [plot_text(value_text(values[tick])) for tick in ticks]
     if sum(map(len, labels)) > _PANEL_LETTERS:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import product
@@ -54,11 +54,15 @@ class CompleteGrid:
     """Sentences on the values that the grid leaves out or cannot separate."""
     scopes: Mapping[str, Scope] = field(default_factory=dict)
     """The settings that only some choices have. The others' cells repeat for each of its values."""
+    swept: Mapping[str, Sequence[Any]] = field(default_factory=dict)
+    """All values with which the method ran, including those that `levels` leaves out."""
+    averaged: Mapping[frozenset[str], Mapping[str, Collection[Any]]] = field(default_factory=dict)
+    """For the settings of an effect, the values of the others that all compared grids have."""
 
     @property
     def title(self) -> str:
         """The method's name and the settings that the grid keeps fixed."""
-        fixed = [_values_text(key, [value]) for key, value in self.fixed.items()]
+        fixed = [values_text(key, [value]) for key, value in self.fixed.items()]
         return ", ".join([tables.method_title(self.name), *fixed])
 
     @property
@@ -77,7 +81,7 @@ class CompleteGrid:
         others = {run.seed for cell in self.cells for run in cell.runs} - {*self.seeds}
         if not others:
             return [*self.omitted]
-        listed = _values_text("seed", sorted(others))
+        listed = values_text("seed", sorted(others))
         return [*self.omitted, f"The effects omit {listed}, which some combinations lack."]
 
     @cached_property
@@ -86,13 +90,15 @@ class CompleteGrid:
         return _shared([cell.folds.folds if cell.folds else () for cell in self.cells])
 
     def part(self, keys: Sequence[str]) -> CompleteGrid:
-        """Return the part of the grid in which the settings `keys` exist. It may have no cells."""
+        """Return the part that the effect of the settings `keys` covers. It may have no cells."""
         scopes = [self.scopes[key] for key in keys if key in self.scopes]
-        if not scopes:
-            return self
+        common = self.averaged.get(frozenset(keys), {})
         levels = dict(self.levels)
-        for selector, choices in scopes:
-            levels[selector] = [value for value in levels[selector] if value in choices]
+        for key, kept in [*scopes, *common.items()]:
+            if key in levels:
+                levels[key] = [value for value in levels[key] if value in kept]
+        if levels == self.levels:
+            return self
         cell_at = dict(zip(product(*self.levels.values()), self.cells, strict=True))
         return replace(
             self, levels=levels, cells=[*map(cell_at.__getitem__, product(*levels.values()))]
@@ -152,7 +158,18 @@ def find(summary: SweepSummary, runs: pd.DataFrame) -> Iterator[CompleteGrid]:
             own = _with_selectors(own, selectors)
             scopes = _scopes(own)
             levels, cells, notes = _arrange(own, summary.cells, scopes)
-            yield CompleteGrid(str(name), fixed, levels, cells, str(metric), notes, scopes)
+            swept = _swept_values(own, levels, dataset_keys)
+            yield CompleteGrid(str(name), fixed, levels, cells, str(metric), notes, scopes, swept)
+
+
+def _swept_values(
+    settings: pd.DataFrame, axes: Collection[str], dataset_keys: Collection[str]
+) -> dict[str, list[Any]]:
+    """Return the values of a grid's axes, and of the settings that only other methods vary."""
+    values = {key: ordered(settings[key]) for key in settings.columns if key not in dataset_keys}
+    return {
+        key: own for key, own in values.items() if key in axes or (len(own) == 1 and own != [None])
+    }
 
 
 def _shared(groups: Sequence[Iterable[int]]) -> list[int]:
@@ -237,7 +254,7 @@ def _arrange(
 
     levels = {key: ordered(values[axis] for values in kept) for axis, key in enumerate(keys)}
     omitted = [
-        _values_text(key, lost)
+        values_text(key, lost)
         for key in keys
         if (lost := [value for value in all_levels[key] if value not in levels[key]])
     ]
@@ -341,7 +358,8 @@ def value_text(value: object) -> str:
     return tables.format_value(value) or "none"
 
 
-def _values_text(key: str, values: Sequence[object]) -> str:
+def values_text(key: str, values: Sequence[object]) -> str:
+    """Return a text such as "local.lr=0.1,1"."""
     texts = [*map(value_text, values)]
     if len(texts) > _MAX_LISTED:
         texts[_MAX_LISTED:] = [f"… ({len(texts)} values)"]

@@ -10,6 +10,7 @@ from typing import Any
 import pandas as pd
 
 from fedscale.report.effects import contrasts, grids
+from fedscale.report.effects.common_cells import with_common_cells
 from fedscale.report.effects.contrasts import Effect
 from fedscale.report.effects.grids import CompleteGrid, value_text
 from fedscale.report.figures import legends
@@ -43,7 +44,7 @@ class SweepEffects:
     @classmethod
     def of(cls, summary: SweepSummary, runs: pd.DataFrame) -> SweepEffects:
         """Estimate the effects in a sweep's complete grids."""
-        found = [*grids.find(summary, runs)]
+        found = with_common_cells([*grids.find(summary, runs)])
         return cls(summary, found, contrasts.estimate(found, "verdict" in summary.rows))
 
     @property
@@ -66,7 +67,11 @@ class SweepEffects:
         """Remarks on the runs that the effects leave out."""
         if len(self.grids) == 1:
             return self.grids[0].notes
-        return [f"{grid.title}: {note}" for grid in self.grids for note in grid.notes]
+        titles: dict[str, list[str]] = {}
+        for grid in self.grids:
+            for note in grid.notes:
+                titles.setdefault(note, []).append(grid.title)
+        return [f"{'; '.join(own)}: {note}" for note, own in titles.items()]
 
     def to_frame(self) -> pd.DataFrame:
         """Return the DataFrame that `fedscale.effects` describes."""
