@@ -211,6 +211,8 @@ class SettingsCheck:
 
         The keys of a case or a scale, and most of a reference, may be meant for another sweep.
         """
+        if key == "data.test_size" and self._request.search != "grid":
+            return False  # A search holds out validation data by default.
         if is_typed(self._request, key):
             return True
         is_replaced = selector_key(slot_of(key)) in self._replaced_keys
