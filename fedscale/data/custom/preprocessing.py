@@ -20,6 +20,7 @@ from fedscale.data import utf8
 from fedscale.data.custom import readers, values
 from fedscale.data.custom.folders.listing import IMAGE_EXTENSIONS, list_files
 from fedscale.data.custom.images import decoding
+from fedscale.data.custom.images.image_files import TooManyPixelsError
 from fedscale.data.custom.packing import InputLayout
 from fedscale.data.custom.python import objects, torch_datasets
 from fedscale.data.custom.python.prediction_datasets import input_arrays, without_labels
@@ -222,6 +223,9 @@ class Preprocessor:
                 decoded.append(
                     decoding.decode_image(source, width_and_height, dropped_bits, shrink)
                 )
+            except TooManyPixelsError:
+                is_path = isinstance(image, str | os.PathLike)
+                raise TooManyPixelsError(str(image) if is_path else f"image {index}") from None
             except (OSError, ValueError, SyntaxError) as error:
                 raise BadDataError(
                     f"image {index} cannot be read ({error}); pass a valid image, such as a PNG or "

@@ -122,15 +122,25 @@ def test_masks_that_a_convention_would_misread(first, second, ending, message, t
         config(write(tmp_path, first, second, ending))
 
 
-@pytest.mark.parametrize("values", [(255, 0, 128), (2, 1, 3), (255, 0, 1)])
-def test_the_warning_about_the_background_gives_the_right_setting(values):
+@pytest.mark.parametrize(
+    ("values", "as_given"),
+    [((255, 0, 128), (2, 0, 1)), ((2, 1, 3), (2, 1, 3)), ((255, 0, 1), (-100, 0, 1))],
+)
+def test_a_doubtful_background_is_refused_with_two_settings_that_work(values, as_given):
     masks = np.uint8(values)[CLASSES]
-    stated = re.search(
-        r"background, set data.mask_classes=([\d+]+)", str(config(masks).data.dataset_metadata)
-    )
-    run = config(masks, mask_classes=stated[1])
-    assert np.array_equal(classes_of(run), CLASSES)
-    assert not run.data.dataset_metadata.warnings
+    with pytest.raises(fs.ConfigError, match=r"if .* the background") as caught:
+        config(masks)
+    first, second = re.findall(r"data.(mask_\w+)=([\d+]+)", str(caught.value))
+    for setting, expected in ((first, CLASSES), (second, np.array(as_given)[CLASSES])):
+        assert np.array_equal(classes_of(config(masks, **dict([setting]))), expected)
+
+
+def test_the_remedy_for_a_doubtful_background_keeps_ignoring_unlabelled_pixels():
+    masks = np.uint8((2, 0, 1))[CLASSES]
+    masks[:, 0, 0] = 255
+    with pytest.raises(fs.ConfigError, match=r"=2\+0\+1 data.mask_ignore=255, and otherwise"):
+        config(masks)
+    assert classes_of(config(masks, mask_classes="2+0+1", mask_ignore=255)).min() == -100
 
 
 def test_the_statement_reaches_the_cache_and_the_run_id(tmp_path):

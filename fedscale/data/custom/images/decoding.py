@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from io import BytesIO
@@ -18,14 +18,22 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from fedscale.core.containers.slicing import batch_slices
 from fedscale.core.machine import cpu_count
+from fedscale.data.custom.images.image_files import (
+    TooManyPixelsError,
+    open_image,
+    without_size_warnings,
+)
+from fedscale.data.custom.images.progress import Progress
 from fedscale.data.custom.table import BadDataError, EncodedImages, join_first
 
 BLOCK = 256
 """Number of images decoded at a time."""
+_MAX_BLOCK_PIXELS = 1 << 26
+"""Large images are decoded in smaller blocks, of about this many pixels."""
 _MIN_THREADED_BYTES = 4096
 """For smaller images that are already in memory, threads cost more time than they save."""
-_MIN_PROGRESS_IMAGES = 5_000
 _COLOUR16 = re.compile(r"(RGB[AX]?|LA);16([BLN])")
 """Pillow's raw modes for 16-bit multi-channel pixels: the channels, then the byte order."""
 
@@ -116,7 +124,7 @@ class Decoder:
         plain_modes = set()
         sizes: Counter[tuple[int, int]] = Counter()
         brightest_grey = brightest_colour = multi_frame_count = 0
-        for block in self._map_in_blocks(_inspect, "Checking images"):
+        for block in self._map_in_blocks(_inspect, "checking images", BLOCK):
             for size, brightest, is_colour16, has_frames, plain_mode in block:
                 plain_modes.add(plain_mode)
                 multi_frame_count += has_frames
@@ -138,57 +146,66 @@ class Decoder:
         Raises:
             BadDataError: some files are truncated.
         """
+        width, height = self.size
+        block_size = min(BLOCK, max(1, _MAX_BLOCK_PIXELS // (width * height)))
         if not self._plain_mode:
             decode = partial(decode_image, size=self.size, shift=self.shift, shrink=bool(self.side))
-            yield from map(np.stack, self._map_in_blocks(decode, "Decoding images"))
+            yield from map(np.stack, self._map_in_blocks(decode, "decoding images", block_size))
             return
-        width, height = self.size
-        for block in self._map_in_blocks(_pixel_bytes, "Decoding images"):
+        for block in self._map_in_blocks(_pixel_bytes, "decoding images", block_size):
             images = np.frombuffer(b"".join(block), np.uint8).reshape(len(block), height, width, -1)
             repeats = channels // images.shape[3]  # 3 if grey images are requested as RGB, else 1
             yield np.concatenate([images] * repeats, axis=3)
 
-    def _block_starts(self, title: str) -> Iterable[int]:
-        """Return the first index of each block, with a progress bar in a terminal."""
-        from rich.console import Console
-        from rich.progress import track
-
-        starts = range(0, len(self.encoded), BLOCK)
-        console = Console(stderr=True)
-        if len(self.encoded) < _MIN_PROGRESS_IMAGES or not console.is_terminal:
-            return starts
-        return track(starts, title, console=console, transient=True)
-
-    def _map_in_blocks(self, work: Any, title: str) -> Iterator[list[Any]]:
-        """Apply `work` to each file's path or bytes, and yield the results in lists of `BLOCK`.
+    def _map_in_blocks(self, work: Any, activity: str, block_size: int) -> Iterator[list[Any]]:
+        """Apply `work` to each file's path or bytes, and yield the results in lists.
 
         Raises:
-            BadDataError: `work` has failed on some files. All files are tried before this is
-                raised, so that the message can count them.
+            BadDataError: an image is too large, or `work` has failed on some files. In the second
+                case, all files are tried first, so that the message can count them.
         """
-        broken_names: list[str] = []
+        errors: dict[int, Exception] = {}
         threaded = not _is_small(self.encoded.get(0))
+        count = len(self.encoded)
+        progress = Progress(activity, count)
 
         def process(index: int) -> Any:
             try:
                 return work(self.encoded.get(index))
             except MemoryError:
                 raise
-            except Exception:  # decoders raise OSError, SyntaxError, struct.error, ...
-                broken_names.append(self.encoded.name(index))
+            except TooManyPixelsError:
+                raise TooManyPixelsError(self.encoded.name(index)) from None
+            except Exception as error:  # decoders raise OSError, SyntaxError, struct.error, ...
+                errors[index] = error.with_traceback(None)
                 return None
 
         with ThreadPoolExecutor(self.threads) as pool:
-            for start in self._block_starts(title):
-                indices = range(start, min(start + BLOCK, len(self.encoded)))
-                results = list(pool.map(process, indices) if threaded else map(process, indices))
-                if not broken_names:  # After a failure, the loop only finds other broken files.
+            map_block = pool.map if threaded else map
+            for block in batch_slices(count, block_size):
+                results = []
+                with without_size_warnings():
+                    for result in map_block(process, range(count)[block]):
+                        results.append(result)
+                        progress.advance()
+                if not errors:  # After a failure, the loop only finds other broken files.
                     yield results
-        if broken_names:
-            raise BadDataError(
-                f"{len(broken_names):,} of {len(self.encoded):,} files are not readable 8-bit or "
-                f"16-bit images: {join_first(sorted(broken_names))}; replace or remove them"
-            )
+        if errors:
+            raise self._unreadable(errors)
+
+    def _unreadable(self, errors: dict[int, Exception]) -> BadDataError:
+        """Return the error that names the broken files, and the first one's cause."""
+        from PIL import UnidentifiedImageError
+
+        indices = sorted(errors, key=self.encoded.name)
+        names = [self.encoded.name(index) for index in indices]
+        error = errors[indices[0]]
+        is_unknown_format = isinstance(error, UnidentifiedImageError)
+        cause = "its format is unknown" if is_unknown_format else str(error)[:200]
+        return BadDataError(
+            f"{len(names):,} of {len(self.encoded):,} files are not readable 8-bit or 16-bit "
+            f"images: {join_first(names)} (the first: {cause}); replace or remove them"
+        )
 
 
 def _is_small(source: str | bytes) -> bool:
@@ -197,10 +214,8 @@ def _is_small(source: str | bytes) -> bool:
 
 def _pixel_bytes(source: str | bytes) -> bytes:
     """Return the pixels of a plain PNG file, row by row."""
-    from PIL import Image
-
-    with Image.open(image_file(source), formats=["PNG"]) as image:
-        return image.tobytes()
+    with open_image(source, formats=["PNG"]) as image:
+        return bytes(image.tobytes())
 
 
 def decode_image(
@@ -219,8 +234,7 @@ def decode_image(
     """
     from PIL import Image, ImageOps
 
-    image = source if isinstance(source, Image.Image) else Image.open(image_file(source))
-    with image:
+    with open_image(source) as image:
         if image.mode in ("I", "F") and not _is_grey16(image):
             raise ValueError(
                 f"images with 32-bit pixels (Pillow mode {image.mode}) are not supported; save the "
@@ -231,16 +245,16 @@ def decode_image(
 
         pixels16 = _upright_16_bit_pixels(image)  # It is None for an 8-bit image.
         if pixels16 is None:
-            image = ImageOps.exif_transpose(image)
+            upright = ImageOps.exif_transpose(image)
         else:
-            image = Image.fromarray(_to_8_bits(pixels16, shift))
+            upright = Image.fromarray(_to_8_bits(pixels16, shift))
 
-        if image.has_transparency_data:
-            image = image.convert("RGBA")
-            image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image)
-        colour = image.convert("RGB")
-    if size and colour.size != size:
-        colour = ImageOps.fit(colour, size, Image.Resampling.BICUBIC)
+        if upright.has_transparency_data:
+            upright = upright.convert("RGBA")
+            upright = Image.alpha_composite(Image.new("RGBA", upright.size, "white"), upright)
+        colour = upright if upright.mode == "RGB" else upright.convert("RGB")
+        if size and colour.size != size:
+            colour = ImageOps.fit(colour, size, Image.Resampling.BICUBIC)
     return np.asarray(colour)
 
 
@@ -253,11 +267,6 @@ def _to_8_bits(pixels: np.ndarray, shift: int) -> np.ndarray:
     return reduced
 
 
-def image_file(source: str | bytes) -> Any:
-    """Return what `Image.open` accepts, for a path or a file's content."""
-    return BytesIO(source) if isinstance(source, bytes) else source
-
-
 def inspect_image(source: str | bytes) -> tuple[tuple[int, int], int]:
     """Return an image file's (width, height) after EXIF rotation, and its largest pixel value.
 
@@ -268,9 +277,9 @@ def inspect_image(source: str | bytes) -> tuple[tuple[int, int], int]:
 
 
 def _inspect(source: str | bytes) -> _ImageProperties:
-    from PIL import ExifTags, Image
+    from PIL import ExifTags
 
-    with Image.open(image_file(source)) as image:
+    with open_image(source) as image:
         width, height = image.size
         # These two calls need an undecoded image, so they precede `getexif`, which may decode it.
         is_colour16 = bool(_match_colour16_mode(image))

@@ -1,7 +1,7 @@
 """Check that class 0 of a segmentation dataset looks like the background.
 
 The Dice score leaves out class 0, so a wrong background would distort it without any error. The
-background is taken to be the class that covers the masks' borders. Every message suggests a value
+background is taken to be the class that covers the masks' borders. Every error suggests a value
 of `data.mask_classes`, in which + separates the classes and the background comes first.
 """
 
@@ -24,14 +24,14 @@ def check_background(
     areas: np.ndarray,
     class_map: ClassMap,
     encoding: MaskEncoding,
-) -> str:
-    """Return a warning if class 0 does not seem to be the background, or else "".
+) -> None:
+    """Refuse masks whose background is in doubt.
 
     `targets` (N, H, W) holds the class of each pixel of the N masks, and `areas` (N, K) each mask's
     number of pixels in each of the K classes.
 
     Raises:
-        AmbiguousMasksError: the background seems to differ between masks.
+        AmbiguousMasksError: the background seems to differ between masks, or not to be class 0.
     """
     num_classes = areas.shape[1]
     # The background is the class that surrounds the objects. `border_counts` (N, K) holds each
@@ -63,20 +63,23 @@ def check_background(
     void_share = sum(mask.counts.get(VOID, 0) for mask in masks) / targets.size
     if _is_void_by_convention(class_map, encoding) and void_share > 0.5:
         setting = _setting_with_background(NO_LABEL, present_classes, class_map)
-        return (
-            f"{void_share:.0%} of the pixels have the value {VOID} and are ignored; if they are "
-            f"the background, set {setting}, and otherwise data.mask_ignore={VOID}"
+        raise AmbiguousMasksError(
+            f"{void_share:.0%} of the masks' pixels have the value {VOID}, which usually marks "
+            f"pixels without a label; if they are the background, set {setting}, and otherwise "
+            f"data.mask_ignore={VOID}"
         )
 
     # 3. Class 0 is not the background if it is absent, or if another class looks more like it.
-    if len(present_classes) > 1 and _has_other_background(border_class, border_counts, class_areas):
+    # Scenes with many classes have no common background, and each class has little weight in Dice.
+    has_few_classes = len(present_classes) > 1 and num_classes <= MAX_SPELLED
+    if has_few_classes and _has_other_background(border_class, border_counts, class_areas):
         setting = _setting_with_background(border_class, present_classes, class_map)
-        return (
-            f"class 0 is taken as the background, which Dice leaves out, but the value "
+        unchanged = _setting_with_background(0, list(range(num_classes)), class_map)
+        raise AmbiguousMasksError(
+            f"Dice leaves out class 0 as the background, but the value "
             f"{class_map.spelled(border_class)} covers most of the masks' border; if it is the "
-            f"background, set {setting}, and otherwise list the values there in the right order"
+            f"background, set {setting}, and otherwise {unchanged}"
         )
-    return ""
 
 
 def _surrounding_classes(
@@ -144,7 +147,12 @@ def _setting_with_background(
     "data.mask_classes=255+0". The background `NO_LABEL` stands for the ignored values.
     """
     order = [background, *(label for label in present_classes if label != background)]
-    spelled = [class_map.spelled(label) for label in order[:MAX_SPELLED]]
+    # Only class indices leave a class without any value.
+    spelled = [class_map.spelled(label) or str(label) for label in order[:MAX_SPELLED]]
     if len(order) > MAX_SPELLED:
         spelled.append("…")
-    return f"data.mask_classes={'+'.join(spelled)}"
+    setting = f"data.mask_classes={'+'.join(spelled)}"
+    # Stated classes replace the convention that ignores 255.
+    if background != NO_LABEL and class_map.spelled(NO_LABEL) == str(VOID):
+        return f"{setting} data.mask_ignore={VOID}"
+    return setting

@@ -6,14 +6,21 @@ masks get the same size, and are cropped and resized like their images.
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import numpy as np
+from rich.filesize import decimal
 
-from fedscale.data.custom.images.decoding import image_file, inspect_image
+from fedscale.data.custom.images.decoding import inspect_image
+from fedscale.data.custom.images.image_files import (
+    TooManyPixelsError,
+    open_image,
+    without_size_warnings,
+)
+from fedscale.data.custom.images.progress import Progress
 from fedscale.data.custom.masks.mask_classes import Mask
 from fedscale.data.custom.masks.mask_encoding import colour_values
 from fedscale.data.custom.table import (
@@ -21,13 +28,10 @@ from fedscale.data.custom.table import (
     EncodedImages,
     RawSplit,
 )
+from fedscale.data.process_memory import process_memory
 
-log = logging.getLogger(__name__)
-
-
-_MANY_MASKS = 500
-"""Decoding more masks than this takes long enough to deserve a message."""
-
+_BYTES_PER_PIXEL = 3
+"""A mask's pixel is held as a byte, and once more as an int16 class index."""
 
 Palettes = dict[int, list[int]]
 """`palettes[n][i]` is the colour of the index i in mask n. Masks without a palette are absent."""
@@ -67,28 +71,29 @@ def _from_files(splits: Sequence[RawSplit], side: int) -> tuple[list[Mask], Pale
     pairs = [
         _FilePair(split.items, split.labels, n) for split in splits for n in range(len(split.items))
     ]
-    if len(pairs) > _MANY_MASKS:
-        log.warning("decoding %s segmentation masks once into the cache", f"{len(pairs):,}")
     sizes = _count_sizes(pairs)
     if side:
         width = height = side
     else:  # Of equally common sizes, the smallest wins.
         width, height = min(sizes, key=lambda size: (-sizes[size], size))
+    needed_bytes = _BYTES_PER_PIXEL * len(pairs) * height * width
+    if needed_bytes > process_memory():
+        raise BadDataError(
+            f"{len(pairs):,} masks of {width}x{height} need {decimal(needed_bytes)}, more than "
+            "this machine's memory; shrink them with data.image_size=256"
+        )
     return _decode_masks(pairs, _sites(splits), height, width)
 
 
 def _count_sizes(pairs: Sequence[_FilePair]) -> Counter[tuple[int, int]]:
     """Count the images of each (width, height), and check that their masks have the same size."""
     sizes: Counter[tuple[int, int]] = Counter()
+    progress = Progress("checking masks", len(pairs))
     for image_files, mask_files, n in pairs:
-        try:
-            # `get` returns a file's path or bytes, or None if it has neither.
-            if image_files.get(n) is None or mask_files.get(n) is None:
-                raise _unreadable(image_files.name(n), mask_files.name(n)) from None
-            image_size = inspect_image(image_files.get(n))[0]
-            mask_size = inspect_image(mask_files.get(n))[0]
-        except (OSError, SyntaxError):  # Pillow raises SyntaxError for some damaged files.
-            raise _unreadable(image_files.name(n), mask_files.name(n)) from None
+        with _reading(image_files, n) as source:
+            image_size, _ = inspect_image(source)
+        with _reading(mask_files, n) as source:
+            mask_size, _ = inspect_image(source)
         if image_size != mask_size:
             raise BadDataError(
                 f"{image_files.name(n)} is {image_size[0]}x{image_size[1]} but "
@@ -96,6 +101,7 @@ def _count_sizes(pairs: Sequence[_FilePair]) -> Counter[tuple[int, int]]:
                 "of its image"
             )
         sizes[image_size] += 1
+        progress.advance()
     return sizes
 
 
@@ -108,33 +114,46 @@ def _decode_masks(
     or an RGB colour that `colour_values` has packed into one integer. That function gives a grey
     colour its grey level, so black is 0 and white is 255. A 1-bit image has boolean pixels.
     """
-    from PIL import Image, ImageOps
+    from PIL import ImageOps
 
     decoded: list[Mask] = []
     palettes = {}
-    for (image_files, mask_files, n), site in zip(pairs, sites, strict=True):
-        try:
-            with Image.open(image_file(mask_files.get(n))) as file:
-                array = np.atleast_3d(np.asarray(ImageOps.exif_transpose(file)))  # (H, W, C)
-                palette = file.getpalette()
-                lossy = file.format == "JPEG"
-        except (OSError, SyntaxError):
-            raise _unreadable(image_files.name(n), mask_files.name(n)) from None
+    progress = Progress("decoding masks", len(pairs))
+    for (_, mask_files, n), site in zip(pairs, sites, strict=True):
+        with _reading(mask_files, n) as source, open_image(source) as file:
+            array = np.atleast_3d(np.asarray(ImageOps.exif_transpose(file)))  # (H, W, C)
+            palette = file.getpalette()
+            lossy = file.format == "JPEG"
         if palette:
             # The palette is a flat list of RGB triples, which is padded to 256 colours.
             colours = np.pad(palette, (0, 256 * 3 - len(palette))).reshape(-1, 3)
             palettes[len(decoded)] = colour_values(colours).tolist()
+        # Resizing comes first, because the values of colours need several times their memory.
+        fitted = np.moveaxis(fit_masks(np.moveaxis(array, 2, 0), height, width), 0, 2)
         is_rgb = array.shape[2] > 2  # A second channel is only transparency.
-        values = colour_values(array) if is_rgb else array[..., 0]
+        values = colour_values(fitted) if is_rgb else fitted[..., 0]
         if values.dtype.kind == "f":
             values = _to_integers(values)
-        pixels = fit_masks(values[None], height, width)[0].copy()
-        decoded.append(Mask(pixels, mask_files.name(n), site, lossy))
+        decoded.append(Mask(values.copy(), mask_files.name(n), site, lossy))
+        progress.advance()
     return decoded, palettes
 
 
-def _unreadable(image: str, mask: str) -> BadDataError:
-    return BadDataError(f"{image} or {mask} is not a readable image; replace or remove both")
+@contextmanager
+def _reading(files: EncodedImages, position: int) -> Iterator[str | bytes]:
+    """Yield a file's path or bytes, and name the file if the `with` block cannot read it."""
+    name = files.name(position)
+    unreadable = f"{name} is not a readable image; replace it, or remove the image and its mask"
+    source = files.get(position)
+    if source is None:  # A table's cell may be empty.
+        raise BadDataError(unreadable)
+    try:
+        with without_size_warnings():
+            yield source
+    except TooManyPixelsError:
+        raise TooManyPixelsError(name) from None
+    except (OSError, SyntaxError, ValueError):  # Pillow raises all of these for damaged files.
+        raise BadDataError(unreadable) from None
 
 
 def _from_arrays(splits: Sequence[RawSplit]) -> list[Mask]:

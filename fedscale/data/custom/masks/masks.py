@@ -67,10 +67,9 @@ def encode_masks(
     training_areas = areas[: len(splits[0].items)].sum(0).clip(min=1)
     image_classes = (areas / training_areas).argmax(1)
 
-    notes = [class_map.note]
-    if not encoding.classes:  # The check warns if class 0 does not seem to be the background.
-        notes.append(check_background(masks, targets, areas, class_map, encoding))
-    notes += _coverage_notes(areas, num_classes)
+    if not encoding.classes:
+        check_background(masks, targets, areas, class_map, encoding)
+    notes = [class_map.note, *_coverage_notes(areas, num_classes)]
 
     # The dataset's own class names apply only if the user has not redefined the classes.
     has_names = len(splits[0].classes) == num_classes and not encoding.classes
