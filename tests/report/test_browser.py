@@ -18,6 +18,7 @@ import pytest
 import fedscale as fs
 from fedscale.cli.main import cli
 from fedscale.store.parquet import store
+from fedscale.store.searches import baselines
 from fedscale.sweep.options import run_command
 from tests.report.test_html_report import write_journal
 from tests.support import grids, records
@@ -170,7 +171,7 @@ def test_filters_change_the_charts(report, browser, width, scheme):
 
 
 TRY_EVERY_OPTION = """() => {
-  const fields = () => document.querySelectorAll("#controls select"), pages = [];
+  const fields = () => document.querySelectorAll("#filters select, #controls select"), pages = [];
   for (let i = 0; i < fields().length; i++) {
     for (const value of [...[...fields()[i].options].map((o) => o.value), fields()[i].value]) {
       fields()[i].value = value;
@@ -196,7 +197,8 @@ def test_every_control_works(report, browser):
             tab.locator("#runs input").nth(index).click()
         tab.locator("#runs th button").first.click()
         assert table_rows(tab, "#runs")["run"].is_monotonic_increasing
-        assert table_rows(tab, "#chosen")["setting"].tolist() == ["seed", "merge.epsilon"]
+        leading = table_rows(tab, "#chosen > .settings")
+        assert leading["setting"].tolist()[:2] == ["seed", "merge.epsilon"]
         assert tab.locator("[data-search] .js-plotly-plot:visible").count() == 5
         history = tab.locator("[data-search] .js-plotly-plot").first
         assert history.evaluate("(plot) => plot.data[0].x") == [1, 2, 3, *range(5, 12)]
@@ -259,11 +261,11 @@ def test_charts_mark_lost_runs_and_keep_a_reference_on_its_data(unstable, browse
         assert note in tab.locator("#charts figcaption").first.text_content()
         assert traces(tab, 0)[0]["marker"]["symbol"] == ["circle", "circle-open"]
         assert reference_x() == [[0.1]]
+        assert tab.locator("#comparison figcaption", has_text="Effects of").count() == 1
         tab.get_by_label("filter local.lr").select_option("0.1")
         assert reference_x() == [[0.1]] and tab.locator("#charts .warning").count() == 0
         tab.get_by_label("filter data.alpha").select_option("10")
         assert reference_x() == []
-        assert tab.locator("#comparison figcaption", has_text="Effects of").count() == 1
 
 
 def test_a_diverged_run_is_listed_last_and_has_its_own_curves(unstable, browser):
@@ -314,6 +316,189 @@ def test_the_searches_of_a_tuned_sweep_are_drawn_when_opened(browser, tmp_path):
         history = search.locator(".js-plotly-plot").first.evaluate("(plot) => plot.data[0]")
         assert history["x"] == [1, 2, 3]
         assert history["y"] == pytest.approx((100 * trials["accuracy_mean"]).tolist())
+
+
+def layout_of(tab, section, chart=0):
+    plot = tab.locator(f"{section} .js-plotly-plot").nth(chart)
+    return plot.evaluate("(plot) => plot.layout")
+
+
+def test_the_tables_follow_the_filters(unstable, browser):
+    with open_tab(browser, unstable) as tab:
+        whole = table_rows(tab, "#comparison > section:first-child")
+        tab.get_by_label("filter local.lr").select_option("0.1")
+        shown = table_rows(tab, "#comparison > section:first-child")
+        expected = whole[(whole["local.lr"] == "0.1") | (whole["method"].str.startswith("base"))]
+        assert len(shown) == 3 and shown.values.tolist() == expected.values.tolist()
+        comparison, effects = tab.locator("#comparison .filtered").all_text_contents()
+        assert comparison.startswith("3 of 5 rows match local.lr=0.1. Comparisons")
+        assert "still include the runs that the filters exclude" in effects
+        tab.get_by_label("filter method").select_option("base")
+        assert tab.locator("#comparison tbody tr").count() == 1
+        assert tab.locator("#comparison .js-plotly-plot").count() == 0
+
+
+def test_a_filter_finds_the_rows_that_a_long_table_omits(report, browser):
+    with open_tab(browser, report) as tab:
+        listed = {*table_rows(tab, "#comparison")["merge.epsilon"]}
+        values = tab.get_by_label("filter merge.epsilon").locator("option").all_text_contents()
+        omitted = next(value for value in values[1:] if value not in listed)
+        tab.get_by_label("filter merge.epsilon").select_option(label=omitted)
+        assert table_rows(tab, "#comparison")["merge.epsilon"].tolist() == [omitted]
+
+
+def test_the_address_keeps_the_view(unstable, browser):
+    def view():
+        menus = [menu.input_value() for menu in tab.locator("select").all()]
+        return menus, tab.locator("#runs").inner_html(), tab.locator("#chosen pre").count()
+
+    with open_tab(browser, unstable) as tab:
+        tab.locator("#sweeps select").first.select_option(label="u")
+        tab.get_by_label("compare with").select_option("s")
+        tab.get_by_label("filter seed").select_option("1")
+        for index in (0, 1, 2, 4):
+            tab.locator("#runs input").nth(index).click()
+        heading = tab.get_by_role("button", name="final test accuracy")
+        heading.press("Enter")
+        tab.keyboard.press("Enter")  # The heading has kept the focus.
+        tab.get_by_label("metric").first.select_option("loss")
+        assert tab.locator("[aria-sort=descending]").text_content() == "final training loss"
+        before = view()
+        assert before[-1] == 4
+        tab.reload()
+        assert view() == before
+        tab.evaluate("location.hash = 'sweep=gone&metric=x&only.seed=9&only.y=1&run=s/z&scale=w'")
+        tab.wait_for_function("location.hash === '#sweep=s'")
+        assert tab.locator("#runs tbody tr").count() == 15
+
+
+RATE = 0.012345678912
+
+
+@pytest.fixture(scope="module")
+def mixed(tmp_path_factory):
+    """Folds, a search on validation data with failed and pruned runs, and stored baselines."""
+    root = tmp_path_factory.mktemp("mixed")
+    for method, fold, seed in product(("fedavg", "scaffold"), range(3), range(2)):
+        settings = {"method": method, "data.folds": 3, "data.fold": fold}
+        grids.write(root, settings, seed, 0.5 + fold / 10 + seed / 50, sweep="folds")
+    statuses = ("completed", "completed", "failed", "pruned", "stopped")
+    for number, status in enumerate(statuses):
+        settings = {"method": "fedavg", "data.validation": 0.2, "local.lr": RATE * (number + 1)}
+        grids.write(root, settings, 0, 0.3 + number / 10, sweep="search", status=status)
+    write_journal(root / "search")
+    stored = baselines.read(ROOT / "fedscale/benchmarks", "mnist.baselines.jsonl").rows(["fedavg"])
+    for seed in stored.seeds:
+        config = json.loads(fs.preset("fedprox", "mnist", seed=seed, rounds=2).json_text())
+        records.write(root, "stored", config, accuracy=0.9, links=False)
+    baselines.write(root / "stored", baselines.NAME, stored)
+    return build_report(root)
+
+
+def test_every_score_has_the_name_of_its_own_split(mixed, browser):
+    with open_tab(browser, f"{mixed}#sweep=search&compare=folds") as tab:
+        table = table_rows(tab, "#runs").set_index("sweep")
+        for sweep, own, other in [
+            ("search", "validation", "test"),
+            ("folds", "test", "validation"),
+        ]:
+            assert (table.loc[sweep, f"final {other} accuracy (%)"] == "–").all()
+            assert (table.loc[sweep, f"final {own} accuracy (%)"] != "–").any()
+        for section, split in [("first", "validation"), ("last", "test")]:
+            captions = tab.locator(f"#charts section:{section}-child figcaption")
+            assert f"Final {split} accuracy" in captions.first.text_content()
+        boxes = tab.locator("#runs input")
+        boxes.first.click()
+        assert layout_of(tab, "#chosen")["yaxis"]["title"]["text"] == "validation accuracy (%)"
+        boxes.last.click()
+        assert layout_of(tab, "#chosen", 1)["yaxis"]["title"]["text"] == "test accuracy (%)"
+        assert [len(traces(tab, chart, "#chosen")) for chart in range(3)] == [1, 1, 2]
+
+
+def test_any_number_of_runs_are_compared_with_their_exact_settings(mixed, browser):
+    with open_tab(browser, f"{mixed}#sweep=search") as tab:
+        assert {*tab.locator("#failed td:nth-child(2)").all_text_contents()} == {
+            "failed",
+            "pruned",
+            "stopped",
+        }
+        for box in range(5):
+            tab.locator("#runs input").nth(box).click()
+        names = [trace["name"] for trace in traces(tab, 0, "#chosen")]
+        assert len({*names}) == 5 and all(name.startswith("FedAvg, local.lr=") for name in names)
+        first = table_rows(tab, "#chosen > .settings").iloc[0].tolist()
+        assert (first[0], first[-1]) == ("local.lr", "0.05")
+        assert sorted(map(float, first[1:-1])) == [RATE * number for number in range(1, 6)]
+        assert f"local.lr={RATE} " in " ".join(tab.locator("#chosen pre").all_text_contents())
+        tab.get_by_role("button", name="close").click()
+        assert tab.locator("#chosen > *").count() == tab.locator("#runs :checked").count() == 0
+
+
+def test_folds_and_stored_baselines_have_the_values_of_their_tables(mixed, browser):
+    with open_tab(browser, f"{mixed}#sweep=folds") as tab:
+        assert table_rows(tab, "#comparison")["accuracy %"].tolist() == ["61.0 ± 1.4"] * 2
+        assert [last_lines(trace) for trace in traces(tab, 0)] == [["61.0 ± 1.4"]] * 2
+        assert (
+            len(table_rows(tab, "#runs")[["method", "seed", "data.fold"]].drop_duplicates()) == 12
+        )
+        tab.locator("#sweeps select").first.select_option(label="stored")
+        tab.get_by_label("filter method").select_option("FedAvg (stored)")
+        (cell,) = table_rows(tab, "#comparison")["accuracy %"]
+        assert last_lines(traces(tab, 0)[0])[0] == cell
+        tab.locator("#runs input").first.click()
+        assert "--benchmark mnist --run-id fedavg-" in tab.locator("#chosen pre").text_content()
+
+
+@pytest.fixture(scope="module")
+def exploding(tmp_path_factory):
+    """Completed runs whose loss is huge between two evaluations, and whose errors differ widely."""
+    root = tmp_path_factory.mktemp("exploding")
+    for epsilon, seed in product((0.1, 1.0), range(3)):
+        config = records.config(seed, 4, epsilon=epsilon)
+        run_id = records.write(root, "s", config, upto=2, error=100.0**seed, links=False)
+        rows = [records.round_row(3, loss=1.8e22), records.round_row(4, 0.5, 100.0**seed)]
+        store.write_rows(root, "s", run_id, "rounds", rows)
+    return build_report(root)
+
+
+def test_an_exploding_loss_is_drawn_in_every_round_on_a_logarithmic_axis(exploding, browser):
+    with open_tab(browser, f"{exploding}#metric=loss") as tab:
+        assert [trace["y"] for trace in traces(tab, 1)] == [[1, 1, 1.8e22, 1]] * 2
+        assert layout_of(tab, "#charts", 1)["yaxis"]["type"] == "log"
+        assert {*table_rows(tab, "#runs")["status"]} == {"completed, but its loss exploded"}
+        tab.locator("#runs input").first.click()
+        assert layout_of(tab, "#chosen")["yaxis"]["type"] == "log"
+        tab.get_by_label("metric").first.select_option("consensus_error")
+        tab.get_by_label("y axis").select_option("log")
+        assert tab.locator("#charts .warning").count() == 0  # Only the bands reach below 0.
+
+
+def test_legends_answer_to_keys_and_labels_follow_the_theme(exploding, browser):
+    with open_tab(browser, exploding) as tab:
+        plot = tab.locator("#charts .js-plotly-plot").nth(1)
+        plot.locator(".legend .traces").first.focus()
+        for num_hidden in (2, 0):  # A curve and its band
+            tab.keyboard.press("Enter")
+            is_done = (
+                "([plot, n]) => plot.data.filter((t) => t.visible == 'legendonly').length == n"
+            )
+            tab.wait_for_function(is_done, arg=[plot.element_handle(), num_hidden], timeout=30_000)
+        tab.emulate_media(color_scheme="dark")
+        is_light = "(plot) => getComputedStyle(plot.querySelector('.ytick text')).fill == COLOUR"
+        is_light = is_light.replace("COLOUR", "'rgb(232, 234, 237)'")
+        tab.wait_for_function(is_light, arg=plot.element_handle(), timeout=30_000)
+
+
+def test_on_a_phone_a_swipe_scrolls_and_optunas_plots_have_room(mixed, browser):
+    phone = {"viewport": {"width": 390, "height": 800}, "has_touch": True, "is_mobile": True}
+    with browser.new_page(**phone) as tab:
+        tab.set_default_timeout(180_000)
+        tab.goto(f"{mixed}#sweep=search")
+        plots = tab.locator(".js-plotly-plot:visible").all()
+        assert {plot.evaluate("(plot) => plot.layout.dragmode") for plot in plots} == {False}
+        areas = tab.locator("[data-search] .nsewdrag:visible").all()
+        assert areas and min(area.bounding_box()["width"] for area in areas) > 200
+        assert tab.evaluate("document.documentElement.scrollWidth") <= 390
 
 
 class SiteHandler(SimpleHTTPRequestHandler):

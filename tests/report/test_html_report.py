@@ -2,6 +2,7 @@
 
 import json
 import re
+from itertools import product
 
 import pytest
 from plotly.offline import get_plotlyjs
@@ -12,7 +13,7 @@ from fedscale.report.html import html_report
 from fedscale.report.options import checked_options
 from fedscale.store.searches.journal import load_study as read_study
 from fedscale.sweep.options import run_command
-from tests.support import records
+from tests.support import grids, records
 from tests.support.summaries import sweep_table
 
 
@@ -73,7 +74,8 @@ def test_embedded_data_matches_the_results(page):
     assert run["rounds"]["round"] == [2, 4, 6] and run["rounds"]["bytes"] == [8000, 16000, 24000]
     stored = fs.load(page.parent / "eps", where={"run_id": run["id"]})["accuracy_mean"].dropna()
     assert run["metrics"]["accuracy_mean"] == pytest.approx(stored.tolist(), abs=1e-6)
-    assert run["losses"] == [1.0] * 6  # Only every second round is evaluated.
+    # Only every second round is evaluated.
+    assert run["losses"] == {"round": [1, 2, 3, 4, 5, 6], "loss": [1.0] * 6}
     assert len(run["clients"]) == 4 and eps["common"]["data.partition"] == "extreme"
     assert [run["status"] for run in other["runs"]].count("failed") == 1
 
@@ -115,6 +117,19 @@ def test_plotted_means_follow_the_options_of_the_table(page):
     for statistic, column in {"mean": "accuracy", "std": "accuracy_std"}.items():
         plotted = [row[statistic]["final"]["accuracy_mean"] for row in shown["rows"]]
         assert plotted == pytest.approx(table[column].tolist(), rel=1e-5)
+
+
+def test_the_lines_of_an_effects_chart_average_over_the_same_cells(tmp_path):
+    rates = {0.01: 0.3, 0.1: 0.5, 1000.0: 0.1}
+    for method, rate, alpha, seed in product(("fedavg", "scaffold"), rates, (0.1, 1.0), (0, 1)):
+        status = "diverged" if (method, rate, alpha) == ("scaffold", 1000, 0.1) else "completed"
+        score = rates[rate] + alpha / 10 + (method == "scaffold") / 5
+        settings = {"method": method, "local.lr": rate, "data.alpha": alpha}
+        grids.write(tmp_path, settings, seed, score, status=status)
+    chart = html_report.sweep_data(tmp_path / "s", "s")["effect_charts"]["means"]["data.alpha"]
+    assert chart["values"] == ["0.1", "1"]
+    scores = {line["label"]: line["scores"] for line in chart["lines"]}
+    assert scores == {"fedavg": [41, 50], "scaffold": [61, 70]}
 
 
 def test_report_loads_no_external_resources(page):

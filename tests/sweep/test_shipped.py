@@ -33,7 +33,8 @@ def test_wheel_contains_sweeps_claims_and_html_template(tmp_path):
     names = zipfile.ZipFile(next(tmp_path.glob("*.whl"))).namelist()
     scripts = {f"fedscale/scripts/{path.name}" for path in (ROOT / "sweeps").glob("*.py")}
     scripts |= {"fedscale/clusters/slurm.sh", baselines}
-    assert scripts | {"fedscale/report/claims.csv", "fedscale/report/html/page.html"} <= {*names}
+    page = {f"fedscale/report/html/{name}" for name in ("page.html", "page.css", "scripts/page.js")}
+    assert scripts | page | {"fedscale/report/claims.csv"} <= {*names}
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {
         "analysis",
         "fedscale",

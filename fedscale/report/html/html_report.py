@@ -1,8 +1,8 @@
 """The HTML report: one self-contained, offline file for all sweeps in a results folder.
 
-This module collects the data as JSON and inserts it into `page.html`, whose script shows the
-tables and draws the charts with Plotly. The keys of the dictionaries here are the names that the
-script reads.
+This module collects the data as JSON and inserts it into `page.html`, whose `scripts` show the
+tables and draw the charts with Plotly. The keys of the dictionaries here are the names that the
+scripts read.
 
 The data comes from three tables of `fedscale.load`: `runs` has one row per run, `rounds` one per
 run and round, and `clients` one per run, evaluation and client. In all of them, the dotted columns,
@@ -14,19 +14,20 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
 
 from fedscale.core.keys import RUNS
-from fedscale.report import build, scales, steps
+from fedscale.report import scales, steps
 from fedscale.report.effects.api import for_report
 from fedscale.report.figures import legends
 from fedscale.report.figures.titles import describe
+from fedscale.report.html import comparison
 from fedscale.report.html.answers import answers_html
-from fedscale.report.html.effects import effects_data
+from fedscale.report.html.commands import commands_data
+from fedscale.report.html.effects import effects_data, effects_table
 from fedscale.report.html.means import lost_data, rows_data
 from fedscale.report.html.references import places_data
 from fedscale.report.html.runs import (
@@ -35,20 +36,12 @@ from fedscale.report.html.runs import (
     runs_data,
     sites_of,
 )
-from fedscale.report.html.values import json_value
-from fedscale.report.notes import privacy, subsets, transport
-from fedscale.report.notes.evidence import Evidence
+from fedscale.report.html.values import setting_value
+from fedscale.report.notes import privacy, transport
 from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.search import searches
 from fedscale.report.search.study import has_several_settings, searched_in
-from fedscale.report.simulated_time import annotated_table, has_clock
-from fedscale.report.summary import worst_case
-from fedscale.report.summary.layout import summary_table
 from fedscale.report.summary.model import SweepSummary
-from fedscale.report.summary.ranking import ranked
-from fedscale.report.summary.shortening import shorten
-from fedscale.report.table import markup
-from fedscale.report.table.typesetting import for_page
 from fedscale.report.tables import extra_metrics, format_statuses
 from fedscale.report.values import components, finals, scores
 from fedscale.report.values.view import SweepView
@@ -59,6 +52,21 @@ from fedscale.store.parquet import reading, schemas
 from fedscale.store.searches import baselines, trials
 
 TEMPLATE = Path(__file__).with_name("page.html")
+STYLE = TEMPLATE.with_suffix(".css")
+SCRIPTS = (
+    "elements",
+    "results",
+    "state",
+    "plots",
+    "charts",
+    "effects",
+    "tables",
+    "runs",
+    "chosen",
+    "controls",
+    "page",
+)
+"""The files of the folder `scripts`, which the page runs in this order as one script."""
 SCORE_SUFFIXES = ("mean", "own_mean", "averaged", "min")
 """The endings of a score's columns in `rounds`, as in "accuracy_mean"."""
 DIAGNOSTICS = ("consensus_error", "prompt_spread", "disagreement", "loss")
@@ -91,7 +99,14 @@ def write(results: files.Place, names: Sequence[str], options: ReportOptions = D
     text = json.dumps(content, separators=(",", ":"), allow_nan=False).replace("<", "\\u003c")
     # Two optional sections are plain HTML: the answers of language models, and the searches.
     sections = answers_html(results, names) + searches.search_sections(results, names)
-    parts = {"plotly": searches.plotly_script(), "sections": sections, "data": text}
+    scripts = [TEMPLATE.parent / "scripts" / f"{name}.js" for name in SCRIPTS]
+    parts = {
+        "style": STYLE.read_text(encoding="utf-8"),
+        "plotly": searches.plotly_script(),
+        "sections": sections,
+        "data": text,
+        "scripts": "\n".join(path.read_text(encoding="utf-8") for path in scripts),
+    }
     template = TEMPLATE.read_text(encoding="utf-8")
     page = re.sub(r"<!-- (\w+) -->", lambda placeholder: parts[placeholder[1]], template)
     return files.write_bytes(results, "report.html", page.encode())
@@ -116,21 +131,27 @@ def sweep_data(place: files.Place, name: str, options: ReportOptions = DEFAULTS)
     measured = measurements(tables, list(titles), sites, options.last)
     run_entries = runs_data(view, tables, measured, sites, score.name, varying_settings)
     reference_places = places_data(view)
-    run_entries = [entry | reference_places.get(entry["id"], {}) for entry in run_entries]
+    commands = commands_data(place, tables.runs)
+    runs_by_split = _by_split(tables.runs)
+    splits = {run_id: split for split, runs in runs_by_split.items() for run_id in runs["run_id"]}
+    for entry in run_entries:
+        run_id = entry["id"]
+        entry.update(reference_places.get(run_id, {}), **commands[run_id], split=splits[run_id])
 
     effects = None if name == RUNS else for_report(view)
     notes = transport.notes(tables.rounds[tables.rounds["status"] == "completed"])
     return {
         "name": scales.titled(name, options),
-        "effects": for_page(effects.table("Effects of the settings")) if effects else None,
+        "effects": effects_table(effects) if effects else None,
         "effect_charts": effects_data(effects) if effects else None,
         "scattered": _is_scattered(place, tables.runs, summary),
         # A tuned sweep and the folder of its trials show the same searches.
         "tuned": name.removesuffix(trials.VALIDATION),
         "score": score.mean,  # the main metric's column, such as "accuracy_mean"
-        "comparison": _comparison_table(summary, name, notes),
-        "worst_case": _worst_case_table(view.evidence, view.options),
-        "times": _time_table(view.evidence, view.options),
+        "comparison": comparison.comparison_table(summary, name, notes),
+        "whole_comparison": comparison.whole_comparison_table(summary, notes),
+        "worst_case": comparison.worst_case_table(view.evidence, view.options),
+        "times": comparison.time_table(view.evidence, view.options),
         # If any run has continued past its best round, the page says "Best-round" for "Final".
         "stops_early": bool(finals.is_after_best(tables.evaluated).any()),
         # This sentence is "" unless some runs have evaluated only a sample of their clients.
@@ -145,6 +166,9 @@ def sweep_data(place: files.Place, name: str, options: ReportOptions = DEFAULTS)
         "order": _value_order(view),
         "measures": metric_names,
         "titles": titles,
+        "titles_by_split": {
+            split: titles | _score_titles(runs) for split, runs in runs_by_split.items()
+        },
         "common": common_settings,
         "folds": bool(summary.folds),
         "runs": run_entries,
@@ -153,11 +177,18 @@ def sweep_data(place: files.Place, name: str, options: ReportOptions = DEFAULTS)
     }
 
 
+def _by_split(runs: pd.DataFrame) -> dict[str, pd.DataFrame]:
+    """Divide the runs by the name of the split on which they were evaluated."""
+    has_split = runs.reindex(columns=["data.validation", "data.local_test"]).fillna(0).astype(bool)
+    groups = runs.groupby([has_split[key] for key in has_split])
+    return {scores.split_name(own): own for _, own in groups}
+
+
 def _value_order(view: SweepView) -> dict[str, list[Any]]:
     """Return the values of each setting that come first on its axis. The others are sorted."""
     keys = dict.fromkeys([*view.declared_order, *view.summary.swept_keys])
     orders = {key: components.none_first(key, view.order(key)) for key in keys}
-    return {key: [*map(json_value, values)] for key, values in orders.items() if values}
+    return {key: [*map(setting_value, values)] for key, values in orders.items() if values}
 
 
 def _is_scattered(place: files.Place, runs: pd.DataFrame, summary: SweepSummary) -> bool:
@@ -243,33 +274,7 @@ def _split_settings(runs: pd.DataFrame) -> tuple[dict[str, Any], list[dict[Any, 
         key for key in settings if settings[key].notna().all() and settings[key].nunique() == 1
     ]
     varying = settings.drop(columns=constant).to_dict("records")
-    return {str(key): json_value(settings[key].iloc[0]) for key in constant}, varying
-
-
-def _comparison_table(
-    summary: SweepSummary, name: str, notes: Sequence[str] = ()
-) -> dict[str, object]:
-    shortened, title_suffix = shorten(summary, name, build.ROWS)
-    table = summary_table(ranked(shortened), f"Comparison{title_suffix}")
-    sentences = [markup.plain(f"{note[0].upper()}{note[1:]}.") for note in notes]
-    return for_page(replace(table, problems=[*table.problems, *sentences]))
-
-
-def _worst_case_table(evidence: Evidence, options: ReportOptions) -> dict[str, object] | None:
-    """Return the table of each attack's most harmful strength, if several were tried."""
-    summary = worst_case.table(evidence, options)
-    return (
-        for_page(summary_table(ranked(summary, "attack.name"), worst_case.TITLE))
-        if summary
-        else None
-    )
-
-
-def _time_table(evidence: Evidence, options: ReportOptions) -> dict[str, object] | None:
-    """Return the table of times to reach target scores, if a run simulated device speeds."""
-    if not has_clock(evidence.runs):
-        return None
-    return for_page(subsets.stated_in(annotated_table(evidence, options), evidence.runs))
+    return {str(key): setting_value(settings[key].iloc[0]) for key in constant}, varying
 
 
 def _count_runs(runs: pd.DataFrame) -> str:

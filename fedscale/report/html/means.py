@@ -48,7 +48,7 @@ def rows_data(view: SweepView, runs: pd.DataFrame, measured: Measurements) -> li
         means, deviations = _over_seeds(values, averaged, folds)
         for row, mean in columns_by(means, "row").items():
             rows[row].setdefault("mean", {})[field] = mean
-        if field in ("final", "metrics"):
+        if field in ("final", "metrics", "losses"):
             for row, deviation in columns_by(deviations, "row").items():
                 rows[row].setdefault("std", {})[field] = deviation
     counts = summary.rows.filter(STATUSES).to_dict("index")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pandas as pd
 
-from fedscale.report.html.values import json_value
+from fedscale.report.html.values import setting_value
 from fedscale.report.values import components, reference_places
 from fedscale.report.values.view import SweepView
 
@@ -38,7 +38,7 @@ def places_data(view: SweepView) -> dict[str, dict[str, Any]]:
 
 def _as_json(values_by_key: dict[str, list[Any] | None]) -> dict[str, list[Any]]:
     return {
-        key: [*map(json_value, values)]
+        key: [*map(setting_value, values)]
         for key, values in values_by_key.items()
         if values is not None
     }

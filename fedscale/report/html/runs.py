@@ -1,7 +1,7 @@
 """The HTML report's data on single runs: their curves, costs, per-client scores and graphs.
 
-`runs_data` is the entry point. The keys of its dictionaries are the names that the script in
-`page.html` reads.
+`runs_data` is the entry point. The keys of its dictionaries are the names that the page's
+scripts read.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import pandas as pd
 
 from fedscale.report.figures import legends
 from fedscale.report.html.topologies import MAX_NODES, Sites, topologies
-from fedscale.report.html.values import is_missing, json_value
+from fedscale.report.html.values import is_missing, json_value, setting_value
 from fedscale.report.tables import run_names
 from fedscale.report.values.finals import final_values, until_best
 from fedscale.report.values.view import SweepView
@@ -50,6 +50,8 @@ class Measurements(NamedTuple):
     """The y values of the curves."""
     local: pd.DataFrame
     """Each site's score on its own samples, in a column of its name."""
+    losses: pd.DataFrame
+    """The columns "round" and "loss", with one row per round, whether it is evaluated or not."""
 
 
 def measurements(
@@ -65,6 +67,7 @@ def measurements(
         rounds=costs.set_axis(index),
         metrics=evaluated[[*metrics]].set_axis(index),
         local=pd.DataFrame.from_dict(local, "index", float).rename_axis("run_id"),
+        losses=_training_losses(tables.rounds),
     )
 
 
@@ -86,14 +89,14 @@ def runs_data(
         score_name: the name of the task's main metric, such as "accuracy".
         varying_settings: for each row of `runs`, the settings that not all runs share.
     """
-    runs, rounds, evaluated, clients = tables
+    runs, _, evaluated, clients = tables
     # Each of the following dicts is indexed by run ID.
-    finals, costs, curves, local_scores = (columns_by(values, "run_id") for values in measured)
+    by_run = (columns_by(values, "run_id") for values in measured)
+    finals, costs, curves, local_scores, losses = by_run
     num_until_best = until_best(evaluated)["run_id"].value_counts().to_dict()
     last_evaluation = _last_evaluation(clients)
     client_scores = _client_scores(last_evaluation, score_name)
     other_client_scores = _other_client_scores(last_evaluation, [*measured.metrics], score_name)
-    losses = _training_losses(rounds)
     networks = topologies(view.folder, runs, sites)
     cases = view.swept_references
 
@@ -114,7 +117,7 @@ def runs_data(
                 "seconds": json_value(run["seconds"]),
                 # These are the run's own settings, as opposed to the sweep's "common" ones.
                 "own": {
-                    key: json_value(value)
+                    key: setting_value(value)
                     for key, value in settings.items()
                     if not is_missing(value)
                 },
@@ -127,7 +130,7 @@ def runs_data(
                 "reported": num_until_best.get(run_id, 0),
                 "clients": client_scores.get(run_id, []),
                 "other_clients": other_client_scores.get(run_id, {}),
-                "losses": losses.get(run_id, []),
+                "losses": losses.get(run_id, {"round": [], "loss": []}),
                 "sites": sites.get(run_id, {}),
                 "network": networks.get(run_id),
             }
@@ -173,15 +176,11 @@ def _cumulative_costs(rounds: pd.DataFrame) -> pd.DataFrame:
     )
 
 
-def _training_losses(rounds: pd.DataFrame) -> dict[str, list[float | None]]:
-    """Return each run's training loss in every round from the first, with None for the gaps."""
+def _training_losses(rounds: pd.DataFrame) -> pd.DataFrame:
+    """Return the training loss of every round that has one."""
     recorded = rounds.reindex(columns=["run_id", "round", "loss"]).dropna()
-    losses = {}
-    for run_id, rows in recorded.groupby("run_id", observed=True):
-        by_round = np.full(rows["round"].max() + 1, np.nan)
-        by_round[rows["round"]] = rows["loss"]
-        losses[str(run_id)] = [*map(json_value, by_round[1:].tolist())]
-    return losses
+    index = pd.MultiIndex.from_frame(recorded[["run_id", "round"]])
+    return recorded[["round", "loss"]].set_axis(index)
 
 
 def _other_client_scores(

@@ -22,6 +22,13 @@ def json_value(value: Any) -> Any:
     return legends.name(value) if isinstance(value, str) else value
 
 
+def setting_value(value: Any) -> Any:
+    """Convert a setting's value like `json_value`, but keep all of its digits."""
+    if isinstance(value, float | np.floating) and not is_missing(value):
+        return float(value) if math.isfinite(value) else str(value)
+    return json_value(value)
+
+
 def is_missing(value: object) -> bool:
     """Return whether a value is None, NA or NaN."""
     return value is None or value is pd.NA or value != value  # Only NaN differs from itself.
