@@ -78,6 +78,7 @@ def cli() -> None:
     "--save-model", metavar="FILE.safetensors", help="Save the trained models and settings."
 )
 @click.option("--dry-run", is_flag=True, help="Print the settings and a memory estimate only.")
+@click.option("--run-id", help="Train only if the settings, data and code give this run ID.")
 def run_(
     *,
     method: str,
@@ -88,9 +89,16 @@ def run_(
     save_model: str | None,
     dry_run: bool,
     benchmark: str | None = None,
+    run_id: str | None = None,
 ) -> int:
     """Implement `fedscale run`: train one method once and print a line per evaluation."""
     config = _parse_config(method, scale, overrides, benchmark)
+    if run_id not in (None, config.run_id):
+        raise ConfigError(
+            f"--run-id {run_id}: this command would train {config.run_id}, because a setting, the "
+            "data or the code differs; omit --run-id to train it anyway, or get the stored "
+            f"settings and code with `fedscale runs show FOLDER {run_id} --restore NEW_FOLDER`"
+        )
     if results is not None:
         results = _writable_results_folder(results)
     # Choose the Ray cluster, if any, and check that this machine has enough CPUs and GPUs.
