@@ -44,7 +44,7 @@ CACHE_VERSION = "26"
 """Cache version. Increment it whenever the same files would be read differently."""
 _SIZES = "sizes.json"
 MANY_IMAGES = 5_000
-"""Number of images above which decoding is announced, and grayscale is stored as one channel."""
+"""Number of images above which grayscale is stored as one channel."""
 LARGE_IMAGE_PIXELS = 256 * 256
 """Pixels per image above which the user is advised to set `data.image_size`."""
 IMAGES_EXCEED_MEMORY = (
@@ -145,7 +145,6 @@ def ensure_cached(
                     temporary.mkdir()
                     _write(
                         temporary,
-                        name,
                         options,
                         train,
                         test,
@@ -235,7 +234,6 @@ def _link_and_read_metadata(folder: Path, options: ReadOptions) -> DatasetMetada
 
 def _write(
     folder: Path,
-    name: str,
     options: ReadOptions,
     train: RawSplit,
     test: RawSplit | None,
@@ -250,7 +248,7 @@ def _write(
     def store(items: np.ndarray | Decoder | Texts) -> np.ndarray | Texts:
         """Write the samples to items.npy. `convert_splits` calls this and keeps the result."""
         if isinstance(items, Decoder):  # images that have not been decoded yet
-            return _decode_to_file(folder / "items.npy", name, items)
+            return _decode_to_file(folder / "items.npy", items)
         if isinstance(items, Texts):
             if options.side:
                 raise BadDataError(TEXT_NOT_IMAGES.format(options.side))
@@ -305,7 +303,7 @@ def _corrected_hash(sha: str, corrected: bool, revision: int) -> str:
     return corrected_sha
 
 
-def _decode_to_file(file: Path, name: str, decoder: Decoder) -> np.ndarray:
+def _decode_to_file(file: Path, decoder: Decoder) -> np.ndarray:
     """Decode images into a .npy file in batches, and return the memory-mapped array."""
     num_images = len(decoder.encoded)
     width, height = decoder.size
@@ -324,11 +322,6 @@ def _decode_to_file(file: Path, name: str, decoder: Decoder) -> np.ndarray:
             f"the decoded images need {decimal(needed_bytes)}, more than the limit on address "
             "space (ulimit -v) allows; shrink them with data.image_size=64"
         )
-    if num_images > MANY_IMAGES:
-        log.warning(
-            "data.name=%s: decoding %s images once into the cache (%s in %s)",
-            name, f"{num_images:,}", decimal(needed_bytes), root(),
-        )  # fmt: skip
     if width * height > LARGE_IMAGE_PIXELS and not decoder.side:
         advice = (
             f"images of {width}x{height} take {decimal(width * height * 3)} each; training "
