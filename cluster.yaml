@@ -76,11 +76,9 @@ head_node_type: head
 file_mounts:
     "~/fedscale": "."
     "~/.ray/auth_token": "~/.ray/auth_token"
-# The nodes get data that Git ignores, and .git, from which results record their commit. They do not
-# get .env and .git/config, which may hold credentials.
-rsync_exclude: [.venv, /venv, /results, /build, /dist, /wandb, /mlruns, .env, /.git/config,
-    /.git/lfs, __pycache__, "*.egg-info", ".*cache", .hypothesis]
-rsync_filter: []
+# The nodes get data that Git ignores, but not what .dockerignore lists, such as .env and keys.
+rsync_exclude: []
+rsync_filter: [.dockerignore]
 
 setup_commands:
     # Ray runs these commands on a terminal at which nobody types, so none may ask a question.
@@ -98,6 +96,8 @@ setup_commands:
     - >-
         echo 'export LD_LIBRARY_PATH=$(echo "$LD_LIBRARY_PATH" | tr : "\n" |
         grep -v ^/usr/local/cuda | paste -sd :)' >> ~/.fedscale.sh
+    # The pip that comes with the system's Python may be years older than the pinned packages.
+    - python -m pip install --quiet --no-input --upgrade pip
     # Add further extras (such as wandb) and packages here, so that every node gets them.
     - cd ~/fedscale && python -m pip install --quiet --no-input -c constraints.txt boto3==1.44.8 -e ".[language,huggingface]"
     - python -c 'import importlib.metadata as m; assert m.version("ray") == "2.60.0", m.version("ray")'

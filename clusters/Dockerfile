@@ -7,6 +7,8 @@ RUN touch /home/ray/ray_bootstrap_config.yaml
 # Create the folder as the image's user: WORKDIR may create it as root, and pip must write to it.
 RUN mkdir /home/ray/fedscale
 WORKDIR /home/ray/fedscale
+RUN python -m pip install --no-input --no-cache-dir --upgrade pip
+# This leaves out what .dockerignore lists, such as .env and keys.
 COPY --chown=ray . .
 # Add further extras (such as wandb) and packages here.
 RUN pip install --no-input --no-cache-dir -c constraints.txt -e ".[language,huggingface]"

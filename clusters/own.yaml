@@ -26,11 +26,9 @@ auth:
 file_mounts:
     "~/fedscale": "."
     "~/.ray/auth_token": "~/.ray/auth_token"
-# The nodes get data that Git ignores, and .git, from which results record their commit. They do not
-# get .env and .git/config, which may hold credentials.
-rsync_exclude: [.venv, /venv, /results, /build, /dist, /wandb, /mlruns, .env, /.git/config,
-    /.git/lfs, __pycache__, "*.egg-info", ".*cache", .hypothesis]
-rsync_filter: []
+# The nodes get data that Git ignores, but not what .dockerignore lists, such as .env and keys.
+rsync_exclude: []
+rsync_filter: [.dockerignore]
 
 setup_commands:
     - test -x ~/fedscale-venv/bin/pip || python3 -m venv ~/fedscale-venv
@@ -38,6 +36,8 @@ setup_commands:
         echo 'source ~/fedscale-venv/bin/activate;
         export RAY_AUTH_MODE=token FEDSCALE_RESULTS=file:///SHARED-DISK/fedscale' > ~/.fedscale.sh &&
         (grep -qs fedscale.sh ~/.bashrc || echo 'source ~/.fedscale.sh' >> ~/.bashrc)
+    # The pip that comes with the system's Python may be years older than the pinned packages.
+    - python -m pip install --quiet --no-input --upgrade pip
     # Add further extras (such as wandb) and packages here, so that every node gets them.
     - cd ~/fedscale && python -m pip install --quiet --no-input -c constraints.txt -e ".[language,huggingface]"
     - python -c 'import ray; assert ray.__version__ == "2.60.0", ray.__version__'

@@ -60,6 +60,7 @@ def create_project(folder):
     files = {
         "cluster.yaml": cluster.replace("workers: 8", "workers: 1").replace('CPU": 4', 'CPU": 1'),
         "mine.py": METHOD,
+        ".dockerignore": (ROOT / ".dockerignore").read_text(),
         ".gitignore": "/data\n.venv\n.env\n/results\n__pycache__\n",
         **dict.fromkeys(["data/results/a.csv", ".venv/large", ".env", "results/old"], ""),
     }

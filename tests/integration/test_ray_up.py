@@ -106,7 +106,7 @@ def test_own_machines_join_with_the_token_and_leave_again(laptop, monkeypatch):
         assert (home / ".ray" / "auth_token").read_text() == token
         assert (home / "fedscale" / "sweeps" / "dfrost_eps.py").exists()
         assert not (home / "fedscale" / ".venv").exists()
-        installed = (home / "pip.log").read_text().split(maxsplit=1)
+        installed = (home / "pip.log").read_text().splitlines()[-1].split(maxsplit=1)
         assert installed[0] == f"{home}/fedscale:" and "-c constraints.txt -e ." in installed[1]
 
     monkeypatch.setattr(tempfile, "tempdir", str(laptop.home))
