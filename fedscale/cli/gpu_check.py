@@ -16,7 +16,7 @@ import torch
 from rich.filesize import decimal
 from torch import nn
 
-from fedscale.cluster import capacity, gpu_software, sessions
+from fedscale.cluster import capacity, gpu_software, gpus, sessions
 from fedscale.config import ConfigError, preset
 from fedscale.core import machine
 from fedscale.core.version import __version__
@@ -45,7 +45,7 @@ FAMILIES: dict[str, tuple[str, dict[str, Any]]] = {
 }
 """One method of each family, and its settings."""
 SHARED = {"float32": "server", "bfloat16": "prompt tuning"}
-"""For each precision, the family that also runs on two workers with half a GPU each."""
+"""For each precision, the family that also runs on two workers with half a GPU each, if it can."""
 LOOP = {"data.clients": 20, "data.train_size": 2000, "local.batch_size": 10, "local.epochs": 1}
 """Further settings of the speed comparison with a PyTorch loop."""
 
@@ -94,12 +94,13 @@ def _checks(address: str) -> Iterator[Outcome]:
         for name, check in checks.items():
             yield _attempt(name, partial(_on_worker, pool, check))
 
-    workers = min(2, capacity.count_fitting_workers(nodes, cpus=1, share=0.5))
+    share = 1.0 if gpus.has_exclusive_gpu(address) else 0.5
+    workers = min(2, capacity.count_fitting_workers(nodes, cpus=1, share=share))
     for precision, family in SHARED.items():
         method, settings = FAMILIES[family]
-        on_gpu = {"workers": workers, "gpus_per_worker": 0.5, "precision": precision}
+        on_gpu = {"workers": workers, "gpus_per_worker": share, "precision": precision}
         check = partial(_compare_with_cpu, method, COMMON | SMALL | settings, on_gpu)
-        yield _attempt(f"{workers} × 0.5 GPU in {precision} ({method})", check)
+        yield _attempt(f"{workers} × {share:g} GPU in {precision} ({method})", check)
 
 
 def _on_worker(pool: client_actors.RayPool, check: Callable[[], Outcome]) -> Outcome:

@@ -26,6 +26,7 @@ from typing import Any
 
 from rich.filesize import decimal
 
+from fedscale.cluster.gpus import has_exclusive_gpu
 from fedscale.config import ConfigError, RunConfig, gpu_share
 
 GROWTH_S = 1200.0
@@ -102,7 +103,19 @@ def admit(
     workers = len(config.blocks())
     if count_fitting_workers(running_nodes, config.cpus, share) < workers:
         _grow(config.cpus, share, workers, growth_s, tell)
+    check_sharing(config, share, possible_nodes(address), address)
     return share
+
+
+def check_sharing(config: RunConfig, share: float, nodes: Sequence[Machine], address: str) -> None:
+    """Raise a ConfigError if `gpus_per_worker=auto` would put workers on one exclusive GPU."""
+    if config.gpus_per_worker == "auto" and 0 < share < 1 and has_exclusive_gpu(address):
+        num_gpus = sum(int(node.gpus) for node in nodes)
+        raise ConfigError(
+            f"workers={len(config.blocks())}: the workers would share a GPU, but its compute mode "
+            f"EXCLUSIVE_PROCESS admits only one process; use workers={num_gpus}, or set "
+            f"gpus_per_worker={share:g} if NVIDIA's Multi-Process Service (MPS) shares the GPU"
+        )
 
 
 def admit_memory(

@@ -1,20 +1,24 @@
 """Ask PyTorch about the GPUs of a cluster's nodes.
 
-Ray counts GPUs without PyTorch, and does not report their memory. A local session gets only the
-usable GPUs, but a cluster's resources were declared when its nodes started.
+Ray counts GPUs without PyTorch, and does not report their memory or compute mode. A local session
+gets only the usable GPUs, but a cluster's resources were declared when its nodes started.
 """
 
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
 from contextlib import suppress
+from typing import TypeVar
 
 from fedscale.cluster.node_check import on_node
 from fedscale.core import machine
 from fedscale.core.part import ConfigError
 
+Answer = TypeVar("Answer")
+
 PROBE_TIMEOUT_S = 120.0
-"""The time that a node has to import PyTorch and report its GPUs' memory."""
+"""The time that a node has to import PyTorch and describe its GPUs."""
 
 
 class UnusableGpuError(ConfigError):
@@ -35,22 +39,38 @@ def require_device(device: str) -> None:
     )
 
 
-def cluster_gpu_memory() -> int:
+def smallest_gpu_memory(address: str) -> int:
     """Return the bytes of memory of the running nodes' smallest GPU, or 0 if it is unknown."""
+    return min(_ask_gpu_nodes(address, _gpu_memory), default=0)
+
+
+def has_exclusive_gpu(address: str) -> bool:
+    """Return whether a running node has a GPU that admits only one process at a time."""
+    return any(_ask_gpu_nodes(address, _has_exclusive_gpu))
+
+
+def _ask_gpu_nodes(address: str, question: Callable[[], Answer]) -> list[Answer]:
+    """Call a function on each running node with a GPU; return the answers that arrive in time."""
+    if address == "local":
+        return [question()]
     import ray
 
     requests = [
-        on_node(node["NodeID"], _gpu_memory).remote()
+        on_node(node["NodeID"], question).remote()
         for node in ray.nodes()
         if node["Alive"] and node["Resources"].get("GPU")
     ]
-    answers, _ = ray.wait(requests, num_returns=len(requests), timeout=PROBE_TIMEOUT_S)
-    sizes: list[int] = []
-    for answer in answers:
+    finished, _ = ray.wait(requests, num_returns=len(requests), timeout=PROBE_TIMEOUT_S)
+    answers: list[Answer] = []
+    for request in finished:
         with suppress(ray.exceptions.RayError):  # The node may have been preempted.
-            sizes.append(ray.get(answer))
-    return min(sizes, default=0)
+            answers.append(ray.get(request))
+    return answers
 
 
 def _gpu_memory() -> int:
     return machine.gpu_memory()
+
+
+def _has_exclusive_gpu() -> bool:
+    return machine.has_exclusive_gpu()

@@ -35,6 +35,9 @@ _CAPABILITIES = {12: range(50, 100), 13: range(75, 1000)}
 """The compute capabilities that each of these builds supports; 75 stands for 7.5."""
 _CAPABILITY_ATTRIBUTES = (75, 76)
 """The attributes of `cuDeviceGetAttribute` for the major and the minor compute capability."""
+_COMPUTE_MODE_ATTRIBUTE = 20
+_EXCLUSIVE_PROCESS = 3
+"""The compute mode in which only one process at a time can use a GPU."""
 _NO_CUDA_DEVICE = (34, 100)
 """The results of `cuInit` with the toolkit's stub library, and without a visible GPU."""
 
@@ -199,6 +202,20 @@ def gpu_memory() -> int:
     """Return the bytes of memory of this machine's smallest GPU, or 0 if it has none."""
     sizes = [torch.cuda.get_device_properties(index).total_memory for index in range(local_gpus())]
     return min(sizes, default=0)
+
+
+def has_exclusive_gpu() -> bool:
+    """Return whether one of this machine's GPUs admits only one process at a time."""
+    driver = _load_driver()
+    if driver is None:
+        return False
+    driver.cuInit(0)  # Neither this nor the query creates a context, which would occupy the GPU.
+    for index in range(max(1, _visible_gpus())):
+        mode = ctypes.c_int()  # A failed query leaves 0, the default mode.
+        driver.cuDeviceGetAttribute(ctypes.byref(mode), _COMPUTE_MODE_ATTRIBUTE, index)
+        if mode.value == _EXCLUSIVE_PROCESS:
+            return True
+    return False
 
 
 def _visible_gpus() -> int:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterable
-from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 from fedscale.cluster import output
@@ -21,6 +20,7 @@ from fedscale.engine.diagnosis import attach, blaming_this_node, diagnose
 from fedscale.engine.errors import WORKER_ERRORS, ClientFailedError
 from fedscale.engine.shared_arrays import fetch_arrays
 from fedscale.models.problem import Problem
+from fedscale.models.tf32 import tf32_scope
 
 if TYPE_CHECKING:
     from fedscale.engine.worker import ClientWorker
@@ -40,8 +40,8 @@ Method = str | Callable[..., Any]
 
 def _dispatch(worker: ClientWorker, method: Method, args: tuple[Any, ...]) -> Any:
     # Setup checks the model with float32 tolerances, and must not inherit the last run's precision.
-    scope = nullcontext() if method == "setup" else worker.precision_scope()
-    with scope, exit_as_error(ClientFailedError):
+    uses_tf32 = method != "setup" and worker.uses_tf32
+    with tf32_scope(uses_tf32), exit_as_error(ClientFailedError):
         if isinstance(method, str):
             return getattr(worker, method)(*args)
         return method(worker, *args)

@@ -9,14 +9,11 @@ from __future__ import annotations
 import ctypes
 import platform
 import sys
-import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import torch
 
 from fedscale.cluster import gpu_software
-from fedscale.models import memory
+from fedscale.models import memory, tf32
 
 # The numbers of two parameters of `mallopt`, from glibc's malloc.h
 M_TRIM_THRESHOLD = -1
@@ -37,11 +34,7 @@ def configure_process(device: str = "cpu") -> None:
     keep_freed_memory()
     if device.startswith("cuda"):
         gpu_software.prepare_process()
-    with warnings.catch_warnings():
-        # Only PyTorch 2.9 warns about this flag. After its successor `fp32_precision` has been set,
-        # libraries that read the flag would fail.
-        warnings.filterwarnings("ignore", "Please use the new API settings to control TF32")
-        torch.backends.cudnn.allow_tf32 = False
+    tf32.disable_for_cudnn()
     torch.backends.cudnn.deterministic = True
 
 
@@ -100,7 +93,15 @@ def spare_bytes(device: str) -> float:
 
 
 def _total_memory(device: str) -> int:
-    _, total = torch.cuda.mem_get_info(device)
+    try:
+        _, total = torch.cuda.mem_get_info(device)  # This creates the process's CUDA context.
+    except RuntimeError as error:
+        if "busy or unavailable" not in str(error):
+            raise
+        raise RuntimeError(
+            "the GPU is busy or unavailable, as it is if another process holds it in exclusive "
+            "mode; set gpus_per_worker=1, and look for other processes with nvidia-smi"
+        ) from error
     return total
 
 
@@ -112,23 +113,6 @@ def configure_memory(device: str) -> None:
         context_share = CONTEXT_BYTES / _total_memory(device)
         # Tensors get at least half of a share that is hardly larger than the CUDA context.
         torch.cuda.set_per_process_memory_fraction(max(share - context_share, share / 2))
-
-
-@contextmanager
-def allow_tf32() -> Iterator[None]:
-    """Let CUDA matrix products and convolutions use TF32 in the `with` block."""
-    matmul = torch.backends.cuda.matmul
-    cudnn = torch.backends.cudnn
-    # Reading `allow_tf32` fails if the user has enabled TF32 through `fp32_precision`.
-    matmul_before = matmul.fp32_precision == "tf32" or matmul.allow_tf32
-    cudnn_before = cudnn.allow_tf32
-    matmul.allow_tf32 = True
-    cudnn.allow_tf32 = True
-    try:
-        yield
-    finally:
-        matmul.allow_tf32 = matmul_before
-        cudnn.allow_tf32 = cudnn_before
 
 
 def release_cache(device: str) -> None:

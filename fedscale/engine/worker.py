@@ -104,9 +104,8 @@ class ClientWorker:
         self.threads = threads if device == "cpu" else 1
         devices.configure_process(device)
         self.device = device
-        # `setup` replaces this by a context that enables TF32, if the run uses that precision. The
-        # worker pool enters the context around each later call of a method.
-        self.precision_scope: Callable[[], AbstractContextManager[None]] = nullcontext
+        # `setup` sets this for the run. The worker pool applies it to each later call of a method.
+        self.uses_tf32 = False
 
         # The learner computes the model's outputs and gradients. `key` holds the settings from
         # which it was built. A later run with an equal key reuses it and the preprocessed test set.
@@ -165,7 +164,7 @@ class ClientWorker:
         # `error_context` adds the stage and the clients to the message of any error.
         with error_context("before round 1", clients):
             precision = precision_of(run, self.device)
-            self.precision_scope = devices.allow_tf32 if precision == "tf32" else nullcontext
+            self.uses_tf32 = precision == "tf32"
             if self._trains:
                 devices.configure_memory(self.device)
             self._forget_run()

@@ -175,10 +175,23 @@ def _load_on_cpu(inputs: OnDemand, example: Tensor) -> Tensor | OnDemand:
 
 
 def _fill_cache(inputs: OnDemand, like: Tensor) -> Tensor:
-    """Preprocess all inputs, batch by batch, into one tensor on the device of `like`."""
+    """Preprocess all inputs, batch by batch, into one tensor on the device of `like`.
+
+    If the GPU runs out of memory, the remaining batches are halved.
+    """
     cache = like.new_empty((len(inputs), *like.shape[1:]))
-    for batch in iter_slices(inputs):
-        cache[batch].copy_(inputs[batch])
+    batch_size = ON_DEMAND_BATCH
+    start = 0
+    while start < len(inputs):
+        batch = slice(start, start + batch_size)
+        try:
+            cache[batch].copy_(inputs[batch])
+        except RuntimeError as error:
+            if batch_size == 1 or not machine.is_out_of_memory(error):
+                raise
+            batch_size //= 2
+        else:
+            start += batch_size
     return cache
 
 

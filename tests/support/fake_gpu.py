@@ -1,20 +1,25 @@
 """A simulated GPU: tensors live in host memory but report the device `cuda`.
 
 Like a real GPU, it rejects operations that mix devices, conversions to NumPy, generators of the
-wrong device and operators without a CUDA kernel. It counts operators, synchronizations and copied
-bytes. It says nothing about speed, memory use, cuDNN or rounding, and covers only one thread.
+wrong device, operators without a CUDA kernel, and antialiased resizing by a large factor. Its
+driver reports a compute mode. It counts operators, synchronizations and copied bytes, and records
+which operators would use TF32.
+
+It says nothing about speed, memory use, cuDNN or rounding, and covers only one thread.
 
 A tensor is on the GPU if its storage is marked, so views share their device. `PlacementMode` sees
 the Python calls and checks their devices. `KernelMode` sees the ATen operators beneath them,
 including those of backward passes, and marks their results.
 """
 
+import math
 import sys
 from collections import Counter
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
@@ -44,6 +49,8 @@ NO_KERNEL_LAUNCH = {
     *("detach", "lift_fresh", "_unsafe_view", "unsafe_split", "is_same_size"),
     "_local_scalar_dense",
 }
+ANTIALIASING_RADII = {"_upsample_bilinear2d_aa": 1, "_upsample_bicubic2d_aa": 2}
+SHARED_MEMORY_BYTES = 48 * 1024
 CPU_ALTERNATIVES = ("_scaled_dot_product_flash_attention_for_cpu", "mkldnn_rnn_layer")
 """Operators that PyTorch selects only because the tensors are really on the CPU."""
 
@@ -56,6 +63,8 @@ class Usage:
     """Kernel launches by ATen operator."""
     wait_sites: Counter = field(default_factory=Counter)
     """Synchronizations by the line of fedscale that caused them."""
+    tf32_operators: Counter = field(default_factory=Counter)
+    """The launches in `operators` that PyTorch's flags would have computed in TF32."""
     bytes_to_gpu: int = 0
     bytes_to_host: int = 0
 
@@ -138,6 +147,33 @@ def _runs_on_cuda(operator):
     return has_kernel or name.removeprefix("aten::").startswith(CPU_ALTERNATIVES)
 
 
+def _check_antialiasing(images, size, radius):
+    """Apply the limit of `upsample_gen2d_aa_out_cuda_template`, at its smallest block of 32 × 1."""
+    factors = [max(1, old / new) for old, new in zip(images.shape[-2:], size, strict=True)]
+    height, width = (1 + 2 * math.ceil(radius * factor) for factor in factors)
+    needed = images.element_size() * (32 * width + 33 * height)
+    if needed > SHARED_MEMORY_BYTES:
+        raise RuntimeError(f"Too much shared memory required: {needed} vs {SHARED_MEMORY_BYTES}")
+
+
+def _uses_tf32(name, tensor):
+    if tensor.dtype != torch.float32:
+        return False
+    if name.startswith("convolution"):
+        return torch.backends.cudnn.conv.fp32_precision == "tf32"
+    return name in FLOAT_ONLY and torch.backends.cuda.matmul.fp32_precision == "tf32"
+
+
+def fake_driver(exclusive):
+    """Return a stand-in for libcuda that reports only a compute mode."""
+
+    def get_attribute(pointer, attribute, device):
+        pointer._obj.value = 3 if exclusive and attribute == 20 else 0  # as in cuda.h
+        return 0
+
+    return SimpleNamespace(cuInit=lambda flags: 0, cuDeviceGetAttribute=get_attribute)
+
+
 class KernelMode(TorchDispatchMode):
     """Checks and counts the ATen operators that run on GPU tensors, and marks their results."""
 
@@ -174,6 +210,10 @@ class KernelMode(TorchDispatchMode):
             raise NotImplementedError(f"{operator.name()} has no CUDA kernel")
         if name in FLOAT_ONLY and not (inputs[-1].is_floating_point() or inputs[-1].is_complex()):
             raise NotImplementedError(f"{name} has no CUDA kernel for {inputs[-1].dtype}")
+        if name in ANTIALIASING_RADII:
+            _check_antialiasing(*args[:2], ANTIALIASING_RADII[name])
+        if _uses_tf32(name, inputs[0]):
+            self.usage.tf32_operators[name] += 1
         if not operator.is_view and name not in NO_KERNEL_LAUNCH:
             self.usage.operators[name] += 1
         indices = _tensors(args[1:2]) if name.startswith("index") else []
@@ -320,7 +360,7 @@ def _reject_recurrent_backward(gradient):
 
 
 @contextmanager
-def simulated_gpu(memory=2**36):
+def simulated_gpu(memory=2**36, exclusive=False):
     """Simulate a machine with one GPU that has `memory` bytes and bfloat16; yield its `Usage`."""
     real, fork, kernels = torch.autograd.grad, torch.random.fork_rng, KernelMode(Usage())
 
@@ -347,7 +387,10 @@ def simulated_gpu(memory=2**36):
             default=lambda tensor: {"shape": tensor.shape, "dtype": tensor.dtype},
         ),
         mock.patch.multiple(
-            "fedscale.core.machine", _visible_gpus=lambda: 1, gpu_memory=lambda: memory
+            "fedscale.core.machine",
+            _visible_gpus=lambda: 1,
+            gpu_memory=lambda: memory,
+            _load_driver=lambda: fake_driver(exclusive),
         ),
         mock.patch.multiple(
             "torch.cuda",

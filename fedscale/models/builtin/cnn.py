@@ -41,6 +41,7 @@ from fedscale.models.passes import (
     parallel_map,
 )
 from fedscale.models.plain_path import PlainPath
+from fedscale.models.resizing import resize_images
 from fedscale.tasks.base import Task
 from fedscale.tasks.classification import CLASSES
 
@@ -126,13 +127,14 @@ class Cnn(Learner):
         scaled = torch.empty(
             len(images), self.channels, *size, dtype=self.dtype, device=self.device
         )
+
+        def to_floats(pixels: Tensor) -> Tensor:
+            x = pixels.to(self.dtype)
+            return x if self.channels == 3 else x.mean(dim=1, keepdim=True)
+
         for rows in batch_slices(len(images), batch):
-            x = torch.tensor(images[rows], device=self.device)
-            x = x.permute(0, 3, 1, 2).to(self.dtype)
-            if self.channels != 3:
-                x = x.mean(dim=1, keepdim=True)
-            if x.shape[2:] != size:
-                x = F.interpolate(x, size=size, mode="bilinear", antialias=True)
+            x = torch.tensor(images[rows]).permute(0, 3, 1, 2)
+            x = resize_images(x, size, "bilinear", self.device, to_floats)
             scaled[rows] = x / 127.5 - 1
         return scaled
 

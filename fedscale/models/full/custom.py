@@ -32,6 +32,7 @@ from fedscale.core.payload import Payload
 from fedscale.models.base import Backbone, Weights, plain_path_reason
 from fedscale.models.full.errors import UnsupportedModelError
 from fedscale.models.problem import Problem
+from fedscale.models.tf32 import preserved_precisions
 
 if TYPE_CHECKING:
     from fedscale.models.learner import Learner
@@ -330,7 +331,8 @@ class FactoryBackbone(CallableComponent, ModuleBackbone):
                     "num_classes and shape; give it a default value"
                 )
         overrides = vars(self).get("_arguments", {})  # Set by `with_arguments`
-        return factory(**(arguments | overrides))
+        with preserved_precisions():  # The run's `precision` decides, even if this enables TF32.
+            return factory(**(arguments | overrides))
 
 
 class InstanceBackbone(ModuleBackbone):

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 from torch import Tensor
 
 from fedscale.data.custom.packing import InputLayout
 from fedscale.models.passes import to_device
+from fedscale.models.resizing import resize_images
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
@@ -94,11 +94,11 @@ class InputTransform:
             kind = torch.float32 if array.dtype.kind == "f" else torch.int64
             return torch.tensor(array, dtype=kind, device=device)
         channels = array[..., : self.shape[0]].transpose(0, 3, 1, 2)
-        x = torch.from_numpy(np.array(channels, order="C")).to(device)
+        x = torch.from_numpy(np.array(channels, order="C"))
         size = (self.shape[1], self.shape[2])
         if self.mixed or x.shape[-2:] != size or x.dtype != torch.uint8:
-            return self._normalized(_resized(x.float(), size))
-        return x
+            return self._normalized(resize_images(x, size, "bilinear", device))
+        return x.to(device)
 
     def keeps_pixels(self, array: np.ndarray) -> bool:
         """Return whether `array` has byte or float images that `inputs` leaves at their size."""
@@ -114,9 +114,9 @@ class InputTransform:
         if not self.has_images:
             return x
         are_bytes = x.dtype == torch.uint8
-        x = x.float()
         if self.size:
             x = _resized(x, self.size)
+        x = x.float()
         if are_bytes:
             x = self._normalized(x)
         return x
@@ -174,5 +174,5 @@ def _resized(x: Tensor, size: tuple[int, int]) -> Tensor:
     if x.shape[-2:] == size:
         return x
     flat = x.reshape(-1, *x.shape[-3:])
-    resized = F.interpolate(flat, size=size, mode="bilinear", antialias=True)
+    resized = resize_images(flat, size, "bilinear", x.device)
     return resized.view(*x.shape[:-2], *size)

@@ -26,6 +26,7 @@ from fedscale.models.passes import parallel_map
 from fedscale.models.prompted.bundled import BundledViT
 from fedscale.models.prompted.frozen import Tape
 from fedscale.models.prompted.layers import Layers
+from fedscale.models.resizing import resize_images
 
 if TYPE_CHECKING:
     from fedscale.models.pretrained.specs import BackboneSpec
@@ -49,10 +50,9 @@ def preprocess_images(
     """Resize and normalize uint8 images (B, H, W, 3) to the backbone's input (B, 3, S, S)."""
     # Copy, because torch warns about read-only arrays such as those in Ray's object store.
     x = torch.from_numpy(images.copy()) if isinstance(images, np.ndarray) else images
-    x = x.to(device).permute(0, 3, 1, 2).float() / 255
     size = (spec.image_size, spec.image_size)
-    if x.shape[-2:] != size:
-        x = F.interpolate(x, size, mode="bicubic", antialias=True).clamp(0, 1)
+    x = x.permute(0, 3, 1, 2)
+    x = resize_images(x, size, "bicubic", device, lambda pixels: pixels.float() / 255).clamp(0, 1)
     mean = torch.tensor(spec.mean, device=device).view(3, 1, 1)
     std = torch.tensor(spec.std, device=device).view(3, 1, 1)
     return (x - mean) / std

@@ -12,9 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fedscale.cluster import capacity
-from fedscale.cluster.gpus import cluster_gpu_memory
+from fedscale.cluster.gpus import has_exclusive_gpu, smallest_gpu_memory
 from fedscale.config import gpu_share
-from fedscale.core import machine
 from fedscale.sweep.estimates.memory_budget import MemoryBudget
 from fedscale.sweep.planning.plan import Plan
 
@@ -46,6 +45,7 @@ def plan_gpus(
     workers_per_run = len(widest_run.blocks())  # `blocks` has one range of clients per worker.
     # `check_fit` returns the requested share or, for "auto", the largest with which the run fits.
     default_share = capacity.check_fit(widest_run, nodes)
+    capacity.check_sharing(widest_run, default_share, nodes, plan.address)
     runs_in_memory = _runs_in_memory(plan, budget)
 
     uses_gpus = default_share != 0
@@ -100,6 +100,8 @@ def _automatic_share(
 
     The share is `default_share`, unless the model is small and more workers can use each GPU.
     """
+    if has_exclusive_gpu(plan.address):
+        return default_share, "; a GPU in the compute mode EXCLUSIVE_PROCESS is not shared"
     if not _is_small_model(budget):
         advice = "; if several runs fit into a GPU's memory, set gpus_per_worker=0.5 or less"
         return default_share, advice
@@ -117,7 +119,7 @@ def _workers_per_gpu(plan: Plan, nodes: Sequence[capacity.Machine], runs_in_memo
     The number is limited by the GPU's memory, the CPUs beside it, and the sweep's remaining work.
     """
     widest_run = plan.widest
-    gpu_bytes = machine.gpu_memory() if plan.address == "local" else cluster_gpu_memory()
+    gpu_bytes = smallest_gpu_memory(plan.address)
     by_memory = gpu_bytes // WORKER_GPU_BYTES
 
     # Ray fills one GPU before the next. If a GPU had room for more workers than the CPUs can run or
