@@ -20,7 +20,6 @@ from fedscale.cluster import output
 from fedscale.cluster.output import in_notebook
 from fedscale.config.bundled_model import bundled_model_note
 from fedscale.config.subsets import subset_note
-from fedscale.heads.prompt_drift import drift_warnings
 from fedscale.identity.fingerprint import pin_fingerprints
 from fedscale.store import activity
 from fedscale.store.io import retries
@@ -54,7 +53,7 @@ def run(plan: Plan) -> int:
     # `baselines` is None if the report does not show any.
     baselines = stored_baselines.comparable(plan)
     notes = (*plan.notes, *stored_baselines.notes(plan, baselines), *starting_values.notes(plan))
-    notes += (*code_record.notes(plan), *_drift_notes(plan))
+    notes += tuple(code_record.notes(plan))
     plan = plan._replace(notes=notes)._for_this_attempt()
     tuning = TuningPlan.of(plan) if plan.request.tune else None
 
@@ -166,15 +165,9 @@ def _declared_values(plan: Plan) -> dict[str, list[object]]:
 
 def _print_notes(plan: Plan, console: Console) -> None:
     """Print the warnings and hints that precede the runs."""
-    notes = [*_experiment_notes(plan), *plan.notes, *plan.split_notes, *plan.attempt.notes]
+    notes = [*_experiment_notes(plan), *plan.notes, *plan.attempt.notes]
     if notes:
         console.print("\n".join(notes))  # At once, so that a notebook shows one output.
-
-
-def _drift_notes(plan: Plan) -> list[str]:
-    """Return the distinct warnings about prompt settings that harm a closed-form head."""
-    warnings = {warning for run in plan.every for warning in drift_warnings(run)}
-    return [f"warning: {warning}" for warning in sorted(warnings)]
 
 
 def _experiment_notes(plan: Plan) -> list[str]:
