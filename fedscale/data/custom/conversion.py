@@ -114,7 +114,7 @@ def convert_splits(
     if has_masks:
         encoded_labels = _encode_masks(splits, side, encoding)
     else:
-        encoded_labels = _encode_labels(splits, regression=amounts)
+        encoded_labels = _encode_labels(splits, amounts, _options.exact_labels)
 
     # Choose the test set. It may take all samples of a client, so the clients that train are
     # renumbered. Both arrays have each sample's client index, or are None without client IDs.
@@ -232,7 +232,9 @@ def _encode_masks(
         raise
 
 
-def _encode_labels(splits: Sequence[RawSplit], regression: bool) -> labels.EncodedLabels:
+def _encode_labels(
+    splits: Sequence[RawSplit], regression: bool, exact: bool
+) -> labels.EncodedLabels:
     """Encode the labels so that a class name has the same index in all splits."""
     train, *others = splits
     if any(split.lacks for split in splits):
@@ -250,7 +252,9 @@ def _encode_labels(splits: Sequence[RawSplit], regression: bool) -> labels.Encod
             held_out[position] = labels.renumber(split.labels, new_indices, len(names))
             notes.append(note)
     test, validation = held_out
-    encoded = labels.encode_labels(train.labels, test, names, regression, validation)
+    encoded = labels.encode_labels(
+        train.labels, test, names, regression, validation, exact=exact, column=train.label
+    )
     return replace(encoded, notes=(*notes, *encoded.notes))
 
 

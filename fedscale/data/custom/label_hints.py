@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Sequence
 
 _MIN_QUANTITIES = 20
 """Fewer distinct numbers than this may well be classes."""
+_MANY_CLASSES = 100
+"""More integers than this are doubtful as a table's classes even if they are consecutive."""
 _MAX_SAMPLES_PER_VALUE = 20
 """With more samples per distinct label, the labels may well be classes."""
 _INTEGER = re.compile(r"-?\d+")
@@ -43,6 +46,33 @@ def other_task(names: Sequence[str], num_samples: int) -> str:
             "column to response, and set data.text=PROMPT_COLUMN+response"
         )
     return ""
+
+
+def doubt_about_classes(names: Sequence[str], num_samples: int, has_features: bool) -> str:
+    """Return why the labels with these distinct values may be quantities, or "".
+
+    `has_features` is False for images and texts, which often have many small classes.
+    """
+    if not all(map(is_number, names)):
+        return ""
+    values = sorted(map(float, names))
+    if not all(value.is_integer() for value in values):
+        return f"the labels are texts with fractional numbers, such as {names[-1][:40]!r}"
+    if len(values) < max(_MIN_QUANTITIES, num_samples / _MAX_SAMPLES_PER_VALUE):
+        return ""
+    # Class indices start at 0 or 1, and a sample of the data lacks few of them.
+    are_indices = values[0] <= 1 and values[-1] <= 1.1 * len(values)
+    if are_indices and not (has_features and len(values) > _MANY_CLASSES):
+        return ""
+    return f"the labels are {len(values):,} distinct integers in {num_samples:,} samples"
+
+
+def is_number(word: str) -> bool:
+    """Return whether a label is a finite number."""
+    try:
+        return math.isfinite(float(word))
+    except ValueError:
+        return False
 
 
 def likely_error(cause: str, remedy: str, names: Sequence[str], num_samples: int) -> str:

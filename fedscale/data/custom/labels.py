@@ -8,7 +8,8 @@ The later sections encode client IDs, hold out a test set, align the class indic
 splits, and compare the spellings of names.
 
 The code tests NumPy's `dtype.kind`: "b" is Boolean, "i" and "u" are signed and unsigned integers,
-"f" is floating point, "U" is a string, "S" a byte string and "O" a Python object.
+"f" is floating point, "U" is a string, "S" a byte string and "O" a Python object. String labels are
+kept as objects, because a "U" array stores every element at the width of the longest.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from unicodedata import normalize
 
 import numpy as np
 
-from fedscale.data.custom.label_hints import likely_error, other_task
+from fedscale.data.custom.label_hints import is_number, likely_error, other_task
 from fedscale.data.custom.table import (
     SPLIT_NAMES,
     BadDataError,
@@ -35,12 +36,8 @@ from fedscale.data.partition import partitioning
 
 HELD_OUT = 5
 """Without a test set, one in this many samples of each class is held out."""
-MANY_CLASSES = 100
-"""Number of integer classes above which a warning may suggest regression."""
-# An `Info` is a message that is only printed. A plain string is also saved as a run's warning.
-REGRESSION_NOTE = Info(
-    "the labels are not integers, so the task is regression (task.name=regression)"
-)
+_MERGED_CASE_REVISION = 11
+"""Marks data with labels that differ only in case or spacing."""
 QUANTILE_BINS = 10
 """Number of quantile bins that stand in for classes when regression data is partitioned."""
 _MAX_COMPARED = 10_000
@@ -85,6 +82,9 @@ def encode_labels(
     known: Sequence[str] = (),
     amounts: bool = False,
     _validation: np.ndarray | None = None,
+    *,
+    exact: bool = False,
+    column: str = "",
 ) -> EncodedLabels:
     """Convert a dataset's raw labels to class indices, regression targets or multi-label targets.
 
@@ -94,6 +94,8 @@ def encode_labels(
         train, test, _validation: the labels of each split.
         known: the class names of the integer labels 0, 1, …
         amounts: whether integer labels are regression targets too.
+        exact: whether labels that differ only in case or spacing are different classes.
+        column: the name of the label column, if any, for messages.
 
     Raises:
         BadDataError: labels are missing, negative or constant, a class occurs only in the test
@@ -114,8 +116,13 @@ def encode_labels(
     if all_labels.dtype.kind == "f":
         is_whole = np.isfinite(all_labels) & (all_labels == np.rint(all_labels))
         if not is_whole.all():
-            return encode_regression(all_labels, len(train), notes=(REGRESSION_NOTE,))
-    return _encode_classes(all_labels, [len(split) for split in splits], known)
+            return encode_regression(all_labels, len(train), notes=(_regression_note(column),))
+    return _encode_classes(all_labels, [len(split) for split in splits], known, exact)
+
+
+def _regression_note(column: str) -> Info:
+    subject = f"the labels in column {column}" if column else "the labels"
+    return Info(f"{subject} are not integers, so the task is regression (task.name=regression)")
 
 
 def is_matrix(labels: np.ndarray) -> bool:
@@ -172,15 +179,17 @@ def _to_label_vector(column: Any) -> np.ndarray:
 
 
 def _with_supported_dtype(labels: np.ndarray) -> np.ndarray:
-    """Convert a vector of labels to signed integers, floats or strings."""
+    """Convert a vector of labels to signed integers, floats or Python strings."""
+    if labels.dtype.kind == "U":
+        return labels.astype(object)
     if labels.dtype.kind == "O":
         if all(isinstance(label, str) for label in labels):
-            labels = labels.astype(str)
-        elif _is_numeric(labels):
+            return labels
+        if _is_numeric(labels):
             labels = labels.astype(np.float64)
     if labels.dtype.kind in "bu":
         labels = labels.astype(np.int64)
-    if labels.dtype.kind not in "ifU":
+    if labels.dtype.kind not in "if":
         raise BadDataError(
             f"the labels have type {labels.dtype}, which is not supported; make the labels either "
             "all numbers or all strings"
@@ -191,7 +200,8 @@ def _with_supported_dtype(labels: np.ndarray) -> np.ndarray:
 def _decode_bytes(column: np.ndarray) -> np.ndarray:
     """Decode byte strings, which HDF5 and ARFF readers return, as UTF-8."""
     if column.dtype.kind == "O" and len(column) and all(isinstance(e, bytes) for e in column.flat):
-        column = column.astype(np.bytes_)
+        texts = [value.rstrip(b"\0").decode("utf-8", "replace") for value in column.flat]
+        return np.array(texts, object).reshape(column.shape)
     return np.char.decode(column, "utf-8", "replace") if column.dtype.kind == "S" else column
 
 
@@ -226,7 +236,7 @@ def count_missing(column: np.ndarray) -> int:
 
 
 def _encode_classes(
-    all_labels: np.ndarray, sizes: Sequence[int], known: Sequence[str]
+    all_labels: np.ndarray, sizes: Sequence[int], known: Sequence[str], exact: bool
 ) -> EncodedLabels:
     """Map class labels to indices 0, 1, …, merging labels that are spellings of the same name.
 
@@ -246,12 +256,14 @@ def _encode_classes(
         )
 
     names = _class_names(classes, known, are_integers, is_plus_minus_one=bool(has_negatives))
-    merged = _merge_duplicate_classes(names, indices, are_strings=all_labels.dtype.kind == "U")
+    merged = _merge_duplicate_classes(names, indices, are_strings=not are_integers)
+    if not (are_integers or exact):
+        merged = _merge_case_variants(merged)
     _check_classes(merged.names, np.split(merged.numbers, np.cumsum(sizes)[:-1]))
     return replace(
         merged,
         names=tuple(normalize_name(name) for name in merged.names),
-        notes=(*merged.notes, *_label_warnings(merged.names, merged.numbers, are_integers)),
+        notes=(*merged.notes, *_label_warnings(merged.names, merged.numbers)),
     )
 
 
@@ -299,6 +311,42 @@ def _merge_duplicate_classes(
     )
 
 
+def _merge_case_variants(encoded: EncodedLabels) -> EncodedLabels:
+    """Merge classes such as "yes" and "Yes", each under its most frequent spelling."""
+    keys = [_case_key(name) for name in encoded.names]
+    if len(set(keys)) == len(keys):
+        return encoded
+    counts = np.bincount(encoded.numbers)
+    name_by_key: dict[str, str] = {}
+    for index in np.argsort(-counts, kind="stable"):
+        name_by_key.setdefault(keys[index], encoded.names[index])
+    new_names = [name_by_key[key] for key in keys]
+    classes, new_indices = _factorize(np.array(new_names, object))
+    changes = [
+        f"{old[:40]!r} as {new[:40]!r}"
+        for old, new in zip(encoded.names, new_names, strict=True)
+        if old != new
+    ]
+    note = Info(
+        f"labels that differ only in case or spacing are one class ({join_first(changes)}); set "
+        "data.exact_labels=true to keep them apart"
+    )
+    return replace(
+        encoded,
+        names=tuple(classes),
+        numbers=new_indices[encoded.numbers],
+        notes=(*encoded.notes, note),
+        revision=_MERGED_CASE_REVISION,
+    )
+
+
+def _case_key(name: str) -> str:
+    """Return a name without the differences of case and spacing that have no meaning."""
+    key = re.sub(r"[\s_]+", " ", normalize_name(name)).lower()
+    # Case tells apart single letters, as in handwriting, and the genotypes AA, Aa and aa.
+    return name if len(set(key)) == 1 else key
+
+
 def _to_integers(labels: np.ndarray) -> np.ndarray:
     """Convert whole floating-point labels to int64, unless some are too large for it."""
     if float(np.abs(labels).max(initial=0)) >= 2.0**63:
@@ -326,7 +374,7 @@ def _factorize(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         # numbered in order of appearance, and `ranks` converts those codes to the sorted order.
         seen: dict[str, int] = {}
         first_seen_codes = [seen.setdefault(str(value), len(seen)) for value in values.tolist()]
-        distinct, ranks = np.unique(np.array(list(seen), str), return_inverse=True)
+        distinct, ranks = np.unique(np.array(list(seen), object), return_inverse=True)
         return distinct, ranks.astype(np.int64)[first_seen_codes]
     distinct, codes = np.unique(values, return_inverse=True)
     return distinct, codes.astype(np.int64).reshape(-1)
@@ -352,43 +400,24 @@ def _check_classes(names: Sequence[str], splits: Sequence[np.ndarray]) -> None:
     if len(unseen):
         split_name = "test" if unseen[0] in splits[1] else "validation"
         remedy = "check its spelling or remove its samples"
-        if all(map(_is_number, names)):
+        if all(map(is_number, names)):
             remedy = "remove its samples, or set task.name=regression if the labels are quantities"
-        cause = f"class {names[unseen[0]]} is in the {split_name} set but not in the training set"
+        name = names[unseen[0]][:80]
+        cause = f"class {name} is in the {split_name} set but not in the training set"
         raise BadDataError(likely_error(cause, remedy, names, sum(map(len, splits))))
 
 
-def _label_warnings(names: Sequence[str], indices: np.ndarray, are_integers: bool) -> Iterator[str]:
-    """Warn about labels that look like regression targets, typos or inconsistent spellings.
-
-    `indices` has each sample's class index. `are_integers` describes the original labels.
-    """
-    # Integers look like quantities if there are many, with fewer than 20 samples each on average.
-    if are_integers and len(names) > max(MANY_CLASSES, len(indices) / 20):
-        yield (
-            f"the labels are {len(names):,} distinct integers, each treated as a class; set "
-            "task.name=regression if they are quantities"
-        )
-    else:
-        rare = [names[n] for n in np.flatnonzero(np.bincount(indices) == 1).tolist()]
-        if rare:
-            text = f"these classes have a single sample: {join_first(list(map(repr, rare)))}"
-            hint = other_task(names, len(indices))
-            yield f"{hint}; {text}" if hint else text
-    if not are_integers and all(map(_is_number, names)):
-        yield (
-            f"the labels {join_first([repr(name) for name in names])} are treated as classes; set "
-            "task.name=regression if they are quantities"
-        )
-    if note := similar_names(names, "classes"):
+def _label_warnings(names: Sequence[str], indices: np.ndarray) -> Iterator[str]:
+    """Warn about labels that look like typos. `indices` has each sample's class index."""
+    rare = [repr(names[n][:40]) for n in np.flatnonzero(np.bincount(indices) == 1).tolist()]
+    if rare:
+        text = f"these classes have a single sample: {join_first(rare)}"
+        hint = other_task(names, len(indices))
+        yield f"{hint}; {text}" if hint else text
+    # Names that still differ in case are meant to, so only their punctuation is compared.
+    one_per_case = {name_key(name): name for name in names}
+    if note := similar_names([*one_per_case.values()], "classes"):
         yield note
-
-
-def _is_number(word: str) -> bool:
-    try:
-        return bool(np.isfinite(float(word)))
-    except ValueError:
-        return False
 
 
 def encode_regression(
@@ -404,8 +433,8 @@ def encode_regression(
     Raises:
         BadDataError: the targets are constant or are not finite numbers.
     """
-    if values.dtype.kind == "U":
-        if invalid := [word for word in values.tolist() if not _is_number(word)]:
+    if values.dtype.kind == "O":
+        if invalid := [word for word in values.tolist() if not is_number(word)]:
             raise BadDataError(
                 f"label {invalid[0][:40]!r} is not a number, which regression requires; correct "
                 "the label, or use task.name=classification"
@@ -521,7 +550,7 @@ def encode_clients(train: np.ndarray | None, test: np.ndarray | None) -> np.ndar
     if test is not None and not count_missing(np.asarray(test)):
         ids_by_split.append(decode_client_ids(test))
     names, indices = _factorize(np.concatenate(ids_by_split))
-    if names.dtype.kind == "U" and _has_equal_spellings(names):
+    if names.dtype.kind == "O" and _has_equal_spellings(names):
         _, merged_index = merge_spellings(names.tolist())
         indices = merged_index[indices]
     return indices

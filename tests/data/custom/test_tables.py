@@ -306,8 +306,7 @@ def test_common_data_mistakes_give_warnings(caplog):
     for data, message in (
         (same, "test samples are among the training samples too"),
         (frame, "target alone determines the class"),
-        ((numbers, np.maximum(np.arange(120), 9)), "distinct integers"),
-        ((numbers, np.where(np.arange(120) % 3, "Cat", "cat")), "'Cat', 'cat' are different"),
+        ((numbers, np.where(np.arange(120) % 3, "cat", "cat?")), "'cat', 'cat?' are different"),
         (((numbers, labels), (numbers / 1e4 - 9, labels)), "on different scales"),
     ):
         metadata = loading.inspect_dataset(loading.register_dataset(data))

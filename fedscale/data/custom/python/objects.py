@@ -348,6 +348,8 @@ def to_array(value: Any) -> np.ndarray:
             value = value.float()
     if hasattr(value, "toarray"):  # a SciPy sparse matrix
         value = value.toarray()
+    if isinstance(value, list | tuple) and value and all(isinstance(item, str) for item in value):
+        return np.array(value, object)  # NumPy would pad every string to the longest one.
     try:
         array = np.asarray(value)
     except ValueError:  # The rows differ in length.
