@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from fedscale.config import ConfigError, parse_overrides
+from fedscale.config.named_data import with_natural_clients
 from fedscale.config.settings import apply_overrides
 from fedscale.config.slots import requested_task
 from fedscale.config.user_errors import wrap_component_error
@@ -28,8 +29,10 @@ def show_partition(name: str, words: Sequence[str], seed: int, out: str | None) 
     default = Dirichlet(clients=20)
     if task := requested_task(overrides):
         default = default.reading(task.target_type == "continuous", task.target_type == "masks")
-    data_config = apply_overrides(default, Data, select_prefix(overrides, "data."))
+    data_settings = select_prefix(overrides, "data.")
+    data_config = apply_overrides(default, Data, data_settings)
     assert isinstance(data_config, Data)
+    data_config = with_natural_clients(data_config, data_settings)
     try:
         summary = PartitionSummary.of(data_config, seed)
         example = summary.example(backbone)  # These lines preview a text sample, if there is one.

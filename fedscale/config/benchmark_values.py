@@ -25,6 +25,7 @@ from fedscale.benchmarks.definition.base import Benchmark, is_condition
 from fedscale.config.benchmark_methods import check_methods
 from fedscale.config.benchmark_regime import with_regime
 from fedscale.config.methods import METHODS
+from fedscale.config.named_data import with_natural_clients
 from fedscale.config.run import check_key
 from fedscale.config.settings import ConfigError, apply_overrides, combine, make_component
 from fedscale.config.slots import (
@@ -34,6 +35,7 @@ from fedscale.config.slots import (
     resolve_component,
     with_labels_for_task,
 )
+from fedscale.config.stated import stated_settings
 from fedscale.core.part import Part
 from fedscale.data.base import Dirichlet
 from fedscale.heads.base import Trained
@@ -101,6 +103,9 @@ def _fedavg_on_benchmark(
     try:
         task = requested_task(settings)
         fields = _with_settings(with_labels_for_task(defaults, task), settings)
+        stated = {name for key, value in settings.items() for name in stated_settings(key, value)}
+        data_names = [name.removeprefix("data.") for name in stated if name.startswith("data.")]
+        fields["data"] = with_natural_clients(fields["data"], data_names)
     except ConfigError as error:
         raise ConfigError(f"benchmark={benchmark.name}: {error}") from None
     if "graph" in fields and fields["regime"].server:

@@ -202,6 +202,7 @@ def _build_at_scale(
         if _still_applies(key, scale_preset, overrides)
     }
     fields = {**scale_preset.fields, "method": recorded_name, "scale": scale}
+    record_preset_settings([fields[slot] for slot in BASES if slot in fields], {})
     run = build(fields, {**preset_settings, **overrides}, spare)
     _check_prompts(run, fields["backbone"])
     return run

@@ -29,6 +29,7 @@ from fedscale.config.early_stopping import EarlyStopping
 from fedscale.config.exits import exit_as_error
 from fedscale.config.kept_classifier import with_classifier_corrections
 from fedscale.config.known_keys import known_keys
+from fedscale.config.named_data import check_default_task, suited_to_data, without_preset_sizes
 from fedscale.config.needs import check_needs
 from fedscale.config.optional_slots import switch_optional_slots, without_unsupported_additions
 from fedscale.config.personalization import is_personalized
@@ -575,8 +576,15 @@ def _create_run(
     """
     task = requested_task(overrides)  # It is None unless the overrides select a task.
     initial_parts = with_labels_for_task(with_defaults(switched_values), task)
+    # Unlike a preset, a benchmark states its settings, so they do not give way to the data.
+    is_on_benchmark = base_values.get("overridden") is not None
+    if not is_on_benchmark:
+        initial_parts = without_preset_sizes(initial_parts, overrides)
     grouped = _group_overrides(overrides, initial_parts)
     parts = _overridden_components(initial_parts, grouped, inapplicable_keys)
+    if not is_on_benchmark:
+        parts = suited_to_data(parts, initial_parts, overrides)
+    check_default_task(parts)
     is_sweep = inapplicable_keys is not None
     if is_sweep:  # `_reject_unused_components` reports the overrides of a dropped component.
         parts = without_unsupported_additions(parts, base_values, grouped.by_slot)
@@ -588,7 +596,6 @@ def _create_run(
     if inapplicable_keys is not None and requests_diagnostics and not can_record:
         inapplicable_keys.append("diagnostics")
         run_settings["diagnostics"] = False
-    is_on_benchmark = base_values.get("overridden") is not None
     if is_on_benchmark:
         run_settings["overridden"] = overridden_keys(
             base_values, run_settings | parts, overrides, RunConfig.model_fields

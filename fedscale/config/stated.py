@@ -49,6 +49,15 @@ def is_dataset(key: str, value: Any) -> bool:
     return not flower.lacks_dataset(value)
 
 
+def stated_names(component: Part, overrides: Mapping[str, Any]) -> set[str]:
+    """Return the settings of a slot that its current `component` or the `overrides` state."""
+    names = _given_names(component) - component._preset_settings
+    for key, value in overrides.items():
+        if key.partition(".")[0] == component.slot:
+            names |= {dotted.partition(".")[2] for dotted in stated_settings(key, value)}
+    return names
+
+
 def record_preset_settings(
     components: Iterable[Part], overrides: Mapping[str, Any], earlier: Iterable[Part] = ()
 ) -> None:

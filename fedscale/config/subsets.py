@@ -69,18 +69,9 @@ class Subset(NamedTuple):
                 parts.append(f"{count.used:,}{of_total} {split}")
         return f"{' and '.join(parts)} samples"
 
-    @property
-    def remedy(self) -> str:
-        """The settings that select the whole dataset."""
-        splits = {"data.train_size=0": self.train, "data.test_size=0": self.test}
-        return " ".join(setting for setting, count in splits.items() if count.partial)
-
     def __str__(self) -> str:
         """Return the terminal's message about the subset."""
-        return (
-            f"data.name={self.name}: a subset of {self.counts()} is used; set {self.remedy} to "
-            "use the whole dataset"
-        )
+        return f"data.name={self.name}: a subset of {self.counts()} is used"
 
 
 def subset_of(run: Mapping[str, Any]) -> Subset | None:
@@ -148,7 +139,7 @@ def _count(settings: Mapping[str, Any], domains: tuple[Domain, ...], train: bool
 
 
 def subset_note(data: Data, dataset: Dataset | None = None) -> str:
-    """Return the sample counts of a subset and how to use the whole dataset; "" if it is whole."""
+    """Return the sample counts of a subset, or "" if the dataset is used whole."""
     settings = {key: getattr(data, key.removeprefix("data.")) for key in SETTINGS}
     # A subclass of `Data` may redeclare one of these settings for its own purposes, so the values
     # that the data is read with come from `read_options`.

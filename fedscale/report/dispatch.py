@@ -12,13 +12,11 @@ from functools import partial
 from fedscale.report import scales, steps
 from fedscale.report.declared import declared_report
 from fedscale.report.figures import canvas, legends
-from fedscale.report.notes import subsets
 from fedscale.report.options import DEFAULTS, ReportOptions
 from fedscale.report.simulated_time import has_clock, time_report
 from fedscale.report.sweep_names import recorded_sweeps, with_valid_runs
 from fedscale.report.values import objective
 from fedscale.report.written import print_paths
-from fedscale.store import current
 from fedscale.store.parquet import store
 
 
@@ -83,9 +81,6 @@ def report_all(
     for name in find_sweeps(results, sweep):
         write_report = report_of(name, options=options)
         paths = write_report(results, name)
-        # A sweep gives this advice when it starts, so its own report does not repeat it.
-        if advice := subsets.advice(current.load(store.join(results, name), "runs")):
-            print(advice)
         print_paths(paths)
         written += paths
     return written

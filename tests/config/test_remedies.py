@@ -5,7 +5,6 @@ import re
 import pytest
 
 import fedscale as fs
-from fedscale.config.subsets import subset_note
 from tests.support import records
 
 
@@ -13,21 +12,6 @@ def refusal(method, settings):
     with pytest.raises(fs.ConfigError) as error:
         fs.preset(method).replace(settings)
     return str(error.value)
-
-
-@pytest.mark.parametrize(
-    "settings",
-    [
-        {},
-        {"data.validation": 0.2},
-        {"data.folds": 3},
-        {"data.validation": 0.2, "data.local_test": 0.2},
-    ],
-)
-def test_the_advice_on_a_subset_selects_the_whole_dataset(settings):
-    config = fs.preset("fedavg", **settings)
-    advice = dict(re.findall(r"(data\.\w+_size)=(0)", subset_note(config.data)))
-    assert advice and not subset_note(config.replace(advice).data)
 
 
 @pytest.mark.parametrize("method", ["fedopal", "fedopal_gossip", "dfrost"])

@@ -35,13 +35,13 @@ def test_counts_follow_from_the_settings(settings, expected):
     assert (subset and subset.counts()) == expected
 
 
-def test_a_run_logs_its_true_counts_and_the_remedy(caplog):
+def test_a_run_logs_its_true_counts(caplog):
     samples, labels = np.random.default_rng(0).random((100, 3)), np.arange(100) < 10
     keys = {"backbone.name": "linear", "data.clients": 2, "data.partition": "iid", "rounds": 1}
     run = fs.preset("fedavg", data=(samples, labels), **keys, **{"data.train_size": 40})
     stored = run.flat() | {"warnings": fs.run(run).summary["warnings"]}
     assert len(run.data.load().train) == 28  # The small class has only 8 training samples.
-    assert "28 of 80 training and 20 test samples is used; set data.train_size=0 to" in caplog.text
+    assert "28 of 80 training and 20 test samples is used" in caplog.text
     assert subsets.subset_of(stored).train == (28, 80)
 
 
@@ -67,11 +67,9 @@ def stored_sweep(folder, *datasets):
 
 
 @pytest.mark.slow
-def test_stored_results_give_the_counts_in_every_form(tmp_path, capsys):
+def test_stored_results_give_the_counts_in_every_form(tmp_path):
     rounds, _ = stored_sweep(tmp_path, FMNIST)
     dispatch.report_all(str(tmp_path), "s")
-    printed = " ".join(capsys.readouterr().out.split())
-    assert COUNTS in printed and "set data.train_size=0 data.test_size=0" in printed
     assert COUNTS in (tmp_path / "figures/s.tex").read_text()
     row = pd.read_csv(tmp_path / "figures/s.csv").iloc[0]
     assert (row["subset.train_samples"], row["subset.test_samples"]) == (2000, 500)

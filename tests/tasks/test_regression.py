@@ -63,13 +63,13 @@ def test_fractional_labels_select_regression(write_csv, method):
 
 def test_integer_labels_can_be_regression_targets(write_csv):
     path = write_csv([f"{v:.0f}" for v in samples()[1]])
-    assert preset(path).task.key == "classes"
+    classes = preset(path, **{"task.name": "classification"})
+    assert classes.task.key == "classes"
     run = preset(path, **{"task.name": "numbers"})
     assert run.data.load().num_classes == 10 and len(run.data.load().test) > 50
     assert preset(path, **{"task.name": "regression"}).run_id == run.run_id
-    assert preset(path, **{"task.name": "classification"}).run_id == preset(path).run_id
-    assert run.run_id != preset(path).run_id and preset(path).data.amounts is False
-    assert run.replace({"task.name": "classes"}).run_id == preset(path).run_id
+    assert run.run_id != classes.run_id and classes.data.amounts is False
+    assert run.replace({"task.name": "classes"}).run_id == classes.run_id
     assert fs.run(run).rounds["r2_mean"].iloc[-1] > 0.8
 
 
@@ -102,8 +102,9 @@ def test_formatted_and_missing_labels(write_csv):
         preset(write_csv([*labels[:-1], "n/a"], "gap.csv"))
     with pytest.raises(ConfigError, match="'cheap' in row 300 is not a number"):
         preset(write_csv([*labels[:-1], "cheap"], "word.csv"))
-    whole = preset(write_csv([f'"{1000 + v:,.0f}"' for v in samples()[1]], "thousands.csv"))
-    assert whole.task.key == "classes" and "1040" in whole.data.dataset_metadata.classes
+    path = write_csv([f'"{1000 + v:,.0f}"' for v in samples()[1]], "thousands.csv")
+    whole = preset(path, **{"task.name": "classification"})
+    assert "1040" in whole.data.dataset_metadata.classes
 
 
 def test_decimal_commas(write_csv):

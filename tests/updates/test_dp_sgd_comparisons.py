@@ -75,7 +75,7 @@ def test_only_sampling_leaves_a_budget_unspent():
         ({"data.clients": 1}, 10, "draws 1 of the data's 4 clients.*data.partition=iid"),
         ({"data.clients": 2, **UNSEEN}, 16, "draws 2 of the data's 3 clients"),
         ({"data.clients": 0, **UNSEEN}, 24, ""),
-        ({"data.partition": "iid", "data.clients": 2}, 40, "clients of the data are not used"),
+        ({"data.partition": "iid", "data.clients": 2}, 40, ""),
     ],
 )
 def test_a_run_says_when_it_leaves_out_natural_clients(keys, rows, warning):

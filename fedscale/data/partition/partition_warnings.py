@@ -13,17 +13,10 @@ from fedscale.data.partition.client_names import possible_names
 
 
 def sample_warnings(data: Data, dataset: Dataset, samples: np.ndarray) -> list[str]:
-    """Return warnings about adjusted split sizes, ignored client IDs and empty clients."""
+    """Return warnings about adjusted split sizes, left-out clients and empty clients."""
     warnings = size_warnings(data, dataset)  # These report splits of other sizes than requested.
-    metadata = data.dataset_metadata
-    is_pooled = data.clients == 1
     if isinstance(data, Natural):
         warnings += _left_out_clients(data)
-    elif metadata and metadata.clients and not is_pooled:
-        warnings.append(
-            f"{data.as_setting}: the {metadata.clients:,} clients of the data are not used; "
-            "set data.partition=natural to keep them"
-        )
     # Unless `local_test` holds out a fraction of each client's samples, a natural client is scored
     # on the samples of the test set that have its ID.
     if isinstance(data, Natural) and not data.client_splits.local_test:

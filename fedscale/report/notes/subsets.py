@@ -94,18 +94,6 @@ def stated_in(table: TextTable, runs: pd.DataFrame) -> TextTable:
     return table if table.data is None else replace(table, data=with_counts(table.data, runs))
 
 
-def advice(records: pd.DataFrame) -> str:
-    """Return the terminal's line on how to use the whole dataset, or "" if the runs do."""
-    distinct_subsets = subsets(records)
-    if not distinct_subsets:
-        return ""
-    if len(distinct_subsets) == 1:
-        return str(distinct_subsets[0])  # A subset's own text includes the advice.
-    # A remedy lists the settings that select the whole dataset, such as "data.train_size=0".
-    settings = dict.fromkeys(word for subset in distinct_subsets for word in subset.remedy.split())
-    return f"the runs use subsets; set {' '.join(settings)} to use the whole datasets"
-
-
 def with_counts(table: pd.DataFrame, runs: pd.DataFrame) -> pd.DataFrame:
     """Return a summary table with the `COLUMNS` added, if any of its `runs` uses a subset.
 

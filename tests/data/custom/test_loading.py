@@ -206,14 +206,13 @@ def test_pandas_index_is_not_a_feature(tmp_path):
 
 
 @pytest.mark.slow
-def test_unused_natural_clients_are_reported(capsys):
+def test_data_show_keeps_natural_clients_as_a_run_does(capsys):
     images, labels = squares(40)
     np.savez("data.npz", x=images, y=labels, clients=np.arange(40) // 10)
+    assert run_command(cli, ["data", "show", "data.npz"]) == 0
+    assert "4 clients (natural" in capsys.readouterr().out
     assert run_command(cli, ["data", "show", "data.npz", "data.clients=2"]) == 0
-    output = capsys.readouterr().out
-    assert "data.partition=dirichlet: the 4 clients of the data are not used" in output
-    assert run_command(cli, ["data", "show", "data.npz", "data.partition=natural"]) == 0
-    assert "not used" not in capsys.readouterr().out
+    assert "2 clients (dirichlet" in capsys.readouterr().out
 
 
 def test_path_passed_as_data_suggests_data_name():
