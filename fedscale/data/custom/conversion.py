@@ -114,7 +114,7 @@ def convert_splits(
     if has_masks:
         encoded_labels = _encode_masks(splits, side, encoding)
     else:
-        encoded_labels = _encode_labels(splits, amounts, _options.exact_labels)
+        encoded_labels = _encode_labels(splits, regression=amounts)
 
     # Choose the test set. It may take all samples of a client, so the clients that train are
     # renumbered. Both arrays have each sample's client index, or are None without client IDs.
@@ -232,9 +232,7 @@ def _encode_masks(
         raise
 
 
-def _encode_labels(
-    splits: Sequence[RawSplit], regression: bool, exact: bool
-) -> labels.EncodedLabels:
+def _encode_labels(splits: Sequence[RawSplit], regression: bool) -> labels.EncodedLabels:
     """Encode the labels so that a class name has the same index in all splits."""
     train, *others = splits
     if any(split.lacks for split in splits):
@@ -252,9 +250,7 @@ def _encode_labels(
             held_out[position] = labels.renumber(split.labels, new_indices, len(names))
             notes.append(note)
     test, validation = held_out
-    encoded = labels.encode_labels(
-        train.labels, test, names, regression, validation, exact=exact, column=train.label
-    )
+    encoded = labels.encode_labels(train.labels, test, names, regression, validation)
     return replace(encoded, notes=(*notes, *encoded.notes))
 
 

@@ -43,8 +43,8 @@ class ReadOptions(NamedTuple):
         client: the column or folder level of the client IDs; empty to detect it.
         layout: the pattern of a folder's paths; empty to detect it.
         validation: whether the run needs the samples of the validation set.
-        use_validation, group_by, keep_columns, exclude_columns, split_column, exact_labels: the
-            data settings of these names.
+        use_validation, group_by, keep_columns, exclude_columns, split_column: the data settings of
+            these names.
         folds: the number of folds. With folds, all samples form the training split, which each run
             divides when it loads the data.
     """
@@ -65,7 +65,6 @@ class ReadOptions(NamedTuple):
     exclude_columns: str = ""
     split_column: str = ""
     folds: int = 0
-    exact_labels: bool = False
 
     @property
     def _grouping(self) -> str:

@@ -382,30 +382,12 @@ def find_label_and_client(
             f"no label column was found (looked for {', '.join(LABELS)}); the columns are "
             f"{column_names}; set data.label=NAME"
         )
-    if not label:
-        _reject_coordinate_as_label(names, label_name, client)
     if client and name_key(client) == name_key(label_name):
         raise BadDataError(
             f"data.client={client}: this is the label column; name another one, or set data.label"
         )
     others = [name for name in names if name not in (label_name, *targets)]
     return label_name, find_column(others, client_keys(client))
-
-
-def _reject_coordinate_as_label(names: Sequence[str], label_name: str, client: str) -> None:
-    """Raise `BadDataError` if the default label is y, but stands among the coordinates x and z."""
-    keys = [name_key(name) for name in names]
-    if name_key(label_name) != "y" or not {"x", "z"}.issubset(keys):
-        return
-    other_roles = ("split", *client_keys(client))
-    last = [name for name in names if name_key(name) not in other_roles][-1]
-    if last == label_name:  # A label usually comes last.
-        return
-    example = "NAME" if name_key(last) in ("x", "z") else normalize_name(last)
-    raise BadDataError(
-        f"column {label_name} may be the label or a coordinate beside x and z; set "
-        f"data.label={label_name}, or name another column, as in data.label={example}"
-    )
 
 
 def check_client(names: Sequence[str], client: str) -> None:
