@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from fedscale.report import tables
 from fedscale.report.search.study import of_searches
 from fedscale.store.io import files
-from fedscale.store.searches import journal, tuning
+from fedscale.store.searches import inherited_trials, journal, tuning
 from fedscale.store.searches.trials import VALIDATION, tuning_places
 from fedscale.store.searches.tuning import Selection
 
@@ -22,12 +22,16 @@ def titled_studies(results: files.Place, sweep: str) -> Iterator[tuple[str, optu
     Before any search has ended, these are the searches that have begun.
     """
     folder = files.join(results, sweep + VALIDATION)
-    searches = [search for place in tuning_places(folder) for search in journal.read(place)]
+    searches_by_place = {place: journal.read(place) for place in tuning_places(folder)}
+    searches = [search for of_place in searches_by_place.values() for search in of_place]
     if not searches:
         return
-    studies = of_searches(folder, searches)
     stored = tuning.read(files.join(results, sweep))
     selections = [selection for selection in stored if selection.trial_runs]
+    # The variant with a selection's own inherited trial shares the most runs with it.
+    for place, of_place in searches_by_place.items():
+        searches += inherited_trials.completed_searches(place, of_place, selections)
+    studies = of_searches(folder, searches)
     for selection in selections:
         if study := _study_of(selection, studies):
             yield _title(selection), study
