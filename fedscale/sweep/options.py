@@ -186,7 +186,7 @@ SWITCHES = (
     click.option(
         "--dry-run",
         is_flag=True,
-        help="Print the configuration, the number of runs and the estimated time and memory.",
+        help="Print the plan, the changed settings and the estimated time and memory.",
     ),
     click.option(
         "--download",

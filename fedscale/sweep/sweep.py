@@ -260,7 +260,7 @@ class Sweep:
             results: Folder or URI for the results; by default `$FEDSCALE_RESULTS`, or "results".
             shared_path: Declare that all cluster nodes can access the results folder.
             fresh: Rerun everything, ignoring saved results.
-            dry_run: Only print the configuration, the number of runs and resource estimates.
+            dry_run: Only print the plan, the changed settings and resource estimates.
             prune: Stop unpromising search trials early: True, "median", "hyperband" or "halving".
             track: Experiment trackers to log to: "tensorboard", "mlflow", "wandb".
             download: Only download the datasets and models, for jobs without internet access.

@@ -10,7 +10,7 @@ import fedscale as fs
 from fedscale.local.base import Train
 from fedscale.merge.ot import OT
 from fedscale.sweep import shipped
-from fedscale.sweep.estimates import dry_run
+from fedscale.sweep.estimates import settings_text
 from fedscale.sweep.planning.plan import Plan
 from tests.sweep.test_axes import SMALL, plan_of
 from tests.sweep.test_typed_values import values_of
@@ -216,5 +216,5 @@ def test_a_preview_shows_the_grids_components_as_they_train():
     grid = {"local": [fs.preset("fedprox").local, Train(lr=0.5)]}
     plan = with_command(fs.Sweep("fedavg", grid=grid, overrides=SMALL | {"local.lr": 0.007}))
     assert [run.local.lr for run, _ in plan.grid] == [0.007, 0.5]
-    (line,) = [line for line in dry_run._settings(plan) if line.endswith("(swept)")]
+    (line,) = [line for line in settings_text.describe(plan) if line.endswith("(swept)")]
     assert re.findall(r"\blr=([\d.]+)", line) == ["0.007", "0.5"]

@@ -10,6 +10,7 @@ import json
 import logging
 import os
 import random
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
@@ -28,8 +29,8 @@ log = logging.getLogger(__name__)
 
 HEADINGS = {"system": "", "user": "User:\n", "assistant": "Assistant:\n"}
 """What precedes each role's text with `backbone.template=plain`."""
-PROGRESS_EVERY = 5000
-"""Number of examples between progress messages during tokenization."""
+_PROGRESS_SECONDS = 10
+"""The time between progress messages during tokenization."""
 _MAX_MESSAGES = 2000
 """The limit of a conversation's length. Locating its responses takes quadratic time."""
 
@@ -243,9 +244,11 @@ def _tokenize_split(
     sequences = []
     sources = []  # the index of each sequence's example
     response_counts = []
+    last_message = time.monotonic()
     for index in range(len(split)):
-        if index > 0 and index % PROGRESS_EVERY == 0:
+        if time.monotonic() - last_message > _PROGRESS_SECONDS:
             log.warning("tokenized %s of %s examples", f"{index:,}", f"{len(split):,}")
+            last_message = time.monotonic()
         tokens = chat.encode(read_conversation(split, index))
         response_positions = np.flatnonzero(tokens < TOKEN_FLAG)
         kept_positions = response_positions[response_positions < length]

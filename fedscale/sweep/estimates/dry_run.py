@@ -19,16 +19,13 @@ from fedscale.cluster import sessions
 from fedscale.cluster.capacity import Machine
 from fedscale.cluster.unattended import no_breakpoints
 from fedscale.config import ConfigError, RunConfig, gpu_share
-from fedscale.core.credentials import without_credentials
 from fedscale.models.pretrained import hub
 from fedscale.store.io import files
-from fedscale.sweep.axes import Axis
-from fedscale.sweep.estimates import computing, downloads, duration
+from fedscale.sweep.estimates import computing, downloads, duration, settings_text
 from fedscale.sweep.estimates.memory_budget import MemoryBudget
 from fedscale.sweep.estimates.schedule import Wave
 from fedscale.sweep.execution.gpu_sharing import plan_gpus
 from fedscale.sweep.execution.state import Progress
-from fedscale.sweep.planning import sources
 from fedscale.sweep.planning.plan import Plan
 from fedscale.sweep.tuning.search import Search
 from fedscale.sweep.tuning.shared_searches import assume_copied
@@ -42,7 +39,7 @@ _OFFLINE = re.compile(r"(?i)offline.?mode|HF_HUB_OFFLINE|LocalEntryNotFound|coul
 
 
 def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> None:
-    """Print a sweep's estimated duration, its runs and their resources, and then its settings."""
+    """Print what a sweep would train, and then its estimated duration and resources."""
     stages = filter(None, (tuning, plan))
     invalidated_lines = [line for stage in stages for line in stage.drop_invalidated()]
     console.print(f"sweep {plan.sweep.name} at scale {plan.request.scale}")
@@ -50,7 +47,7 @@ def describe(plan: Plan, console: Console, tuning: TuningPlan | None = None) -> 
         estimates = _estimates(plan, tuning)
     # `tuning` is the plan of the hyperparameter searches of `--tune`, or None without that option.
     tuning_lines = tuning.describe() if tuning else ()
-    for line in chain(estimates, _resources(plan), tuning_lines, _settings(plan)):
+    for line in chain(settings_text.describe(plan), tuning_lines, estimates, _resources(plan)):
         console.print(line, highlight=False, markup=False)
     console.print(f"results would be saved in {files.display_path(plan.folder)}", highlight=False)
     for line in invalidated_lines:
@@ -327,63 +324,12 @@ def _describe_training_path(run: RunConfig, problem: Problem) -> str:
     return str(learner._describe_path())
 
 
-def _settings(plan: Plan) -> Iterator[str]:
-    """Yield the lines of `--dry-run` output that list the sweep's settings and baselines."""
-    sweep = plan.sweep
-    is_search = plan.space is not None  # `space` is the search space, which a grid does not have.
-    yield "settings:"
-    # `plan.base` is the first method's configuration, and `flat` gives its values by dotted key.
-    base_values = plan.base.flat()
-    # `sweep.axes` has the swept settings, some of which the first method may not have.
-    keys = [*base_values, *(key for key in sweep.axes if key not in base_values)]
-    axes = sources.with_fixed_settings(sweep, plan.request)
-    for key in keys:
-        if key in axes:
-            yield f"  {key} = {_describe_axis(axes[key], is_search)}"
-        elif key == "seed":
-            more = "" if plan.request.until is None else "; --until adds more as needed"
-            yield f"  seed = {', '.join(map(str, plan.request.seeds))}  (each run once{more})"
-        elif key != "method" or len(sweep.methods) == 1:  # Several methods are listed below.
-            yield f"  {key} = {base_values[key]}"
-    if len(sweep.methods) > 1:
-        yield f"  methods: {', '.join(sweep.methods)}"
-    if is_search:
-        verb = f"{plan.mode}imize"  # The mode is "max" or "min".
-        if not plan.request._has_two_objectives:  # One of the plan's notes names both.
-            yield f"  objective: {verb} {plan.metric}"
-    else:  # A case is a named group of overrides. A search ignores the cases.
-        for name, overrides in sweep.cases_at(plan.request.scale).items():
-            changes = ", ".join(f"{key}={value}" for key, value in overrides.items())
-            yield f"  case {name!r}: {changes}"
-    # A reference is a baseline that is run in addition to the grid.
-    for label, (method, overrides) in sweep.references.items():
-        changes = "".join(f", {key}={value}" for key, value in overrides.items())
-        yield f"  reference {label!r}: {method}{without_credentials(changes)}"
-
-
-def _describe_axis(axis: Axis, is_search: bool) -> str:
-    """Return a setting's list of values or its range, and how the sweep uses it."""
-    # With `search=True`, `text` shows the axis's range, if it has one, instead of its values.
-    if is_search:
-        return f"{axis.text(search=True)}  (searched)"
-    if axis.values:
-        return f"{axis.text(search=False)}  (swept)"
-    # A grid cannot use a range without values, so this range is searched by `--tune`.
-    return f"{axis.text(search=True)}  (tuned)"
-
-
 def _resources(plan: Plan) -> Iterator[str]:
     """Yield `--dry-run` lines with the CPU and GPU needs, and any warnings."""
     from fedscale.sweep.planning import interval_width
 
     yield from interval_width.notes(plan)
     yield _describe_requested_resources(plan)
-    workers = len(plan.widest.blocks())
-    if workers > 1 and not 0 <= workers * gpu_share(plan.base.gpus_per_worker) <= 1:
-        yield (
-            f"a run starts only when all its {workers} workers fit, so rented GPUs can idle; with "
-            "--workers 1, the sweep trains on any number of GPUs"
-        )
     yield from plan.notes  # These are the warnings and hints that arose during planning.
 
 

@@ -94,11 +94,12 @@ def data_mismatch_notes(runs: Sequence[RunConfig], axes: Collection[str]) -> lis
 def _data_values_by_method(
     runs: Sequence[RunConfig], axes: Collection[str]
 ) -> dict[str, _DataValues]:
-    """Collect the `data.*` settings of each method, except `data.eval_size` and the swept ones."""
+    """Collect the `data.*` settings of each method, except swept or unread ones and `eval_size`."""
     values_by_method: dict[str, _DataValues] = {}
     for run in counted(runs, "comparing data settings"):
+        unread = ["data.test_size"] if run.data.validation else []
         for key, value in run.flat().items():
-            if key.startswith("data.") and key not in ("data.eval_size", *axes):
+            if key.startswith("data.") and key not in ("data.eval_size", *unread, *axes):
                 method_values = values_by_method.setdefault(run.method, {})
                 method_values.setdefault(key, set()).add(value)
     return values_by_method

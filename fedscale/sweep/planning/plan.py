@@ -285,11 +285,6 @@ class Plan:
         """The total number of runs in the sweep, including those whose saved results are reused."""
         return self.planned + self.searched
 
-    @property
-    def split_notes(self) -> list[str]:
-        """No lines, because the note on a search's split is among `notes`."""
-        return []
-
     def check_storage(self) -> None:
         """Raise ConfigError if the sweep cannot save its results in its folder.
 

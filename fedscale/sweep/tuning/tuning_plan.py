@@ -11,6 +11,7 @@ the test runs is called `final`.
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -183,17 +184,34 @@ class TuningPlan(Plan):
             yield f"unlike the test runs, the trials use {changes}"
         if any(search.base.privacy for search in self.searches):
             yield "the reported privacy budget covers one run, not the selection among trials"
-        for search in self.searches:
-            if search.repeat != request._first_repeat:
-                continue
-            yield f"  {search.title}: {_describe_ranges(search.space)}"
-            if isinstance(search, Race) and (protocol := search.describe()):
-                yield f"    {protocol}"
-            if not self.request.fresh and (hint := search.resume_hint()):
-                yield (
-                    "    a stored search had fewer ranges or another objective and is not resumed; "
-                    f"to resume it, add: {hint}"
-                )
+        first_repeat = [each for each in self.searches if each.repeat == request._first_repeat]
+        yield from _describe_searches(first_repeat)
+
+
+def _describe_searches(searches: Sequence[Search]) -> Iterator[str]:
+    """Yield the lines of each search, but only once for a method's equal ones."""
+    groups: dict[tuple[str, ...], list[Search]] = {}
+    for search in searches:
+        groups.setdefault((search.name, *_describe_search(search)), []).append(search)
+    num_points = Counter(search.name for search in searches)
+    for (name, ranges, *details), group in groups.items():
+        title = "; ".join(search.title for search in group)
+        if 1 < len(group) == num_points[name]:
+            title = f"{name}, at each of {len(group)} grid points"
+        yield f"  {title}: {ranges}"
+        yield from (f"    {detail}" for detail in details)
+
+
+def _describe_search(search: Search) -> Iterator[str]:
+    """Yield a search's ranges, and then any lines on its protocol and on stored searches."""
+    yield _describe_ranges(search.space)
+    if isinstance(search, Race) and (protocol := search.describe()):
+        yield protocol
+    if not search.final.request.fresh and (hint := search.resume_hint()):
+        yield (
+            "a stored search had fewer ranges or another objective and is not resumed; to resume "
+            f"it, add: {hint}"
+        )
 
 
 def _plan_searches(final: Plan, user_ranges: Mapping[str, Axis]) -> list[Search]:
