@@ -11,7 +11,7 @@ SWEEP = Sweep(
     offline={"local.prompt_lr": 0.02},
     pretrained={"local.prompt_lr": 0.01},
     # On CLIP, training prompts from noise at the default rate lowers the accuracy.
-    paper={"data.name": "cifar100", "prompts.start": "patches"},
+    paper={"data.name": "cifar100"},
     grid={"local.mu": Axis((0.0, 0.01, 0.1, 0.5, 1.0), low=1e-3, high=10.0, log=True)},
     # A large μ only freezes the prompts. So does this rate, whose steps vanish in rounding.
     references={"frozen prompts": ("fedopal", {"local.prompt_lr": 1e-20})},

@@ -26,7 +26,10 @@ class FedAvgFT(fs.Algorithm):
     finetune_epochs: int = Field(5, ge=0)
     """Epochs for which each client fine-tunes the whole model before it is evaluated."""
     finetune_lr: float = Field(0.0, ge=0, allow_inf_nan=False)
-    """Learning rate of fine-tuning; 0 uses the current round's, after any decay."""
+    """Learning rate of fine-tuning; 0 uses the clients' rates."""
+    restart_lr: bool = False
+    """Without `finetune_lr`, fine-tune at the clients' undecayed rates instead of the current
+    round's. The default is true if these rates decay."""
 
     def search_space(self, run: object) -> dict[str, object]:
         """Search the length of fine-tuning."""
@@ -34,8 +37,13 @@ class FedAvgFT(fs.Algorithm):
 
     def eval_model(self, client: fs.Client, message: dict[str, Any]) -> nn.Module:
         """Fine-tune the received model."""
-        group: dict[str, Any] = {"params": client.model.parameters()}
-        if self.finetune_lr:
-            group["lr"] = self.finetune_lr
-        client.train(client.model, parameters=[group], epochs=self.finetune_epochs)
+        groups: list[dict[str, Any]] = []
+        for name, parameter in client.model.named_parameters():
+            group: dict[str, Any] = {"params": [parameter]}
+            if self.finetune_lr:
+                group["lr"] = self.finetune_lr
+            elif self.restart_lr:
+                group["lr"] = client.config.local.rate(name.rpartition(".")[2], round=1)
+            groups.append(group)
+        client.train(client.model, parameters=groups, epochs=self.finetune_epochs)
         return client.model

@@ -19,8 +19,8 @@ class FedRep(fs.Algorithm):
 
     Deviations: the head is the output layer alone. The bodies are weighted as in FedAvg;
     `regime.average=uniform` gives the paper's plain mean. The authors' code ends with a round in
-    which every client fits its head; here, a client's head dates from its last round unless
-    `refit_before_eval` is set.
+    which every client fits its head; here, that is `refit_before_eval`, without which a client's
+    head dates from its last round.
     """
 
     key = "fedrep"
@@ -35,7 +35,8 @@ class FedRep(fs.Algorithm):
     head_epochs: int = Field(10, ge=1)
     """Epochs per round in which only the personal head is trained."""
     refit_before_eval: bool = False
-    """Fit each head to the current body before evaluation, for `head_epochs` but at least 10."""
+    """Fit each head to the current body before evaluation, for `head_epochs` but at least 10.
+    The default is true unless all clients train in every round."""
 
     def search_space(self, run: object) -> dict[str, object]:
         """Search the length of the head's phase."""

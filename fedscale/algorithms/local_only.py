@@ -24,7 +24,8 @@ class LocalOnly(fs.Algorithm):
     _has_private_weights: ClassVar[bool] = True
 
     own_best_round: bool = False
-    """With early stopping, score each client's model of the round that was best for that client."""
+    """Score each client's model of the round that was best for that client. The default is true
+    with early stopping."""
 
     def check(self, run: Any) -> None:
         """Require the validation samples on which a client chooses its round."""
@@ -64,8 +65,12 @@ def _load(client: fs.Client, entry: str) -> nn.Module:
 
 def _keep_if_best(client: fs.Client, model: nn.Module) -> None:
     value = client.validation_score(model)
+    breaks_ties = client.config.early_stopping.tie_break == "loss"
+    negated_loss = client.validation_score(model, use_loss=True) if breaks_ties else 0.0
     best = client.state.get("best_value")
-    if best is None or value > best:
+    if best is None or (value, negated_loss) > (best, client.state.get("best_negated_loss", 0.0)):
         client.state["best_model"] = {key: kept.clone() for key, kept in model.state_dict().items()}
-        if math.isfinite(value):
+        if math.isfinite(value) and math.isfinite(negated_loss):
             client.state["best_value"] = value
+            if breaks_ties:
+                client.state["best_negated_loss"] = negated_loss

@@ -37,7 +37,8 @@ class PFedMe(fs.Algorithm):
     personal_lr: float = Field(0.01, gt=0, allow_inf_nan=False)
     """Size of the personal model's steps; they diverge if it exceeds 2 / `lam`."""
     refit_before_eval: bool = False
-    """Compute each client's personal model from the current global model before evaluation."""
+    """Compute each client's personal model from the current global model before evaluation.
+    The default is true unless all clients train in every round."""
 
     def search_space(self, run: object) -> dict[str, object]:
         """Search the coupling and the inner step size, with a product below 2."""

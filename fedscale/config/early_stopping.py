@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Annotated, ClassVar, NamedTuple
+from typing import Annotated, ClassVar, Literal, NamedTuple
 
 from pydantic import Field
 
@@ -13,6 +13,8 @@ from fedscale.tasks.measures import BEST_ROUND, VALIDATION_VALUE
 
 _GENERATED = ("rouge_l", "exact_match")
 """The metrics of generated answers, which exist only for the test set."""
+_TIE_TOLERANCE = 1e-6
+"""Equal scores can differ by this share after their means over clients are rounded."""
 
 
 class Best(NamedTuple):
@@ -21,8 +23,8 @@ class Best(NamedTuple):
     round: int = 0
     value: float = math.nan
     waited: int = 0
-    ties: int = 0
-    """How many of the later evaluations had the same value."""
+    loss: float = math.nan
+    """The round's validation loss, which is read only with `tie_break=loss`."""
 
 
 class EarlyStopping(Part):
@@ -40,6 +42,9 @@ class EarlyStopping(Part):
     """An improvement must exceed this amount; 0.01 is one point of accuracy."""
     monitor: str = "score"
     """`score` (the primary metric), `loss`, or a metric's name, such as `accuracy` or `rmse`."""
+    tie_break: Literal["loss", "earliest"] = "loss"
+    """Of rounds with the same value, prefer the one with the lower validation loss, or the
+    earliest. The default is `earliest` if the loss itself is monitored."""
     fraction: Annotated[float, Field(gt=0, lt=1)] = 0.1
     """Share of each client's training samples that is held out for validation."""
 
@@ -92,15 +97,19 @@ class EarlyStopping(Part):
             return "max"
         return measures.direction(self.monitor, filter(None, (run.metric, run.task)))
 
-    def _updated(self, run: RunSettings, best: Best, round: int, value: float) -> Best:
-        """Return the best round after `round` has reached the validation `value`.
+    def _updated(
+        self, run: RunSettings, best: Best, round: int, value: float, loss: float = math.nan
+    ) -> Best:
+        """Return the best round after `round` has reached the validation `value` and `loss`.
 
-        The earlier round wins a tie. Until a value is defined, the latest round counts as best.
+        Until a value is defined, the latest round counts as best.
         """
         gain = value - best.value if self._direction(run) == "max" else best.value - value
-        if math.isnan(best.value) or gain > self.min_delta:
-            return Best(round, value)
-        return best._replace(waited=best.waited + 1, ties=best.ties + int(gain == 0))
+        is_tie = math.isclose(value, best.value, rel_tol=_TIE_TOLERANCE)
+        wins_tie = self.tie_break == "loss" and is_tie and best.loss - loss > self.min_delta
+        if math.isnan(best.value) or gain > self.min_delta or wins_tie:
+            return Best(round, value, loss=loss)
+        return best._replace(waited=best.waited + 1)
 
     def _stops(self, best: Best) -> bool:
         """Return whether the patience has run out."""

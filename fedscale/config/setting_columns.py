@@ -15,7 +15,8 @@ from fedscale.store.io import files
 from fedscale.store.parquet import placeholders
 
 _ALGORITHM_SETTINGS = {
-    bool: "adaptive average_iterates lite nesterov own_best_round refit_before_eval second_order",
+    bool: """adaptive average_iterates lite nesterov own_best_round refit_before_eval restart_lr
+        second_order""",
     float: """alpha batch_size beta clusters components density digest_epochs downloads embedding
         eps1 eps2 epsilon eta exchanges fedavg_fraction finetune_epochs finetune_lr fraction gamma
         head_epochs hidden inner_steps lam layers levels lr mixing_decay mixing_lr mu peers

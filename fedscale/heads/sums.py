@@ -21,7 +21,6 @@ from fedscale.core.lazy import torch
 from fedscale.core.part import Clients, NotNegative, RunSettings
 from fedscale.core.payload import Payload, find_distinct_models
 from fedscale.heads.base import STATS, Head
-from fedscale.heads.prompt_drift import drift_warnings
 
 
 class Sums(Head):
@@ -136,9 +135,6 @@ class Ridge(Sums):
     def search_space(self, run: RunSettings) -> dict[str, object]:
         """Return the search range for the regularization weight `lam`."""
         return {"lam": "1e-6..1e5:log"}
-
-    def _warnings(self, run: RunSettings, dataset: object) -> list[str]:
-        return drift_warnings(run)
 
     def solve(self, sums: Payload) -> tuple[torch.Tensor, torch.Tensor]:
         """Return ridge regression weights and a zero bias from the summed feature statistics."""

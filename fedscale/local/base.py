@@ -94,6 +94,9 @@ class Local(Part):
     """Flip each training image horizontally with probability 0.5."""
     drop_last: bool = False
     """Leave out each epoch's incomplete last mini-batch, unless it is the client's only one."""
+    drop_tiny_batch: bool = False
+    """If the model trains BatchNorm, leave out a last mini-batch of at most 4 samples and less than
+    half of `batch_size`. The default is true if the model may have BatchNorm."""
 
     def rate(self, name: str, round: int) -> float:
         """Return the learning rate of parameter `name` after its exponential decay up to `round`.

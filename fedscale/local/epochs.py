@@ -1,4 +1,4 @@
-"""Count the samples and steps of local training, and warn about tiny last mini-batches."""
+"""Count the samples and steps of local training, and warn about clients with too few."""
 
 from __future__ import annotations
 
@@ -12,6 +12,11 @@ _TINY_BATCH = 4
 """Up to this size, a batch gives BatchNorm statistics that are mostly noise."""
 
 
+def largest_tiny_batch(batch_size: int) -> int:
+    """Return the largest size at which a mini-batch is too small for BatchNorm; 0 if none is."""
+    return min(_TINY_BATCH, (batch_size - 1) // 2)
+
+
 def epoch_size(local: Any, sizes: Any, learner: Any = None, batch_size: int = 0) -> Any:
     """Return the samples per epoch for a dataset size, or for an array of sizes.
 
@@ -20,6 +25,8 @@ def epoch_size(local: Any, sizes: Any, learner: Any = None, batch_size: int = 0)
     """
     batch_size = batch_size or local.batch_size
     smallest_batch = batch_size if local.drop_last else getattr(learner, "_min_batch_size", 1)
+    if local.drop_tiny_batch and getattr(learner, "_trains_batch_norm", False):
+        smallest_batch = max(smallest_batch, largest_tiny_batch(batch_size) + 1)
     if smallest_batch == 1:
         return sizes
     remainder = sizes % batch_size
@@ -35,20 +42,11 @@ def count_steps(local: Any, samples_per_epoch: int) -> int:
 
 
 def tiny_batch_warnings(local: Any, sizes: np.ndarray, learner: Any) -> Iterator[str]:
-    """Yield warnings if BatchNorm trains on batches far below `local.batch_size`."""
+    """Yield a warning if some clients have too few samples for BatchNorm."""
     if not getattr(learner, "_trains_batch_norm", False):
         return
-    last_batch = epoch_size(local, sizes, learner) % local.batch_size
-    limit = min(_TINY_BATCH, (local.batch_size - 1) // 2)
-    is_tiny = (last_batch > 0) & (last_batch <= limit)
-    has_full_batch = sizes > local.batch_size
-    if count := np.count_nonzero(is_tiny & has_full_batch):
-        yield (
-            f"local.batch_size={local.batch_size}: {count:,} of {len(sizes):,} clients end each "
-            f"epoch with a batch of size {limit} or less, which can ruin a model with BatchNorm; "
-            "set local.drop_last=true"
-        )
-    if count := np.count_nonzero(is_tiny & ~has_full_batch):
+    limit = largest_tiny_batch(local.batch_size)
+    if count := np.count_nonzero((sizes > 0) & (sizes <= limit)):
         yield (
             f"{count:,} of {len(sizes):,} clients have only one batch, of size {limit} or less, "
             "which is too small for BatchNorm; use larger clients or GroupNorm"

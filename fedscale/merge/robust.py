@@ -20,11 +20,10 @@ from pydantic import Field
 from fedscale.core.containers.mappings import without
 from fedscale.core.feature_checks import refuse, require_communication
 from fedscale.core.lazy import torch
-from fedscale.core.part import Clients, Count, Near, Positive, RunSettings
+from fedscale.core.part import Clients, Count, Near, NotNegative, Positive, RunSettings
 from fedscale.core.payload import BUFFERS, Payload, mean_merge
 from fedscale.core.vectors import checked_vector, flatten, unflatten
 from fedscale.merge.base import Merge
-from fedscale.merge.stalled_gossip import STALLED_ROUNDS, is_stalled
 
 LAST_UPDATE = "kept.last_update"
 """The prefix of the entries in which centered clipping stores the last aggregated update."""
@@ -304,13 +303,14 @@ class CenteredClip(RobustMerge):
     neighbours by the mixing matrix. The results therefore differ on graphs that are not regular.
 
     In gossip, a round moves a model by at most `tau` × `iterations` towards its neighbours. The
-    default radius is often too small for that, and the run then warns.
+    radius therefore follows their distances by default.
     """
 
     key: ClassVar[str] = "centered_clip"
 
-    tau: Positive = 0.1
-    """Clipping radius τ for model updates. Multiply a radius for gradients by the learning rate."""
+    tau: NotNegative = 0.1
+    """Clipping radius τ for model updates. Multiply a radius for gradients by the learning rate.
+    0, the default in gossip, takes the updates' median distance from the center in each round."""
     iterations: Annotated[int, Field(ge=1, le=10_000)] = 3
     """Number of clipping iterations."""
 
@@ -322,15 +322,17 @@ class CenteredClip(RobustMerge):
         The center starts at zero, and each offset is clipped to the norm `tau`.
         """
         center = torch.zeros_like(updates[0])
+        radius = self.tau or _median_norm(updates)
         for _ in range(self.iterations):
             offsets = updates - center
-            clip_factors = (self.tau / offsets.norm(dim=1)).clamp(max=1)  # (updates,)
+            norms = offsets.norm(dim=1)  # (updates,)
+            clip_factors = torch.where(norms > radius, radius / norms, 1.0)
             center = center + clip_factors @ offsets / len(updates)
         return center
 
     def search_space(self, run: RunSettings) -> dict[str, object]:
-        """Return the search range for the clipping radius `tau`."""
-        return {"tau": "0.001..10:log"}
+        """Return the search range for the clipping radius `tau`, unless it adapts itself."""
+        return {"tau": "0.001..10:log"} if self.tau else {}
 
     def initial(self, clients: Clients) -> Payload:
         """Return the server's initial clipping center, a zero update; gossip needs no state."""
@@ -349,20 +351,16 @@ class CenteredClip(RobustMerge):
         """
         merged = super().merge(neighbourhood)
         if not neighbourhood.run.regime.server:
-            self._warn_if_stalled(neighbourhood)
             return merged
         update = Payload(
             {name: merged[name] - neighbourhood.before[name] for name in merged.trained}
         )
         return merged | update.under(LAST_UPDATE)
 
-    def _warn_if_stalled(self, neighbourhood: Near) -> None:
-        """Warn if the radius keeps the models of honest gossip clients apart."""
-        warning = (
-            f"merge.tau={self.tau:g}: clipping keeps the clients' models from mixing, because "
-            f"honest neighbours are more than {STALLED_ROUNDS} times as far apart as a round can "
-            f"move a model; raise the radius, for example to merge.tau={10 * self.tau:g}"
-        )
-        is_known = warning in neighbourhood._warnings
-        if not is_known and is_stalled(neighbourhood, longest_move=self.tau * self.iterations):
-            neighbourhood._warnings.add(warning)
+
+def _median_norm(updates: torch.Tensor) -> torch.Tensor:
+    """Return the upper median of the norms, which a minority of the updates cannot enlarge at will.
+
+    In gossip, the receiver's own update is zero, so this is the lower median of its neighbours.
+    """
+    return updates.norm(dim=1).sort().values[len(updates) // 2]

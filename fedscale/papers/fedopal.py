@@ -308,5 +308,4 @@ PAPER = Paper(
     scales={"cpu": CPU, "offline": OFFLINE},
     models={"clip_b16": "CLIP", "timm:resnet18": "ResNet"},
     prompt_rows=[OURS],
-    row_settings={row: {"prompts.start": "patches"} for row in (OURS, FROZEN_ROW)},
 )

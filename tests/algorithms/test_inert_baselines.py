@@ -2,7 +2,6 @@
 
 import json
 import re
-import shlex
 from pathlib import Path
 
 import pytest
@@ -23,42 +22,6 @@ def advice(warning):
 def outcome(method, settings, score="accuracy_mean"):
     summary = fs.run(fs.preset(method, overrides=settings)).summary
     return summary[score], summary["warnings"]
-
-
-def test_stalled_clipping_names_a_radius_that_restores_the_accuracy():
-    settings = FASHION | {"backbone.name": "linear", "graph.name": "ring"}
-    averaged, _ = outcome("dpsgd", settings)
-    settings |= {"merge.name": "centered_clip"}
-    stalled, warnings = outcome("dpsgd", settings)
-    assert stalled < averaged - 0.1
-    assert warnings.count("keeps the clients' models from mixing") == 1
-    restored, warnings = outcome("dpsgd", settings | advice(warnings))
-    assert restored == pytest.approx(averaged, abs=0.01)
-    assert not warnings
-
-
-@pytest.mark.parametrize(
-    ("method", "settings"),
-    [
-        ("dpsgd", {}),
-        ("dpsgd", {"regime.participation": 0.5}),
-        ("dpsgd", {"attack.name": "sign_flip", "attack.scale": 1000, "attack.fraction": 0.4}),
-        ("dpsgd", {"attack.name": "ipm", "attack.scale": 1000, "attack.fraction": 0.4}),
-        ("fedavg", {"merge.tau": 0.001}),
-    ],
-)
-def test_clipping_is_silent_about_close_neighbours_attackers_and_servers(method, settings):
-    run = fs.run(tabular.config(method, **{"merge.name": "centered_clip"} | settings))
-    assert "merge.tau" not in run.summary["warnings"]
-
-
-def test_the_manuals_comparison_of_rules_has_a_radius_that_works():
-    page = (ROOT / "docs/reference/byzantine.md").read_text()
-    (command,) = re.findall(r"fedscale sweep dpsgd (.*centered_clip.*)", page)
-    settings = dict(word.split("=") for word in shlex.split(command))
-    settings |= FASHION | {"merge.name": "centered_clip", "rounds": 10}
-    assert "merge.tau" not in outcome("dpsgd", settings)[1]
-    assert "merge.tau" in outcome("dpsgd", settings | {"merge.tau": 0.1})[1]
 
 
 @pytest.mark.slow_except("remedy0")

@@ -5,6 +5,7 @@ import pytest
 import torch
 
 import fedscale as fs
+from fedscale.config.early_stopping import Best
 from fedscale.engine import client_actors, problems
 from fedscale.engine.orchestrator import RoundOrchestrator, Sink
 from fedscale.report import tables
@@ -64,7 +65,7 @@ def test_the_result_is_that_of_a_plain_run_that_ends_at_the_best_round(method, k
     best = run.summary["round"]
     values = run.rounds.set_index("round")["validation_value"].dropna()
     monitors_loss = stopping.early_stopping.monitor == "loss"
-    assert best == (values.idxmin() if monitors_loss else values.idxmax())
+    assert values[best] == (values.min() if monitors_loss else values.max())
     assert len(run.rounds) == run.summary["steps"] == best + 2 * stopping.eval_every < 30
 
     parts, stats = problems.partition_data(stopping, stopping.data.load())
@@ -158,7 +159,7 @@ def test_patience_0_trains_all_rounds_and_small_gains_do_not_count():
 def test_tuning_scores_the_best_round_and_longer_runs_keep_it(tmp_path, without_ray):
     place = {"results": str(tmp_path)}
     keys = {key: value for key, value in KEYS.items() if key != "local.lr"}
-    tuned = fs.Sweep("fedavg", name="tuned", seeds=[0], data=DATA, tune=2, **keys)
+    tuned = fs.Sweep("fedavg", name="tuned", seeds=[0], data=DATA, tune=2, tuner="tpe", **keys)
     tuned.run(**place)
     trials = tables.final_rounds(fs.load(tmp_path / "tuned-validation"))
     assert (trials["round"] == trials["best_round"]).all()
@@ -193,12 +194,49 @@ def test_a_metric_of_the_task_is_monitored_by_its_name(monitor, labels):
     assert run.summary["validation_value"] == pytest.approx(expected, abs=1e-5)
 
 
-def test_tied_rounds_and_an_enlarged_validation_set_are_reported():
+def test_an_enlarged_validation_set_is_reported():
     keys = {"local.lr": 1e-5, "rounds": 3, "early_stopping.fraction": 0.1}
     warnings = fs.run(config(keys=keys | {"data.clients": 80})).summary["warnings"]
     assert "33 % of the training samples" in warnings
-    assert "earliest of 3 evaluations" in warnings
-    assert not fs.run(config(keys=keys | {"early_stopping.monitor": "loss"})).summary["warnings"]
+    assert not fs.run(config(keys=keys)).summary["warnings"]
+
+
+def rare_class():
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(2000, 10)).astype("float32")
+    return x, (rng.random(2000) < 1 / (1 + np.exp(4.2 - 2 * x[:, 0]))).astype(int)
+
+
+def test_the_loss_breaks_the_ties_of_a_rare_class():
+    keys = {"backbone.name": "mlp", "data.partition": "iid", "data.clients": 3, "eval_every": 1}
+    keys |= {"regime.participation": 1, "rounds": 12, "early_stopping.patience": 3}
+    keys |= {"metric.name": "sklearn.metrics:roc_auc_score", "cpus_per_worker": 1}
+    default = fs.preset("fedavg", data=rare_class(), **keys)
+    earliest = fs.run(default.replace({"early_stopping.tie_break": "earliest"})).summary
+    summary = fs.run(default).summary
+    assert earliest["best_round"] == 1 and earliest["roc_auc_score"] < 0.7
+    assert summary["best_round"] > 3 and summary["roc_auc_score"] > 0.8
+
+
+@pytest.mark.parametrize(
+    ("min_delta", "evaluations", "chosen"),
+    [
+        (0, [(0.9, 0.5), (0.9, 0.4), (0.9, 0.45)], 2),
+        (0, [(0.9, 0.5), (0.9, 0.5)], 1),
+        (0, [(0.9, 0.5), (0.8, 0.1)], 1),
+        (0, [(0.9, 0.5), (0.95, 0.9), (0.95, 0.8)], 3),
+        (0, [(0.9, 0.5), (0.9 - 1e-9, 0.4)], 2),
+        (0, [(0.9, 0.5), (0.9, np.nan)], 1),
+        (0.1, [(0.9, 0.5), (0.9, 0.45), (0.95, 0.1)], 1),
+        (0.1, [(0.9, 0.5), (0.9, 0.45), (0.9, 0.35)], 3),
+    ],
+)
+def test_only_a_tie_is_decided_by_the_loss(min_delta, evaluations, chosen):
+    run = config(keys={"early_stopping.min_delta": min_delta})
+    best = Best()
+    for round, (value, loss) in enumerate(evaluations, start=1):
+        best = run.early_stopping._updated(run, best, round, value, loss)
+    assert (best.round, best.waited) == (chosen, len(evaluations) - chosen)
 
 
 class Explodes(fs.Algorithm):

@@ -45,7 +45,7 @@ def train(size, keys=(), method="fedavg", backbone=make):
     return fs.run(fs.preset(method, data=data, backbone=backbone, **KEYS | dict(keys)))
 
 
-@pytest.mark.parametrize(("size", "keys"), [(17, {}), (19, DROP)])
+@pytest.mark.parametrize(("size", "keys"), [(17, {}), (19, {}), (21, DROP)])
 @pytest.mark.parametrize(
     ("method", "fast"), [("fedavg", True), ("fedavg", False), ("fednova", True), (OwnLoop, True)]
 )
@@ -73,20 +73,25 @@ def test_gossip_after_every_batch_takes_only_full_batches(method, size, keys, st
 
 
 @pytest.mark.slow
-def test_other_small_batches_are_kept_and_named():
+def test_other_small_batches_are_kept():
     def with_positions():
         return nn.Sequential(
             nn.Unflatten(1, (2, 2)), nn.BatchNorm1d(2), nn.Flatten(), nn.Linear(4, 2)
         )
 
-    for size, keys, backbone, warning in [
-        (18, {}, make, "local.drop_last"),
-        (17, {}, with_positions, "local.drop_last"),
-        (3, DROP, make, "only one batch"),
+    def without_batch_norm():
+        return nn.Linear(4, 2)
+
+    for size, keys, backbone in [
+        (20, {}, make),
+        (18, {"local.drop_tiny_batch": False}, make),
+        (17, {"local.drop_tiny_batch": False}, with_positions),
+        (17, {"local.drop_tiny_batch": True}, without_batch_norm),
+        (3, DROP, make),
     ]:
         summary = train(size, keys, backbone=backbone).summary
         assert summary["gradient_samples"] == 2 * size
-        assert warning in summary["warnings"]
+        assert ("only one batch" in summary["warnings"]) == (size == 3)
 
 
 @pytest.mark.slow

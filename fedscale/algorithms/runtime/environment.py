@@ -39,7 +39,7 @@ class Environment:
         warnings: the run's warnings.
         context: the worker's `RunContext`, which has the clients' data. For example,
             `context.client_stats["samples"]` is an array with every client's number of samples.
-        validate: returns early stopping's metric of a module on a client's validation samples.
+        validate: returns a module's monitored metric and loss on a client's validation samples.
         fixed: the names of the parameters that the algorithm's `initialize` hook has frozen.
     """
 
@@ -51,7 +51,7 @@ class Environment:
     train_split: Any
     warnings: set[str]
     context: Any
-    validate: Callable[[int, nn.Module], float]
+    validate: Callable[[int, nn.Module], tuple[float, float]]
     fixed: set[str] = field(default_factory=set)
 
     @cached_property

@@ -928,18 +928,21 @@ class Client(Party):
     def _clients_for_optimizer(self) -> Clients:
         return self._own_view
 
-    def validation_score(self, model: nn.Module) -> float:
+    def validation_score(self, model: nn.Module, *, use_loss: bool = False) -> float:
         """Return the metric that early stopping monitors, on this client's validation samples.
 
         Higher is better, so a loss is negated. The score is NaN if the samples leave it undefined.
 
         Args:
             model: The module to score.
+            use_loss: Return the negated loss, whichever metric is monitored.
         """
         run: Any = self._environment.run
         if not run.early_stopping:
             raise ValueError("the clients have no validation samples; set early_stopping.patience")
-        value = self._environment.validate(self.id, model)
+        value, loss = self._environment.validate(self.id, model)
+        if use_loss:
+            return -loss
         return value if run.early_stopping._direction(run) == "max" else -value
 
     def _is_in_client_update(self) -> bool:

@@ -50,17 +50,12 @@ def split_warnings(run: RunConfig, partition: Partition) -> Iterator[str]:
         )
 
 
-def choice_warnings(run: RunConfig, best: Best) -> Iterator[str]:
+def choice_warnings(_run: RunConfig, best: Best) -> Iterator[str]:
+    """Yield the `best_round_warnings`."""
+    return best_round_warnings(best)
+
+
+def best_round_warnings(best: Best) -> Iterator[str]:
     """Yield the warnings about the round that a finished run has chosen."""
-    assert run.early_stopping is not None
-    monitor = run.early_stopping.monitor
     if best.round == 0:
         yield "early_stopping: no round improved on the starting model, so it is the result"
-    if getattr(run.algorithm, "own_best_round", False):  # The value stays once no client improves.
-        return
-    if best.ties and 2 * best.ties >= best.waited and monitor != "loss":
-        yield (
-            f"early_stopping.monitor={monitor}: round {best.round} was chosen as the earliest of "
-            f"{best.ties + 1} evaluations with the same value, although the model may have kept "
-            "improving; set early_stopping.monitor=loss"
-        )

@@ -76,16 +76,16 @@ class Validator(Evaluator):
         return self._scores(ids, models, which)
 
     def monitored(self, ids: np.ndarray) -> np.ndarray:
-        """Return the metric that early stopping monitors for the clients `ids`, as (2, clients).
+        """Return the metric that early stopping monitors for the clients `ids`, as (3, clients).
 
-        The first row has each client's value, and the second its weight in the mean over clients.
+        The rows have each client's value, its loss, and its weight in the mean over clients.
         """
-        parts = [np.empty((2, 0))]  # The empty array is the result if there are no clients.
+        parts = [np.empty((3, 0))]  # The empty array is the result if there are no clients.
         reports, _ = self.clients(ids)  # the result of `report` for each group of clients
         for report in reports:
             values = monitored_values(self.context, report)
             # Clients that are scored on their own samples are weighted by their number of samples
             # or tokens. Otherwise, the report has no "weight", and all clients count equally.
             weights = report.get("weight", np.ones(len(values)))
-            parts.append(np.stack([values, weights]))
+            parts.append(np.stack([values, report["loss"], weights]))
         return np.concatenate(parts, axis=1)

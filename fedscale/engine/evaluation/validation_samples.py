@@ -32,12 +32,12 @@ class ClientValidator:
         labels = context.run.task.targets(dataset.test, dataset)
         return HeldOutEvaluator(context, torch.as_tensor(labels))
 
-    def __call__(self, client: int, module: torch.nn.Module) -> float:
-        """Return the monitored metric, or NaN if the client's samples leave it undefined."""
+    def __call__(self, client: int, module: torch.nn.Module) -> tuple[float, float]:
+        """Return the monitored metric and the loss; NaN if the samples leave one undefined."""
         run = self.context.run
         model = ModuleModel(self.factory, module, batch_size=run.local.batch_size)
         report = self._evaluator.report(np.array([client]), lambda _: model)
-        return float(monitored_values(self.context, report)[0])
+        return float(monitored_values(self.context, report)[0]), float(report["loss"][0])
 
 
 def monitored_values(context: RunContext, report: GroupReport) -> np.ndarray:

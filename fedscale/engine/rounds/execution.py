@@ -292,20 +292,25 @@ class StepExecutor(Workers):
         return {key: np.concatenate([chunk[key] for chunk in chunks]) for key in chunks[0]}
 
     def _validate(self, round: int, ids: np.ndarray) -> float:
+        return self._validation_means(round, ids)[0]
+
+    def _validation_means(self, round: int, ids: np.ndarray) -> tuple[float, float]:
         """Evaluate the clients `ids` on their validation samples, for early stopping.
 
-        The orchestrator calls this method before each evaluation. It returns the weighted mean of
-        the monitored metric, or NaN if that mean is undefined.
+        The orchestrator calls this method before each evaluation. It returns the weighted means of
+        the monitored metric and of the loss, each of which is NaN if it is undefined.
         """
         # `by_owner` splits the client IDs `ids` into one array per worker.
         futures = [
             self.pool.call(index, "_validate", round, owned)
             for index, owned in enumerate(self.by_owner(ids))
         ]
-        # Each worker returns an array (2, clients) with its clients' values and their weights.
-        values, weights = np.concatenate([self.pool.get(future) for future in futures], axis=1)
-        mean = rows.weighted_mean(values, weights)
-        return np.nan if mean is None else mean
+        # Each worker returns an array (3, clients) with its clients' values, losses and weights.
+        reports = [self.pool.get(future) for future in futures]
+        values, losses, weights = np.concatenate(reports, axis=1)
+        value = rows.weighted_mean(values, weights)
+        loss = rows.weighted_mean(losses, weights)
+        return np.nan if value is None else value, np.nan if loss is None else loss
 
     def evaluate(self, round: int, ids: np.ndarray) -> tuple[list[WorkerReport], PopulationReport]:
         """Evaluate clients `ids`; return each worker's per-client metrics and the overall ones."""

@@ -6,7 +6,7 @@ SMALL = {"rounds": 4, "eval_every": 1, "data.clients": 4, "precision": "float32"
 IMAGES = {**SMALL, "data.train_size": 60, "data.test_size": 20, "data.alpha": 1}
 SAMPLED = {**IMAGES, "regime.participation": 0.5}
 TINY = {"backbone.name": "parts/tiny.py:make"}
-NORMALIZED = {"backbone.name": "parts/models.py:normalized"}
+NORMALIZED = {"backbone.name": "parts/models.py:normalized", "local.drop_tiny_batch": False}
 PERSONAL = {"data.local_test": 0.25, "data.min_size": 8}
 RING = {**IMAGES, **TINY, "graph.name": "ring"}
 RUNS = {
@@ -36,6 +36,7 @@ UNSTORED = {
     name: ("fedavg", SHORT | {"backbone.name": f"parts/models.py:{name}"}) for name in MODELS
 }
 """Runs of which only the IDs and results are recorded."""
+UNSTORED["normalized"] = ("fedavg", SHORT | NORMALIZED)
 UNSTORED |= {
     f"{name} in an algorithm": ("parts/proximal.py:Proximal", UNSTORED[name][1])
     for name in ("stacked", "normalized", "Recurrent", "Attention", "Functional")
@@ -45,5 +46,5 @@ UNSTORED |= {
     "head": ("fedavg", UNSTORED["normalized"][1] | {"backbone.train": "head"}),
     "lora": ("fedavg", UNSTORED["stacked"][1] | {"backbone.train": "lora"}),
     "built-in cnn": ("fedavg", SHORT),
-    "built-in mlp": ("fedbn", SHORT),
+    "built-in mlp": ("fedbn", SHORT | {"local.drop_tiny_batch": False}),
 }

@@ -8,6 +8,7 @@ TINY = {**IMAGES, "backbone.name": "parts/tiny.py:make", "local.batch_size": 8}
 SAMPLED = {**TINY, "regime.participation": 0.5}
 RING = {**TINY, "graph.name": "ring"}
 STOPPING = {"early_stopping.patience": 2, "early_stopping.fraction": 0.25}
+STOPPING["early_stopping.tie_break"] = "earliest"  # the default of this release
 ATTACK = {"attack.name": "sign_flip", "attack.fraction": 0.25, "regime.participation": 1}
 RUNS = {
     "early stopping": ("fedavg", SAMPLED | STOPPING),

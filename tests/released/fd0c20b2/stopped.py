@@ -5,7 +5,8 @@ SMALL = (
     "data.clients=4 backbone.name=linear regime.participation=1 local.batch_size=100 --workers 0"
 )
 TUNED = f"sweep fedavg,parts/mine.py:Mine {SMALL} --tune 3 --seeds 0,1 --name main"
-PRETRAINING = f"sweep fedavg {SMALL} early_stopping.patience=1 --seeds 0,1 --name clean"
+STOPPING = "early_stopping.patience=1 early_stopping.tie_break=earliest"
+PRETRAINING = f"sweep fedavg {SMALL} {STOPPING} --seeds 0,1 --name clean"
 """This sweep completes first."""
 COMMANDS = {
     "tuning": (TUNED, 7),
