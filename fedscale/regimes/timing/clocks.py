@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any
-
-import numpy as np
 
 from fedscale.core.part import RunSettings, overrides_hook
 from fedscale.regimes.asynchronous import AsyncGossip, AsyncServer
 from fedscale.regimes.timing.async_gossip import AsyncGossipClock
 from fedscale.regimes.timing.async_server import AsyncServerClock
 from fedscale.regimes.timing.clock import Clock
-from fedscale.regimes.timing.device_table import DeviceTable
-from fedscale.regimes.timing.device_units import default_unit, is_impossible
 from fedscale.regimes.timing.devices import effective_devices
-from fedscale.regimes.timing.fleet import Fleet, SimulationError
 from fedscale.regimes.timing.stragglers import DeadlineClock, SamplingClock
 from fedscale.regimes.timing.synchronous import SynchronousClock
 
@@ -45,14 +39,9 @@ def clock_class(run: RunSettings) -> type[Clock]:
 
 
 def timing_warnings(run: Any) -> list[str]:
-    """Return warnings about what makes the simulated time too short."""
+    """Warn if the method trains during aggregation, as by distillation, which is not timed."""
     if run.devices is None:  # The run does not simulate time.
         return []
-    return [*_untimed_training_warnings(run), *_rate_warnings(run)]
-
-
-def _untimed_training_warnings(run: Any) -> list[str]:
-    """Warn if the method trains during aggregation, as by distillation, which is not timed."""
     # A custom algorithm that aggregates with a public dataset is assumed to distill on it.
     distills = run.algorithm and run.data.public and overrides_hook(run.algorithm, "aggregate")
     # `run.serves` is true if the server trains a final model after the last round.
@@ -61,19 +50,3 @@ def _untimed_training_warnings(run: Any) -> list[str]:
     if distills or trains_final_model or run.merge.key == "ntk":
         return ["sim_seconds leaves out the training that this method does during aggregation"]
     return []
-
-
-def _rate_warnings(run: Any) -> list[str]:
-    """Warn if the server or the first client is impossibly fast, which suggests another unit."""
-    devices = effective_devices(run)
-    rates = {"server_bandwidth": devices.server_bandwidth}
-    if not isinstance(devices, DeviceTable):  # A file's warnings name its columns.
-        with suppress(SimulationError):  # The simulation itself reports an invalid device.
-            device = Fleet(run, samples=np.empty(0))._hardware(client=0)
-            rates |= {"speed": device.speed, "bandwidth": max(device.upload, device.download)}
-    return [
-        f"{devices.as_setting}: a {name} of {value:g} {default_unit(name)} is implausibly high, "
-        f"and takes almost no time; unless that is intended, convert it to {default_unit(name)}"
-        for name, value in rates.items()
-        if is_impossible(name, value)
-    ]

@@ -22,7 +22,7 @@ from fedscale.regimes.timing.device_header import (
     join_bracketed_units,
     may_be_header,
 )
-from fedscale.regimes.timing.device_units import default_unit, is_impossible, unit_factor
+from fedscale.regimes.timing.device_units import is_impossible, unit_factor
 from fedscale.regimes.timing.devices import Device
 
 _END_OF_NUMBER = re.compile(
@@ -37,19 +37,25 @@ without such a place, such as "fast", splits into itself and "".
 """
 _MAX_USUAL_BANDWIDTH = 10_000
 """A larger bandwidth without a unit is more likely in kbit/s than in Mbit/s."""
+_IMPLAUSIBLE_LATENCY = 5
+"""Such a latency without a unit is more likely in milliseconds than in seconds."""
+_LIKELY_UNITS = {"speed": ("GFLOP/s", "(FLOP/s) or (MFLOP/s)"), "latency": ("s", "(ms)")}
+"""The default unit of the columns that are no bandwidths, and the units of larger values."""
 
 
 class DeviceFile(NamedTuple):
     """The devices in row order, their client IDs ([] if there are none), and warnings.
 
     The IDs must identify the clients if the title of their column starts with "client". Those in a
-    column such as "name" or "host" may merely label the devices.
+    column such as "name" or "host" may merely label the devices. `unit_problem` says why a new run
+    cannot use the file, if a value's unit is unclear.
     """
 
     devices: list[Device]
     clients: list[str]
     notes: list[str]
     ids_must_identify_clients: bool
+    unit_problem: str
 
 
 @lru_cache(maxsize=4)
@@ -91,10 +97,11 @@ def _parse_table(table: TextTable, legacy: bool) -> DeviceFile:
 
     devices = []
     client_ids = []
-    line_numbers = []
+    device_rows = []
+    width = 1 + max(client_position or 0, *(column.position for column in columns.values()))
     has_decimal_commas = any(re.fullmatch(r"\d+,\d+", cell) for _, cells in rows for cell in cells)
     for line_number, row in rows:
-        cells = row + [""] * len(header)  # The padding fills the last columns of a short row.
+        cells = row + [""] * (width - len(row))  # A row may lack its last cells.
         is_summary = re.fullmatch(r"(?i)(grand )?(total|sum|mean|average|median):?", cells[0])
         if is_summary:
             notes.append(f"line {line_number} ({cells[0]}) is not a device and is ignored")
@@ -105,17 +112,15 @@ def _parse_table(table: TextTable, legacy: bool) -> DeviceFile:
         except ValueError as error:
             raise ValueError(f"line {line_number}: {error}") from None
         client_ids.append("" if client_position is None else cells[client_position])
-        line_numbers.append(line_number)
+        device_rows.append((line_number, cells))
 
     id_title = "" if client_position is None else header[client_position]
     ids_must_identify_clients = id_title.lower().startswith("client")
     if ids_must_identify_clients:
-        _reject_missing_id(client_ids, line_numbers)
-    notes += _latency_notes(devices, columns)
-    notes += _rate_notes(devices, columns, rows)
-    return DeviceFile(
-        devices, client_ids if any(client_ids) else [], notes, ids_must_identify_clients
-    )
+        _reject_missing_id(client_ids, [line_number for line_number, _ in device_rows])
+    unit_problem = _unit_problem(devices, columns, device_rows)
+    clients = client_ids if any(client_ids) else []
+    return DeviceFile(devices, clients, notes, ids_must_identify_clients, unit_problem)
 
 
 def _header_and_rows(table: TextTable) -> tuple[list[str], list[Line]]:
@@ -171,8 +176,8 @@ def _parse_cell(name: str, cell: str, unit: str, decimal_commas: bool) -> float:
     factor = unit_factor(name, own_unit or unit)
     if number is None or factor is None:
         raise ValueError(
-            f"the device's {name} is {cell!r} but must be a number; correct this cell of the CSV "
-            "file"
+            f"the device's {name} is {cell[:40]!r} but must be a number; correct this cell of "
+            "the CSV file"
         )
     return factor * number
 
@@ -196,34 +201,34 @@ def _reject_missing_id(client_ids: list[str], line_numbers: list[int]) -> None:
         )
 
 
-def _latency_notes(devices: list[Device], columns: dict[str, Column]) -> list[str]:
-    """Return a warning if latencies without a unit are so long that they may be milliseconds."""
-    longest = max((device.latency for device in devices), default=0)
-    latency_column = columns.get("latency") or columns.get("round trip")
-    unit = latency_column.unit if latency_column else ""
-    if longest >= 5 and not unit:
-        return [
-            f"the latencies are read as up to {longest:g} seconds; add (ms) or (s) to the header"
-        ]
-    return []
+def _unit_problem(devices: list[Device], columns: dict[str, Column], rows: list[Line]) -> str:
+    """Describe the first value without a unit that is implausible in the default one, or return "".
+
+    `rows` has the cells of each device.
+    """
+    for name, (position, header_unit) in columns.items():
+        if header_unit or name == "availability":
+            continue
+        quantity = "latency" if name == "round trip" else name
+        title = "bandwidth" if columns["upload"] == columns["download"] == columns[name] else name
+        for device, (line_number, cells) in zip(devices, rows, strict=True):
+            if not _is_implausible(quantity, getattr(device, quantity)):
+                continue
+            digits, cell_unit = _END_OF_NUMBER.split(cells[position], maxsplit=1)
+            if not cell_unit:
+                default, likely = _LIKELY_UNITS.get(quantity, ("Mbit/s", "(kbit/s) or (bit/s)"))
+                return (
+                    f"line {line_number}: a {title} of {digits} has no unit, and is implausible "
+                    f"in {default}; add {likely} to the column's title, or ({default}) if that is "
+                    "meant"
+                )
+    return ""
 
 
-def _rate_notes(devices: list[Device], columns: dict[str, Column], rows: list[Line]) -> list[str]:
-    """Return a warning for each column whose rates are so high that they may have another unit."""
-    titles = {"speed": "speed", "upload": "upload", "download": "download"}
-    if columns["upload"] == columns["download"]:
-        titles = {"speed": "speed", "upload": "bandwidth"}
-    notes = []
-    for name, title in titles.items():
-        position, unit = columns[name]
-        highest = max((getattr(device, name) for device in devices), default=0)
-        cells = [row[position] for _, row in rows if position < len(row)]
-        has_unit = unit or any(_END_OF_NUMBER.split(cell, maxsplit=1)[1] for cell in cells)
-        is_doubtful = name != "speed" and not has_unit and highest > _MAX_USUAL_BANDWIDTH
-        if is_doubtful or is_impossible(name, highest):
-            likely_units = "(FLOP/s) or (MFLOP/s)" if name == "speed" else "(bit/s) or (kbit/s)"
-            notes.append(
-                f"the {title} is read as up to {highest:g} {default_unit(name)}, which is "
-                f"implausibly high; state its unit in the header, such as {likely_units}"
-            )
-    return notes
+def _is_implausible(quantity: str, value: float) -> bool:
+    """Return whether a device's value in the default unit is more likely in a smaller unit."""
+    if quantity == "latency":
+        return value >= _IMPLAUSIBLE_LATENCY
+    if quantity == "speed":
+        return is_impossible(quantity, value)
+    return value > _MAX_USUAL_BANDWIDTH

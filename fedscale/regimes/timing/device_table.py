@@ -14,6 +14,7 @@ import numpy as np
 from pydantic import model_validator
 
 from fedscale.core.part import RunSettings
+from fedscale.data import stored_runs
 from fedscale.data.catalogue import Dataset
 from fedscale.data.custom.table import join_first, normalize_name
 from fedscale.data.partition.client_names import NameIndex, id_key
@@ -72,6 +73,7 @@ class DeviceTable(Devices):
 
         The check is skipped if the file has changed or is unreadable, so that stored runs open.
         """
+        super().check(run)
         if not self.file:
             raise ValueError(
                 "devices.name=csv: no file of client devices was given; set devices.file to the "
@@ -79,6 +81,9 @@ class DeviceTable(Devices):
             )
         if not is_readable(self.file, self.sha256):
             return
+        unit_problem = read_device_file(self.file, self.sha256, self._legacy).unit_problem
+        if unit_problem and not stored_runs.is_restoring.get():
+            raise ValueError(f"devices.file={self.file}: {unit_problem}")
         rows = read_devices(self.file, self.sha256, self._legacy)
         clients = run.data.clients
         if self.assign == "order" and len(rows) < clients:

@@ -75,6 +75,21 @@ def is_impossible(name: str, value: float) -> bool:
     return value >= (_IMPOSSIBLE_SPEED if name == "speed" else _IMPOSSIBLE_BANDWIDTH)
 
 
+def check_unit(name: str, value: float) -> None:
+    """Raise a ValueError if a rate is impossible in its default unit, but not in FLOP/s or bit/s.
+
+    A rate that is impossible in both is meant to take no time.
+    """
+    converted = value / (1e9 if name == "speed" else 1e6)
+    if is_impossible(name, value) and not is_impossible(name, converted):
+        unit = default_unit(name)
+        other_unit = "FLOP/s" if name == "speed" else "bit/s"
+        raise ValueError(
+            f"no device has a {name} of {value:g} {unit}; if that is in {other_unit}, write "
+            f"{converted:g}, and if it should take no time, write 1e20"
+        )
+
+
 def default_unit(name: str) -> str:
     """Return the default unit of the speed or of a bandwidth."""
     return "GFLOP/s" if name == "speed" else "Mbit/s"

@@ -14,7 +14,9 @@ import numpy as np
 from pydantic import Field
 
 from fedscale.core.part import NotNegative, Part, Positive, RunSettings
+from fedscale.data import stored_runs
 from fedscale.regimes.base import SamplingRegime
+from fedscale.regimes.timing.device_units import check_unit
 
 if TYPE_CHECKING:
     from fedscale.data.catalogue import Dataset
@@ -69,6 +71,12 @@ class Device(NamedTuple):
                 f"from {MIN_AVAILABILITY:g} to 1, the probability of being online"
             )
 
+    def _check_units(self) -> None:
+        """Raise a ValueError if a rate seems to be in FLOP/s or in bit/s."""
+        check_unit("speed", self.speed)
+        check_unit("bandwidth", self.upload)
+        check_unit("bandwidth", self.download)
+
 
 class Devices(Part):
     """Simulated client hardware, used to time a run. Subclasses implement `device`.
@@ -120,6 +128,20 @@ class Devices(Part):
         update.
         """
         return float(rng.lognormal(0, self.jitter))
+
+    def check(self, run: RunSettings) -> None:
+        """Reject a server bandwidth that seems to be in bit/s."""
+        self._check_rates(server_bandwidth=effective_devices(run).server_bandwidth)
+
+    def _check_rates(self, **rates: float) -> None:
+        """Raise a ValueError if one of these settings of a new run seems to have another unit."""
+        if stored_runs.is_restoring.get():
+            return
+        for name, value in rates.items():
+            try:
+                check_unit("speed" if name == "speed" else "bandwidth", value)
+            except ValueError as error:
+                raise ValueError(f"devices.{name}={value:g}: {error}") from None
 
     def _for_dataset(self, run: RunSettings, dataset: Dataset) -> Devices:
         """Return this component adapted to the clients of `dataset`; by default, unchanged."""
@@ -192,7 +214,9 @@ class Uniform(Devices):
         return Device(self.speed, self.bandwidth, download, self.latency, self.availability)
 
     def check(self, run: RunSettings) -> None:
-        """Reject an availability near zero, or a deadline no longer than the round-trip latency."""
+        """Reject rates in other units, an availability near zero, and an impossible deadline."""
+        super().check(run)
+        self._check_rates(speed=self.speed, bandwidth=self.bandwidth, download=self.download)
         if self.availability < MIN_AVAILABILITY:
             raise ValueError(
                 f"devices.availability={self.availability:g}: no client would ever be available; "

@@ -103,6 +103,8 @@ class Fleet:
                     "fs.Device(speed=..., upload=..., download=...)"
                 )
             device.validate()
+            if client == 0 and self.settings.origin:  # The built-in components check themselves.
+                device._check_units()
         except Exception as error:
             raise self.error(f"client {client}: {error}") from error
         return device

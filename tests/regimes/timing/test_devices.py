@@ -8,7 +8,7 @@ import pytest
 
 import fedscale as fs
 from fedscale.config.recorded import from_json
-from fedscale.regimes.timing.clocks import timing_warnings
+from fedscale.data import stored_runs
 from fedscale.regimes.timing.fleet import Fleet
 from tests.regimes.timing.support import execute
 from tests.support.tabular import config
@@ -97,7 +97,6 @@ def test_bad_file_gets_one_line(content, message, tmp_path):
         ("speed,bandwidth,p99 latency\n1,1,1\n1,1,1", "columns are ignored: 'p99 latency'"),
         ("speed,upload,download,bandwidth\n1,1,1,1\n1,1,1,1", "are ignored: 'bandwidth'"),
         ("speed,BANDWIDTH (MBPS)\n1,1\n1,1", "MBPS is read as bits"),
-        ("speed,bandwidth,latency\n1,1,50\n1,1,20", "up to 50 seconds"),
         ("speed,bandwidth\n1,1\n#2,2\n1,1", "line 3 starts with #"),
         ("client,speed,bandwidth\nb,1,1\na,1,1", "client i gets row i"),
     ],
@@ -163,6 +162,7 @@ class FewOnline(fs.Devices):
     [
         ("fedavg", FewOnline(), "no client is ever available"),
         ("fedavg", FewOnline(speed=-1), "client 0: the simulated device's speed is -1"),
+        ("fedavg", FewOnline(speed=1e12), "if that is in FLOP/s, write 1000"),
         ("dpsgd", FewOnline(online=2), "client 2 is never available"),
         ("fedbuff", FewOnline(online=2), "too few clients"),
     ],
@@ -237,36 +237,51 @@ def test_a_refusal_names_the_unit(content, message, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("header", "row", "warning"),
+    ("header", "row", "message"),
     [
-        ("speed,bandwidth", "1e11,10", "speed is read as up to 1e+11 GFLOP/s"),
-        ("speed,bandwidth (Mbit/s)", "1,2e7", "bandwidth is read as up to 2e+07 Mbit/s"),
-        ("speed,upload,download", "1,5,45000", "download is read as up to 45000 Mbit/s"),
-        ("speed (FLOP/s),bandwidth (bit/s)", "1e11,2e7", ""),
-        ("speed,bandwidth", "2e6,10000", ""),
-        ("speed,bandwidth", "1,100 Gbit/s", ""),
-        ("speed,bandwidth (Mbit/s)", "1,100000", ""),
+        ("speed,bandwidth", "1e11,10", r"speed of 1e11 has no unit.*\(FLOP/s\).*\(GFLOP/s\)"),
+        ("speed,bandwidth", "1,2e7", r"bandwidth of 2e7 has no unit.*\(bit/s\).*\(Mbit/s\)"),
+        ("speed,upload,download", "1,5,45000", "download of 45000 has no unit"),
+        ("speed,bandwidth,latency", "1,1,30", r"latency of 30 has no unit.*\(ms\).*\(s\)"),
+        ("speed,bandwidth,ping", "1,1,30", "round trip of 30 has no unit"),
     ],
 )
-def test_implausible_rates_in_a_file_get_a_warning(header, row, warning, tmp_path):
-    run = from_file(tmp_path / "d.csv", f"{header}\n{row}\n{row}")
-    warnings = run.devices._warnings(run, None) + timing_warnings(run)
-    assert len(warnings) == bool(warning)
-    assert warning in "".join(warnings)
+def test_an_implausible_value_without_a_unit_is_refused(header, row, message, tmp_path):
+    content = f"{header}\n{row}\n{row}"
+    with pytest.raises(fs.ConfigError, match=f"line 2: a {message}"):
+        from_file(tmp_path / "d.csv", content)
+    with stored_runs.restoring():  # A stored run with such a file still opens.
+        from_file(tmp_path / "d.csv", content)
 
 
 @pytest.mark.parametrize(
-    ("keys", "warning"),
+    ("header", "row", "expected"),
     [
-        ({"devices.speed": 1e12}, "speed of 1e+12 GFLOP/s"),
-        ({"devices.download": 1e7}, "bandwidth of 1e+07 Mbit/s"),
-        ({"devices.server_bandwidth": 1e9}, "server_bandwidth of 1e+09 Mbit/s"),
-        ({"devices": FewOnline(speed=1e12)}, "speed of 1e+12 GFLOP/s"),
-        ({"devices.speed": 1e6, "devices.bandwidth": 1e5}, ""),
+        ("speed (FLOP/s),bandwidth (bit/s)", "1e11,2e7", (100, 20, 20, 0, 1)),
+        ("speed (GFLOP/s),bandwidth (Mbit/s)", "1e11,2e7", (1e11, 2e7, 2e7, 0, 1)),
+        ("speed,bandwidth,latency", "2e6,10000,0.3", (2e6, 1e4, 1e4, 0.3, 1)),
+        ("speed,bandwidth,latency", "1,100 Gbit/s,30 s", (1, 1e5, 1e5, 30, 1)),
+        ("speed,bandwidth,latency (s)", "1,1,30", (1, 1, 1, 30, 1)),
+        ("speed,bandwidth,latency (ms)", "1,1,30", (1, 1, 1, 0.03, 1)),
     ],
 )
-def test_impossible_rates_in_the_settings_get_a_warning(keys, warning):
-    choice = {} if "devices" in keys else {"devices.name": "uniform"}
-    warnings = timing_warnings(fs.preset("fedavg", **choice | keys))
-    assert len(warnings) == bool(warning)
-    assert warning in "".join(warnings)
+def test_plausible_values_and_stated_units_are_accepted(header, row, expected, tmp_path):
+    run = from_file(tmp_path / "d.csv", f"{header}\n{row}\n{row}")
+    assert run.devices.device(0, None) == pytest.approx(expected)
+    assert not run.devices._warnings(run, None)
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "converted"),
+    [("speed", 1e12, 1000), ("download", 1e7, 10), ("server_bandwidth", 1e9, 1000)],
+)
+def test_a_setting_in_flops_or_bits_is_refused(key, value, converted):
+    def configure(rate):
+        return fs.preset("fedavg", **{"devices.name": "uniform", f"devices.{key}": rate})
+
+    with pytest.raises(fs.ConfigError, match=f"devices.{key}=.*write {converted}, .*write 1e20"):
+        configure(value)
+    for remedy in (converted, 1e20):
+        assert getattr(configure(remedy).devices, key) == remedy
+    with stored_runs.restoring():
+        configure(value)

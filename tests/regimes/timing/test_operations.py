@@ -107,7 +107,7 @@ class OneBatch(fs.Algorithm):
 
 @pytest.mark.parametrize("method", ["fedavg", "fedasync"])
 def test_an_algorithm_pays_for_the_batches_that_it_uses(method):
-    keys = {"devices.speed": 1e-9, "devices.bandwidth": 1e9, "devices.latency": 0, "rounds": 2}
+    keys = {"devices.speed": 1e-9, "devices.bandwidth": 1e20, "devices.latency": 0, "rounds": 2}
     keys |= {"devices.name": "uniform", "local.batch_size": 2}
     run = config(method, 2, 8, algorithm=OneBatch(), **keys)
     batch = 2 * 2 * (2 * 6 * 3)
