@@ -13,7 +13,10 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
+from rich.filesize import decimal
+
 from fedscale.data import utf8
+from fedscale.data.size_limits import MAX_SETTINGS_FILE_BYTES
 from fedscale.data.text_tables import COMMENT, Line
 from fedscale.identity.files import file_sha256
 
@@ -26,7 +29,7 @@ def read_text(path: str) -> str:
     """
     if path.lower().endswith((".xlsx", ".xls", ".ods", ".numbers")):
         raise ValueError("spreadsheet workbooks are not supported; save the sheet as CSV")
-    return utf8.read_text(path, name="the file")
+    return utf8.read_text(path, name="the file", max_bytes=MAX_SETTINGS_FILE_BYTES)
 
 
 def is_readable(path: str, digest: str) -> bool:
@@ -72,17 +75,19 @@ def read_lines(path: str, comments: bool = False) -> list[Line]:
     # Each comment is parsed alone, so that a quotation mark in it cannot swallow other lines.
     groups = [lines, *([comment] for comment in comment_lines)]
     result = []
-    try:
-        for group in groups:
-            texts = (line.rstrip(" ") for _, line in group)
-            rows = csv.reader(texts, delimiter=delimiter, skipinitialspace=True)
+    for group in groups:
+        texts = (line.rstrip(" ") for _, line in group)
+        rows = csv.reader(texts, delimiter=delimiter, skipinitialspace=True)
+        try:
             for row in rows:
                 number, _ = group[rows.line_num - 1]
                 result.append((number, [cell.strip() for cell in row]))
-    except csv.Error as error:
-        raise ValueError(
-            f"the file is not a valid CSV table ({error}); correct the file or export it again"
-        ) from None
+        except csv.Error as error:
+            number, _ = group[rows.line_num - 1]
+            raise ValueError(
+                f"the file is not a valid CSV table (line {number:,}: {error}); correct the file "
+                "or export it again"
+            ) from None
     return sorted(result)
 
 
@@ -108,6 +113,11 @@ def with_file_hash(values: Any, slot: str) -> Any:
     if not isinstance(values, Mapping) or not values.get("file") or values.get("sha256"):
         return values
     path = os.path.abspath(os.path.expanduser(str(values["file"])))
+    if os.path.isfile(path) and (size := os.path.getsize(path)) > MAX_SETTINGS_FILE_BYTES:
+        raise ValueError(
+            f"{slot}.file={path}: the file has {decimal(size)}, but the limit is "
+            f"{decimal(MAX_SETTINGS_FILE_BYTES)}; use a smaller file"
+        )
     if not (digest := file_sha256(path)):
         raise ValueError(
             f"{slot}.file={values['file']}: there is no readable file at this path; check the path "

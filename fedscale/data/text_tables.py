@@ -22,6 +22,8 @@ _ERROR_VALUE = (
 """Matches a spreadsheet's error value, which starts with # but is not a comment."""
 COMMENT = re.compile(rf'\s*"?(?!{_ERROR_VALUE})(#|sep=)')
 """Matches a line that starts with # or with Excel's sep=, unless the # starts an error value."""
+_MAX_NUMBER_LENGTH = 400
+"""A longer cell is no number. Matching it against the pattern would take quadratic time."""
 _MAX_HEADER_LINES = 20
 """The header is sought among this many lines."""
 _MAX_NAMED_LINES = 3
@@ -38,6 +40,8 @@ class TextTable(NamedTuple):
 
 def to_number(cell: str) -> float | None:
     """Return the number in a cell, which may have a decimal comma, or None."""
+    if len(cell) > _MAX_NUMBER_LENGTH:
+        return None
     # Remove thousands separators, as in 1 000 or 1'000, and normalize the comma and the minus sign.
     text = re.sub(r"[\s'’](?=\d{3}\b)", "", cell).replace(",", ".").replace("−", "-")
     return float(text) if re.fullmatch(PLAIN_NUMBER, text) else None

@@ -5,14 +5,23 @@ from __future__ import annotations
 import bz2
 import gzip
 import lzma
+import math
 import os
+import re
 import zlib
-from typing import Any
+from typing import Any, BinaryIO
+
+from rich.filesize import decimal
 
 from fedscale.data.custom.table import BadDataError
+from fedscale.data.process_memory import process_memory
 
 DECOMPRESSORS: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 """The function that opens each supported compression format, by file extension."""
+MEMORY_PER_BYTE = 3
+"""Every reader holds at least this many copies of a file's text."""
+_BLOCK_BYTES = 2**20
+_LINE_BREAK = re.compile(rb"[\r\n]")
 _MAX_NUL_SHARE = 0.01
 """UTF-16 can be valid UTF-8, with a NUL beside each ASCII character. Stray NULs are rarer."""
 
@@ -25,21 +34,26 @@ class NotUtf8Error(ValueError):
     """
 
 
-def read_text(path: str, name: str = "") -> str:
+def read_text(
+    path: str, name: str = "", max_bytes: float = math.inf, max_line_bytes: float = math.inf
+) -> str:
     """Return a file's text with Unix line endings, and without a byte order mark or NULs.
 
     Args:
         path: path of the file.
         name: what an error message calls the file; by default, its path.
+        max_bytes: the limit on the text's size, which must also fit into memory.
+        max_line_bytes: the limit on a line's size. Lines below `_BLOCK_BYTES` are always accepted.
 
     Raises:
-        BadDataError: the file cannot be read.
+        BadDataError: the file cannot be read, or exceeds a limit.
         NotUtf8Error: the file is not UTF-8.
     """
     opener = DECOMPRESSORS.get(os.path.splitext(path.lower())[1], open)
     try:
         with opener(path, "rb") as stream:
-            text: str = stream.read().decode("utf-8-sig")
+            known_size = os.path.getsize(path) if opener is open else 0
+            text = _read_bytes(stream, known_size, max_bytes, max_line_bytes).decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = error.object.count(b"\n", 0, error.start) + 1
         raise _not_utf8(name or path, f"see line {line:,}") from None
@@ -51,6 +65,57 @@ def read_text(path: str, name: str = "") -> str:
     if text.count("\0") > max(1, _MAX_NUL_SHARE * len(text)):
         raise _not_utf8(name or path, "it has NUL characters, as UTF-16 does")
     return text.replace("\r\n", "\n").replace("\r", "\n").replace("\0", "")
+
+
+def _read_bytes(
+    stream: BinaryIO, known_size: int, max_bytes: float, max_line_bytes: float
+) -> bytearray:
+    """Read a stream block by block, so that a limit stops even an endless decompression."""
+    content = bytearray(stream.read(_BLOCK_BYTES))
+    if len(content) < _BLOCK_BYTES:
+        return content
+    max_bytes_in_memory = process_memory() // MEMORY_PER_BYTE
+    line_start = _after_last_break(content, 0)
+    while block := stream.read(_BLOCK_BYTES):
+        block_start = len(content)
+        content += block
+        _check_size(max(known_size, len(content)), max_bytes, max_bytes_in_memory)
+        first_break = _LINE_BREAK.search(block)
+        line_end = block_start + first_break.start() if first_break else len(content)
+        if line_end - line_start > max_line_bytes:
+            raise _long_line(content, line_start, max_line_bytes)
+        if first_break:
+            line_start = _after_last_break(content, block_start)
+    return content
+
+
+def _after_last_break(content: bytearray, start: int) -> int:
+    """Return the position after the last line break from `start` on, or 0 if there is none."""
+    last_newline = content.rfind(b"\n", start)
+    return max(last_newline, content.rfind(b"\r", max(start, last_newline))) + 1
+
+
+def _check_size(size: int, max_bytes: float, max_bytes_in_memory: int) -> None:
+    if size > max_bytes:
+        raise BadDataError(
+            f"the file has more than {decimal(int(max_bytes))} of text, which is the limit; use a "
+            "smaller file"
+        )
+    if size > max_bytes_in_memory:
+        raise BadDataError(
+            f"the file has more than {decimal(max_bytes_in_memory)} of text, which is the limit "
+            f"because reading takes {MEMORY_PER_BYTE} times as much memory; use a smaller file, "
+            "Parquet for a table, or a machine with more memory"
+        )
+
+
+def _long_line(content: bytearray, start: int, max_line_bytes: float) -> BadDataError:
+    number = max(content.count(b"\n", 0, start), content.count(b"\r", 0, start)) + 1
+    beginning = content[start : start + 40].decode("utf-8", "replace")
+    return BadDataError(
+        f"line {number:,} ({beginning!r}) is longer than the limit of "
+        f"{decimal(int(max_line_bytes))}; write one row per line, and shorten any huge cell"
+    )
 
 
 def _not_utf8(name: str, evidence: str) -> NotUtf8Error:

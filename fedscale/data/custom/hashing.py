@@ -23,6 +23,7 @@ from fedscale.core.machine import cpu_count
 from fedscale.data.custom.table import EncodedImages, RawSplit, normalize_name
 from fedscale.data.custom.tables.frame import Frame
 from fedscale.data.custom.text.texts import Texts
+from fedscale.data.size_limits import is_mostly_padding
 from fedscale.identity.files import hash_file
 from fedscale.store.io.files import StoreError, write_bytes
 
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 
 CHUNK = 1 << 22
 """Approximate number of bytes of an array that are hashed at a time."""
+_MAX_PADDED_CHARACTERS = 10**9
+"""Beyond this, strings of which one is far longer than the others are hashed without padding."""
 
 
 def hash_files(
@@ -94,7 +97,14 @@ def _chunks(arrays: Sequence[np.ndarray | None]) -> Iterator[bytes | memoryview]
         dtype = array.dtype
         if dtype.kind == "O":
             # Strings are padded to the longest one, but only chunk by chunk, which saves memory.
-            dtype = np.dtype(f"U{max(1, *map(len, array))}")
+            lengths = list(map(len, array))
+            width = max(1, *lengths)
+            num_padded = width * len(array)
+            if num_padded > _MAX_PADDED_CHARACTERS and is_mostly_padding(num_padded, sum(lengths)):
+                yield from _chunks([np.array(lengths, np.int64)])
+                yield from (text.encode("utf-8", "surrogatepass") for text in array)
+                continue
+            dtype = np.dtype(f"U{width}")
         yield f"{dtype.str}{array.shape}".encode()
         row_bytes = array[:1].size * dtype.itemsize
         rows_per_chunk = max(1, CHUNK // max(1, row_bytes))

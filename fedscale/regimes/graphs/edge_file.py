@@ -24,7 +24,7 @@ from fedscale.core.lazy import nx
 from fedscale.data.custom.table import join_first
 from fedscale.data.partition.client_names import NameIndex
 from fedscale.data.settings_files import read_text, read_unchanged
-from fedscale.data.text_tables import Line, TextTable, split_header, to_number
+from fedscale.data.text_tables import COMMENT, Line, TextTable, split_header, to_number
 from fedscale.identity.files import file_sha256
 from fedscale.regimes.graphs.graph_file import missing_matrix_entry, parse_markup, parse_matrix
 
@@ -103,7 +103,7 @@ def differs_from_legacy(path: str, digest: str, names: NodeNames) -> bool:
 
 def _read_file(path: str, digest: str, clients: int, names: NodeNames, legacy: bool) -> _Edges:
     """Read a file as an edge list if that is possible, and otherwise in another graph format."""
-    lines = read_unchanged(path, digest, comments=True)
+    lines = _without_counts(read_unchanged(path, digest, comments=True), clients, names)
     matrix_graph = parse_matrix(lines)
     try:
         pairs, warnings = _by_number_or_name(lines, clients, names)
@@ -122,6 +122,35 @@ def _read_file(path: str, digest: str, clients: int, names: NodeNames, legacy: b
             "one, put zeros on its diagonal"
         )
     return pairs, warnings
+
+
+def _without_counts(lines: list[Line], clients: int, names: NodeNames) -> list[Line]:
+    """Remove a first line that states the number of nodes, of edges, or of both.
+
+    Raises:
+        ValueError: the line has a single number, which counts neither the clients nor the edges.
+    """
+    (line_number, cells), *below = [line for line in lines if not COMMENT.match(line[1][0])]
+    words = " ".join(cells).split()
+    if not below or not all(word.isdecimal() and to_number(word) is not None for word in words):
+        return lines
+    counts = list(map(int, words))
+    is_above_edges = sum(to_number(cell) is not None for cell in below[0][1]) > 1
+    if len(counts) == 1:
+        has_counts = counts[0] in (clients, clients + len(names.held_out), len(below))
+        if is_above_edges and not has_counts:
+            raise ValueError(
+                f"line {line_number} gives the number of nodes as {counts[0]}, but the run has "
+                f"{clients} clients; set data.clients={counts[0]}, or remove the line"
+            )
+    else:
+        # Where clients count from 0, none has the number `clients`, so the line is no edge.
+        has_counts = (
+            counts == [clients, len(below)]
+            and any("0" in row[:2] for _, row in below)
+            and NameIndex([*names.training, *names.held_out]).find(words[0]) is None
+        )
+    return [line for line in lines if line[0] != line_number] if has_counts else lines
 
 
 def _edges_of_graph(graph: nx.Graph, clients: int, names: NodeNames, legacy: bool) -> _Edges:
@@ -241,7 +270,7 @@ def _by_number(content: list[Line] | str, clients: int) -> _Edges:
         numbers = []
         for cell in end_cells:
             # `to_number` also reads forms such as "3.0" and "3,0"; it returns None for other text.
-            value = int(cell) if cell.isdecimal() else to_number(cell)
+            value = int(cell) if cell.isdecimal() and len(cell) < 20 else to_number(cell)
             is_ambiguous = _may_be_thousands(cell, end_cells)
             if is_ambiguous or value is None or value % 1 or not 0 <= value < clients:
                 raise ValueError(
@@ -424,12 +453,13 @@ def _choose_columns(header: list[str], rows: list[Line]) -> _Columns:
                 f"is read as the sender and column {ends[1] + 1} as the receiver; name them so"
             )
 
-    def has_digits(position: int) -> bool:
-        return any(re.search(r"\d", cells[position]) for _, cells in rows if position < len(cells))
-
     # A column without digits cannot hold weights, so it is safe to ignore.
-    others = [position for position in range(len(header)) if position not in ends + index_columns]
-    remark_columns = [position for position in others if not has_digits(position)]
+    remarks = set(range(len(header))) - {*ends, *index_columns}
+    for _, cells in rows:
+        if not remarks:
+            break
+        remarks -= {n for n, cell in enumerate(cells) if n in remarks and re.search(r"\d", cell)}
+    remark_columns = sorted(remarks)
     if titles := [repr(header[position]) for position in remark_columns if header[position]]:
         warnings.append(f"these columns are ignored: {', '.join(titles):.200}")
     return _Columns(ends, index_columns + remark_columns, warnings)

@@ -13,6 +13,7 @@ from itertools import product
 import numpy as np
 
 from fedscale.core.lazy import nx
+from fedscale.data.size_limits import is_mostly_padding
 from fedscale.data.text_tables import COMMENT, Line, to_number
 
 _GML_START = re.compile(r"\bgraph\s*\[")
@@ -65,6 +66,8 @@ def missing_matrix_entry(lines: list[Line]) -> str:
         size = end - start
         if size < _MIN_NODES or len(table) not in (size, size + 1):
             continue
+        if is_mostly_padding(size * size, sum(len(cells) for _, cells in table)):
+            continue
         entries = (
             (number, column, cells[column] if column < len(cells) else "")
             for number, cells in table[-size:]
@@ -80,9 +83,10 @@ def missing_matrix_entry(lines: list[Line]) -> str:
 
 def _trimmed(cells: list[str]) -> list[str]:
     """Remove the empty cells that spreadsheets add to the end of a row."""
-    while cells and not cells[-1]:
-        cells = cells[:-1]
-    return cells
+    end = len(cells)
+    while end and not cells[end - 1]:
+        end -= 1
+    return cells[:end]
 
 
 @lru_cache  # A matrix has many cells, but few different ones.

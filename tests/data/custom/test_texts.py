@@ -180,5 +180,5 @@ def test_non_text_models_reject_texts():
 @pytest.mark.slow
 def test_an_overlong_text_is_refused_when_the_table_is_read(tmp_path):
     (tmp_path / "d.csv").write_text("text\n" + "a short text\n" * 9 + "a" * 10_100_000)
-    with pytest.raises(loading.BadDataError, match=r"example 10 has 10\.1 MB"):
+    with pytest.raises(loading.BadDataError, match=r"row 10 has 10\.1 MB"):
         loading.inspect_dataset(str(tmp_path / "d.csv"))

@@ -8,22 +8,32 @@ from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from io import StringIO
+from itertools import chain, islice
 from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
 
 from fedscale.data.custom.table import (
     BadDataError,
 )
 from fedscale.data.custom.tables.csv_header import is_numbering
+from fedscale.data.size_limits import check_padding
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-_STRAY_QUOTE = re.compile(r'(?m)(^|\t)"(?:[^"]|"")*"[^"\t\n]')
+_STRAY_QUOTE = re.compile(r'(?m)(^|\t)"[^"]*(?:""[^"]*)*"[^"\t\n]')
 """Matches a cell that starts with a quotation mark but does not end with one."""
 _TAB_BETWEEN_CELLS = r"(^|[^\n\t])\t"
 """Matches a tab, unless it follows a line break or another tab and so may indent source code."""
+_BATCH_CELLS = 2**18
+_BATCH_CHARACTERS = 2**20
+"""Python's parser holds about this many cells and characters at a time."""
+_MAX_NAME_SUFFIXES = 1000
+"""A name that is repeated more often gets its column's number instead of yet another ".1"."""
 
 
 class ParsedBody(NamedTuple):
@@ -44,14 +54,14 @@ def parse_body(body: str, separator: str, names: Sequence[str]) -> ParsedBody:
         raise BadDataError(
             "the file has a header but no rows; add one row per sample below the header"
         )
-    # The names may be empty or repeated, so the columns first get their positions as keys.
-    column_keys = [str(number) for number in range(len(names))]
-    table, has_stray_quotes = _parse_with_best_quoting(body, separator, column_keys)
+    table, has_stray_quotes = _parse_with_best_quoting(body, separator, names)
+    has_several_names = len(names) > 1
+    names = names[: table.num_columns]
     columns = [pc.utf8_trim_whitespace(column) for column in table.columns]
 
     # Copies of the header cannot be told from data if it has a single name or only numbers.
     num_repeated_headers = 0
-    if len(names) > 1 and not is_numbering(names):
+    if has_several_names and not is_numbering(names):
         is_header = _equals_header(columns, names)
         num_repeated_headers = pc.sum(is_header).as_py() or 0
         if num_repeated_headers:
@@ -60,33 +70,35 @@ def parse_body(body: str, separator: str, names: Sequence[str]) -> ParsedBody:
 
 
 def _parse_with_best_quoting(
-    body: str, separator: str, column_keys: Sequence[str]
+    body: str, separator: str, names: Sequence[str]
 ) -> tuple[pa.Table, bool]:
     """Parse quotation marks as delimiters of cells, unless they are text in a TSV file.
 
     Also return the value of `ParsedBody.has_stray_quotes`.
     """
-    with_quoting = _parse(body, separator, column_keys)
+    with_quoting = _parse(body, separator, names)
     if separator != "\t" or not _has_literal_quotes(body, with_quoting):
         return with_quoting, False
-    if not _is_ragged(body, separator, len(column_keys)):
-        return _parse(body, separator, column_keys, quotes=False), False
+    if not _is_ragged(body, separator, len(names)):
+        return _parse(body, separator, names, quotes=False), False
     # A quoted cell with a tab or a line break also makes the lines look ragged, so here the marks
     # count as text only if they break the rules of quoting.
     if _is_validly_quoted(body, separator):
         return with_quoting, False
-    without_quoting = _parse(body, separator, column_keys, quotes=False)
+    without_quoting = _parse(body, separator, names, quotes=False)
     return without_quoting, not without_quoting.equals(with_quoting)
 
 
-def _parse(body: str, separator: str, column_keys: Sequence[str], quotes: bool = True) -> pa.Table:
+def _parse(body: str, separator: str, names: Sequence[str], quotes: bool = True) -> pa.Table:
     """Parse CSV text into string columns, with Arrow's fast parser if it can."""
     import pyarrow as pa
     import pyarrow.csv as pcsv
 
+    # The names may be empty or repeated, so the columns first get their positions as keys.
+    column_keys = [str(number) for number in range(len(names))]
     quotes = quotes and '"' in body
     if quotes and f'{separator} "' in body:  # Arrow cannot skip spaces before quotes.
-        return _parse_ragged(body, separator, column_keys, quotes)
+        return _parse_ragged(body, separator, names, quotes)
     try:
         return pcsv.read_csv(
             pa.BufferReader(body.encode()),
@@ -97,36 +109,76 @@ def _parse(body: str, separator: str, column_keys: Sequence[str], quotes: bool =
             pcsv.ConvertOptions(column_types=dict.fromkeys(column_keys, pa.string())),
         )
     except pa.ArrowInvalid:  # Arrow rejects rows with too few or too many cells.
-        return _parse_ragged(body, separator, column_keys, quotes)
+        return _parse_ragged(body, separator, names, quotes)
 
 
-def _parse_ragged(body: str, separator: str, column_keys: Sequence[str], quotes: bool) -> pa.Table:
-    """Parse CSV text with Python's slower parser, padding short rows with empty cells."""
+def _parse_ragged(body: str, separator: str, names: Sequence[str], quotes: bool) -> pa.Table:
+    """Parse CSV text with Python's slower parser, padding short rows with empty cells.
+
+    The last columns are left out if they have no name and no row reaches them.
+    """
     import pyarrow as pa
 
-    rows: list[list[str]] = []
+    # The cells are first stored end to end, so that the padding is measured before it is added.
+    rows = _ragged_rows(body, separator, len(names), quotes)
+    row_lengths: list[int] = []
+    chunks = []
+    while batch := list(islice(rows, max(1, _BATCH_CELLS // len(names)))):
+        row_lengths += map(len, batch)
+        chunks.append(pa.array(list(chain.from_iterable(batch)), pa.large_string()))
+    lengths = np.array(row_lengths, np.int64)
+    named_width = max((number for number, name in enumerate(names, 1) if name), default=1)
+    width = max(named_width, int(lengths.max(initial=0)))
+    check_padding(
+        len(lengths) * width,
+        int(lengths.sum()),
+        cause=f"the table has {width:,} columns, but most of its rows have far fewer",
+        remedy="remove the unused columns from the header",
+    )
+
+    cells = pa.concat_arrays([*chunks, pa.array([""], pa.large_string())])
+    empty_cell = len(cells) - 1
+    starts = np.cumsum(lengths) - lengths
+    columns = {}
+    for position in range(width):
+        column = cells.take(np.where(position < lengths, starts + position, empty_cell))
+        fits_string_type = column.nbytes < 2**31
+        columns[str(position)] = column.cast(pa.string()) if fits_string_type else column
+    return pa.table(columns)
+
+
+def _ragged_rows(body: str, separator: str, width: int, quotes: bool) -> Iterator[list[str]]:
+    """Yield the cells of each row that is not an empty line: at most `width`, but maybe fewer."""
     reader = csv.reader(
-        StringIO(body),
+        _lines(body),
         delimiter=separator,
         skipinitialspace=True,
         quoting=csv.QUOTE_MINIMAL if quotes else csv.QUOTE_NONE,
     )
+    number = 0
     try:
-        for row in reader:
-            if any(cell.strip() for cell in row[len(column_keys) :]):
+        for number, row in enumerate(reader, 1):
+            if len(row) > width and "".join(row[width:]).strip():
                 raise BadDataError(
-                    f"row {len(rows) + 1} has {len(row)} values for {len(column_keys)} columns "
+                    f"row {number} has {len(row)} values for {width} columns "
                     f"({separator.join(row)[:60]!r}); put double quotes around values that contain "
                     "the delimiter"
                 )
-            padded = row + [""] * len(column_keys)
-            rows.append(padded[: len(column_keys)])
+            if row:
+                yield row[:width]
     except csv.Error as error:
         raise BadDataError(
-            f"row {len(rows) + 1} cannot be parsed ({error}); check that row for unbalanced quotes"
+            f"row {number + 1} cannot be parsed ({error}); check that row for unbalanced quotes"
         ) from None
-    columns = [pa.array(column) for column in zip(*rows, strict=True)]
-    return pa.table(dict(zip(column_keys, columns, strict=True)))
+
+
+def _lines(text: str) -> Iterator[str]:
+    """Yield a text's lines. One `StringIO` would copy all of it, with four bytes per character."""
+    start = 0
+    while start < len(text):
+        end = text.find("\n", start + _BATCH_CHARACTERS) + 1 or len(text)
+        yield from StringIO(text[start:end])
+        start = end
 
 
 def _has_literal_quotes(body: str, table: pa.Table) -> bool:
@@ -161,7 +213,7 @@ def _is_ragged(body: str, separator: str, width: int) -> bool:
 def _is_validly_quoted(body: str, separator: str) -> bool:
     """Return whether every cell that starts with a quotation mark also ends with one."""
     try:
-        for _ in csv.reader(StringIO(body), delimiter=separator, strict=True):
+        for _ in csv.reader(_lines(body), delimiter=separator, strict=True):
             pass
     except csv.Error:
         return False
@@ -186,9 +238,11 @@ def _named_table(columns: Sequence[pa.ChunkedArray], names: Sequence[str]) -> pa
     import pyarrow.compute as pc
 
     kept: dict[str, pa.ChunkedArray] = {}
-    for name, column in zip(names, columns, strict=True):
+    repeats: Counter[str] = Counter()
+    for number, (name, column) in enumerate(zip(names, columns, strict=True), 1):
         if name or pc.any(pc.not_equal(column, "")).as_py():
-            unique_name = name
+            unique_name = name if repeats[name] <= _MAX_NAME_SUFFIXES else f"{name}.{number}"
+            repeats[name] += 1
             while unique_name in kept:
                 unique_name += ".1"
             kept[unique_name] = column

@@ -22,10 +22,11 @@ from fedscale.data.custom.table import (
     name_key,
 )
 from fedscale.data.custom.text import conversations
+from fedscale.data.size_limits import MAX_ROW_BYTES, check_columns, check_names
 
 NUMBER = re.compile(r"[-+]?[\d.,'’ \u00a0\u202f]*\d[.,]?([eE][-+]?\d+)?\s*%?")
 """Matches a number in any common format, such as -1.5e3, 1'000, 1 234,5 or 12 %."""
-_PLAIN_NUMBER = re.compile(r"[-+]?\d*[.,]?\d+([eE][-+]?\d+)?")
+_PLAIN_NUMBER = re.compile(r"[-+]?(\d*[.,])?\d+([eE][-+]?\d+)?")
 """Matches a number without thousands separators or a unit, such as 12, 1,5 or -1.5e3."""
 
 
@@ -49,9 +50,7 @@ def detect_structure(text: str, known: set[str], sniff_length: int) -> Structure
         known: column names that identify the header row.
         sniff_length: the number of leading characters to examine.
     """
-    beginning = text
-    if len(text) > sniff_length:  # Examine only the first whole lines, if there are any.
-        beginning = text[: text.rfind("\n", 0, sniff_length) + 1] or text
+    beginning = leading_lines(text, sniff_length)
     excel_hint = re.match(r'"?sep=(.)"?\n', beginning)  # Excel may write a first line such as sep=;
     separator = excel_hint[1] if excel_hint else _detect_separator(beginning)
     rows, last_lines = _split_rows(beginning, separator)
@@ -65,6 +64,7 @@ def detect_structure(text: str, known: set[str], sniff_length: int) -> Structure
         first_data_row = top_index
     else:
         names = _padded_names(top_row, below, width)
+        check_names(names)
         first_data_row = top_index + 1
 
     # The body begins after the line on which the preceding row ends.
@@ -77,6 +77,19 @@ def detect_structure(text: str, known: set[str], sniff_length: int) -> Structure
     return Structure(separator, names, body, title_count)
 
 
+def leading_lines(text: str, length: int) -> str:
+    """Return the whole lines among a text's first `length` characters.
+
+    If even the first line is longer, the lines that would fit into the longest row are returned.
+    """
+    for end in (length, MAX_ROW_BYTES + 1):
+        if len(text) <= end:
+            break
+        if last_break := text.rfind("\n", 0, end) + 1:
+            return text[:last_break]
+    return text
+
+
 def _detect_separator(beginning: str) -> str:
     """Return the delimiter that splits the most rows into the same number of columns."""
     if name_key(beginning.partition("\n")[0]) in conversations.CHAT_COLUMNS:
@@ -84,6 +97,8 @@ def _detect_separator(beginning: str) -> str:
     best = ","
     best_share = 0.0
     for candidate in "\t;|,":
+        if candidate not in beginning:
+            continue
         # Count how many rows have each number of columns if `candidate` is the delimiter.
         rows_by_width = Counter(
             len(row) for row in csv.reader(StringIO(beginning), delimiter=candidate) if row
@@ -108,6 +123,7 @@ def _split_rows(text: str, separator: str) -> tuple[list[list[str]], list[int]]:
     last_lines = []
     reader = csv.reader(StringIO(text), delimiter=separator, skipinitialspace=True)
     for row in reader:
+        check_columns(len(row), f"line {reader.line_num:,}")
         rows.append([cell.strip().removeprefix("\ufeff") for cell in row])
         last_lines.append(reader.line_num)
     return rows, last_lines
@@ -169,7 +185,7 @@ def _is_data(cells: Sequence[str], below: Sequence[Sequence[str]], known_names: 
     `below` holds the following rows. The first of the numbered rules that applies decides.
     """
     numbers = [cell for cell in cells if _PLAIN_NUMBER.fullmatch(cell)]
-    words = [cell for cell in cells if cell not in numbers]
+    words = set(cells) - set(numbers)
     # 1. The numbers 0, 1, 2, … are the default column names of pandas, and so a header.
     default_names = [str(n) for n in range(len(numbers))]
     if numbers and numbers == default_names:
@@ -179,9 +195,13 @@ def _is_data(cells: Sequence[str], below: Sequence[Sequence[str]], known_names: 
     # name, its exact copies are the headers of concatenated files, and so do not count.
     has_column_name = any(name_key(word) in {*known_names, *TEXT_COLUMNS} for word in words)
     other_rows = _without_copies(cells, below) if has_column_name else below
-    recurring = [
-        cell for column, cell in enumerate(cells) if cell and _recurs(cell, column, other_rows)
-    ]
+    repeated_columns = {
+        column
+        for row in other_rows
+        for column, (cell, other) in enumerate(zip(cells, row, strict=False))
+        if cell == other
+    }
+    recurring = [cells[column] for column in repeated_columns if cells[column]]
     filled = [cell for cell in cells if cell]
 
     # 2. Values recur in their columns, whereas names do not. The row "red,small,yes" is thus data

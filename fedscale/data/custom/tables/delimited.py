@@ -36,9 +36,10 @@ from fedscale.data.custom.tables.columns import (
     joined_label_columns,
 )
 from fedscale.data.custom.tables.csv_body import any_cell_matches, parse_body
-from fedscale.data.custom.tables.csv_header import Structure, detect_structure, is_numbering
+from fedscale.data.custom.tables.csv_header import NUMBER, Structure, detect_structure, is_numbering
 from fedscale.data.custom.tables.csv_non_data_rows import drop_non_data_rows
 from fedscale.data.custom.text import conversations
+from fedscale.data.size_limits import MAX_ROW_BYTES, check_cells
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -58,6 +59,9 @@ _DECIMAL_COMMA_REVISION = REVISION
 """Marks a file in which only cells such as "1,5 €" show the decimal comma."""
 _LITERAL_QUOTES_REVISION = 7
 """Marks a TSV file whose text has quotation marks that delimit no cell."""
+_TERMINATORS_REVISION = 11
+"""Marks a file with another delimiter whose lines end with semicolons."""
+_OTHER_DELIMITER = re.compile("[,\t|]")
 
 
 def read(
@@ -83,6 +87,7 @@ def read(
 
     table, notes, separator = read_cells(place, label)
     table = _exclusion.apply(table)
+    check_cells(table)
     # `label_name` is "" if the table has no labels, and `client_name` is None if it has no IDs.
     # The third result is an error message for callers that need labels, which this one does not.
     if label == PATH_LABEL:  # The caller adds this column.
@@ -139,8 +144,8 @@ def _convert_and_record_formats(
 
 @contextmanager
 def _long_fields() -> Iterator[None]:
-    """Temporarily lift the `csv` module's limit of 128 kB per field."""
-    previous = csv.field_size_limit(2**31 - 1)
+    """Temporarily raise the `csv` module's limit of 128 kB per field to that of a row."""
+    previous = csv.field_size_limit(MAX_ROW_BYTES)
     try:
         yield
     finally:
@@ -159,6 +164,9 @@ def read_cells(
         features: for a file without labels, the column names that identify its header.
     """
     text = _table_text(place)
+    has_terminators = _has_terminators(text)
+    if has_terminators:
+        text = "\n".join(line.rstrip("; ") for line in text.split("\n"))
     structure, header_was_revised = _find_structure(text, label, features)
     separator, column_names, body, title_count = structure
     notes = []
@@ -173,17 +181,40 @@ def read_cells(
 
     has_unusual_header = header_was_revised or num_repeated_headers > 0
     revision = _revision(has_stray_quotes, has_indented_cell, has_unusual_header)
+    if has_terminators:
+        revision = _TERMINATORS_REVISION
     file_format = parsing.FileFormat(separator, _count_numbered_columns(column_names), revision)
     return file_format.attach(table), [*notes, *row_notes], separator
 
 
 def _table_text(path: str) -> str:
     """Read a delimited file's text, converting space-separated columns to comma-separated ones."""
-    text = utf8.read_text(path)
+    text = utf8.read_text(path, max_line_bytes=MAX_ROW_BYTES)
     if file_extension(path) in TEXT_EXTENSIONS and not re.search("[,;\t|]", text[:SNIFF_LENGTH]):
-        text = re.sub(r"(?m)^ +| +$", "", text)  # Strip the spaces at both ends of each line.
-        text = re.sub(" +", ",", text)
+        text = re.sub("  +", " ", text)
+        text = text.strip(" ").replace("\n ", "\n").replace(" \n", "\n").replace(" ", ",")
     return text
+
+
+def _has_terminators(text: str) -> bool:
+    """Return whether semicolons merely end the lines of a file with another delimiter.
+
+    They do if they follow numbers, or if they also end the first line. After other text, such as
+    source code, they belong to the cells.
+    """
+    start = text[:SNIFF_LENGTH]
+    if ";" not in start:
+        return False
+    lines = [line.rstrip(" ") for line in start.split("\n") if line.strip()]
+    if ";" in lines[0].rstrip("; "):
+        return False
+    stripped = [line.rstrip("; ") for line in lines if line.endswith(";")]
+    rows = [_OTHER_DELIMITER.split(line) for line in stripped if ";" not in line]
+    last_cells = [row[-1].strip() for row in rows if len(row) > 1]
+    is_first_terminated = lines[0].endswith(";") and _OTHER_DELIMITER.search(lines[0])
+    if not is_first_terminated:
+        last_cells = [cell for cell in last_cells if not cell or NUMBER.fullmatch(cell)]
+    return len(last_cells) > len(lines) / 2
 
 
 def _find_structure(text: str, label: str, feature_names: Sequence[str]) -> tuple[Structure, bool]:

@@ -2,7 +2,8 @@
 
 Arrow's parser is tried first for JSON Lines, and Python's handles all other cases. Prompts and
 responses (`verbatim_columns`) must keep their spelling, even if they look like numbers or dates.
-`check_nesting` refuses files that are nested too deeply to parse.
+`check_nesting` refuses files that are nested too deeply to parse, and `check_keys` those whose
+objects have too many different keys.
 """
 
 from __future__ import annotations
@@ -10,20 +11,33 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 import zlib
+from collections.abc import Iterator
+from contextlib import suppress
 from lzma import LZMAError
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from fedscale.data import utf8
 from fedscale.data.custom.table import TRAINS, BadDataError, ignored_note
+from fedscale.data.custom.tables.json_keys import (
+    check_keys,
+    check_nested_keys,
+    may_have_too_many_keys,
+)
 from fedscale.data.custom.tables.nesting import check_nesting
 from fedscale.data.custom.text import conversations
+from fedscale.data.size_limits import check_columns, check_padding
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
 _NOT_SPACE = re.compile(r"[^\s\ufeff]")  # Concatenated files may have several byte order marks.
-_BLOCK_BYTES = 16 * 2**20
+_BLOCK_BYTES = 2 * 2**20
+"""Arrow's parser rejects a longer line."""
+_SAMPLE_BYTES = 2**17
 
 
 def read(path: str, lines: bool, text: str = "") -> tuple[pa.Table, list[str]]:
@@ -46,6 +60,8 @@ def read(path: str, lines: bool, text: str = "") -> tuple[pa.Table, list[str]]:
         table = _to_table(columns, text)
         notes = [] if is_one_value_per_row else _ignored_keys_notes(json_values[0])
         return table, notes
+    except BadDataError:
+        raise
     except (ValueError, TypeError, AttributeError) as error:
         raise BadDataError(
             f"the JSON is not a table ({str(error)[:120]}); write a list with one object per "
@@ -56,15 +72,11 @@ def read(path: str, lines: bool, text: str = "") -> tuple[pa.Table, list[str]]:
 def _read_with_arrow(path: str, text_columns: str) -> pa.Table | None:
     """Read JSON Lines with Arrow's fast parser; return None if it fails or would alter texts."""
     import pyarrow as pa
-    import pyarrow.json
 
-    opener = utf8.DECOMPRESSORS.get(os.path.splitext(path.lower())[1], open)
     try:
-        with opener(path, "rb") as stream:
-            # Each block is extended to the end of its line.
-            blocks = iter(lambda: stream.read(_BLOCK_BYTES) + stream.readline(), b"")
-            check_nesting(blocks)
-        table = pyarrow.json.read_json(path)
+        table = _parse_lines(path)
+        if table is None:
+            return None
         table.validate(full=True)
         verbatim_names = conversations.verbatim_columns(table, text_columns)
         text_types = [table[name].type for name in verbatim_names]
@@ -73,6 +85,51 @@ def _read_with_arrow(path: str, text_columns: str) -> pa.Table | None:
     if any(pa.types.is_primitive(kind) for kind in text_types):
         return None  # Arrow has parsed texts as numbers or dates, which loses their spelling.
     return table
+
+
+def _parse_lines(path: str) -> pa.Table | None:
+    """Parse JSON Lines with Arrow; return None if they may have too many keys for that."""
+    import pyarrow as pa
+    import pyarrow.json
+
+    num_lines = 0
+    num_values = 0
+
+    def counted_blocks() -> Iterator[bytes]:
+        nonlocal num_lines, num_values
+        for block in _blocks(path, _BLOCK_BYTES):
+            characters = np.frombuffer(block, np.uint8)
+            num_lines += int(np.count_nonzero(characters == ord("\n")))
+            num_values += int(np.count_nonzero(characters == ord(":")))
+            yield block
+
+    check_nesting(counted_blocks())
+    # Usually the first lines have all keys. Only otherwise is the whole file searched for keys.
+    first_lines = next(_blocks(path, _SAMPLE_BYTES), b"")
+    if may_have_too_many_keys([first_lines], num_lines, num_values):
+        return None
+    with suppress(pa.ArrowException):
+        schema = pyarrow.json.read_json(pa.BufferReader(first_lines)).schema
+        options = pyarrow.json.ParseOptions(schema, unexpected_field_behavior="error")
+        return pyarrow.json.read_json(path, parse_options=options)
+    if may_have_too_many_keys(_blocks(path, _BLOCK_BYTES), num_lines, num_values):
+        return None
+    return pyarrow.json.read_json(path)
+
+
+def _blocks(path: str, size: int) -> Iterator[bytes]:
+    """Yield a file's content in blocks of `size` bytes, each extended to the end of its line.
+
+    Raises:
+        ValueError: a line is too long for Arrow's parser.
+    """
+    opener = utf8.DECOMPRESSORS.get(os.path.splitext(path.lower())[1], open)
+    with opener(path, "rb") as stream:
+        while block := stream.read(size):
+            rest_of_line = stream.readline(_BLOCK_BYTES)
+            if len(rest_of_line) == _BLOCK_BYTES:
+                raise ValueError("the line is too long")
+            yield block + rest_of_line
 
 
 def _parse_values(file_text: str) -> list[Any]:
@@ -88,6 +145,12 @@ def _parse_values(file_text: str) -> list[Any]:
             raise BadDataError(
                 f"the file is not valid JSON ({error}); correct the syntax near the line that "
                 f"starts with {line[:40]!r}"
+            ) from None
+        except ValueError:  # Python limits the digits of an integer.
+            number = file_text.count("\n", 0, start.start()) + 1
+            raise BadDataError(
+                f"the value that starts in line {number:,} has an integer of more than "
+                f"{sys.get_int_max_str_digits():,} digits, which is the limit; put it in quotes"
             ) from None
         values.append(value)
     if not values or values == [[]]:
@@ -108,11 +171,28 @@ def _to_columns(document: Any) -> dict[str, list[Any]]:
         document = _unwrap(document)
     elif all(map(_is_records, document)):  # Each row is a bare list of chat messages.
         document = {"messages": document}
+    if _is_records(document):
+        check_keys(document, "the table")
+    elif isinstance(document, dict):
+        check_columns(len(document), "the table")
+    else:
+        _check_row_lists(document)
     frame = pd.DataFrame(document, dtype=object)
     # pandas fills absent keys with NaN, where Arrow needs None.
     return {
         str(name): column.where(column.notna(), None).tolist() for name, column in frame.items()
     }
+
+
+def _check_row_lists(rows: Any) -> None:
+    """Apply the limits to rows that are lists of values, which pandas pads to the longest."""
+    lengths = [len(row) if isinstance(row, list | dict) else 1 for row in rows]
+    longest = max(lengths, default=0)
+    if longest:
+        place = f"row {lengths.index(longest) + 1:,}"
+        check_columns(longest, place)
+        cause = f"{place} has {longest:,} values"
+        check_padding(longest * len(lengths), sum(lengths), cause, "give all rows the same length")
 
 
 def _unwrap(document: dict[str, Any]) -> Any:
@@ -163,6 +243,7 @@ def _to_table(columns: dict[str, list[Any]], text_columns: str) -> pa.Table:
 
     arrays = {}
     for name, values in columns.items():
+        check_nested_keys(values, f"column {name}")
         try:
             arrays[name] = pa.array(values)
         except (pa.ArrowException, OverflowError, UnicodeError):

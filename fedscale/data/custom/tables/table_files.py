@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from fedscale.data.custom.table import BadDataError
 from fedscale.data.custom.tables import delimited, json_tables
 from fedscale.data.custom.tables.chosen_columns import NO_EXCLUSION, Exclusion
+from fedscale.data.size_limits import check_columns, check_table
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -49,7 +50,9 @@ def read_table(
         raise BadDataError(
             "several columns have the same name; give every column of the table a unique name"
         )
-    return _exclusion.apply(table), notes
+    table = _exclusion.apply(table)
+    check_table(table)
+    return table, notes
 
 
 def _read_binary(path: str, parquet: bool) -> pa.Table:
@@ -58,12 +61,15 @@ def _read_binary(path: str, parquet: bool) -> pa.Table:
 
     try:
         if parquet:
+            check_columns(pq.read_metadata(path).num_columns, "the table")
             return _validated(pq.read_table(path))
         with pa.memory_map(path) as source:
             try:
                 return _validated(pa.ipc.open_file(source).read_all())
             except pa.ArrowInvalid:  # Arrow's streaming format has the same extension.
                 return _validated(pa.ipc.open_stream(source).read_all())
+    except (BadDataError, MemoryError):  # The file is too large, and not invalid.
+        raise
     except (pa.ArrowException, OSError, ValueError) as error:
         format_name = "Parquet" if parquet else "Arrow"
         raise BadDataError(
