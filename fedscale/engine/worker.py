@@ -578,8 +578,8 @@ class ClientWorker:
     def _validate(self, round: int, ids: np.ndarray) -> np.ndarray:
         """Evaluate this worker's clients `ids` on their validation samples, for early stopping.
 
-        The result has the shape (2, clients): each client's value of the monitored metric, and its
-        weight in the mean.
+        The result has the shape (3, clients): each client's value of the monitored metric, its
+        loss, and its weight in the mean.
         """
         session = self._hook_session()
         with error_context(f"round {round}, validation", self.context.clients), session:
