@@ -239,16 +239,10 @@ def test_grey_levels_become_classes(levels, ending, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("names", ["masks/{}.png", "masks/other{}.png"])
-def test_other_tasks_read_image_and_mask_folders_as_classes(names, tmp_path):
+def test_other_tasks_refuse_image_and_mask_folders(names, tmp_path):
     write(tmp_path, *scenes(), mask=names)
-    run = fs.preset("fedavg", **{"data.name": str(tmp_path), "data.clients": 2})
-    assert run.data.dataset_metadata.classes == ("images", "masks")
-    paired = "other" not in names
-    assert ("task.name=segmentation" in str(run.data.dataset_metadata.warnings)) == paired
-    if paired:
-        switched = run.replace({"task.name": "segmentation", "backbone": pixelwise})
-        assert switched.data.labels_are == "masks"
-        assert switched.replace({"task.name": "classification"}).data == run.data
+    with pytest.raises(fs.ConfigError, match=r"task.name=segmentation"):
+        fs.preset("fedavg", **{"data.name": str(tmp_path), "data.clients": 2})
 
 
 def test_split_and_client_folders(tmp_path):

@@ -24,7 +24,7 @@ from fedscale.data.custom import arrays as named_arrays
 from fedscale.data.custom.folders import array_folders
 from fedscale.data.custom.folders.array_folders import load_npz
 from fedscale.data.custom.folders.fitting_layouts import Kind
-from fedscale.data.custom.folders.layout import CLIENT, Layout
+from fedscale.data.custom.folders.layout import CLIENT, Layout, as_settings
 from fedscale.data.custom.folders.listing import (
     IMAGE_EXTENSIONS,
     File,
@@ -34,12 +34,14 @@ from fedscale.data.custom.folders.listing import (
 )
 from fedscale.data.custom.folders.roles import offer
 from fedscale.data.custom.images import companions, image_folders
+from fedscale.data.custom.images.folder_companions import with_companions_resolved
 from fedscale.data.custom.joining import Tables
 from fedscale.data.custom.masks.mask_pairs import read_pairs
 from fedscale.data.custom.table import (
     LABELS,
     BadDataError,
     EncodedImages,
+    Info,
     RawSplit,
     join_first,
     name_key,
@@ -146,7 +148,7 @@ def _read_folder(listed_files: Sequence[File], settings: _Settings) -> Tables:
         train, test = image_folders.read(
             all_files, settings.label, settings.client, layout, settings.natural
         )
-        return _with_companion_warning(train, test, all_files), test
+        return with_companions_resolved(train, test, all_files, layout)
     if has_images:
         return _read_images(all_files, settings, layout)
     return _read_without_images(selected, settings, layout)
@@ -218,21 +220,26 @@ def _read_images(files: Sequence[File], settings: _Settings, layout: Layout | No
             raise BadDataError(f"{hint}; classification fails because {error}") from None
         raise
     classes = set(train.labels.ravel().tolist())
-    lacks_real_classes = len(classes) == 1 or companions.are_pair_folders(classes)
-    if lacks_real_classes and (hint := companions.segmentation_hint(names)):
-        if len(classes) == 1:
-            raise BadDataError(f"{hint}; classification fails because there is only one class")
-        return train.with_notes(f"{hint}; otherwise, the masks are read as a class"), test
-    return _with_companion_warning(train, test, images), test
+    if len(classes) == 1 and (hint := companions.segmentation_hint(names)):
+        raise BadDataError(f"{hint}; classification fails because there is only one class")
+    if problem := companions.pair_folders_problem(classes):
+        if layout:  # The user has stated that these folders are the classes.
+            return train, test
+        return _read_pair_folders(images, settings.client, problem, train.layout)
+    return with_companions_resolved(train, test, images, layout)
 
 
-def _with_companion_warning(train: RawSplit, test: RawSplit | None, files: list[File]) -> RawSplit:
-    """Return the training split with a warning if masks or copies of images are samples."""
-    samples = [split.items for split in (train, test) if split]
-    sample_paths = {items.get(index) for items in samples for index in range(len(items))}
-    names = [file.name for file in files if file.path in sample_paths]
-    separates_copies = test is not None or train._has_path_columns
-    return train.with_notes(companions.companion_warning(names, separates_copies, train.layout))
+def _read_pair_folders(images: list[File], client: str, problem: str, pattern: str) -> Tables:
+    """Read images/ and masks/ as pairs, which only a segmentation task accepts.
+
+    A `Data` component reads its files before its task is known, so it must not fail for pairs.
+    """
+    as_classes = f"if the folders are classes, set {as_settings([pattern or '{label}/*'])}"
+    segmentation_splits = _segmentation_splits_or_none(images, client, layout=None)
+    if not segmentation_splits:
+        raise BadDataError(f"{problem}; {as_classes}")
+    train, test = segmentation_splits
+    return train.with_notes(Info(f"the images are paired with their masks; {as_classes}")), test
 
 
 def _read_segmentation(images: list[File], client: str, layout: Layout | None) -> Tables:

@@ -175,9 +175,7 @@ def test_a_layout_on_which_the_releases_disagree_is_refused():
 @pytest.mark.parametrize(
     ("form", "names", "message"),
     [
-        ("{client}.csv", {"sites": ("a_data", "b_data", "server_val_data")}, "like splits"),
         ("{client}.csv", {"sites": ("oslo", "rome", "val_thorens")}, "is read as a val file"),
-        ("{label}/{n}.png", {"classes": ("tube", "test_tube")}, "read as classes"),
     ],
 )
 def test_one_name_like_a_split_is_reported_until_a_pattern_confirms_it(form, names, message):
@@ -188,9 +186,43 @@ def test_one_name_like_a_split_is_reported_until_a_pattern_confirms_it(form, nam
         assert message not in warnings_of(convert("d", layout=pattern))
 
 
+@pytest.mark.parametrize(
+    ("form", "names"),
+    [
+        ("{client}.csv", {"sites": ("a_data", "b_data", "server_val_data")}),
+        ("{label}/{n}.png", {"classes": ("cat", "dog", "test_images")}),
+        ("{label}/{n}.png", {"classes": ("cat_train", "dog_test")}),
+        ("{label}/{n}.txt", {"classes": ("spam", "ham", "test2")}),
+    ],
+)
+def test_a_name_for_held_out_data_is_refused_until_a_pattern_confirms_it(form, names):
+    truth = write(form, **names)
+    with pytest.raises(BadDataError, match=r"look like splits.*; otherwise set") as error:
+        convert("d")
+    confirmed = convert("d", layout=offers(error.value)[-1])
+    assert len(confirmed.labels) == len(truth)
+
+
+@pytest.mark.parametrize(
+    ("form", "names"),
+    [
+        ("{client}.csv", {"sites": ("a_dev_1", "a_dev_2", "a_dev_3")}),
+        ("{label}/{n}.png", {"classes": ("tube", "test_tube", "bullet_train")}),
+        ("{label}/{n}.png", {"classes": ("valid", "invalid")}),
+        ("{label}/{n}.png", {"classes": ("bus", "train")}),
+    ],
+)
+def test_ordinary_names_with_a_word_for_a_split_get_no_message(form, names):
+    truth = write(form, **names)
+    data = convert("d")
+    assert len(data.labels) == len(truth) and "split" not in warnings_of(data)
+
+
 def test_a_shared_validation_file_is_offered_as_the_test_set():
     write("{client}_data.csv", sites=("client_0", "client_1", "server_val"))
-    readings = (convert("d", layout=pattern) for pattern in offers(warnings_of(convert("d"))))
+    with pytest.raises(BadDataError, match="if they are splits") as error:
+        convert("d")
+    readings = (convert("d", layout=pattern) for pattern in offers(error.value))
     assert (2, 8) in [(data.metadata.clients, data.metadata.test) for data in readings]
 
 
@@ -252,7 +284,8 @@ def test_patterns_for_label_tables_masks_arrays_and_leaf_files():
         convert("masks", layout="{client}_{split}/images/*", masks=True),
     ):
         assert [*data.client_names] == [*SITES] and data.metadata.train == data.metadata.test
-    assert "look like splits" in warnings_of(convert("masks", masks=True))
+    with pytest.raises(BadDataError, match="look like splits"):
+        convert("masks", masks=True)
     Path("leaf").mkdir()
     for name, count in (("a", 2), ("b", 1)):
         data = {"x": [[0.5], [1.5]] * count, "y": [0, 1] * count}

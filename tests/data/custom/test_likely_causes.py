@@ -1,13 +1,10 @@
-"""Masks, copies, dates and labels of another task are read correctly, or named in a message."""
+"""Dates and labels of another task are read correctly, or named in a message."""
 
 import re
-import shlex
-from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import pytest
-from PIL import Image
 
 import fedscale as fs
 from fedscale.data.custom.preprocessing import Preprocessor
@@ -19,91 +16,6 @@ from tests.data.custom.helpers import convert, is_corrected, warnings_of
 def _empty_folder_and_cache(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-
-
-def image_folder(*patterns, classes=("benign", "malignant")):
-    """Write ten noise images per class and pattern; {c} is the class, and {n} the number."""
-    rng = np.random.default_rng(0)
-    for pattern in patterns:
-        for name in classes:
-            for number in range(10):
-                path = Path("scans", pattern.format(c=name, n=number))
-                path.parent.mkdir(parents=True, exist_ok=True)
-                Image.fromarray(rng.integers(256, size=(8, 8), dtype=np.uint8)).save(path)
-    return "scans"
-
-
-@pytest.mark.parametrize(
-    ("image", "companion", "kind", "has_layout"),
-    [
-        ("{c}/{c} ({n}).png", "{c}/{c} ({n})_mask.png", "masks", True),
-        ("{c}/{n}.png", "{c}/{n}_mask_1.png", "masks", False),
-        ("{c}/{n}.jpg", "{c}/{n}-Segmentation.png", "masks", True),
-        ("{c}/scan{n}.png", "{c}/mask_scan{n}.png", "masks", True),
-        ("{c}/{n}_image.png", "{c}/{n}_mask.png", "masks", True),
-        ("{c}/images/{n}.png", "{c}/masks/{n}.png", "masks", True),
-        ("all/train/{c}/{n}.png", "all/train/{c}/masks/{n}.png", "masks", True),
-        ("{c}/{n}.jpg", "{c}/{n}.bmp", "masks or copies", True),
-        ("{c}/{n}.png", "{c}/{n} - Copy (2).png", "copies", False),
-        ("{c}/{n}.png", "{c}/{n}_flipped.png", "copies", False),
-    ],
-)
-def test_companions_are_reported_with_remedies_that_work(image, companion, kind, has_layout):
-    folder = image_folder(image, companion)
-    data = convert(folder)
-    warning = warnings_of(data)
-    assert f"some files (20) seem to be {kind} of other images" in warning
-    assert len(data.labels) == 40 and not is_corrected(folder)
-
-    offered = re.search(r"data.layout=('.*?')", warning)
-    assert bool(offered) == has_layout
-    if offered:
-        narrowed = convert(folder, layout=shlex.split(offered[1])[0])
-        assert len(narrowed.labels) == 20 and "seem to be" not in warnings_of(narrowed)
-        assert narrowed.metadata.classes == ("benign", "malignant")
-
-
-@pytest.mark.parametrize(
-    ("patterns", "classes"),
-    [
-        (["{c}/{n}.png", "{c}/{n}_1.png", "{c}/{n} (2).png", "{c}/{n}a.png"], ("a", "b")),
-        (["{c}/{n}.png", "{c}/1.jpg", "{c}/face{n}_mask.png"], ("a", "b")),
-        (["{c}/{n}.png"], ("mask", "no_mask")),
-        (["train/{c}/{n}.png", "train/{c}/{n}_flipped.png", "test/{c}/{n}.jpg"], ("a", "b")),
-    ],
-)
-def test_names_that_merely_resemble_each_other_get_no_warning(patterns, classes):
-    assert not warnings_of(convert(image_folder(*patterns, classes=classes)))
-
-
-def test_masks_are_reported_if_they_are_among_the_items_of_an_image_folder_dataset():
-    from torch.utils.data import Subset
-    from torchvision.datasets import ImageFolder
-
-    dataset = ImageFolder(image_folder("{c}/{n}.png", "{c}/{n}_mask.png"))
-    assert "(20) seem to be masks" in warnings_of(convert(Subset(dataset, range(40))))
-    assert not warnings_of(convert(Subset(dataset, range(0, 40, 2))))
-
-
-def test_a_class_of_masks_is_reported_even_if_one_mask_is_missing():
-    folder = image_folder("images/{c}{n}.png", "masks/{c}{n}.png")
-    Path(folder, "masks/benign0.png").unlink()
-    assert re.search(r"\(19\) seem to be masks.*=segmentation", warnings_of(convert(folder)))
-
-
-@pytest.mark.parametrize("prefix", ["", "train/"])
-def test_images_and_masks_without_classes_are_refused_as_segmentation(prefix):
-    folder = image_folder(prefix + "{c}{n}.png", prefix + "{c}{n}_mask.png")
-    with pytest.raises(BadDataError, match=r"^some files .* masks .*task.name=segmentation"):
-        convert(folder)
-
-
-def test_label_files_without_images_are_refused_as_object_detection():
-    folder = image_folder("images/{c}{n}.png")
-    Path(folder, "labels").mkdir()
-    Path(folder, "labels/benign0.txt").write_text("0 0.5 0.5 0.1 0.1")
-    with pytest.raises(BadDataError, match="object detection"):
-        convert(folder)
 
 
 def table(name="rows.csv", **columns):

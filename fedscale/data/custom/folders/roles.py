@@ -9,8 +9,8 @@ risk is that test files are read as a client or a class, and trained on. Two sig
 
 - Two names are twins, which means that they differ only in their split, as a_train and a_test do.
   A guess that trains on twins is refused.
-- A name contains a split word, such as "train", "test" or "val". This may be harmless, as in the
-  class bullet_train, so the guess only gets a warning.
+- Only some clients or folders have a word for held-out data, as server_val does. Such a guess is
+  refused too. Classes such as test_tube are common, so a class must be called little else.
 
 Errors and warnings offer the user other patterns that fit the files (`offer`, `offering_layouts`).
 Which patterns fit depends on the files' `kind`: "images", "texts", "tables" or "unlabelled".
@@ -55,6 +55,9 @@ NO_PATH_LABELS = (
     f"only images, texts and tables take their classes from file names; remove {LABEL} from "
     "data.layout"
 )
+_GENERIC_REST = re.compile(r"([\W\d_]|my|set|data|split|files|images|imgs|texts)*", re.IGNORECASE)
+_INVALID = re.compile(r"(in|not?)[\W_]?valid", re.IGNORECASE)
+"""Matches a class whose opposite, "valid", is no split."""
 
 
 def assign_roles(
@@ -116,9 +119,9 @@ def _wildcard_matches_test_word(entry: Entry) -> bool:
 
 
 def review_guess(guess: Assignment, files: Sequence[File], kind: Kind) -> Assignment:
-    """Refuse a guess that trains on twins, and add a warning to one that is doubtful."""
+    """Refuse a guess that may train on test files, and add a warning to one that is doubtful."""
     train, _ = guess.splits()
-    _refuse_twins(guess, train, files, kind)
+    _refuse_held_out_names(guess, train, files, kind)
 
     doubts = [doubt for doubt in (guess.doubt, _doubt_about_splits(guess, train, files)) if doubt]
     if not doubts and CLIENT in guess.pattern:
@@ -136,14 +139,14 @@ def review_guess(guess: Assignment, files: Sequence[File], kind: Kind) -> Assign
     return _with_patterns_in_error(warned, other_patterns)
 
 
-def _refuse_twins(
+def _refuse_held_out_names(
     guess: Assignment, train: Sequence[Entry], files: Sequence[File], kind: Kind
 ) -> None:
-    """Raise `BadDataError` if a guess trains on two clients or classes like a_train and a_test."""
-    warning = _twins_warning(train)
+    """Raise `BadDataError` if a guess trains on clients, classes or folders named like splits."""
+    warning = _twins_warning(train) or _held_out_warning(guess, train)
     if not warning:
         return
-    patterns = fitting_layouts(files, kind)
+    patterns = [pattern for pattern in fitting_layouts(files, kind) if SPLIT in pattern]
     remedy = f"set {as_settings(patterns)}" if patterns else f"use {SPLIT} in data.layout"
     raise BadDataError(
         f"{warning}; if they are splits, {remedy}; otherwise set {as_settings([guess.pattern])}"
@@ -153,14 +156,9 @@ def _refuse_twins(
 def _doubt_about_splits(
     guess: Assignment, train: Sequence[Entry], files: Sequence[File]
 ) -> Doubt | None:
-    """Return the first sign that some of the training files `train` are test files, if any."""
-    if warning := _split_words_warning(train):
-        return Doubt(warning)
-    # The rest of a path matters only if the guess trains on several files without finding splits.
+    """Return a doubt if the names of the training files `train` seem to state splits."""
     if SPLIT in guess.pattern or len(files) <= 1:
         return None
-    if folders := _folders_like_splits(train):
-        return Doubt(f"the folders {join_first(folders)} look like splits, but all are trained on")
     if _file_names_show_splits(train):
         reason = "the files' names look like splits, but all files are trained on"
         return Doubt(reason, is_about_file_names=True)
@@ -188,13 +186,44 @@ def _with_patterns_in_error(guess: Assignment, other_patterns: Sequence[str]) ->
     return replace(guess, outer_folders=outer_folders)
 
 
-def _split_words_warning(train: Sequence[Entry]) -> str:
-    """Return a warning about clients, or else classes, with names like bullet_train, or ""."""
-    if clients := _with_split_word({entry.client for entry in train}):
-        return _trained_on_warning("clients", join_first(clients, most=4))
-    if classes := _with_split_word({entry.label for entry in train}):
-        return _trained_on_warning("classes", join_first(classes, most=4))
+def _held_out_warning(guess: Assignment, train: Sequence[Entry]) -> str:
+    """Name the clients, classes or other folders that look like held-out data, or return ""."""
+    clients = {entry.client for entry in train}
+    if names := _held_out_names(clients):
+        return _trained_on_warning("clients", join_first(names, most=4))
+    classes = {entry.label for entry in train}
+    if names := _held_out_classes(classes):
+        return _trained_on_warning("classes", join_first(names, most=4))
+    if SPLIT in guess.pattern:
+        return ""
+    folders = {entry.file.name.rpartition("/")[0] for entry in train}
+    roles = clients | classes
+    unexplained = {
+        "/".join(name for name in folder.split("/") if name not in roles) for folder in folders
+    }
+    if names := _held_out_names(unexplained):
+        return f"the folders {join_first(names)} look like splits, but would be trained on"
     return ""
+
+
+def _held_out_names(names: Collection[str]) -> list[str]:
+    """Return the sorted names with a word such as "test" or "val" that other names lack."""
+    words = {name: {word.split for word in split_words(name)} for name in names}
+    shared = set.intersection(*words.values()) if words else set()
+    return sorted(name for name in names if words[name].difference(shared, TRAINS))
+
+
+def _held_out_classes(classes: Collection[str]) -> list[str]:
+    """Return the classes that are named like test_images or test2, but not like test_tube."""
+    names = _held_out_names(classes)
+    if all(map(split_words, classes)):  # as in cat_train and dog_test
+        return names
+    has_opposite = any(_INVALID.fullmatch(name) for name in classes)
+    return [name for name in names if _is_only_a_split(name) and not has_opposite]
+
+
+def _is_only_a_split(name: str) -> bool:
+    return any(_GENERIC_REST.fullmatch(word.before + word.after) for word in split_words(name))
 
 
 def _twins_warning(train: Sequence[Entry]) -> str:
@@ -260,13 +289,6 @@ def _twins(names: Collection[str]) -> list[str]:
         if stem in train_name_by_stem:
             return [train_name_by_stem[stem], test_name]
     return []
-
-
-def _folders_like_splits(entries: Sequence[Entry]) -> list[str]:
-    """Return the sorted paths of the files' folders that contain a split word."""
-    # `file.name` is the file's path in the dataset, such as "north/cat/1.png".
-    folders = {entry.file.name.rpartition("/")[0] for entry in entries}
-    return sorted(folder for folder in folders if split_words(folder))
 
 
 def _file_names_show_splits(entries: Sequence[Entry]) -> bool:

@@ -1,23 +1,23 @@
-"""Find the image files that belong to another image, as its mask or as a second copy.
+"""Find the image files that belong to another image, as its mask or as a copy.
 
-If such a companion becomes a sample, the score is wrong: a mask can reveal the class, and a copy
-can put a test image into the training set. Only the paths are compared, and a file counts only if
-the image that it belongs to exists. The dataset itself never changes.
+A mask can reveal the class, and a copy can put a test image into the training set. Both are found
+by their paths, so a file's name alone, such as cat_small.png without cat.png, means nothing.
+Copies with identical pixels are found later, with the repeated samples of any dataset.
 """
 
 from __future__ import annotations
 
-import posixpath
 import re
-from collections import Counter
-from collections.abc import Collection, Sequence
-from itertools import takewhile
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from fedscale.data.custom.folders.layout import Layout, as_settings, literal
-from fedscale.data.custom.folders.listing import File
+import numpy as np
+
 from fedscale.data.custom.folders.sample_paths import IMAGE_FOLDERS
+from fedscale.data.custom.images.image_files import open_image, without_size_warnings
 from fedscale.data.custom.masks.mask_pairs import MASK_FOLDERS, MASK_WORDS
+from fedscale.store.warning_kinds import TEST_OVERLAP, tagged
 
 _SEGMENTATION_REMEDY = (
     "for segmentation, set task.name=segmentation, with pairs such as images/a.jpg and masks/a.png"
@@ -26,15 +26,29 @@ _MASK_FOLDERS = MASK_FOLDERS | {"gt", "ground_truth", "groundtruth", "segmentati
 _PAIR_FOLDERS = _MASK_FOLDERS | IMAGE_FOLDERS
 _MASK_MARK = re.compile(rf"^mask[ _.-]*|[ _.-]*(masks?[ _-]?\d*|{MASK_WORDS}|anno|lesion)$")
 """Matches what distinguishes a mask's name, as in a_mask, a_mask_1, a_seg and mask_a."""
+MASK_WORD = re.compile(rf"{MASK_WORDS}|anno|lesion|truth", re.IGNORECASE)
+"""Finds the word by which a name or a folder marks a mask."""
 _IMAGE_MARK = re.compile(r"^(image|img)[ _.-]*|[ _.-]+(image|img)$")
 """Matches what an image's name may have in the same place, as in a_image beside a_mask."""
-_COPY_MARK = re.compile(
-    r"[ _.(-]+(copy|thumb(nail)?|small|resized|flip(ped)?|rot(ated)?|aug(mented)?)[ _(\d)-]*$"
-    r"|^copy of "
+_AUGMENTATIONS = r"aug(ment(ed|ation))?|[hv]?flip(ped)?|mirror(ed)?|rot(ated?)?"
+_COPY_WORDS = (
+    rf"{_AUGMENTATIONS}|copy|thumb(nail)?|small|resized|crop(ped)?|zoom(ed)?|shift(ed)?|"
+    r"blur(red)?|nois[ey]|bright(ness)?"
 )
-"""Matches what distinguishes a copy's name, as in "a - Copy (2)", a_small and a_aug1."""
+_COPY_MARK = re.compile(
+    rf"([ _.(-]+({_COPY_WORDS})[ _(\d)-]*)+$|^(copy of |({_COPY_WORDS})\d*[ _.-]+)"
+    r"|_(jpe?g|png)\.rf\.[0-9a-f]+$"
+)
+"""Matches what distinguishes a copy's name, as in "a - Copy (2)", a_aug1, flipped_a, and the
+a_jpg.rf.3f9c of Roboflow's exports."""
+_AUGMENTATION_MARK = re.compile(rf"{_AUGMENTATIONS}|\.rf\.")
+_COPY_FOLDER = re.compile(rf"/({_AUGMENTATIONS}|copies|thumb(nail)?s|resized)$")
+"""Matches a subfolder of copies, as in cat/augmented/1.png beside cat/1.png."""
 _MIN_SHARE_OF_TWINS = 0.1
 """In a smaller share of a folder, names such as 1.jpg and 1.png are taken for a coincidence."""
+_MIN_ABSENT_ORIGINALS = 5
+"""Fewer names in a folder, as in cat_aug_1 to cat_aug_500, stand for a class and not for images."""
+_MAX_MASK_COLOURS = 16
 
 Companions = dict[str, str]
 """Maps the path of each companion to that of its image."""
@@ -52,7 +66,19 @@ class _Path(NamedTuple):
         return _Path(folder, name.rpartition(".")[0])
 
 
-def _find_masks(paths: Sequence[str]) -> Companions:
+def find_masks(locations: Mapping[str, str]) -> Companions:
+    """Return the masks among some images. `locations` has the file of each path in the dataset."""
+    masks = _find_named_masks(locations)
+    # A name such as a.png beside a.jpg may be a mask or a copy, so its pixels decide.
+    twins = _find_twins([path for path in locations if path not in masks])
+    for pair in twins.items():
+        flat = [path for path in pair if _has_few_colours(locations[path])]
+        if len(flat) == 1:
+            masks[flat[0]] = next(path for path in pair if path not in flat)
+    return masks
+
+
+def _find_named_masks(paths: Iterable[str]) -> Companions:
     """Return the files that a word in their name, or their folder, marks as an image's mask."""
     images: dict[_Path, str] = {}
     masks: dict[str, _Path] = {}
@@ -71,12 +97,19 @@ def _find_masks(paths: Sequence[str]) -> Companions:
     return {path: images[key] for path, key in masks.items() if key in images}
 
 
+def _has_few_colours(file: str) -> bool:
+    try:
+        with without_size_warnings(), open_image(file) as image:
+            return image.getcolors(_MAX_MASK_COLOURS) is not None
+    except (OSError, SyntaxError, ValueError):  # The decoder reports such a file, if it matters.
+        return False
+
+
 def _find_twins(paths: Sequence[str]) -> Companions:
     """Return the files that differ from another only in their extension."""
     images: dict[_Path, str] = {}
     twins: Companions = {}
-    # Masks are never stored as JPEG, so such a file is taken for the image.
-    for path in sorted(paths, key=lambda path: not path.lower().endswith((".jpg", ".jpeg"))):
+    for path in paths:
         image = images.setdefault(_Path.of(path), path)
         if image != path:
             twins[path] = image
@@ -89,18 +122,68 @@ def _find_twins(paths: Sequence[str]) -> Companions:
     return twins if is_systematic else {}
 
 
-def _find_copies(paths: Sequence[str]) -> Companions:
-    """Return the files that a word in their name marks as a copy of an image in their folder."""
-    images = {_Path.of(path): path for path in paths}
-    copies: Companions = {}
-    for (folder, stem), path in images.items():
-        original = _Path(folder, _COPY_MARK.sub("", stem))
-        if original.stem != stem and original in images:
-            copies[path] = images[original]
-    return copies
+def find_copies(paths: Sequence[str]) -> Companions:
+    """Return the files that are copies of another, each with the file that stands for them all."""
+    twins = _find_twins(paths)
+    images = {_Path.of(path): path for path in paths if path not in twins}
+    marked: dict[_Path, list[str]] = defaultdict(list)  # by the name of their original
+    for name, path in images.items():
+        original = _Path(_COPY_FOLDER.sub("", name.folder), _COPY_MARK.sub("", name.stem))
+        if original != name:
+            marked[original].append(path)
+
+    # Augmented versions belong together even if the dataset lacks the image that they came from.
+    absent = [
+        original
+        for original, versions in marked.items()
+        if original not in images and len(versions) > 1 and any(map(_is_augmented, versions))
+    ]
+    absent_counts = Counter(original.folder for original in absent)
+    for original in absent:
+        if absent_counts[original.folder] >= _MIN_ABSENT_ORIGINALS:
+            images[original] = marked[original].pop()
+
+    copies = {
+        path: images[original]
+        for original, versions in marked.items()
+        if original in images
+        for path in versions
+    }
+    return copies | {path: copies.get(image, image) for path, image in twins.items()}
 
 
-def _describe(companions: Companions, kind: str) -> str:
+def _is_augmented(path: str) -> bool:
+    return bool(_AUGMENTATION_MARK.search(_Path.of(path).stem))
+
+
+def related_numbers(paths: Sequence[str], copies: Companions) -> np.ndarray | None:
+    """Return one number for an image and its copies, or None if `paths` has no such pair."""
+    originals = [copies.get(path, path) for path in paths]
+    if len(set(originals)) == len(set(paths)):
+        return None
+    numbers: dict[str, int] = {}
+    return np.array([numbers.setdefault(original, len(numbers)) for original in originals])
+
+
+def separated_copies_warning(splits: Iterable[Sequence[str]], copies: Companions) -> str:
+    """Return a warning if the user's own splits, given by their paths, separate copies, or ""."""
+    if not copies:
+        return ""
+    earlier: dict[str, str] = {}  # a file of an earlier split, by its original
+    separated: Companions = {}
+    for paths in splits:
+        originals = {path: copies.get(path, path) for path in paths}
+        for path, original in originals.items():
+            if earlier.get(original, path) != path:
+                separated[path] = earlier[original]
+        earlier |= {original: path for path, original in originals.items()}
+    if not separated:
+        return ""
+    text = f"{describe(separated, 'copies')}, but lie in another split, which may inflate scores"
+    return tagged(TEST_OVERLAP, text)
+
+
+def describe(companions: Companions, kind: str) -> str:
     """Return a clause that counts the companions, and gives an example."""
     companion, image = min(companions.items())
     return (
@@ -111,60 +194,16 @@ def _describe(companions: Companions, kind: str) -> str:
 
 def segmentation_hint(paths: Sequence[str]) -> str:
     """Say how to choose segmentation if some of the files seem to be masks, or else return ""."""
-    masks = _find_masks(paths)
-    return f"{_describe(masks, 'masks')}; {_SEGMENTATION_REMEDY}" if masks else ""
+    masks = _find_named_masks(paths)
+    return f"{describe(masks, 'masks')}; {_SEGMENTATION_REMEDY}" if masks else ""
 
 
-def are_pair_folders(classes: Collection[object]) -> bool:
-    """Return whether the classes only have names such as "images" and "masks"."""
-    return _PAIR_FOLDERS.issuperset(str(name).lower() for name in classes)
-
-
-def companion_warning(paths: Sequence[str], separates_copies: bool, layout: str = "") -> str:
-    """Return a warning if some of the samples with these paths are companions, or else "".
-
-    Args:
-        paths: the samples' paths within the dataset's folder.
-        separates_copies: whether the user has chosen the test set or the groups. Files with names
-            such as a_flipped.png are then deliberate.
-        layout: the pattern by which the paths were read, if any.
-    """
-    masks = _find_masks(paths)
-    images = [path for path in paths if path not in masks]
-    twins = _find_twins(images)
-    copies = {} if separates_copies else _find_copies(images)
-    companions = masks | twins | copies
-    if not companions:
+def pair_folders_problem(classes: Collection[object]) -> str:
+    """Return an error if the only classes are folders such as images and masks, or else ""."""
+    names = {str(name).lower() for name in classes}
+    if not (names <= _PAIR_FOLDERS and names & _MASK_FOLDERS and names & IMAGE_FOLDERS):
         return ""
-    may_be = {"masks": masks or twins, "copies": twins or copies}
-    kind = " or ".join(name for name, found in may_be.items() if found)
-    remedy = "move them out of the dataset's folder"
-    if narrower := _layout_without(companions, paths, layout):
-        remedy += f", or set {as_settings([narrower])}"
-    if may_be["masks"]:
-        remedy = f"for classification, {remedy}; {_SEGMENTATION_REMEDY}"
-    return f"{_describe(companions, kind)}; as samples, they distort the scores; {remedy}"
-
-
-def _layout_without(companions: Companions, paths: Sequence[str], layout: str) -> str:
-    """Narrow `layout` so that it matches all paths but the companions; return "" if that fails."""
-    patterns = layout.split("|")
-    if not all(pattern.endswith("/*") for pattern in patterns):
-        return ""
-    images = {path for path in paths if path not in companions}
-    names = [posixpath.basename(path) for path in images]
-    beginning = _common_start(names)
-    ending = _common_start([name[::-1] for name in names])[::-1]
-    last_folder = posixpath.basename(posixpath.dirname(min(images)))
-    files = [File(path, path, size=0, changed=0) for path in paths]
-    for tail in (f"*{literal(ending)}", f"{literal(beginning)}*", f"{literal(last_folder)}/*"):
-        narrower = "|".join(pattern.removesuffix("*") + tail for pattern in patterns)
-        if {entry.file.name for entry in Layout(narrower).match(files)} == images:
-            return narrower
-    return ""
-
-
-def _common_start(names: Sequence[str]) -> str:
-    """Return the longest text with which all names start."""
-    pairs = zip(min(names), max(names), strict=False)  # All other names sort between these two.
-    return "".join(letter for letter, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
+    return (
+        f"the folders {' and '.join(sorted(map(str, classes)))} seem to hold images and their "
+        f"masks, and not classes; {_SEGMENTATION_REMEDY}"
+    )

@@ -110,13 +110,12 @@ def _base_dataset(dataset: Any, index: Any) -> tuple[Any, Any, bool]:
 
 
 def image_paths(split: Items) -> list[str]:
-    """Return the files of the items that come from an `ImageFolder` of torchvision."""
+    """Return each item's file, or "" unless it comes from an `ImageFolder` of torchvision."""
     paths = []
     for index in split.indices or ():
         dataset, base_index, wrapped = _base_dataset(split.dataset, index)
-        if type(dataset).__module__ == "torchvision.datasets.folder" and not wrapped:
-            path, _ = dataset.samples[base_index]
-            paths.append(str(path))
+        is_folder = type(dataset).__module__ == "torchvision.datasets.folder" and not wrapped
+        paths.append(str(dataset.samples[base_index][0]) if is_folder else "")
     return paths
 
 

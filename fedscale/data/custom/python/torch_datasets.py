@@ -11,6 +11,7 @@ The module `hub` handles Hugging Face datasets.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from statistics import multimode
 from typing import Any
 
@@ -18,14 +19,13 @@ import numpy as np
 
 from fedscale.data.custom import hub
 from fedscale.data.custom.images import decoding
-from fedscale.data.custom.images.companions import companion_warning
 from fedscale.data.custom.packing import FlatInputs, InputArrays, has_several_inputs
 from fedscale.data.custom.python import torch_loaders
 from fedscale.data.custom.python.torch_classes import (
     align_classes,
-    image_paths,
     invalidates_class_names,
 )
+from fedscale.data.custom.python.torch_companions import resolve_companions
 from fedscale.data.custom.python.torch_items import Items, unzip
 from fedscale.data.custom.python.torch_loaders import as_pair, is_loader, is_stream
 from fedscale.data.custom.table import BadDataError, RawSplit
@@ -55,14 +55,16 @@ def read_splits(sources: Sequence[Any], disjoint: bool = False) -> list[RawSplit
     the sources may have no class in common.
     """
     splits = [_read(source) for source in sources]
+    classes = align_classes(splits, disjoint)
+    related = resolve_companions(splits, classes)
     # Images are decoded to `size`, and 16-bit pixels are shifted right by `shift` bits.
     size, shift = _common_image_format(splits)
-    classes = align_classes(splits, disjoint)
-    paths = sorted({path for split in splits for path in image_paths(split)})
-    splits[0].notes.append(companion_warning(paths, separates_copies=False))
     # The model has several inputs if a sample is, for example, a dictionary of arrays.
     are_multi_input = any(has_several_inputs(split.samples) for split in splits)
-    return [_to_raw_split(split, classes, size, shift, are_multi_input) for split in splits]
+    return [
+        replace(_to_raw_split(split, classes, size, shift, are_multi_input), _related=numbers)
+        for split, numbers in zip(splits, related, strict=True)
+    ]
 
 
 def _read(source: Any) -> Items:

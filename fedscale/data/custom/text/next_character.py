@@ -99,6 +99,17 @@ def overlap_warning(texts: Iterable[str], labels: np.ndarray) -> tuple[str, ...]
     return (tagged(TEST_OVERLAP, text),)
 
 
+def refuse_random_split(texts: Iterable[str], labels: np.ndarray) -> None:
+    """Raise a BadDataError if texts that would be split at random are next-character samples."""
+    y = labels[:_INSPECTED_ROWS].tolist()
+    if are_windows(list(islice(texts, len(y))), y):
+        raise BadDataError(
+            "the texts are overlapping windows, so a random test set would repeat the training "
+            "text; save the client, window and next character as a CSV or LEAF file to have them "
+            "joined, or state the split with data.split_column or data.group_by"
+        )
+
+
 def _group_by_client(samples: Iterable[Sample]) -> dict[Any, _Stream]:
     streams: dict[Any, _Stream] = defaultdict(_Stream)
     for client, window, character in samples:
