@@ -53,6 +53,7 @@ COLUMNS: dict[str, list[Column]] = {
         Column("start", TEXT),
         Column("ignored_conditions", TEXT, optional=True),
         Column("data_layout", TEXT, optional=True),
+        Column("images_sha256", TEXT, optional=True),
         Column("host", TEXT, optional=True),
         Column("attempt_id", TEXT, optional=True),
         Column("warning_kinds", TEXT, optional=True),

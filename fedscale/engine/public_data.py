@@ -6,7 +6,7 @@ Public samples belong to no client. Methods use them for distillation, for examp
 from __future__ import annotations
 
 from fedscale.config import ConfigError, RunConfig
-from fedscale.data import catalogue
+from fedscale.data import catalogue, image_hashes
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.custom import loading
 from fedscale.data.custom.text.texts import Texts
@@ -26,7 +26,7 @@ def load_public_dataset(run: RunConfig, dataset: Dataset, grey: bool) -> Split |
             # A size of 0 loads all samples.
             public = loading.load(name, sha256, loading.ReadOptions(), train_size=0, test_size=0)
         else:  # a built-in dataset
-            public = catalogue.load(name)
+            public = image_hashes.load(name)
         # Despite its name, `images` holds samples of any type, in one array per source dataset.
         public_has_texts = isinstance(public.train.images[0], Texts)
         clients_have_texts = run.backbone.texts  # The model must suit the clients' data.

@@ -3,7 +3,8 @@
 A run is *superseded* if its own sweep repeated it with edited code, files or evaluation settings.
 Another hash is no proof of an edit: `edits` tells edits from variants, which all count.
 Otherwise it is *unselected* if the sweep is tuned and the run is not among the present winners.
-Otherwise it is *invalidated* if a bug that has since been corrected may have made it wrong.
+Otherwise it is *invalidated* if a bug that has since been corrected may have made it wrong, or if
+a later run of its sweep found other images in the files of its built-in dataset.
 Tables leave out all three kinds. Any other run is *stale* if a later command, in any sweep of the
 results folder, used another version of something that the run was computed from: a component, its
 base classes and helpers, a file, or any of these in the source of its warm start. The remaining
@@ -29,7 +30,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedscale.core.folds import FOLD
-from fedscale.store.history import inputs, reruns, variants, versions
+from fedscale.store.history import images, inputs, reruns, variants, versions
 from fedscale.store.history.commands import COMMANDS, CommandLog
 from fedscale.store.history.lineages import Lineages
 from fedscale.store.history.versions import SHORT_HASH, USES, Use, Version
@@ -214,11 +215,12 @@ class StoredSweep:
 
     @cached_property
     def invalidated(self) -> dict[str, str]:
-        """Why each run that a correction affects may be wrong, by run ID.
+        """Why each run that a correction or replaced images affect may be wrong, by run ID.
 
         It includes the superseded and unselected runs among them.
         """
-        return invalidated.find(self.folder, *self._stored)
+        corrected = invalidated.find(self.folder, *self._stored)
+        return images.replaced(self._stored.runs) | corrected
 
     @property
     def why_empty(self) -> str:

@@ -1,20 +1,15 @@
 """Tell whether stored baselines were trained on the images that a built-in dataset has now.
 
-Run IDs hash the contents of custom data, but only the name of a built-in image dataset. Its folder
-may hold other images than the official ones, such as JPEG copies. Stored baselines therefore keep a
-hash of the decoded images and labels, which does not depend on how the files are packed.
+A dataset's folder may hold other images than the official ones, such as JPEG copies. Stored
+baselines therefore keep the hash from `image_hashes`.
 """
 
 from __future__ import annotations
 
-import hashlib
 from typing import TYPE_CHECKING
 
-import numpy as np
-
 from fedscale.config import RunConfig
-from fedscale.data import catalogue
-from fedscale.data.builtin.layouts import SOURCES
+from fedscale.data import catalogue, image_hashes
 from fedscale.store.searches.baselines import Baselines
 
 if TYPE_CHECKING:
@@ -24,15 +19,7 @@ if TYPE_CHECKING:
 def sha256(run: RunConfig) -> str:
     """Return the hash of a run's images and labels, or "" unless they are a public dataset's."""
     data = run.data
-    domains = () if data.sha256 else catalogue.CATALOGUE.get(data.name, ())
-    if not any(domain.name in SOURCES for domain in domains):
-        return ""
-    dataset = catalogue.load(data.name, data.train_size, data.test_size)
-    digest = hashlib.sha256()
-    for split in (dataset.train, dataset.test):
-        for array in (*split.images, split.labels):
-            digest.update(np.ascontiguousarray(array).data)
-    return digest.hexdigest()
+    return image_hashes.of_dataset(data.name, data.train_size, data.test_size)
 
 
 def difference(plan: Plan, stored: Baselines) -> str:

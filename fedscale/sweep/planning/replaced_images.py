@@ -1,0 +1,15 @@
+"""Compare the images of stored runs with the files that the built-in datasets have now."""
+
+from __future__ import annotations
+
+from fedscale.data import image_hashes
+from fedscale.store.history import images
+from fedscale.store.parquet import reading
+
+
+def in_folder(folder: str) -> dict[str, str]:
+    """Return why each run with other images must start over, by run ID; the sweep may be new."""
+    if not reading.is_sweep(folder):
+        return {}
+    _, runs = reading.retry_read(lambda: reading.open_runs(folder))
+    return images.replaced(runs, image_hashes.of_run)
