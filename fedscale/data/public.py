@@ -11,7 +11,8 @@ from dataclasses import replace
 import numpy as np
 
 from fedscale.data.catalogue import Dataset, Split
-from fedscale.data.custom.values import resize_to_square
+from fedscale.data.custom.images.float_images import are_unrounded
+from fedscale.data.custom.values import fit_images, match_unrounded_images, resize_to_square
 from fedscale.tasks.base import NO_LABEL
 
 _LUMA = np.array([0.299, 0.587, 0.114], np.float32)
@@ -40,6 +41,8 @@ def as_public_split(public: Dataset, dataset: Dataset, grey: bool) -> Split:
             samples = tuple(resize_to_square(array, side) for array in samples)
         if grey and not public_split.grey:
             samples = tuple(_to_grayscale(array) for array in samples)
+    elif public_split.has_images and are_unrounded(dataset.preprocessing):
+        samples = tuple(_like_unrounded_images(array, dataset) for array in samples)
     else:
         _check_usable_unchanged(public, dataset)
 
@@ -52,6 +55,15 @@ def as_public_split(public: Dataset, dataset: Dataset, grey: bool) -> Split:
     return replace(
         public_split, images=samples, labels=labels, targets=targets, scale=client_split.scale
     )
+
+
+def _like_unrounded_images(images: np.ndarray, dataset: Dataset) -> np.ndarray:
+    """Give 8-bit images the size, the channels and the range of a dataset's float images."""
+    channels, height, width = dataset.train.images[0].shape[1:]
+    images = fit_images(images, height, width)
+    if channels == 1:
+        images = _to_grayscale(images)
+    return match_unrounded_images(images, channels, dataset.black_white)
 
 
 def _to_grayscale(images: np.ndarray) -> np.ndarray:

@@ -9,16 +9,19 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from fedscale.data.catalogue import Dataset, Split
 from fedscale.data.component import Data
+from fedscale.data.custom.images.float_images import UNROUNDED, are_unrounded
 from fedscale.data.custom.preprocessing import Preprocessor
 from fedscale.data.custom.table import LABELS, BadDataError, join_first, name_key
 from fedscale.data.custom.tables.frame import ColumnEncoder
 from fedscale.data.custom.tables.raw_table import raw_table
+from fedscale.data.custom.values import match_unrounded_images
 from fedscale.data.scaling import Scale
 from fedscale.store.warning_kinds import TARGET_SCALE, tagged
 
@@ -74,14 +77,34 @@ def conform(data: Data, dataset: Dataset, saved: InputFormat) -> tuple[Dataset, 
     if "targets" in saved:
         _check_target_order(dataset, saved)
     dataset, warnings = _with_saved_columns(data, dataset, saved)
-    scaled = _with_saved_statistics(dataset, saved)
-    if _scaling(scaled) != _scaling(dataset):
+    scaled = _with_saved_statistics(_with_saved_bit_depth(dataset, saved), saved)
+    scalings = {_scaling(scaled), _scaling(dataset)}
+    # Unless the user has stated the range of images, it simply follows the saved model.
+    is_unstated_range = scalings == {"keep", "none"} and "scale" not in data.model_fields_set
+    if len(scalings) > 1 and not is_unstated_range:
         warnings.append(
             f"the saved model's data.scale={_scaling(scaled)} replaces data.scale={data.scale}"
         )
     if data.client_shift.permute_labels:  # The test labels are already shifted by their indices.
         return scaled, warnings
     return _with_saved_classes(scaled, tuple(saved.get("names", ()))), warnings
+
+
+def _with_saved_bit_depth(dataset: Dataset, saved: InputFormat) -> Dataset:
+    """Convert between 8-bit and unrounded float images if the saved model takes the other kind."""
+    saved_dtype, saved_shape = saved["kinds"][0]
+    takes_bytes = saved_dtype == "uint8"
+    if takes_bytes == dataset.train.has_images:
+        return dataset
+    if takes_bytes:
+        return dataset._as_pixels() if are_unrounded(dataset.preprocessing) else dataset
+    if not are_unrounded(saved.get("preprocessing", "")):
+        return dataset
+    black, white = saved["black_white"]
+    convert = partial(match_unrounded_images, channels=saved_shape[0], black_white=(black, white))
+    settings = json.loads(dataset.preprocessing or "{}") | {UNROUNDED: True}
+    floats = dataset._map_inputs(convert)
+    return replace(floats, black_white=(black, white), preprocessing=json.dumps(settings))
 
 
 def _check_target_order(dataset: Dataset, saved: InputFormat) -> None:

@@ -133,8 +133,9 @@ class Backbone(Part):
         """
         # Images that are stored as other arrays, such as floats, are converted to byte images.
         if self.images_only and not data.train.has_images:
-            note = "the images are rescaled so that each channel ranges from black to white"
-            return data._as_pixels(), note
+            pixels = data._as_pixels()
+            note = f"{self.as_setting} takes 8-bit images, to which the floats are converted"
+            return pixels._centered() if run.data.scale == "center" else pixels, note
         return data, ""
 
     def _in_class_order(self, problem: Problem) -> Problem:

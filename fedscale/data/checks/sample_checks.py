@@ -8,6 +8,7 @@ pixel scaling and augmentation also accept None for data that is not on this mac
 from __future__ import annotations
 
 from fedscale.core.part import RunSettings
+from fedscale.data.custom.images.float_images import are_unrounded
 from fedscale.data.custom.metadata import DatasetMetadata
 from fedscale.data.custom.packing import InputLayout
 from fedscale.data.custom.values import FLAT_IMAGE_SHAPES
@@ -85,7 +86,7 @@ def check_standardization(name: str, metadata: DatasetMetadata | None) -> None:
 def check_pixel_scaling(run: RunSettings, name: str, metadata: DatasetMetadata | None) -> None:
     """Raise a ValueError unless `data.scale=center` or `keep` applies to the model and data."""
     setting = f"data.scale={run.data.scale}"
-    if metadata and not metadata.has_images:
+    if metadata and not (metadata.has_images or are_unrounded(metadata.preprocessing)):
         raise ValueError(
             f"{setting}: {name} has no images with 8-bit pixels; use data.scale=standard to "
             "standardize its values, or data.scale=none to keep them"

@@ -19,7 +19,7 @@ import numpy as np
 from fedscale.data import utf8
 from fedscale.data.custom import readers, values
 from fedscale.data.custom.folders.listing import IMAGE_EXTENSIONS, list_files
-from fedscale.data.custom.images import decoding
+from fedscale.data.custom.images import decoding, float_images
 from fedscale.data.custom.images.image_files import TooManyPixelsError
 from fedscale.data.custom.packing import InputLayout
 from fedscale.data.custom.python import objects, torch_datasets
@@ -54,6 +54,7 @@ class Preprocessor:
     - `parts`: the columns of a sentence pair or a conversation.
     - `layout`, `stacked`: how a sample's several inputs were packed, or that they were stacked.
     - `shift`, `shrink`: the arguments with which image files were decoded.
+    - `unrounded_images`: that the samples were float images with finer levels than 8 bits.
 
     Standardization is a separate step; see `data.scaling`.
     """
@@ -189,6 +190,11 @@ class Preprocessor:
         black = self.pixel_range[0]
         return np.ndim(black) > 0
 
+    @property
+    def _takes_unrounded_images(self) -> bool:
+        """Whether the model takes float images (channels, H, W) in the range `pixel_range`."""
+        return self.dtype != np.uint8 and float_images.UNROUNDED in self.settings
+
     def _training_white(self) -> int:
         """Return the value of a white pixel in the user's training images, such as 255 or 4095."""
         if self._was_standardized:  # Standardized images were made from 8-bit pixels.
@@ -206,7 +212,7 @@ class Preprocessor:
 
     def _decode_images(self, images: Sequence[Any]) -> np.ndarray:
         """Decode images with the size and the bit depth of the training images."""
-        if self.dtype != np.uint8:
+        if self.dtype != np.uint8 and not self._takes_unrounded_images:
             raise BadDataError(
                 f"the samples are images or strings, but this model was trained on {self.dtype} "
                 f"arrays of shape {self.shape}; convert the samples to such arrays with the same "
@@ -214,15 +220,13 @@ class Preprocessor:
             )
         white = self._training_white()
         dropped_bits = self._dropped_bits(white)
-        width_and_height = (self.shape[1], self.shape[0])
+        height, width = self.shape[1:] if self._takes_unrounded_images else self.shape[:2]
         shrink = self.settings.get("shrink", False)  # whether to decode JPEGs at reduced resolution
         decoded = []
         for index, image in enumerate(images):
             try:
                 source = decoding.lossless_source(image)  # This preserves 16-bit colour.
-                decoded.append(
-                    decoding.decode_image(source, width_and_height, dropped_bits, shrink)
-                )
+                decoded.append(decoding.decode_image(source, (width, height), dropped_bits, shrink))
             except TooManyPixelsError:
                 is_path = isinstance(image, str | os.PathLike)
                 raise TooManyPixelsError(str(image) if is_path else f"image {index}") from None
@@ -232,7 +236,7 @@ class Preprocessor:
                     "JPEG file"
                 ) from None
         array = np.stack(decoded)
-        if _needs_brightening(array, white):
+        if self._takes_unrounded_images or _needs_brightening(array, white):
             # This maps the training images' white to 255.
             return self._match_training_arrays(array)
         return array
@@ -244,6 +248,8 @@ class Preprocessor:
         those for which this precedes the conversion; the others are resized as uint8 afterwards.
         """
         self._check_batch(array)
+        if self._takes_unrounded_images:
+            array = values.match_unrounded_images(array, self.shape[0], self.pixel_range)
         stores_uint8_images = self.dtype == np.uint8
         if stores_uint8_images and self._was_decoded and array.dtype == np.uint16:
             # These 16-bit pixels lose the same low bits as those of the training images did.
@@ -274,6 +280,8 @@ class Preprocessor:
         if not array.size:
             raise BadDataError("no samples were given; pass at least one sample to predict on")
         is_single_sample = array.ndim == len(self.shape)
+        if self._takes_unrounded_images and is_single_sample:
+            is_single_sample = array.shape[2] in values.CHANNELS or array.shape == self.shape
         if self.dtype == np.uint8 and is_single_sample:
             # For images, three axes are ambiguous. (H, W, channels) and (3, H, W) are taken as one
             # image, and any other shape as a batch of greyscale images (N, H, W).

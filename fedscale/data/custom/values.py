@@ -4,15 +4,16 @@ Images are uint8 (N, H, W, 3), with three equal channels for greyscale. Features
 and token IDs are int64 (N, …).
 
 An array does not say which of them it is, so `read_array` guesses from its dtype, shape and values.
-For images it also guesses the pixel range: the values that stand for black and white. Later,
-`match_training_format` converts new samples for a trained model in the same way. The other
-functions resize images and pad token sequences.
+For images it also guesses the pixel range: the values that stand for black and white. Float images
+become bytes only if that keeps all their values apart. Later, `match_training_format` converts new
+samples for a trained model in the same way. The other functions resize images and pad token
+sequences.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -32,6 +33,8 @@ _LEVELS = 256
 """The number of distinct values of an 8-bit pixel."""
 _MAX_INSPECTED = 1 << 20
 """Approximate number of values among which the distinct ones are counted."""
+_UNROUNDED_REVISION = 22
+"""Marks float images that have finer levels than 8 bits."""
 DARK = 64
 """Image arrays whose maximum is below this value are stretched to the range 0 to 255."""
 PixelRange = tuple[float, float]
@@ -71,7 +74,8 @@ def read_array(samples: Any, tokens: bool = False) -> Samples:
 
     Images have the shape (N, H, W), (N, H, W, c) or (N, c, H, W), with 1 or 3 channels, or 4 if
     alpha is constant. Their values are 8-bit or 16-bit integers, or floats in [0, 1] or [−1, 1].
-    Other sequences of non-negative integers are token IDs, and everything else is features.
+    Floats with finer levels than 8 bits stay floats, with the shape (N, c, H, W). Other sequences
+    of non-negative integers are token IDs, and everything else is features.
 
     Args:
         samples: the array.
@@ -92,10 +96,81 @@ def read_array(samples: Any, tokens: bool = False) -> Samples:
         check_finite(array)
     if as_images := to_images(array):
         images, pixel_range = as_images
+        if array.dtype.kind == "f" and (unrounded := _unrounded(array, images, pixel_range)):
+            return unrounded
         return _image_samples(array, images, pixel_range)
     if array.dtype.kind in "ui":
         return _integer_samples(array, tokens)
     return feature_samples(array)
+
+
+def _unrounded(array: np.ndarray, images: np.ndarray, pixel_range: PixelRange) -> Samples | None:
+    """Keep float images as floats if their 8-bit `images` would lose values; else return None."""
+    pixels = _with_channels(array)
+    assert pixels is not None
+    if not float_images.merges_values(pixels, images[..., : pixels.shape[3]]):
+        return None
+    floats = np.ascontiguousarray(pixels.transpose(0, 3, 1, 2), np.float32)
+    settings = {float_images.UNROUNDED: True}
+    return Samples(
+        floats, black_white=pixel_range, preprocessing=settings, revision=_UNROUNDED_REVISION
+    )
+
+
+def _with_channels(array: np.ndarray) -> np.ndarray | None:
+    """Return images as (N, H, W, 1 or 3), or None if the array cannot hold images."""
+    pixels = _as_channels_last(array)
+    if pixels is None:
+        return None
+    return pixels[..., None] if pixels.ndim == 3 else pixels[..., :3]
+
+
+def read_arrays(arrays: Sequence[np.ndarray], tokens: bool) -> list[Samples]:
+    """Interpret each split's array alone. If some hold unrounded images, all get their format."""
+    converted = [read_array(array, tokens) for array in arrays]
+    unrounded = [each for each in converted if float_images.UNROUNDED in each.preprocessing]
+    if not unrounded:
+        return converted
+    model = unrounded[0]
+    channels = model.items.shape[1]
+    for position, (array, samples) in enumerate(zip(arrays, converted, strict=True)):
+        if samples.items.dtype == np.uint8 or float_images.UNROUNDED in samples.preprocessing:
+            floats = _as_float_images(array, channels, samples.black_white, model.black_white)
+            converted[position] = replace(model, items=floats)
+    return converted
+
+
+def _as_float_images(
+    array: np.ndarray, channels: int, given_range: PixelRange, wanted_range: PixelRange
+) -> np.ndarray:
+    """Convert images to float32 (N, channels, H, W), and map them to another pixel range."""
+    pixels = _with_channels(array)
+    if pixels is None:
+        raise BadDataError(
+            f"the samples have shape {array.shape[1:]}, but this model was trained on images; "
+            "pass them in the same form as the training data"
+        )
+    floats = pixels.transpose(0, 3, 1, 2).astype(np.float32)
+    if given_range != wanted_range:
+        (given_black, given_white), (black, white) = given_range, wanted_range
+        fractions = (floats - given_black) / (given_white - given_black)
+        floats = black + fractions * (white - black)
+    if floats.shape[1] > channels and (floats == floats[:, :1]).all():  # Grey is decoded as RGB.
+        return floats[:, :1]
+    return np.repeat(floats, channels, axis=1) if floats.shape[1] == 1 else floats
+
+
+def match_unrounded_images(array: np.ndarray, channels: int, black_white: PixelRange) -> np.ndarray:
+    """Convert new images for a model that was trained on unrounded float images.
+
+    Floats are taken to have the training range `black_white`, and integers that of their bits.
+    """
+    given_range = black_white
+    if array.dtype.kind == "f":
+        check_finite(array)
+    else:
+        given_range = 0.0, float(np.iinfo(np.uint16).max if array.dtype == np.uint16 else 255)
+    return _as_float_images(array, channels, given_range, black_white)
 
 
 def _image_samples(original: np.ndarray, images: np.ndarray, pixel_range: PixelRange) -> Samples:

@@ -1,11 +1,12 @@
-"""Handle images whose values are not pixels, such as standardized ones.
+"""Handle float images that 8 bits cannot hold, such as spectrograms or standardized photographs.
 
-They are stored unchanged as float32 features. Only an augmentation, `data.image_size` or a model
-that needs images makes fedscale treat them as images.
+They are stored as float32 features. Only an augmentation, `data.image_size` or a model that needs
+images makes fedscale treat them as images.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -13,12 +14,39 @@ import numpy as np
 
 from fedscale.core.containers.slicing import batch_slices
 
+UNROUNDED = "unrounded_images"
+"""The preprocessing setting of float images (N, channels, H, W) that have a known pixel range."""
 MIN_SIDE = 8
 """Arrays with a shorter side are not taken for images."""
 _CHUNK_SIZE = 256
 """The number of images that are converted at once, which limits the temporary memory."""
+_COMPARED_VALUES = 1 << 17
+"""The number of values that are compared at once, which stay in the processor's cache."""
+_ROUNDING_ERROR = 1e-4
+"""The relative difference between two ways of computing one pixel value in float32."""
 _NO_CHANNEL_AXIS = 0
 """The result of `channel_axis` for grayscale images (N, H, W)."""
+
+
+def are_unrounded(preprocessing: str) -> bool:
+    """Return whether a dataset's `preprocessing`, as JSON, has the setting `UNROUNDED`."""
+    return UNROUNDED in json.loads(preprocessing or "{}")
+
+
+def merges_values(values: np.ndarray, levels: np.ndarray) -> bool:
+    """Return whether rounding `values` to the uint8 `levels` has made distinct values equal."""
+    value_of_level = np.full(256, np.nan, np.float32)
+    images_per_chunk = max(1, _COMPARED_VALUES // values[0].size)
+    for chunk in batch_slices(len(values), images_per_chunk):
+        given = values[chunk].astype(np.float32, copy=False)
+        expected = value_of_level.take(levels[chunk])
+        is_new = np.isnan(expected)
+        if is_new.any():
+            value_of_level[levels[chunk][is_new]] = given[is_new]
+            expected = value_of_level.take(levels[chunk])
+        if (np.abs(given - expected) > _ROUNDING_ERROR * np.abs(expected)).any():
+            return True
+    return False
 
 
 def channel_axis(dtype: Any, shape: Sequence[int]) -> int | None:
