@@ -241,7 +241,8 @@ class Prompts(Part):
     start: Literal["noise", "patches"] = "noise"
     """Prompt initialization for vision models: random noise or embedded image patches.
 
-    Patches perturb the features less and are the default for `timm:` and `hf:` vision models.
+    Patches perturb the features less and are the default for `timm:` and `hf:` vision models, and
+    for `clip_b16` under a ridge head.
     """
     head_init: Literal["zeros", "uniform"] = "zeros"
     """The linear head that all clients start from: zero, or random as in `torch.nn.Linear`."""
